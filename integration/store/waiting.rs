@@ -15,12 +15,18 @@ use crate::mount::signal;
 use crate::report::Case;
 use crate::tool::{Tool, wait_until};
 
+/// System calls, as /proc numbers them.
+const READ: &str = "0";
+const FSYNC: &str = "74";
+const FDATASYNC: &str = "75";
+
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a flush of a directory waits for what is below it", below),
         Case::new("a flush can be cut short, and sending goes on", cut_short),
         Case::new("whoever waits for a silent server can be killed", killed),
+        Case::new("who is killed before the daemon has its request waits for no server", killed_early),
     ]
 }
 
@@ -36,6 +42,19 @@ fn takes_interrupts(pid: u32) -> Check<bool> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap_or_default();
     Ok(u64::from_str_radix(caught.trim(), 16)? & 1 << (Signal::INT.as_raw() - 1) != 0)
+}
+
+/// Whether a process sleeps in one of these system calls.
+fn is_in(pid: u32, calls: &[&str]) -> Check<bool> {
+    let call = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
+    Ok(call.split(' ').next().is_some_and(|number| calls.contains(&number)))
+}
+
+/// Whether all threads of a process are in one of these states, by the letters of ps(1).
+fn is_all(pid: u32, states: &[char]) -> Check<bool> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let mut lines = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
+    Ok(lines.all(|line| line.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(states))))
 }
 
 fn below(lab: &Lab) -> Check {
@@ -120,10 +139,7 @@ fn killed(lab: &Lab) -> Check {
             let command = command.args(arguments).current_dir(far.mount.point());
             let mut waits = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
             // In the kernel, and there for long enough to be at the request that does not come back.
-            let sleeps = || -> Check<bool> {
-                let status = fs::read_to_string(format!("/proc/{}/syscall", waits.id()))?;
-                Ok(["0 ", "74 ", "75 "].iter().any(|call| status.starts_with(call)))
-            };
+            let sleeps = || is_in(waits.id(), &[READ, FSYNC, FDATASYNC]);
             wait_until("the program waits", super::PROMPT, sleeps)?;
             let began = Instant::now();
             signal(waits.id(), ends)?;
@@ -136,5 +152,30 @@ fn killed(lab: &Lab) -> Check {
     far.expect("sent", &sent)?;
     far.flush(lab)?;
     far.expect("new", &vec![0; 64 << 10])?;
+    far.finish()
+}
+
+/// Over io_uring the kernel sends no INTERRUPT for a signal that comes before the daemon has taken the request.
+fn killed_early(lab: &Lab) -> Check {
+    const PROGRAM: &str = "import os; f = os.open('new', os.O_CREAT | os.O_WRONLY); os.write(f, b'new')\n\
+                           os.write(1, b'.'); os.read(0, 1); os.fsync(f)";
+    let far = Far::new(lab, "store")?;
+    let daemon = far.mount.pid()?;
+    far.server.signal(Signal::STOP)?;
+    let mut python = Command::new("python3");
+    let python = python.args(["-c", PROGRAM]).current_dir(far.mount.point());
+    let mut waits = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    waits.stdout.as_mut().ok_or_else(|| Stop::Failed("no stdout".to_owned()))?.read_exact(&mut [0])?;
+    signal(daemon, Signal::STOP)?;
+    wait_until("the daemon is suspended", super::PATIENCE, || is_all(daemon, &['T']))?;
+    drop(waits.stdin.take());
+    wait_until("the program waits", super::PATIENCE, || is_in(waits.id(), &[FSYNC]))?;
+    waits.kill()?;
+    wait_until("the program has noticed", super::PATIENCE, || is_all(waits.id(), &['D', 'Z']))?;
+    signal(daemon, Signal::CONT)?;
+    wait_until("the program has ended", super::PROMPT, || Ok(waits.try_wait()?.is_some()))?;
+    far.server.signal(Signal::CONT)?;
+    far.flush(lab)?;
+    far.expect("new", b"new")?;
     far.finish()
 }

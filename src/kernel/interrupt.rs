@@ -2,6 +2,9 @@
 //! here whether anybody still waits for it: the process that made it got a signal that ends it.
 //!
 //! Other signals do not count: a program that catches one goes on, and most expect no EINTR of a file.
+//!
+//! INTERRUPT only makes that known sooner. Over io_uring the kernel sends none for a signal that comes before the
+//! daemon has taken the request (Linux 6.18), and it never tells of a second one: so who waits keeps looking.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// How often a caller that got a signal is looked at again: the next signal is not told.
+/// How often the caller of a request that waits is looked at.
 const LOOK: Duration = Duration::from_millis(100);
 /// How long a signal counts for a request that is not known yet.
 const EARLY: Duration = Duration::from_secs(1);
@@ -147,25 +150,50 @@ impl Slot {
 
     /// Whether nobody waits for the answer any more.
     fn is_given_up(&self) -> bool {
-        self.is_over.load(Ordering::SeqCst) || self.is_told() && is_ending(self.caller.load(Ordering::Relaxed))
+        if self.is_over.load(Ordering::SeqCst) {
+            return true;
+        }
+        let caller = self.caller.load(Ordering::Relaxed);
+        if caller == 0 {
+            return false;
+        }
+        // Without an INTERRUPT it may be a request that its thread does not wait for, as one of asynchronous I/O is.
+        match fs::read_to_string(format!("/proc/{caller}/status")) {
+            Ok(status) => is_ending(&status) && (self.is_told() || is_held(&status)),
+            Err(error) => self.is_told() && error.kind() == std::io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Waits until there is an outcome, for which this thread is unparked; `None` if the request is given up before.
+    fn wait_for<T>(&self, mut outcome: impl FnMut() -> Option<T>) -> Option<T> {
+        let began = Instant::now();
+        loop {
+            if let Some(value) = outcome() {
+                return Some(value);
+            }
+            // Most waits are short, and a look into /proc would add to each.
+            let is_due = self.is_told() || self.is_over.load(Ordering::SeqCst) || began.elapsed() >= LOOK;
+            if is_due && self.is_given_up() {
+                return None;
+            }
+            thread::park_timeout(LOOK);
+        }
     }
 }
 
-/// Whether a thread has a signal before it that ends it, or is gone.
-fn is_ending(thread: u32) -> bool {
-    if thread == 0 {
-        return false;
-    }
-    match fs::read_to_string(format!("/proc/{thread}/status")) {
-        Ok(status) => pending(&status) & ENDING != 0,
-        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-    }
+/// Whether a thread has a signal before it that ends it, by its status in /proc.
+fn is_ending(status: &str) -> bool {
+    let set = |name| field(status, name).and_then(|set| u64::from_str_radix(set, 16).ok()).unwrap_or(0);
+    (set("SigPnd:") | set("ShdPnd:")) & !set("SigBlk:") & ENDING != 0
 }
 
-/// The signals that wait for a thread, or for its process.
-fn pending(status: &str) -> u64 {
-    let sets = status.lines().filter_map(|line| line.strip_prefix("SigPnd:").or_else(|| line.strip_prefix("ShdPnd:")));
-    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok()).fold(0, |all, set| all | set)
+/// Whether it sleeps in spite of signals, as it does once one has found it waiting for an answer.
+fn is_held(status: &str) -> bool {
+    field(status, "State:").is_some_and(|state| state.starts_with('D'))
+}
+
+fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
 /// Whether the request that this thread is at, if any, was given up.
@@ -186,21 +214,18 @@ impl Wake for Unpark {
 /// is dropped. It must be one that may be.
 pub fn unless_given_up<T>(future: impl Future<Output = T>) -> Option<T> {
     let Some(slot) = current() else { return Some(crate::block_on(future)) };
-    let woken = Arc::new(Unpark(thread::current(), AtomicBool::new(false)));
+    let woken = Arc::new(Unpark(thread::current(), AtomicBool::new(true)));
     let waker = Waker::from(woken.clone());
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
-            return Some(value);
-        }
-        while !woken.1.swap(false, Ordering::SeqCst) {
-            if slot.is_given_up() {
-                return None;
+    slot.wait_for(|| {
+        while woken.1.swap(false, Ordering::SeqCst) {
+            if let Poll::Ready(value) = future.as_mut().poll(&mut context) {
+                return Some(value);
             }
-            if slot.is_told() { thread::park_timeout(LOOK) } else { thread::park() }
         }
-    }
+        None
+    })
 }
 
 static WORKS: AtomicUsize = AtomicUsize::new(0);
@@ -241,18 +266,10 @@ pub fn let_go_on<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         let work = kept.lock().take();
         return work.map(|work| work());
     }
-    let slot = current()?;
-    loop {
-        match ended.try_recv() {
-            Ok(value) => return Some(value),
-            Err(mpsc::TryRecvError::Disconnected) => return None,
-            Err(mpsc::TryRecvError::Empty) => {}
-        }
-        if slot.is_given_up() {
-            return None;
-        }
-        if slot.is_told() { thread::park_timeout(LOOK) } else { thread::park() }
-    }
+    current()?.wait_for(|| match ended.try_recv() {
+        Err(mpsc::TryRecvError::Empty) => None,
+        ended => Some(ended.ok()),
+    })?
 }
 
 #[cfg(test)]
@@ -260,12 +277,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_of_signals_are_read_from_both_lines() {
-        let status = "Name:\tcat\nSigQ:\t0/7\nSigPnd:\t0000000000000100\nShdPnd:\t0000000000000002\nSigBlk:\tffff\n";
-        assert_eq!(pending(status), 0x102);
-        assert!(pending("SigPnd:\t0000000000010000\nShdPnd:\t0000000000000000\n") & ENDING == 0, "SIGCHLD ends nobody");
-        assert!(!is_ending(std::process::id()) && !is_ending(0));
-        assert!(is_ending(u32::MAX / 2), "one that is gone waits for nothing");
+    fn only_signals_count_that_would_end_a_thread_now() {
+        let ends = |own: u64, shared: u64, blocked: u64| {
+            is_ending(&format!("Name:\tcat\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n"))
+        };
+        assert!(ends(0x100, 0, 0) && ends(0, 2, 0) && ends(0x100, 2, 2));
+        assert!(!ends(0x10000, 0, 0), "SIGCHLD ends nobody");
+        assert!(!ends(0, 0x4000, 0x4000), "it will look at SIGTERM when it likes");
+        assert!(is_held("State:\tD (disk sleep)\n") && !is_held("State:\tS (sleeping)\n"));
     }
 
     /// A request of a thread that is gone is given up once its signal is told, early or late, and not before.
@@ -277,6 +296,7 @@ mod tests {
         {
             let _at = requests.enter(3, GONE);
             assert_eq!(unless_given_up(async { 7 }), Some(7), "nothing is told");
+            assert!(!is_given_up(), "another thread may wait for what this one has asked for");
             requests.interrupt(3);
             assert_eq!(unless_given_up(std::future::pending::<u8>()), None);
         }
