@@ -5,6 +5,7 @@
 pub mod behind;
 pub mod block_on;
 pub mod cache_store;
+pub mod checksum;
 pub mod clock;
 pub mod command;
 #[cfg(any(test, feature = "conformance"))]

@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use nexus_kernel::checksum::combine;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -58,8 +59,8 @@ static PAST_A_FRAME: LazyLock<Vec<Passing>> =
     LazyLock::new(|| (LEAST_FRAME_LOG2..=MOST_FRAME_LOG2).map(|log2| Passing::past(1 << log2)).collect());
 
 impl Passing {
-    fn past(zeros: usize) -> Passing {
-        let moved: Vec<u32> = (0..32).map(|bit| crc32c::crc32c_combine(1 << bit, 0, zeros)).collect();
+    fn past(zeros: u64) -> Passing {
+        let moved: Vec<u32> = (0..32).map(|bit| combine(1 << bit, 0, zeros)).collect();
         let is_set = |value: u32, bit: usize| value >> bit & 1 == 1;
         let of = |value| moved.iter().enumerate().filter(|(bit, _)| is_set(value, *bit)).fold(0, |a, (_, b)| a ^ b);
         Passing(std::array::from_fn(|byte| std::array::from_fn(|value| of((value as u32) << (8 * byte)))))

@@ -99,8 +99,10 @@ impl Layer {
         let follows = last.offset + len == write.offset
             && piece.blob == next.blob
             && piece.blob_offset + piece.len == next.blob_offset;
-        let Some(next_len) = usize::try_from(next.len).ok().filter(|_| follows) else { return false };
-        let crc = crc32c::crc32c_combine(piece.crc, next.crc, next_len);
+        if !follows {
+            return false;
+        }
+        let crc = nexus_kernel::checksum::combine(piece.crc, next.crc, next.len);
         *piece = Piece { len: piece.len + next.len, crc, ..*piece };
         true
     }
