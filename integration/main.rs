@@ -174,7 +174,7 @@ fn run(arguments: &Arguments) -> failure::Check<bool> {
             let amount = history::Amount { seeds: arguments.seeds, minutes: arguments.minutes };
             ("history", history::run(&lab, amount, filter))
         }
-        Suite::Network => ("network", report::run(&lab, &network::cases(), filter)),
+        Suite::Network => ("network", report::run_beside(&lab, &network::cases(), filter, network::LANES)),
         Suite::Limits => ("limits", report::run(&lab, &limits::cases(), filter)),
         Suite::Soak => ("soak", report::run(&lab, &soak::cases(), filter)),
         Suite::StormClient => return Ok(true),

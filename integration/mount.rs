@@ -233,6 +233,19 @@ impl Mount {
         }
     }
 
+    /// A number that `status` tells of the store.
+    pub fn told(&self, name: &str) -> Check<u64> {
+        let said = self.program().args(["status", "--json"]).arg(self.point()).run()?.out;
+        let found = said.split(&format!("\"{name}\": ")).nth(1).and_then(|rest| {
+            let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
+            digits.parse().ok()
+        });
+        match found {
+            Some(number) => Ok(number),
+            None => fail!("status tells no {name}: {said}"),
+        }
+    }
+
     /// Holds the data folder against its own rules; the daemon must not run.
     pub fn fsck(&self) -> Check {
         self.program().args(["fsck", "--deep"]).arg(&self.data).run()?.check().during("fsck")

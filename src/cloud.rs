@@ -291,13 +291,13 @@ pub fn shape(fsync: FsyncLevel, place: &CloudPlace) -> StoreShape {
     }
 }
 
-/// Longest that requests of an attached bucket are tried again, and one try of them.
+/// Longest that requests of an attached bucket are tried again, and that nothing may move of one.
 const ATTACHED: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(15));
 
 /// Opens a bucket that is somebody's own, to be shown as it is; `look` asks it whether it answers.
 pub fn bucket(place: &CloudPlace, limits: StoreLimits, memory: Arc<StoreMemory>, look: bool) -> Result<Bucket> {
     let failed = |error| Error::Kernel { what: format!("use the bucket {}", place.url), error };
-    let options = CloudOptions { deadline: ATTACHED.0, request_timeout: ATTACHED.1, ..options(place)? };
+    let options = CloudOptions { deadline: ATTACHED.0, silence: ATTACHED.1, ..options(place)? };
     let bucket = Bucket::open(&place.url, &options, Limiter::new(limits), memory).map_err(failed)?;
     if look {
         bucket.page("", true, None, 1).map_err(failed)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Advice;
 
 use super::proxy::Proxy;
-use crate::failure::{Check, During, ensure, fail};
+use crate::failure::{Check, During, ensure};
 use crate::lab::Lab;
 use crate::mount::Mount;
 use crate::random::Random;
@@ -57,19 +57,6 @@ impl Bench {
     pub fn flush(&self) -> Check {
         let ended = self.mount.program().arg("flush").arg(self.mount.point()).run()?;
         ended.check().during("flush")
-    }
-
-    /// A number that `status` tells of the store.
-    pub fn told(&self, name: &str) -> Check<u64> {
-        let said = self.mount.program().args(["status", "--json"]).arg(self.mount.point()).run()?.out;
-        let found = said.split(&format!("\"{name}\": ")).nth(1).and_then(|rest| {
-            let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-            digits.parse().ok()
-        });
-        match found {
-            Some(number) => Ok(number),
-            None => fail!("status tells no {name}: {said}"),
-        }
     }
 
     /// Unmounts, and forgets what is cached on this disk.

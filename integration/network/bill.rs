@@ -62,10 +62,10 @@ struct Told {
 impl Told {
     fn of(bench: &Bench) -> Check<Told> {
         let told = Requests {
-            puts: bench.told("puts")?,
-            gets: bench.told("gets")?,
-            lists: bench.told("lists")?,
-            others: bench.told("heads")? + bench.told("deletes")?,
+            puts: bench.mount.told("puts")?,
+            gets: bench.mount.told("gets")?,
+            lists: bench.mount.told("lists")?,
+            others: bench.mount.told("heads")? + bench.mount.told("deletes")?,
         };
         Ok(Told { passed: bench.proxy.requests(), told })
     }

@@ -8,14 +8,19 @@ mod bill;
 mod crash;
 mod proxy;
 mod requests;
+mod slow;
 mod wrong;
 
 use crate::report::Case;
 
+/// Cases that run at a time: they wait for the network most of the time.
+pub const LANES: usize = 2;
+
 /// All cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("the bill is what passed", bill::bill),
+        Case::new("the bill is what passed", bill::bill).alone(),
+        Case::new("a slow line takes its time", slow::slow_line),
         Case::new("store away at mount", away::away_at_mount),
         Case::new("unmounting while the store is away", away::unmounted_away),
         Case::new("killed during slow uploads", crash::killed_during_uploads),

@@ -15,14 +15,19 @@ use object_store::client::{
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
 use super::BoxFuture;
 use super::body::Vouched;
 use super::failure::explain;
 use super::folder::FolderStore;
 use super::profile::{self, CredentialsFile};
+use super::sender::Sender;
 use super::url::{Provider, StoreUrl};
+
+/// How long a connection may take to be made, and is kept without use.
+pub(super) const CONNECT: Duration = Duration::from_secs(5);
+pub(super) const IDLE: Duration = Duration::from_secs(60);
 
 /// How a bucket is reached.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,9 +38,9 @@ pub struct CloudOptions {
     pub region: Option<String>,
     /// The file with the credentials, if they are not those of the environment.
     pub credentials: Option<CredentialsFile>,
-    /// Longest that one try of a request takes.
-    pub request_timeout: Duration,
-    /// Longest that a request takes with all its tries, about.
+    /// How long nothing may move of a request before that try is given up.
+    pub silence: Duration,
+    /// How long after its first try a request is tried again.
     pub deadline: Duration,
 }
 
@@ -45,7 +50,7 @@ impl Default for CloudOptions {
             endpoint: None,
             region: None,
             credentials: None,
-            request_timeout: Duration::from_secs(20),
+            silence: Duration::from_secs(20),
             deadline: Duration::from_secs(30),
         }
     }
@@ -76,9 +81,10 @@ pub fn client_options(options: &CloudOptions) -> ClientOptions {
     let endpoint = options.endpoint.clone().or_else(|| endpoint_of(&|name| std::env::var(name).ok()));
     let plain = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
     ClientOptions::new()
-        .with_timeout(options.request_timeout)
-        .with_connect_timeout(Duration::from_secs(5))
-        .with_pool_idle_timeout(Duration::from_secs(60))
+        .with_timeout_disabled()
+        .with_read_timeout(options.silence)
+        .with_connect_timeout(CONNECT)
+        .with_pool_idle_timeout(IDLE)
         .with_allow_http(plain)
 }
 
@@ -112,7 +118,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
         max_retries: 10,
         retry_timeout: options.deadline,
     };
-    let counting = CountingConnector(failed.clone());
+    let counting = CountingConnector { failed: failed.clone(), silence: options.silence };
     match url.provider {
         Provider::S3 => {
             let (builder, profile) = match &options.credentials {
@@ -210,19 +216,25 @@ fn azure(file: &CredentialsFile) -> Result<MicrosoftAzureBuilder> {
 
 /// Makes the usual clients, and has them count tries that failed.
 #[derive(Debug)]
-struct CountingConnector(Arc<AtomicU64>);
+struct CountingConnector {
+    failed: Arc<AtomicU64>,
+    silence: Duration,
+}
 
 /// A client that counts.
 #[derive(Debug)]
 struct Counting {
     inner: HttpClient,
+    sender: Sender,
     failed: Arc<AtomicU64>,
 }
 
 impl HttpConnector for CountingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let inner = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(Counting { inner, failed: self.0.clone() }))
+        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|said| said == "true");
+        let sender = Sender::new(allows_http, self.silence);
+        Ok(HttpClient::new(Counting { inner, sender, failed: self.failed.clone() }))
     }
 }
 
@@ -234,9 +246,13 @@ impl HttpService for Counting {
     {
         Box::pin(async move {
             let again = may_come_again(&request);
+            let came = match Sender::takes(&request) {
+                true => self.sender.send(request).await,
+                false => self.inner.execute(request).await,
+            };
             // A connection that was kept may be closed by the service just when it is used again, as MinIO does at times. The
             // client library tries that again only where it knows that a request may come twice.
-            let came = self.inner.execute(request).await.map_err(|error| match error.kind() {
+            let came = came.map_err(|error| match error.kind() {
                 HttpErrorKind::Interrupted if again => HttpError::new(HttpErrorKind::Request, error),
                 _ => error,
             });

@@ -14,6 +14,7 @@ mod folder;
 mod limits;
 mod probe;
 mod profile;
+mod sender;
 mod unfinished;
 mod upload;
 mod url;
@@ -57,7 +58,7 @@ const GRAIN: u64 = 4 << 10;
 const PAGE: usize = 4 << 10;
 const LARGE: usize = 64 << 10;
 
-/// Blobs in a bucket. Every request has a deadline, so no caller waits for ever.
+/// Blobs in a bucket. A request of which nothing moves is given up, so no caller waits for ever.
 pub struct CloudStore {
     remote: Arc<Remote>,
     /// For a store that is a folder: what remains there of uploads that were cut short.
@@ -162,7 +163,7 @@ impl CloudStore {
         let mut store = CloudStore::over_remote(remote(options)?)?;
         if url.is_bucket() {
             let patience = OPENING.min(options.deadline);
-            let options = CloudOptions { request_timeout: patience, deadline: patience, ..options.clone() };
+            let options = CloudOptions { silence: patience, deadline: patience, ..options.clone() };
             store.opening = Some(Arc::new(remote(&options)?));
             if let Some((s3, region)) = connect::connect_parts(url, &options, &counters.failed_tries)?.s3 {
                 store.unfinished = Some(Arc::new(Unfinished::new(s3, region, url, &options)?));

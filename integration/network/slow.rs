@@ -1,0 +1,22 @@
+//! A line over which a request takes longer than a store may be silent.
+
+use super::bench::{Bench, write};
+use super::proxy::Weather;
+use crate::failure::{Check, ensure};
+use crate::lab::Lab;
+
+/// An object of 8 MiB takes 24 seconds, and goes up at the first try.
+pub fn slow_line(lab: &Lab) -> Check {
+    let bench = Bench::new(lab)?;
+    bench.proxy.set(Weather::Slow(350_000));
+    // Small files, which fill one object.
+    for number in 0..32 {
+        std::fs::write(bench.path(&number.to_string()), vec![number; 250 << 10])?;
+    }
+    write(&bench.path("last"), lab.seed, 100)?;
+    bench.flush()?;
+    let (stored, failed) = (bench.stored_bytes()?, bench.mount.told("failed_tries")?);
+    ensure!(stored >= 8000 << 10 && failed == 0, "{stored} bytes are stored, after {failed} tries that failed");
+    bench.proxy.set(Weather::Fair);
+    bench.finish(&[])
+}
