@@ -20,10 +20,13 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
+use super::line::Line;
 use super::tls;
 
 /// How long an address has to say that nobody listens there.
 const KNOCK: Duration = Duration::from_millis(200);
+/// How long a sign of life may take while other bytes move; where none do, a [`Line`] ends the wait sooner.
+const PING: Duration = Duration::from_secs(20);
 /// Most bytes in a frame: with the 16 KiB that are usual, each is a system call at both ends.
 pub(super) const FRAME: u32 = 256 << 10;
 /// Bytes that a member may send before the other one has taken them: of one call, and of all on a connection. With less
@@ -120,7 +123,7 @@ impl Connector {
         // The address says nothing: the connector knows better.
         Endpoint::from_static("http://zone.nexus")
             .http2_keep_alive_interval(self.timing.keepalive)
-            .keep_alive_timeout(self.timing.keepalive_timeout)
+            .keep_alive_timeout(PING)
             // Connections of zones in which nothing happens cost nothing.
             .keep_alive_while_idle(false)
             .concurrency_limit(MAX_CALLS)
@@ -132,7 +135,7 @@ impl Connector {
             .connect_with_connector_lazy(self)
     }
 
-    async fn connect(self) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+    async fn connect(self) -> io::Result<TokioIo<TlsStream<Line>>> {
         let (addresses, config) = {
             let mut state = self.target.state.lock();
             let now = Instant::now();
@@ -175,16 +178,15 @@ impl Connector {
         state.not_before = Some(Instant::now() + pause);
     }
 
-    async fn attempt(&self, address: &str, config: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
-        let tcp = TcpStream::connect(address).await?;
-        tcp.set_nodelay(true)?;
+    async fn attempt(&self, address: &str, config: &Arc<ClientConfig>) -> io::Result<TlsStream<Line>> {
+        let line = Line::new(TcpStream::connect(address).await?, self.timing)?;
         let name = tls::server_name(&self.target.name).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(config)).connect(name, tcp).await
+        TlsConnector::from(Arc::clone(config)).connect(name, line).await
     }
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<TlsStream<Line>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

@@ -7,6 +7,7 @@ mod convert;
 mod identity;
 mod invite;
 mod join;
+mod line;
 mod peer;
 mod pki;
 mod refusals;

@@ -298,7 +298,7 @@ async fn handshake(
     shared: &Arc<Shared>,
 ) -> std::result::Result<(TlsStream<TcpStream>, Connection), (Reason, String)> {
     let failed = |error: std::io::Error| (classify(&error), error.to_string());
-    tcp.set_nodelay(true).map_err(failed)?;
+    super::line::tune(&tcp).map_err(failed)?;
     let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.map_err(failed)?;
     let name = hello.client_hello().server_name().map(str::to_owned);
     let name = name.ok_or((Reason::WrongName, "none given".to_owned()))?;

@@ -1,7 +1,8 @@
 //! Has other members keep what this node writes, before they are told of it: the zone's
 //! setting says how many nodes are to have each byte. Who writes at the same time shares messages.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::links::ClientLinks;
+use super::pace::Pace;
 use super::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
 use crate::mirror::Part;
 use crate::net::{CallError, PeerClient};
@@ -23,7 +25,7 @@ use crate::raft::{Consensus, Copies, Copying, Member, MemberId, Patience, Replic
 /// Bytes that are copied together, for whoever writes at the same time.
 const TOGETHER: u64 = 4 << 20;
 /// Bytes that one message carries: few, so that both ends, the network and the disk have work at the same time.
-const MESSAGE: u64 = 1 << 20;
+const MESSAGE: RangeInclusive<u64> = 16 << 10..=1 << 20;
 /// Messages on their way to one member at once.
 const AHEAD: usize = 4;
 /// Copies on their way at once.
@@ -80,6 +82,8 @@ pub struct CopyParts {
 struct Shared {
     parts: CopyParts,
     places: Arc<Semaphore>,
+    /// Bytes of a message, for each member.
+    paces: Mutex<HashMap<MemberId, Arc<Pace>>>,
     away: Mutex<HashMap<MemberId, Instant>>,
     /// Nobody else keeps content now: what is written is on this node alone, until one is there again.
     alone: AtomicBool,
@@ -96,6 +100,7 @@ impl ZoneCopies {
         let shared = Arc::new(Shared {
             parts,
             places: Arc::new(Semaphore::new(IN_FLIGHT)),
+            paces: Mutex::default(),
             away: Mutex::default(),
             alone: AtomicBool::new(false),
             behind: AtomicBool::new(true),
@@ -237,11 +242,13 @@ impl Shared {
     /// Has a member keep these bytes: several messages at once, and once it has the others the last, which makes all durable.
     async fn send(&self, client: &PeerClient, spans: &[Span], limit: Duration) -> std::result::Result<(), Failure> {
         let blobs: BTreeSet<BlobId> = spans.iter().map(|span| span.blob).collect();
-        let mut running = FuturesUnordered::new();
-        let mut messages = messages(spans).into_iter().peekable();
-        while let Some(message) = messages.next() {
+        let pace = self.paces.lock().entry(client.member()).or_insert_with(|| Arc::new(Pace::within(MESSAGE))).clone();
+        let (pace, mut running) = (&*pace, FuturesUnordered::new());
+        let mut left: VecDeque<Span> = spans.iter().copied().collect();
+        while !left.is_empty() {
+            let message = next_message(&mut left, pace.get());
             let parts = self.read(&message).map_err(Failure::Here)?;
-            let (beside, durable) = match messages.peek() {
+            let (beside, durable) = match left.front() {
                 Some(_) => (AHEAD - 1, Vec::new()),
                 None => (0, blobs.iter().copied().collect()),
             };
@@ -249,7 +256,12 @@ impl Shared {
                 running.try_next().await?;
             }
             running.push(async move {
+                let began = Instant::now();
                 let kept = client.keep_content(parts, &durable, limit).await;
+                // What is refused at once tells nothing of the line.
+                if kept.is_ok() || began.elapsed() >= SIGN_OF_LIFE {
+                    pace.took(bytes(&message), began.elapsed());
+                }
                 kept.map_err(|error| Failure::There(error.to_string()))
             });
         }
@@ -403,23 +415,20 @@ impl Shared {
     }
 }
 
-/// What each message carries of these bytes.
-fn messages(spans: &[Span]) -> Vec<Vec<Span>> {
-    let (mut messages, mut message, mut room) = (Vec::new(), Vec::new(), MESSAGE);
-    for span in spans {
-        let mut left = *span;
-        while left.len > 0 {
-            let len = left.len.min(room);
-            message.push(Span { len, ..left });
-            (left.offset, left.len, room) = (left.offset + len, left.len - len, room - len);
-            if room == 0 {
-                messages.push(std::mem::take(&mut message));
-                room = MESSAGE;
-            }
+/// Takes what the next message carries, up to `room` bytes.
+fn next_message(left: &mut VecDeque<Span>, mut room: u64) -> Vec<Span> {
+    let mut message = Vec::new();
+    while room > 0
+        && let Some(span) = left.pop_front()
+    {
+        let len = span.len.min(room);
+        message.push(Span { len, ..span });
+        if len < span.len {
+            left.push_front(Span { offset: span.offset + len, len: span.len - len, ..span });
         }
+        room -= len;
     }
-    messages.extend((!message.is_empty()).then_some(message));
-    messages
+    message
 }
 
 /// The setting's value, as it stands in the zone's state.

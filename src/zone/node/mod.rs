@@ -14,6 +14,7 @@ mod links;
 mod open;
 mod openings;
 mod orphans;
+mod pace;
 mod pulse;
 mod recopy;
 mod records;

@@ -12,8 +12,12 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, TypeConfig, entry, io_error, log_id, position, raft_entry, raft_vote, vote,
 };
+use crate::raft::entry::{Entry, Payload};
 use crate::raft::group_log::GroupLog;
 use crate::raft::room::Room;
+
+/// Bytes of entries at which a message takes no more. What does not arrive whole is sent anew, and none may have 16 MiB.
+const MESSAGE_BYTES: usize = 256 << 10;
 
 /// The log of one member. The library ends a group whose log fails, so where the disk is full it has to wait.
 #[derive(Clone)]
@@ -41,6 +45,18 @@ async fn durable(told: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Resu
     }
 }
 
+/// The first entries, one at least, as many as go into a message.
+fn message_of(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
+    let mut bytes = 0;
+    entries.into_iter().take_while(move |entry| {
+        let has_room = bytes < MESSAGE_BYTES;
+        if let Payload::Proposals(batch) = &entry.payload {
+            bytes += batch.len();
+        }
+        has_room
+    })
+}
+
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -57,6 +73,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Unbounded => u64::MAX,
         };
         let entries = self.log.entries(start..end).into_iter().map(raft_entry);
+        entries.collect::<KernelResult<_>>().map_err(|error| io_error(&error))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+        let entries = message_of(self.log.entries(start..end)).map(raft_entry);
         entries.collect::<KernelResult<_>>().map_err(|error| io_error(&error))
     }
 
@@ -125,5 +146,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
         self.write(|| self.log.purge(position(&upto))).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Position;
+
+    #[test]
+    fn a_message_is_bounded_in_bytes_and_never_empty() {
+        let taken = |len: usize| {
+            let payload = Payload::Proposals(vec![0; len].into());
+            message_of(vec![Entry { position: Position { term: 1, index: 1 }, payload }; 256]).count()
+        };
+        assert_eq!([100, MESSAGE_BYTES / 4, 4 * MESSAGE_BYTES].map(taken), [256, 4, 1]);
     }
 }
