@@ -474,6 +474,7 @@ impl ZoneMounts {
                 commands: report.commands,
                 lacking_bytes: report.lacking_bytes,
                 mirror_bytes: report.mirror_bytes,
+                bucket_objects: report.bucket_objects,
                 lacks_room: report.lacks_room,
                 metastore_bytes: report.stats.metastore_bytes,
                 members: members.collect(),

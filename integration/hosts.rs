@@ -50,6 +50,17 @@ impl Hosts {
         PathBuf::from(format!("/run/netns/{}n{host}", self.prefix))
     }
 
+    /// From now on each host sends at this rate, as tc(8) writes it; `false` if the kernel has no means for that.
+    pub fn slow_down(&self, rate: &str) -> Check<bool> {
+        let p = &self.prefix;
+        let line = |host| format!("tc -n {p}n{host} qdisc add dev eth0 root tbf rate {rate} burst 16k latency 100ms\n");
+        let ended = Tool::shell(&(0..self.count).map(line).collect::<String>()).run()?;
+        if ended.err.contains("qdisc kind is unknown") {
+            return Ok(false);
+        }
+        ended.check().during("slowing lines down").map(|()| true)
+    }
+
     /// From now on nothing comes through from `cuts`' first to its second, and those of `unplugged`
     /// reach nobody; all others reach each other again.
     pub fn set(&mut self, cuts: BTreeSet<(usize, usize)>, unplugged: BTreeSet<usize>) -> Check {

@@ -336,6 +336,13 @@ fn describe(zone: &ZoneView) -> String {
         format!("{} wanted", zone.replicas)
     };
     let _ = writeln!(out, "  copies     {copies}; {} kept here for others", ByteSize(zone.mirror_bytes));
+    if zone.bucket_objects > 0 {
+        let _ = writeln!(
+            out,
+            "  in buckets {} objects, which members with the same bucket read there",
+            zone.bucket_objects
+        );
+    }
     let _ = writeln!(out, "  commands   up to version {}, which all members know", zone.commands);
     let joined =
         if zone.open { "by members of the zones that it stands in, and by invitation" } else { "by invitation" };

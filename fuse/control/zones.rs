@@ -197,6 +197,9 @@ pub struct ZoneView {
     pub lacking_bytes: u64,
     /// Bytes of copies that this node keeps for others.
     pub mirror_bytes: u64,
+    /// Blobs that members with the same bucket can read there.
+    #[serde(default)]
+    pub bucket_objects: u64,
     /// Whether this node falls behind the others because its disk is full.
     pub lacks_room: bool,
     /// The newest version of commands that all members know.

@@ -4,6 +4,7 @@
 
 mod alone;
 mod behind;
+mod buckets;
 mod certificates;
 mod closed;
 mod copies;
@@ -21,6 +22,7 @@ mod options;
 mod proof;
 mod recover;
 mod rest;
+mod slow;
 mod upgrade;
 mod watch;
 mod witness;
@@ -53,9 +55,10 @@ pub const LANES: usize = 4;
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
-        // The two that wait longest, so that they end before the others.
+        // Those that wait longest, so that they end before the others.
         Case::new("certificates renew themselves", certificates::renewed),
         Case::new("a zone is left, and destroyed for all", life::destroyed),
+        Case::new("slow lines take their time", slow::lines),
         Case::new("a directory is shared, and joined elsewhere", shared),
         Case::new("of many that make a name one wins", exclusive),
         Case::new("programs work across nodes", programs),
@@ -67,6 +70,10 @@ pub fn cases() -> Vec<Case> {
         Case::new("members leave, and are removed", leaving),
         Case::new("a lost disk loses nothing that was synced", copies::disk_lost),
         Case::new("copies are made up for and follow the zone's setting", copies::made_up),
+        Case::new("members with one bucket read there", buckets::shared),
+        Case::new("members with one bucket and one key read there", buckets::shared_coded),
+        Case::new("a member whose bucket is away reads what others have", buckets::own_store_away),
+        Case::new("what was shared out of an added store is read elsewhere", buckets::added_store),
         Case::new("what is written counts at once on its node, and soon on all", behind::seen),
         Case::new("writes and other changes of a file keep their order", behind::in_order),
         Case::new("writes that are lost are told of", behind::lost),
@@ -134,9 +141,12 @@ impl Node {
     }
 
     fn made(lab: &Lab, name: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
+        Node::at_address(lab, name, &ports::address()?, with)
+    }
+
+    fn at_address(lab: &Lab, name: &str, address: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
         let scratch = Scratch::new(&lab.scratch, name)?;
-        let address = ports::address()?;
-        let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&["--listen", &address]);
+        let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&["--listen", address]);
         let zone = mount.point().join("zone");
         let mut node = Node { mount: with(mount), zone, _scratch: scratch };
         node.mount.start()?;

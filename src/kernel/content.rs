@@ -2,13 +2,15 @@
 //! and offset. What maps them to files is metadata; see [`crate::model::Extent`].
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use crate::disk::DiskSpace;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{Piece, Placement};
+use crate::model::{Piece, Placement, Receipt};
+use crate::object_store::ObjectStore;
 
 /// Where a write goes, so that a store can lay files out well.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,6 +141,24 @@ pub trait ContentStore: ContentSync {
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = (blob, range);
         true
+    }
+
+    /// Whether a range of a blob is read without a request to its store.
+    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+        let _ = range;
+        !self.is_fetched(blob)
+    }
+
+    /// For other nodes, once a blob of this one is in a store that they may reach.
+    fn receipt(&self, blob: BlobId) -> Option<Receipt> {
+        let _ = blob;
+        None
+    }
+
+    /// The store that another node's receipt names, if it is an [`ObjectStore::neighbour`] of one here.
+    fn store_at(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let _ = address;
+        None
     }
 
     /// Whether fsync of a file that is placed so waits until its content is in its store.

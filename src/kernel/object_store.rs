@@ -4,6 +4,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -175,6 +176,16 @@ pub trait ObjectStore: Send + Sync {
     /// [`crate::Error::Conflict`] if blobs are left, which then stay this owner's.
     fn release<'a>(&'a self) -> BoxFuture<'a, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+    /// What tells other nodes where its blobs are and how they are coded, if they may reach it. Holds no secret.
+    fn address(&self) -> Option<String> {
+        None
+    }
+    /// The store with this [`ObjectStore::address`], to be read only, if it is in the same bucket and coded alike. It
+    /// has this one's credentials, limits and counters, and keeps nothing nearby; its futures never block.
+    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let _ = address;
+        None
     }
     /// What it was asked for since it was opened; nothing for a store that costs none.
     fn traffic(&self) -> Option<Traffic> {

@@ -1,13 +1,13 @@
 //! What the metadata of a zone says of blobs, orphans and zones within it, read in bounded steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use crate::error::Result;
 use crate::ids::{BlobId, Ino};
 use crate::machine::{DETACHED_PREFIX, MOUNT_PREFIX};
 use crate::metastore::{MetaRead, Table, TryVisitor};
-use crate::model::{self, Blob, Extent, MountTarget, keys};
+use crate::model::{self, Blob, Extent, MountTarget, Receipt, keys};
 use crate::zone::Zone;
 
 /// Records read in one go, so that a read is short.
@@ -35,6 +35,18 @@ pub fn find_blob(zone: &dyn Zone, id: BlobId) -> Result<Option<Blob>> {
             None => None,
         };
         Ok(())
+    })?;
+    Ok(found)
+}
+
+/// Blobs of which a zone has a [`Receipt`].
+pub fn receipts(zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
+    let mut found = BTreeSet::new();
+    let end = Receipt::PREFIX.replace('/', "0");
+    pages_between(zone, Table::Sys, Receipt::PREFIX.into(), end.as_bytes(), &mut |key, _| {
+        let digits = key.get(Receipt::PREFIX.len()..).and_then(|text| std::str::from_utf8(text).ok());
+        found.extend(digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(BlobId));
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
 }

@@ -22,6 +22,10 @@ impl Checker<'_> {
         // A list tells of a thousand objects for the price of asking for one.
         let files = store.list_files()?;
         for (id, blob) in records {
+            // The node that has written it has it, and those that keep copies.
+            if self.scope.writer.is_some_and(|writer| id.origin().0 != writer) {
+                continue;
+            }
             let listed = files.get(&id).filter(|_| store.is_far(id) && store.place_of(id) == Where::Elsewhere);
             let len = match listed {
                 // How much is in a compressed one, it does not tell.
@@ -99,8 +103,6 @@ impl Checker<'_> {
                 }
                 Ok(true)
             }
-            // The node that has written it has it, and those that keep copies.
-            Err(Error::NotFound) if self.scope.writer.is_some_and(|writer| id.origin().0 != writer) => Ok(false),
             Err(Error::NotFound) if blob.live == 0 => {
                 self.note(format_args!("blob {:016x}: is gone, with nothing in it", id.0));
                 Ok(false)

@@ -15,6 +15,7 @@ mod layout;
 mod mounts;
 mod names;
 mod patches;
+mod port;
 mod residency;
 mod retained;
 mod room;
@@ -31,17 +32,15 @@ mod upload;
 mod wake;
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
-use nexus_kernel::disk::{Disk, DiskFile, DiskSpace};
-use nexus_kernel::interrupt::let_go_on;
-use nexus_kernel::model::{Piece, Placement};
+use nexus_kernel::disk::{Disk, DiskFile};
+use nexus_kernel::model::Piece;
 use nexus_kernel::object_store::Traffic;
-use nexus_kernel::{BlobId, Clock, Error, Ino, ObjectStore, Result, StoreId};
+use nexus_kernel::{BlobId, Clock, Error, ObjectStore, Result, StoreId};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
@@ -59,7 +58,7 @@ use mounts::{MountedStore, Mounts};
 use names::Names;
 use patches::Patches;
 use retained::Retained;
-use room::{Room, Search};
+use room::Room;
 use scattered::Scattered;
 use sealed::SUMMING;
 use segment::{Pin, Segment};
@@ -507,79 +506,5 @@ impl ContentSync for SegmentStore {
 
     fn restore(&self, image: Image<'_>) -> Result<()> {
         self.take_back(image)
-    }
-}
-
-impl ContentStore for SegmentStore {
-    fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
-        let mut search = Search::default();
-        loop {
-            let room = self.check_backlog(hint.store, data.len() as u64);
-            match room.and_then(|()| self.stage(hint.store, Writer::File(hint), Asker::Writer, data)) {
-                Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => self.await_room(&mut search, full)?,
-                other => return other,
-            }
-        }
-    }
-
-    fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        self.damaged.check(blob, offset, buf.len() as u64)?;
-        match self.local_file(blob) {
-            Ok(file) => match self.patches.read(blob, &*file, buf, offset) {
-                Some(patched) => patched,
-                None => file.read_through(buf, offset),
-            },
-            Err(Error::NotFound) => self.read_sealed(blob, offset, buf),
-            Err(error) => Err(error),
-        }
-    }
-
-    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        self.check_here(blob, offset..offset.saturating_add(buf.len() as u64))?;
-        self.read(blob, offset, buf)
-    }
-
-    fn is_fetched(&self, blob: BlobId) -> bool {
-        self.is_far(blob) && !self.segments.read().contains_key(&blob)
-    }
-
-    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
-        self.want_sealed(blob, range)
-    }
-
-    fn scattered(&self, ino: Ino, range: Range<u64>) {
-        self.scattered.note(ino, range);
-    }
-
-    fn closed(&self, ino: Ino) {
-        self.mounts.closed(ino);
-    }
-
-    fn fsync_uploads(&self, placement: Placement) -> bool {
-        self.mounts.fsync_uploads(placement)
-    }
-
-    fn is_only_here(&self, blob: BlobId) -> bool {
-        self.segments.read().contains_key(&blob) && self.mounts.of(blob).is_ok_and(|store| !store.is_here())
-    }
-
-    fn upload(&self, blobs: &[BlobId]) -> Result<()> {
-        // It goes on if the caller is killed meanwhile: others may wait for the same, and what is begun in a
-        // store has to be ended.
-        let (Some(this), blobs) = (self.this.upgrade(), blobs.to_vec()) else { return self.upload_blobs(blobs) };
-        let_go_on(move || this.upload_blobs(&blobs)).unwrap_or(Err(Error::Interrupted))
-    }
-
-    fn has_store(&self, store: StoreId) -> bool {
-        self.mounts.get(store).is_ok()
-    }
-
-    fn check_space(&self, len: u64) -> Result<()> {
-        let room = self.beside_copies(len, Asker::Writer, &|| self.gauge.check(len, Asker::Writer));
-        room.inspect_err(|_| self.wake.room())
-    }
-
-    fn space(&self) -> Result<DiskSpace> {
-        self.gauge.space()
     }
 }

@@ -11,6 +11,9 @@ use parking_lot::{Mutex, RwLock};
 use super::lanes::{LaneSizes, Lanes};
 use super::sync::GroupSync;
 
+/// Neighbours of a store that are remembered.
+const MOST_NEIGHBOURS: usize = 16;
+
 /// How content of a store is cut and sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreShape {
@@ -40,12 +43,28 @@ pub struct MountedStore {
     pub lanes: Mutex<Lanes>,
     /// Uploads that somebody waits for, a round at a time.
     pub uploads: GroupSync<BlobId>,
+    /// Stores of other nodes in the same bucket, by their addresses; they remember how their objects are laid out.
+    neighbours: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>,
 }
 
 impl MountedStore {
     /// A store with empty lanes.
     pub fn new(id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape, sizes: LaneSizes) -> MountedStore {
-        MountedStore { id, objects, shape, lanes: Mutex::new(Lanes::new(sizes)), uploads: GroupSync::default() }
+        let lanes = Mutex::new(Lanes::new(sizes));
+        MountedStore { id, objects, shape, lanes, uploads: GroupSync::default(), neighbours: Mutex::default() }
+    }
+
+    /// As [`ObjectStore::neighbour`].
+    pub fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let mut known = self.neighbours.lock();
+        if !known.contains_key(address) {
+            let found = self.objects.neighbour(address)?;
+            if known.len() == MOST_NEIGHBOURS {
+                known.pop_first();
+            }
+            known.insert(address.to_owned(), found);
+        }
+        known.get(address).cloned()
     }
 
     /// Whether its blobs are on this machine, as files.

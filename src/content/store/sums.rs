@@ -16,6 +16,7 @@
 //!     4  CRC-32C of all before it
 //! ```
 
+use nexus_kernel::checksum::combine;
 use nexus_kernel::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 
@@ -94,6 +95,17 @@ impl FrameSums {
     /// Bytes of a frame.
     pub fn frame_bytes(&self) -> u64 {
         1 << self.frame_log2
+    }
+
+    /// The checksum of each `bytes` of the blob, which are whole frames.
+    pub fn coarser(&self, bytes: u64) -> Vec<u32> {
+        let mut left = self.len;
+        let mut join = |before, frame: &u32| {
+            let len = left.min(self.frame_bytes());
+            left -= len;
+            combine(before, *frame, len)
+        };
+        self.frames.chunks((bytes >> self.frame_log2) as usize).map(|frames| frames.iter().fold(0, &mut join)).collect()
     }
 
     /// Bytes in memory.

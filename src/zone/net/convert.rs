@@ -408,11 +408,13 @@ pub(super) fn refusal(refusal: proto::Refusal) -> Result<Refusal> {
 }
 
 pub(super) fn to_blob_range(zone: ZoneId, range: BlobRange) -> proto::FetchBlobRequest {
-    proto::FetchBlobRequest { header: to_header(zone), blob: range.blob.0, offset: range.offset, len: range.len }
+    let BlobRange { blob, offset, len, at_hand } = range;
+    proto::FetchBlobRequest { header: to_header(zone), blob: blob.0, offset, len, at_hand }
 }
 
 pub(super) fn blob_range(request: &proto::FetchBlobRequest) -> Result<BlobRange> {
-    let range = BlobRange { blob: BlobId(request.blob), offset: request.offset, len: request.len };
+    let range =
+        BlobRange { blob: BlobId(request.blob), offset: request.offset, len: request.len, at_hand: request.at_hand };
     if !range.blob.is_some() {
         return wrong("the blob is missing");
     }

@@ -105,6 +105,8 @@ pub struct BlobRange {
     pub offset: u64,
     /// How many; `offset + len` does not overflow.
     pub len: u64,
+    /// Only if the member need not ask its store for them. Older builds ask it all the same.
+    pub at_hand: bool,
 }
 
 /// A node asks to become a member.

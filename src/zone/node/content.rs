@@ -1,38 +1,32 @@
-//! Content that other members have: what is not on this machine is fetched from the member
-//! that wrote it, or, where that does not answer, from one that keeps a copy, and kept in
-//! memory for a while.
+//! Content that other members have written: what this machine has no copy of is fetched ([`Sources`]), ahead of who
+//! reads in order, and kept in memory for a while.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
 use nexus_kernel::disk::DiskSpace;
-use nexus_kernel::model::{Piece, Placement};
-use nexus_kernel::scan::find_blob;
+use nexus_kernel::interrupt::unless_given_up;
+use nexus_kernel::model::{Piece, Placement, Receipt};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId};
 use parking_lot::Mutex;
 
 use super::ZoneNode;
+use super::pace::Pace;
+use super::sources::{Absences, Sources};
 use crate::mirror::MirrorStore;
-use crate::net::{BlobRange, CallError, PeerClient, Refusal};
 
 /// Bytes that are fetched at once, from a multiple of as many on.
-const CHUNK: u64 = 512 << 10;
+const CHUNK: u64 = Receipt::CHUNK;
 /// Chunks that are kept, the newest.
 const KEPT: usize = 64;
 /// Most chunks that are fetched before they are asked for, where a blob is read in order.
 const AHEAD: u64 = 8;
-/// How long a piece may take to come from its writer, before those are asked that have copies,
-/// and from each of these.
-const FIRST: Duration = Duration::from_secs(2);
-const LIMIT: Duration = Duration::from_secs(10);
-/// How long a writer that did not answer is asked after those that have copies.
-const AWAY: Duration = Duration::from_secs(5);
 
 /// How this node's copy of another member's blob is read.
 type ReadMirror = fn(&MirrorStore, BlobId, u64, &mut [u8]) -> Result<bool>;
@@ -43,14 +37,15 @@ pub struct SharedContent {
     writer: u32,
     node: OnceLock<Weak<ZoneNode>>,
     kept: Mutex<Kept>,
-    /// Writers that did not answer, and when.
-    away: Mutex<HashMap<u32, Instant>>,
+    absences: Arc<Absences>,
+    /// Bytes that are fetched ahead.
+    pace: Arc<Pace>,
 }
 
 /// A blob, and where in it a chunk begins.
 type Place = (BlobId, u64);
 /// A chunk that was fetched, or is on its way; shorter than [`CHUNK`] where its blob ended then.
-type Chunk = Shared<BoxFuture<'static, Result<Bytes>>>;
+type Chunk = Shared<BoxFuture<'static, Option<Bytes>>>;
 
 #[derive(Default)]
 struct Kept {
@@ -61,7 +56,7 @@ struct Kept {
 impl Kept {
     /// A chunk that has at least `needed` bytes, as far as is known yet.
     fn get(&self, place: Place, needed: usize) -> Option<Chunk> {
-        let has_enough = |done: &Result<Bytes>| done.as_ref().is_ok_and(|bytes| bytes.len() >= needed);
+        let has_enough = |done: &Option<Bytes>| done.as_ref().is_some_and(|bytes| bytes.len() >= needed);
         self.chunks.get(&place).filter(|chunk| chunk.peek().is_none_or(has_enough)).cloned()
     }
 
@@ -90,17 +85,17 @@ impl Kept {
     }
 }
 
-/// Who has a part of a blob.
-struct Source {
-    client: PeerClient,
-    name: String,
-    range: BlobRange,
-}
-
 impl SharedContent {
     /// The content in `local`, whose blobs `writer` makes.
     pub fn new(local: Arc<dyn ContentStore>, writer: u32) -> Arc<SharedContent> {
-        Arc::new(SharedContent { local, writer, node: OnceLock::new(), kept: Mutex::default(), away: Mutex::default() })
+        Arc::new(SharedContent {
+            local,
+            writer,
+            node: OnceLock::new(),
+            kept: Mutex::default(),
+            absences: Arc::default(),
+            pace: Arc::new(Pace::within(CHUNK / 2..=AHEAD * CHUNK)),
+        })
     }
 
     /// Fetches through this node from now on.
@@ -108,72 +103,58 @@ impl SharedContent {
         let _ = self.node.set(Arc::downgrade(node));
     }
 
-    /// What this node does not have, or not sound. `own` reads its copies of others' content.
-    fn or_others(&self, here: Result<()>, own: ReadMirror, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        match here {
-            Err(Error::NotFound) if blob.origin().0 != self.writer => self.fetch(own, blob, offset, buf),
-            // What is damaged or missing here others may have a copy of.
-            Err(error @ (Error::NotFound | Error::Corrupt(_) | Error::Io(_))) if blob.origin().0 == self.writer => {
-                let node = self.node.get().and_then(Weak::upgrade);
-                let copied = node.is_some_and(|node| node.fetch_copy(blob, offset, buf).is_ok());
-                if copied { Ok(()) } else { Err(error) }
-            }
-            done => done,
-        }
+    /// What is damaged or missing of this node's own content, others may have a copy of.
+    fn or_copy(&self, here: Result<()>, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        let Err(error @ (Error::NotFound | Error::Corrupt(_) | Error::Io(_) | Error::Unavailable(_))) = here else {
+            return here;
+        };
+        let copy = self.node.get().and_then(Weak::upgrade).and_then(|node| {
+            let sources = Sources::of(&node, blob, self.absences.clone()).ok()?;
+            node.handle.block_on(sources.copy(&(offset..offset + buf.len() as u64)))
+        });
+        buf.copy_from_slice(&copy.ok_or(error)?);
+        Ok(())
     }
 
+    /// Reads another member's blob; `own` reads this node's copy of it. Its id names one of that member's stores, so
+    /// those of this node are not asked.
     fn fetch(&self, own: ReadMirror, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
-        if node.read_copy(own, blob, offset, buf) {
-            return Ok(());
+        match own(&node.mirror, blob, offset, buf) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => log::error!("the copy of blob {:016x} can't be read: {error}", blob.0),
         }
-        let mut done = 0;
-        while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            let at = offset + done as u64;
-            let start = at - at % CHUNK;
-            let skip = (at - start) as usize;
-            let wanted = rest.len().min(CHUNK as usize - skip);
-            let Some(to) = rest.get_mut(..wanted) else { return Err(short(blob)) };
-            self.fetch_part(&node, blob, start, skip, to)?;
-            done += wanted;
+        let (first, rest) = buf.split_at_mut(buf.len().min((CHUNK - offset % CHUNK) as usize));
+        let mut at = offset;
+        for to in std::iter::once(first).chain(rest.chunks_mut(CHUNK as usize)) {
+            let end = at + to.len() as u64;
+            to.copy_from_slice(&unless_given_up(self.part(&node, blob, at..end)).ok_or(Error::Interrupted)??);
+            at = end;
         }
         Ok(())
     }
 
-    /// Fills `to` with bytes of the chunk that begins at `start`, from `skip` on.
-    fn fetch_part(&self, node: &ZoneNode, blob: BlobId, start: u64, skip: usize, to: &mut [u8]) -> Result<()> {
-        let writer = blob.origin().0;
-        let is_away = self.away.lock().get(&writer).is_some_and(|since| since.elapsed() < AWAY);
-        if is_away && node.fetch_copy(blob, start + skip as u64, to).is_ok() {
-            return Ok(());
-        }
-        match self.chunk(node, blob, start, skip + to.len()) {
-            Ok(chunk) => {
-                to.copy_from_slice(chunk.get(skip..skip + to.len()).ok_or_else(|| short(blob))?);
-                Ok(())
-            }
-            Err(error) => {
-                self.away.lock().insert(writer, Instant::now());
-                // What the writer says tells more than that there is no copy either.
-                node.fetch_copy(blob, start + skip as u64, to).map_err(|_| error)
-            }
-        }
-    }
-
-    /// The bytes of a blob from `start` on, at least `needed` of them.
-    fn chunk(&self, node: &ZoneNode, blob: BlobId, start: u64, needed: usize) -> Result<Bytes> {
+    /// All bytes of a range within one chunk.
+    async fn part(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> Result<Bytes> {
+        let start = range.start - range.start % CHUNK;
+        let (skip, needed) = ((range.start - start) as usize, (range.end - start) as usize);
         let chunk = self.coming(node, (blob, start), needed)?;
         let ahead = self.kept.lock().ahead((blob, start));
-        for place in ahead {
+        for place in ahead.into_iter().filter(|(_, at)| at - start <= self.pace.get()) {
             // Whoever needs it is told what is wrong.
             let _ = self.coming(node, place, 0);
         }
-        let mut bytes = node.handle.block_on(chunk)?;
-        if bytes.len() < needed {
+        let mut bytes = chunk.await;
+        if bytes.as_ref().is_some_and(|bytes| bytes.len() < needed) {
             // The blob has grown since.
-            bytes = node.handle.block_on(self.coming(node, (blob, start), needed)?)?;
+            bytes = self.coming(node, (blob, start), needed)?.await;
         }
-        if bytes.len() < needed { Err(short(blob)) } else { Ok(bytes) }
+        if let Some(bytes) = bytes.filter(|bytes| bytes.len() >= needed) {
+            return Ok(bytes.slice(skip..needed));
+        }
+        let any = node.handle.spawn(Sources::of(node, blob, self.absences.clone())?.any(range));
+        any.await.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
     }
 
     /// A chunk that is here, or is fetched from now on.
@@ -181,105 +162,24 @@ impl SharedContent {
         if let Some(chunk) = self.kept.lock().get(place, needed) {
             return Ok(chunk);
         }
-        let sources = node.sources(place, needed as u64)?;
+        let sources = Sources::of(node, place.0, self.absences.clone())?;
         let mut kept = self.kept.lock();
         if let Some(chunk) = kept.get(place, needed) {
             return Ok(chunk);
         }
-        let fetched = node.handle.spawn(fetch(sources));
-        let chunk = fetched.map(|done| done.unwrap_or_else(|error| Err(Error::Io(error.to_string()))));
-        let chunk = chunk.boxed().shared();
+        let pace = self.pace.clone();
+        let fetched = node.handle.spawn(async move {
+            let (ahead, began) = (pace.get(), Instant::now());
+            let chunk = sources.chunk(place.1, needed as u64).await;
+            if chunk.as_ref().is_some_and(|bytes| bytes.len() as u64 == CHUNK) {
+                pace.took(ahead, began.elapsed());
+            }
+            chunk
+        });
+        let chunk = fetched.map(|done| done.ok().flatten()).boxed().shared();
         kept.put(place, chunk.clone());
         Ok(chunk)
     }
-}
-
-fn short(blob: BlobId) -> Error {
-    Error::Io(format!("blob {:016x}: the member that has it sent less than was asked for", blob.0))
-}
-
-impl ZoneNode {
-    /// Where another member's blob has bytes from `start` on: up to [`CHUNK`], at least `needed`.
-    fn sources(&self, (blob, start): Place, needed: u64) -> Result<Vec<Source>> {
-        let mut sources = Vec::new();
-        for joined in self.zones() {
-            let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
-            let members = joined.zone().group().status().membership.members;
-            let writer = members.into_iter().find(|(_, member)| member.writer == blob.origin().0);
-            let Some((id, member)) = writer else { continue };
-            let len = known.len.saturating_sub(start).min(CHUNK).max(needed);
-            let client = joined.links().client(id, &member)?;
-            sources.push(Source { client, name: member.name, range: BlobRange { blob, offset: start, len } });
-        }
-        Ok(sources)
-    }
-
-    /// Fills `to` with bytes of another member's blob, from this node's copy or another
-    /// member's.
-    fn fetch_copy(&self, blob: BlobId, offset: u64, to: &mut [u8]) -> Result<()> {
-        for joined in self.zones() {
-            if find_blob(&**joined.zone(), blob)?.is_none() {
-                continue;
-            }
-            let me = joined.member();
-            let members = joined.zone().group().status().membership.members;
-            for (id, member) in members.iter().filter(|(id, member)| **id != me && member.writer != blob.origin().0) {
-                let client = joined.links().client(*id, member)?;
-                let range = BlobRange { blob, offset, len: to.len() as u64 };
-                match self.handle.block_on(receive(&client, range, LIMIT)) {
-                    Ok(bytes) if bytes.len() == to.len() => {
-                        to.copy_from_slice(&bytes);
-                        return Ok(());
-                    }
-                    Ok(_) => {}
-                    Err(error) => log::debug!("{} has no copy of blob {:016x}: {error}", member.name, blob.0),
-                }
-            }
-        }
-        Err(Error::NotFound)
-    }
-
-    /// Fills `buf` from this node's copy of a blob, if that has all of it.
-    fn read_copy(&self, own: ReadMirror, blob: BlobId, offset: u64, buf: &mut [u8]) -> bool {
-        match own(&self.mirror, blob, offset, buf) {
-            Ok(is_there) => is_there,
-            Err(error) => {
-                log::error!("the copy of blob {:016x} can't be read: {error}", blob.0);
-                false
-            }
-        }
-    }
-}
-
-/// The bytes of the first source that has them.
-async fn fetch(sources: Vec<Source>) -> Result<Bytes> {
-    let mut failed = Error::NotFound;
-    for Source { client, name, range } in sources {
-        if range.len == 0 {
-            return Ok(Bytes::new());
-        }
-        match receive(&client, range, FIRST).await {
-            Ok(bytes) => return Ok(bytes),
-            // Its writer may know by now that this zone has done with it, and another one has not: what was a directory
-            // of a zone and is one within it has its content in both for a while.
-            Err(CallError::Refused(Refusal::NotFound(_))) => {}
-            Err(other) => {
-                let blob = range.blob.0;
-                failed = Error::Io(format!("blob {blob:016x} is on {name} alone, which does not send it now: {other}"));
-            }
-        }
-    }
-    Err(failed)
-}
-
-/// The bytes of a range.
-async fn receive(client: &PeerClient, range: BlobRange, limit: Duration) -> std::result::Result<Bytes, CallError> {
-    let mut pieces = client.fetch_blob(range, limit).await?;
-    let mut bytes = BytesMut::with_capacity(range.len as usize);
-    while let Some(piece) = pieces.next().await {
-        bytes.extend_from_slice(&piece?);
-    }
-    Ok(bytes.freeze())
 }
 
 impl ContentSync for SharedContent {
@@ -329,11 +229,17 @@ impl ContentStore for SharedContent {
     }
 
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        self.or_others(self.local.read(blob, offset, buf), MirrorStore::read, blob, offset, buf)
+        match blob.origin().0 == self.writer {
+            true => self.or_copy(self.local.read(blob, offset, buf), blob, offset, buf),
+            false => self.fetch(MirrorStore::read, blob, offset, buf),
+        }
     }
 
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        self.or_others(self.local.read_to_copy(blob, offset, buf), MirrorStore::read_to_copy, blob, offset, buf)
+        match blob.origin().0 == self.writer {
+            true => self.or_copy(self.local.read_to_copy(blob, offset, buf), blob, offset, buf),
+            false => self.fetch(MirrorStore::read_to_copy, blob, offset, buf),
+        }
     }
 
     fn fsync_uploads(&self, placement: Placement) -> bool {
@@ -386,7 +292,7 @@ mod tests {
         let at = |n: u64| (BlobId(7), n * CHUNK);
         let mut kept = Kept::default();
         let put = |kept: &mut Kept, n, len: usize| {
-            let chunk = futures_util::future::ready(Ok(Bytes::from(vec![0; len]))).boxed().shared();
+            let chunk = futures_util::future::ready(Some(Bytes::from(vec![0; len]))).boxed().shared();
             assert!(chunk.clone().now_or_never().is_some());
             kept.put(at(n), chunk);
         };

@@ -18,7 +18,7 @@ use super::links::ClientLinks;
 use super::records::REPLICAS_KEY;
 use super::watch::{Hub, Overheard};
 use super::{Listeners, ZoneNode};
-use super::{orphans, recopy, removed, renewal, steward, versions, whereabouts};
+use super::{orphans, receipts, recopy, removed, renewal, steward, versions, whereabouts};
 use crate::mirror::MirrorStore;
 use crate::net::{NodeIdentity, NodeKey, ZoneId};
 use crate::raft::{
@@ -108,6 +108,8 @@ pub struct ZoneReport {
     pub lacking_bytes: u64,
     /// Bytes of copies that this node keeps for others.
     pub mirror_bytes: u64,
+    /// Blobs that members with the same bucket can read there.
+    pub bucket_objects: u64,
     /// Whether it falls behind the others because this node's disk is full.
     pub lacks_room: bool,
 }
@@ -220,6 +222,7 @@ impl JoinedZone {
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
             self.runtime.spawn(recopier),
+            self.runtime.spawn(receipts::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
             self.runtime.spawn(leases),
             self.runtime.spawn(orphans),
         ]);
@@ -355,6 +358,7 @@ impl JoinedZone {
             lacking_bytes: self.copies.lacking(),
             lacks_room: self.zone.replica().room.is_short(),
             mirror_bytes: self.mirror.bytes(self.index),
+            bucket_objects: nexus_kernel::scan::receipts(&*self.zone)?.len() as u64,
             group,
         })
     }

@@ -295,6 +295,10 @@ impl Peer for ZoneNode {
             }
             let (content, mirror) = (self.parts.content.clone(), self.mirror.clone());
             let end = range.offset.saturating_add(range.len);
+            let is_own = range.blob.origin().0 == self.parts.writer;
+            if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
+                return Err(net::Refusal::NotFound("it is in its store alone".into()));
+            }
             let pieces = stream::unfold(Some(range.offset), move |at| {
                 let (content, mirror) = (content.clone(), mirror.clone());
                 async move {
@@ -303,9 +307,10 @@ impl Peer for ZoneNode {
                     let read = tokio::task::block_in_place(|| -> Result<Bytes> {
                         let mut bytes = vec![0; len as usize];
                         // Whoever asks may make a copy of it.
-                        match content.read_to_copy(range.blob, at, &mut bytes) {
-                            Err(Error::NotFound) if mirror.read_to_copy(range.blob, at, &mut bytes)? => {}
-                            other => other?,
+                        if is_own {
+                            content.read_to_copy(range.blob, at, &mut bytes)?;
+                        } else if !mirror.read_to_copy(range.blob, at, &mut bytes)? {
+                            return Err(Error::NotFound);
                         }
                         Ok(Bytes::from(bytes))
                     });

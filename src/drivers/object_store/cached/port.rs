@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -101,6 +102,14 @@ impl ObjectStore for CachedStore {
 
     fn distrust(&self, id: BlobId, range: Range<u64>) {
         self.0.state.lock().distrust(id, &range);
+    }
+
+    fn address(&self) -> Option<String> {
+        self.0.store.address()
+    }
+
+    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        self.0.store.neighbour(address)
     }
 
     fn grain(&self) -> u64 {

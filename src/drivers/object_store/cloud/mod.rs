@@ -32,7 +32,7 @@ use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, Object
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 
 pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page};
 pub use connect::CloudOptions;
@@ -63,7 +63,9 @@ pub struct CloudStore {
     remote: Arc<Remote>,
     /// For a store that is a folder: what remains there of uploads that were cut short.
     leftovers: Option<folder::FolderStore>,
+    /// Its threads, unless it uses a neighbour's.
     runtime: Option<Runtime>,
+    handle: Handle,
     fence: Option<Fence>,
     /// What uploads hold in memory.
     memory: Arc<StoreMemory>,
@@ -176,17 +178,7 @@ impl CloudStore {
 
     #[cfg(test)]
     fn over(objects: Arc<dyn object_store::ObjectStore>, name: String, prefix: String) -> Result<CloudStore> {
-        let counters = Arc::default();
-        CloudStore::over_remote(Remote {
-            objects,
-            light: None,
-            is_light_refused: AtomicBool::new(false),
-            name,
-            prefix,
-            is_volatile: false,
-            deletes_at_once: 1,
-            counters,
-        })
+        CloudStore::over_remote(Remote::plain(objects, name, prefix))
     }
 
     fn over_remote(remote: Remote) -> Result<CloudStore> {
@@ -196,17 +188,24 @@ impl CloudStore {
             .enable_all()
             .build()
             .map_err(|error| Error::from_io("cannot start threads for the object store", &error))?;
-        Ok(CloudStore {
+        let mut store = CloudStore::on(runtime.handle().clone(), remote);
+        store.runtime = Some(runtime);
+        Ok(store)
+    }
+
+    fn on(handle: Handle, remote: Remote) -> CloudStore {
+        CloudStore {
             remote: Arc::new(remote),
             leftovers: None,
-            runtime: Some(runtime),
+            runtime: None,
+            handle,
             fence: None,
             memory: StoreMemory::alone(),
             limiter: None,
             opening: None,
             unfinished: None,
             silent: Mutex::default(),
-        })
+        }
     }
 
     /// Claims the prefix for the volume that `claimant` speaks for, so that it may be changed.
@@ -245,8 +244,7 @@ impl CloudStore {
             Err(error) => return log::debug!("{error}"),
         };
         log::info!("{name}: {} uploads that were cut short are given up", begun.len());
-        let Some(runtime) = &self.runtime else { return };
-        runtime.spawn(async move {
+        self.handle.spawn(async move {
             for begun in begun {
                 counters.deletes.fetch_add(1, Ordering::Relaxed);
                 if let Err(error) = unfinished.abort(&begun).await {
@@ -275,15 +273,10 @@ impl CloudStore {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
-        match &self.runtime {
-            Some(runtime) => {
-                let task = runtime.spawn(request);
-                Box::pin(async move {
-                    task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was cut short: {error}"))))
-                })
-            }
-            None => Box::pin(std::future::ready(Err(Error::Unavailable("the object store is closed".into())))),
-        }
+        let task = self.handle.spawn(request);
+        Box::pin(async move {
+            task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was cut short: {error}"))))
+        })
     }
 
     /// Refuses unless this volume may change what is there.
@@ -313,6 +306,21 @@ async fn collect(answer: GetResult, wanted: u64) -> object_store::Result<Bytes> 
 }
 
 impl Remote {
+    /// With one client, and counters of its own.
+    fn plain(objects: Arc<dyn object_store::ObjectStore>, name: String, prefix: String) -> Remote {
+        let (is_light_refused, counters) = Default::default();
+        Remote {
+            objects,
+            light: None,
+            is_light_refused,
+            name,
+            prefix,
+            is_volatile: false,
+            deletes_at_once: 1,
+            counters,
+        }
+    }
+
     fn key(&self, rest: &str) -> Key {
         if self.prefix.is_empty() { Key::from(rest) } else { Key::from(format!("{}/{rest}", self.prefix)) }
     }
@@ -504,6 +512,21 @@ impl ObjectStore for CloudStore {
             }
             fence::remove(&remote).await
         })
+    }
+
+    fn address(&self) -> Option<String> {
+        self.remote.name.parse().ok().filter(StoreUrl::is_bucket).map(|url| url.to_string())
+    }
+
+    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let (own, other): (StoreUrl, StoreUrl) = (self.address()?.parse().ok()?, address.parse().ok()?);
+        // Behind `#` stands how it is coded.
+        if (own.provider, &own.bucket) != (other.provider, &other.bucket) || address.contains('#') {
+            return None;
+        }
+        let remote = Remote::plain(self.remote.objects.clone(), other.to_string(), other.prefix);
+        let remote = Remote { counters: self.remote.counters.clone(), ..remote };
+        Some(Arc::new(CloudStore::on(self.handle.clone(), remote)))
     }
 
     fn grain(&self) -> u64 {

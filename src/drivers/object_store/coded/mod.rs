@@ -140,6 +140,12 @@ impl CodedStore {
         })
     }
 
+    /// What its address has behind that of the store below: the mark of the key that hides names, if there is one.
+    fn coding(&self) -> String {
+        let mark = self.keys.as_ref().and_then(KeyRing::names_id).into_iter().flatten();
+        format!("#coded{}", mark.map(|byte| format!("{byte:02x}")).collect::<String>())
+    }
+
     fn inner_id(&self, id: BlobId) -> BlobId {
         self.names.as_ref().map_or(id, |names| names.hide(id))
     }
@@ -425,6 +431,15 @@ impl ObjectStore for CodedStore {
 
     fn release<'a>(&'a self) -> BoxFuture<'a, Result<()>> {
         self.inner.release()
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(self.inner.address()? + &self.coding())
+    }
+
+    fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let inner = self.inner.neighbour(address.strip_suffix(&self.coding())?)?;
+        Some(Arc::new(CodedStore::new(inner, self.compression, self.keys.clone(), &self.scratch).ok()?))
     }
 
     fn traffic(&self) -> Option<Traffic> {

@@ -150,7 +150,7 @@ fn a_snapshot_and_a_blob_arrive_whole_or_not_at_all() {
         let outcomes: Vec<_> = world.fake.snapshot.lock().iter().map(|end| end.clone().ok()).collect();
         assert_eq!(outcomes, [Some(total), None, None, Some(0)]);
 
-        let range = BlobRange { blob: BlobId(1), offset: 5, len: MAX_CHUNK as u64 + 3 };
+        let range = BlobRange { blob: BlobId(1), offset: 5, len: MAX_CHUNK as u64 + 3, at_hand: false };
         let pieces: Vec<_> = client.fetch_blob(range, LIMIT).await.unwrap().collect().await;
         assert_eq!(pieces.iter().map(|piece| piece.as_ref().unwrap().len()).collect::<Vec<_>>(), [MAX_CHUNK, 3]);
         let broken = BlobRange { blob: BlobId(2), ..range };

@@ -1,0 +1,134 @@
+//! Zones whose members have their content in buckets.
+
+use std::fs;
+use std::time::Instant;
+
+use rustix::process::Signal;
+
+use super::{FAILOVER, Node, Nodes, PATIENCE, errno, expect};
+use crate::failure::{Check, ensure, fail};
+use crate::lab::Lab;
+use crate::random::Random;
+use crate::scratch::Scratch;
+use crate::store::server::Server;
+use crate::tool::wait_until;
+
+/// Bytes of a file: several chunks, the last one short.
+const LEN: usize = 3_000_000;
+
+fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
+    let (url, endpoint) = (server.url(name), server.endpoint());
+    let store = ["--store", &url, "--endpoint", &endpoint, "--store-backup", "none"];
+    Node::made(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))
+}
+
+/// The first shares its directory with the others, who keep no copies.
+fn share(nodes: Vec<Node>) -> Check<Nodes> {
+    let Some((first, others)) = nodes.split_first() else { fail!("no nodes") };
+    fs::create_dir_all(&first.zone)?;
+    first.mount.program().arg("share").arg(&first.zone).args(["--replicas", "1"]).ok()?;
+    for node in others {
+        let invite = first.zone(&["invite", "zone"]).ok()?;
+        node.mount.program().arg("join").arg(invite.trim()).arg(&node.zone).ok()?;
+    }
+    Ok(Nodes(nodes))
+}
+
+/// Writes a file, which is an object of its own in its store then.
+fn stored(node: &Node, name: &str, seed: u64) -> Check<Vec<u8>> {
+    let bytes = Random::new(seed).bytes(LEN);
+    fs::write(node.path(name), &bytes)?;
+    node.mount.program().arg("flush").arg(node.mount.point()).ok()?;
+    Ok(bytes)
+}
+
+fn knows_of(node: &Node, objects: usize) -> Check {
+    wait_until(&format!("a member knows of {objects} objects"), PATIENCE, || {
+        Ok(node.zone(&["status", "zone"]).ok()?.contains(&format!("in buckets {objects} ")))
+    })
+}
+
+/// Members with the same bucket read there what nobody has on its disk, also without its writer; others ask the writer.
+pub fn shared(lab: &Lab) -> Check {
+    shared_with(lab, &[])
+}
+
+/// The same, compressed and encrypted.
+pub fn shared_coded(lab: &Lab) -> Check {
+    let key = format!("command:echo k:{}", "0f".repeat(32));
+    shared_with(lab, &["--store-compression", "lz4", "--store-key", &key])
+}
+
+fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let alice = in_bucket(lab, &server, "alice", coding)?;
+    fs::create_dir(&alice.zone)?;
+    stored(&alice, "damaged", 1)?;
+    let objects = server.blobs("alice")?;
+    let before = stored(&alice, "before", 2)?;
+    let mut nodes = share(vec![alice, in_bucket(lab, &server, "bob", coding)?, Node::new(lab, "carol")?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let (cached, evicted) = (stored(alice, "cached", 3)?, stored(alice, "evicted", 4)?);
+    knows_of(bob, server.blobs("alice")?.len())?;
+    let fetched = |node: &Node| node.mount.told("bytes_down");
+
+    expect(&bob.path("cached"), &cached)?;
+    ensure!(fetched(bob)? == 0, "the store was asked for what a member has cached");
+    let alice = nodes.at_mut(0)?;
+    alice.stop()?;
+    fs::remove_dir_all(alice.mount.data().join("cache"))?;
+    alice.mount.start()?;
+    nodes.agree()?;
+    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    expect(&bob.path("evicted"), &evicted)?;
+    let (by_alice, by_bob) = (fetched(alice)?, fetched(bob)?);
+    ensure!(by_alice == 0 && by_bob >= LEN as u64, "the writer has fetched {by_alice} bytes, the reader {by_bob}");
+    expect(&carol.path("evicted"), &evicted)?;
+
+    nodes.at_mut(0)?.mount.kill()?;
+    expect(&nodes.at(1)?.path("before"), &before)?;
+    let Some(object) = objects.first() else { fail!("no object") };
+    let sound = fs::read(object)?;
+    fs::write(object, sound.iter().zip(0..).map(|(byte, at)| byte ^ u8::from(at == 1000)).collect::<Vec<u8>>())?;
+    let read = errno(fs::read(nodes.at(1)?.path("damaged")).map(drop));
+    ensure!(read == Some(5), "a damaged object was read with {read:?}, not EIO");
+    fs::write(object, sound)?;
+    expect(&nodes.at(1)?.path("damaged"), &Random::new(1).bytes(LEN))?;
+
+    nodes.at_mut(0)?.mount.start()?;
+    for name in ["before", "cached", "evicted"] {
+        fs::remove_file(nodes.at(1)?.path(name))?;
+    }
+    knows_of(nodes.at(1)?, objects.len())?;
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// What others have written is read without a word to the reader's own store.
+pub fn own_store_away(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let nodes = share(vec![Node::new(lab, "alice")?, in_bucket(lab, &server, "bob", &[])?])?;
+    let bytes = stored(nodes.at(0)?, "file", 1)?;
+    server.signal(Signal::STOP)?;
+    let began = Instant::now();
+    expect(&nodes.at(1)?.path("file"), &bytes)?;
+    ensure!(began.elapsed() < FAILOVER, "reading took {:?}", began.elapsed());
+    server.signal(Signal::CONT)?;
+    nodes.finish()
+}
+
+/// A directory is shared whose content is in a store that its node alone has.
+pub fn added_store(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "folder")?;
+    let alice = Node::new(lab, "alice")?;
+    let url = format!("file://{}/store", scratch.path().display());
+    alice.mount.program().args(["store", "add", "disk", &url, "--mount"]).arg(alice.mount.point()).ok()?;
+    fs::create_dir(&alice.zone)?;
+    alice.mount.program().arg("place").arg(&alice.zone).arg("disk").ok()?;
+    let bytes = stored(&alice, "file", 1)?;
+    let nodes = share(vec![alice, Node::new(lab, "bob")?])?;
+    expect(&nodes.at(1)?.path("file"), &bytes)?;
+    nodes.finish()
+}
