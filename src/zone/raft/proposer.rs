@@ -31,7 +31,9 @@ const IN_FLIGHT: usize = 8;
 /// How long no leader is heard of before other members are asked for one: longer than it takes to elect one.
 const LOST: Duration = Duration::from_secs(3);
 /// How long commands wait for those on their way to return, so that more share the next entry.
-const GATHERING: Duration = Duration::from_millis(1);
+const GATHERING: Duration = Duration::from_millis(5);
+/// How long they then wait for the next commands of those who were just answered, where other members make entries, too.
+const RETURNING: Duration = Duration::from_millis(2);
 /// How often it is looked whether what was proposed is applied here, or will not be in time.
 const LOOK: Duration = Duration::from_millis(50);
 /// Most commands and bytes of one entry.
@@ -126,6 +128,8 @@ impl Proposer {
 
 async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
     let mut next = None;
+    // Proposals in the last entry, and where the log ended before it.
+    let (mut last, mut end) = (0, 0);
     loop {
         let first = match next.take() {
             Some(first) => first,
@@ -134,24 +138,36 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
                 None => return,
             },
         };
+        let has_waited = courier.turn.available_permits() == 0;
         // While it waits for its turn to be sent, others join it.
         let turn = tokio::time::timeout(GATHERING, courier.turn.clone().acquire_owned()).await;
         let Ok(place) = courier.places.clone().acquire_owned().await else { return };
         let mut bytes = first.bytes();
         let mut batch = vec![first];
+        // Callers fall into two groups, of which one works while the other is on its way. That is best for a member
+        // alone; beside others, the disks are busy anyway, and one entry for both groups halves their work.
+        let is_alone = courier.group.tail().end() <= end + 1;
+        let waiting = if has_waited { 1 + queue.len() } else { 0 };
+        let expected = if is_alone { 0 } else { last + waiting };
+        let until = tokio::time::Instant::now() + RETURNING;
         while batch.len() < BATCH_COMMANDS {
-            match queue.try_recv() {
-                Ok(more) if bytes + more.bytes() > BATCH_BYTES => {
+            let more = match batch.len() < expected {
+                true => tokio::time::timeout_at(until, queue.recv()).await.ok().flatten(),
+                false => queue.try_recv().ok(),
+            };
+            match more {
+                Some(more) if bytes + more.bytes() > BATCH_BYTES => {
                     next = Some(more);
                     break;
                 }
-                Ok(more) => {
+                Some(more) => {
                     bytes += more.bytes();
                     batch.push(more);
                 }
-                Err(_) => break,
+                None => break,
             }
         }
+        (last, end) = (batch.len(), courier.group.tail().end());
         let courier = courier.clone();
         tokio::spawn(async move {
             courier.deliver(batch, (turn, place)).await;

@@ -24,8 +24,10 @@ use crate::raft::messages::{Append, AppendReply, Link};
 pub const IDLE: Duration = Duration::from_secs(2);
 /// How long an append waits that has no entries.
 const COMMIT: Duration = Duration::from_millis(1);
-/// Entries that come within this time of one another will likely be followed by more.
+/// Entries that come within this time of one another will likely be followed by more, and for how long: those of
+/// several members come in bunches.
 const BUSY: Duration = Duration::from_millis(2);
+const STAYS_BUSY: Duration = Duration::from_millis(8);
 
 /// Why no more replies come.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,9 +98,9 @@ struct Course {
     end: Option<Position>,
     /// One without entries, and until when it waits.
     held: Option<(Append, Pin<Box<Sleep>>)>,
-    /// When entries were sent last, and whether others had been sent right before.
+    /// When entries were sent last, and when last right after others.
     last: Option<Instant>,
-    is_busy: bool,
+    close: Option<Instant>,
 }
 
 impl Course {
@@ -110,7 +112,8 @@ impl Course {
             let before = source.sent;
             source.unsent.push_back((before, held.previous));
         }
-        if self.is_busy && append.entries.is_empty() && append.previous.is_some() && append.previous == self.end {
+        let is_busy = self.last.zip(self.close).is_some_and(|(last, close)| last < close + STAYS_BUSY);
+        if is_busy && append.entries.is_empty() && append.previous.is_some() && append.previous == self.end {
             self.held = Some((append, Box::pin(tokio::time::sleep(COMMIT))));
             return None;
         }
@@ -121,7 +124,9 @@ impl Course {
         self.end = append.entries.last().map(|entry| entry.position).or(append.previous);
         if !append.entries.is_empty() {
             let now = Instant::now();
-            self.is_busy = self.last.is_some_and(|last| now < last + BUSY);
+            if self.last.is_some_and(|last| now < last + BUSY) {
+                self.close = Some(now);
+            }
             self.last = Some(now);
         }
         let mut source = self.source.lock();
@@ -250,7 +255,7 @@ async fn next_course(
         end: None,
         held: None,
         last: None,
-        is_busy: false,
+        close: None,
     };
     Some(match tokio::time::timeout(limit, link.replicate(course.boxed())).await {
         Ok(opened) => opened.map_err(Broken::Failed),
