@@ -31,13 +31,18 @@ pub struct Bench {
 impl Bench {
     /// A bench with a new volume, which is mounted.
     pub fn new(lab: &Lab) -> Check<Bench> {
+        Bench::with_arguments(lab, &[])
+    }
+
+    /// The same, with more arguments for the daemon.
+    pub fn with_arguments(lab: &Lab, more: &[&str]) -> Check<Bench> {
         let scratch = Scratch::new(&lab.scratch, "store")?;
         let server = Server::start(lab, &scratch)?;
         let proxy = Proxy::start(server.endpoint().trim_start_matches("http://").parse()?)?;
         let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
         let (url, endpoint) = (server.url(PREFIX), proxy.endpoint());
         let flags = ["--store", &url, "--endpoint", &endpoint, "--store-cache", LARGE_CACHE, "--store-fsync", "local"];
-        let mut mount = server.credentials(mount.with_arguments(&flags));
+        let mut mount = server.credentials(mount.with_arguments(&flags).with_arguments(more));
         mount.start()?;
         Ok(Bench { mount, proxy, server, scratch })
     }

@@ -93,6 +93,8 @@ pub struct Search {
     tries: u32,
     /// Bytes that had moved when they were last seen to, and when that was.
     moved: Option<(u64, u64)>,
+    /// [`SegmentStore::failed_tries`] then.
+    failed_tries: Option<u64>,
 }
 
 impl SegmentStore {
@@ -145,7 +147,9 @@ impl SegmentStore {
 
     /// Waits for room after a write was refused with `full`; returns when it is worth another try.
     pub(super) fn await_room(&self, search: &mut Search, full: Error) -> Result<()> {
-        search.moved.get_or_insert((self.room.moved.load(Ordering::Relaxed), self.now_ms()));
+        if search.moved.is_none() {
+            self.note_moved(search);
+        }
         if self.wake.wait_for_room(Duration::from_millis(self.config.full_wait_ms), self.now_ms()) {
             search.tries += 1;
             if search.tries <= TRIES {
@@ -164,13 +168,27 @@ impl SegmentStore {
         let (moved, now) = (self.room.moved.load(Ordering::Relaxed), self.now_ms());
         match search.moved {
             Some((before, since)) if before == moved => {
-                self.room.sending.load(Ordering::Relaxed) > 0 && now.saturating_sub(since) < STILL_MS
+                // A request to a bucket fails by itself once nothing moves; until then the line is only slow.
+                let is_slow = search.failed_tries.is_some() && search.failed_tries == self.failed_tries();
+                self.room.sending.load(Ordering::Relaxed) > 0 && (is_slow || now.saturating_sub(since) < STILL_MS)
             }
             // Whether or not another one is on its way just now.
             _ => {
-                search.moved = Some((moved, now));
+                self.note_moved(search);
                 true
             }
         }
+    }
+
+    fn note_moved(&self, search: &mut Search) {
+        search.moved = Some((self.room.moved.load(Ordering::Relaxed), self.now_ms()));
+        search.failed_tries = self.failed_tries();
+    }
+
+    /// Of all buckets that content waits for; `None` if there is no such one.
+    fn failed_tries(&self) -> Option<u64> {
+        let stores = self.mounts.all().into_iter();
+        let awaited = stores.filter(|store| store.objects.address().is_some() && self.unsealed_bytes_of(store.id) > 0);
+        awaited.filter_map(|store| Some(store.objects.traffic()?.failed_tries)).reduce(|all, failed| all + failed)
     }
 }
