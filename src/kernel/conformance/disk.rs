@@ -78,6 +78,9 @@ fn content(disk: &dyn Disk, dir: &Path) {
     assert!(matches!(file.read_at(&mut buf, 20_093), Err(Error::Corrupt(_))), "a read across the end");
     assert!(matches!(file.read_at(&mut buf, u64::MAX - 3), Err(Error::Corrupt(_) | Error::Io(_))));
     file.read_at(&mut [], 5).unwrap();
+    assert_eq!(file.read_new(4, 4094).unwrap(), b"over");
+    assert!(file.read_new(0, 5).unwrap().is_empty());
+    assert!(matches!(file.read_new(8, 20_093), Err(Error::Corrupt(_))), "a read across the end");
     file.start_writeback(0, 8192).unwrap();
     file.sync_data().unwrap();
     assert_eq!(read_all(&*disk.open(&dir.join("f")).unwrap()).len(), 20_100, "another handle sees the same file");
