@@ -24,14 +24,7 @@ fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Nod
 
 /// The first shares its directory with the others, who keep no copies.
 fn share(nodes: Vec<Node>) -> Check<Nodes> {
-    let Some((first, others)) = nodes.split_first() else { fail!("no nodes") };
-    fs::create_dir_all(&first.zone)?;
-    first.mount.program().arg("share").arg(&first.zone).args(["--replicas", "1"]).ok()?;
-    for node in others {
-        let invite = first.zone(&["invite", "zone"]).ok()?;
-        node.mount.program().arg("join").arg(invite.trim()).arg(&node.zone).ok()?;
-    }
-    Ok(Nodes(nodes))
+    Nodes::of(nodes, &["--replicas", "1"])
 }
 
 /// Writes a file, which is an object of its own in its store then.

@@ -8,6 +8,7 @@ mod buckets;
 mod certificates;
 mod closed;
 mod copies;
+mod far;
 mod fresh;
 mod hard;
 mod held;
@@ -17,6 +18,7 @@ mod life;
 mod locks;
 mod missing;
 mod nested;
+mod nodes;
 mod open;
 mod options;
 mod proof;
@@ -36,11 +38,9 @@ use std::time::{Duration, Instant};
 
 use crate::failure::{Check, During, ensure, fail};
 use crate::lab::Lab;
-use crate::mount::Mount;
-use crate::ports;
 use crate::report::Case;
-use crate::scratch::Scratch;
 use crate::tool::{Tool, wait_until};
+use nodes::{Node, Nodes};
 
 /// Within this a node that was away is up to date, and a zone has a leader again.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -59,6 +59,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("certificates renew themselves", certificates::renewed),
         Case::new("a zone is left, and destroyed for all", life::destroyed),
         Case::new("slow lines take their time", slow::lines),
+        Case::new("members far apart work together", far::apart),
         Case::new("a directory is shared, and joined elsewhere", shared),
         Case::new("of many that make a name one wins", exclusive),
         Case::new("programs work across nodes", programs),
@@ -117,142 +118,6 @@ pub fn cases() -> Vec<Case> {
     ];
     cases.extend(hard::cases());
     cases
-}
-
-/// A daemon with its mount.
-struct Node {
-    mount: Mount,
-    /// The zone's directory.
-    zone: PathBuf,
-    _scratch: Scratch,
-}
-
-/// Daemons of one zone.
-struct Nodes(Vec<Node>);
-
-impl Node {
-    fn new(lab: &Lab, name: &str) -> Check<Node> {
-        Node::made(lab, name, |mount| mount)
-    }
-
-    /// With a variable in its daemon's environment.
-    fn with_variable(lab: &Lab, name: &str, (key, value): (&str, &str)) -> Check<Node> {
-        Node::made(lab, name, |mount| mount.with_variable(key, value))
-    }
-
-    fn made(lab: &Lab, name: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
-        Node::at_address(lab, name, &ports::address()?, with)
-    }
-
-    fn at_address(lab: &Lab, name: &str, address: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
-        let scratch = Scratch::new(&lab.scratch, name)?;
-        let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&["--listen", address]);
-        let zone = mount.point().join("zone");
-        let mut node = Node { mount: with(mount), zone, _scratch: scratch };
-        node.mount.start()?;
-        Ok(node)
-    }
-
-    /// A program's word about zones, on this node's mount.
-    fn zone(&self, arguments: &[&str]) -> Tool {
-        self.mount.program().arg("zone").args(arguments).arg("--mount").arg(self.mount.point())
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.zone.join(name)
-    }
-
-    /// The state's sum, and up to which entry it goes.
-    fn digest(&self) -> Check<String> {
-        Ok(self.zone(&["digest", "zone"]).ok()?.trim().to_owned())
-    }
-
-    /// This node's id as a member.
-    fn member(&self) -> Check<String> {
-        let said = self.zone(&["status", "zone"]).ok()?;
-        let own = said.lines().find(|line| line.contains("this node"));
-        match own.and_then(|line| line.split_whitespace().nth(1)) {
-            Some(id) => Ok(id.to_owned()),
-            None => fail!("this node is no member: {said}"),
-        }
-    }
-
-    fn leads(&self) -> Check<bool> {
-        Ok(self.zone(&["ls"]).ok()?.contains("leader"))
-    }
-
-    /// Unmounts as a user does who has zones in the mount.
-    fn stop(&mut self) -> Check {
-        self.mount.program().arg("umount").arg(self.mount.point()).ok()?;
-        self.mount.ended()
-    }
-}
-
-impl Nodes {
-    /// A zone of so many nodes, with a file in it from before it was one.
-    fn new(lab: &Lab, count: usize) -> Check<Nodes> {
-        Nodes::made(lab, count, |mount| mount)
-    }
-
-    /// The same, of daemons that are made in some way.
-    fn made(lab: &Lab, count: usize, with: impl Fn(Mount) -> Mount) -> Check<Nodes> {
-        let names = ["alice", "bob", "carol"];
-        let nodes: Vec<Node> =
-            names.iter().take(count).map(|name| Node::made(lab, name, &with)).collect::<Check<_>>()?;
-        let (first, others) = nodes.split_first().ok_or_else(|| crate::failure::Stop::Failed("no nodes".into()))?;
-        fs::create_dir(&first.zone)?;
-        fs::write(first.path("before"), "from before")?;
-        // The kernel keeps the listing of the directory that the zone takes the place of.
-        ensure!(fs::read_dir(&first.zone)?.count() == 1, "the new directory has other files");
-        let mut invite = first.mount.program().arg("share").arg(&first.zone).ok()?;
-        for (place, node) in others.iter().enumerate() {
-            node.mount.program().arg("join").arg(invite.trim()).arg(&node.zone).ok()?;
-            if place + 1 < others.len() {
-                invite = node.zone(&["invite", "zone"]).ok()?;
-            }
-        }
-        Ok(Nodes(nodes))
-    }
-
-    /// All have the same state, once nothing more comes.
-    fn agree(&self) -> Check {
-        let mut last = Vec::new();
-        wait_until("all nodes have the same state", PATIENCE, || {
-            last = self.0.iter().map(Node::digest).collect::<Check<Vec<_>>>()?;
-            Ok(last.iter().all(|digest| Some(digest) == last.first()))
-        })
-        .during(format!("{last:?}"))
-    }
-
-    /// Unmounts all, the last first, and holds what is left against its rules.
-    fn finish(mut self) -> Check {
-        while let Some(mut node) = self.0.pop() {
-            node.stop()?;
-            node.mount.fsck()?;
-        }
-        Ok(())
-    }
-
-    fn at(&self, place: usize) -> Check<&Node> {
-        self.0.get(place).ok_or_else(|| crate::failure::Stop::Failed("no such node".into()))
-    }
-
-    fn at_mut(&mut self, place: usize) -> Check<&mut Node> {
-        self.0.get_mut(place).ok_or_else(|| crate::failure::Stop::Failed("no such node".into()))
-    }
-
-    fn leader(&self) -> Check<usize> {
-        let mut found = None;
-        wait_until("somebody leads", PATIENCE, || {
-            for (place, node) in self.0.iter().enumerate() {
-                if node.leads()? {
-                    found = Some(place);
-                }
-            }
-            Ok(found.is_some())
-        })?;
-        found.ok_or_else(|| crate::failure::Stop::Failed("nobody leads".into()))
-    }
 }
 
 fn expect(path: &Path, content: &[u8]) -> Check {

@@ -195,6 +195,8 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().connect())
+        // A task of its own: the channel stops where its caller gives up, as one that asks a far member for a vote does.
+        let connecting = tokio::spawn(self.clone().connect());
+        Box::pin(async move { connecting.await? })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long a call should take: longer than a way around the world, shorter than the time of an election.
-const TARGET: Duration = Duration::from_millis(400);
+const TARGET: Duration = Duration::from_millis(500);
 
 /// An amount that follows how long calls take.
 pub struct Pace {
@@ -51,8 +51,8 @@ mod tests {
         assert_eq!(settled(1e12), 1000);
         pace.took(1, Duration::from_millis(1));
         assert_eq!(pace.get(), 1000);
-        assert!((199..=200).contains(&settled(500.0)));
+        assert!((199..=200).contains(&settled(400.0)));
         assert_eq!(settled(1.0), 10);
-        assert!((199..=200).contains(&settled(500.0)));
+        assert!((199..=200).contains(&settled(400.0)));
     }
 }

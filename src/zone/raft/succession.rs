@@ -15,7 +15,7 @@ use super::entry::{MemberId, Membership, Position, Vote};
 use super::messages::{Links, TransferLeader, VoteRequest};
 
 /// How long members may take to say how far their logs are.
-const ASK: Duration = Duration::from_millis(300);
+const ASK: Duration = Duration::from_millis(400);
 
 /// A member that could take over; the greatest has the newest log, and of several with the same all who ask find the same one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -35,7 +35,8 @@ use crate::raft::tail::Tail;
 /// Times and sizes of a group.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// How often the leader tells that it is there.
+    /// How often the leader tells that it is there. The library waits no longer for the answer, so this is also the
+    /// longest round trip between members.
     pub heartbeat: Duration,
     /// How long a member waits for that before it stands itself: between once and twice this.
     pub election: Duration,
@@ -52,7 +53,7 @@ pub struct GroupConfig {
 impl Default for GroupConfig {
     fn default() -> Self {
         GroupConfig {
-            heartbeat: Duration::from_millis(200),
+            heartbeat: Duration::from_millis(400),
             election: Duration::from_millis(500),
             snapshot_entries: 20_000,
             keep_entries: 10_000,

@@ -63,7 +63,7 @@ fn failed(error: &Error) -> RPCError<TypeConfig> {
 
 impl LinkNetwork {
     fn timeout(&self, action: RPCTypes, option: &RPCOption) -> Timeout<TypeConfig> {
-        Timeout { action, id: self.me.0, target: self.target.0, timeout: option.soft_ttl() }
+        Timeout { action, id: self.me.0, target: self.target.0, timeout: option.hard_ttl() }
     }
 
     async fn within<T>(
@@ -72,7 +72,7 @@ impl LinkNetwork {
         option: &RPCOption,
         work: impl Future<Output = nexus_kernel::Result<T>>,
     ) -> Result<T, RPCError<TypeConfig>> {
-        match tokio::time::timeout(option.soft_ttl(), work).await {
+        match tokio::time::timeout(option.hard_ttl(), work).await {
             Ok(done) => done.map_err(|error| failed(&error)),
             Err(_) => Err(RPCError::Timeout(self.timeout(action, option))),
         }
@@ -167,7 +167,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
             append(&rpc)
         });
         let appends = appends.boxed();
-        let (link, limit) = (self.link.clone(), option.soft_ttl());
+        let (link, limit) = (self.link.clone(), option.hard_ttl());
         let timed_out = self.timeout(RPCTypes::AppendEntries, &option);
         let (pledges, target) = (self.pledges.clone(), self.target);
         let replies = courses::replies(link, appends, limit, courses::IDLE).then(move |reply| {
