@@ -48,18 +48,25 @@ pub enum WhenFull {
 pub struct Room {
     backlog: AtomicU64,
     waits: AtomicBool,
-    /// Bytes that were handed to stores.
+    /// Grows with the bytes that are handed to stores, and with each object that arrives.
     moved: Arc<AtomicU64>,
     /// Objects on their way to stores that are far away.
     sending: AtomicUsize,
 }
 
 /// An object on its way, until this is dropped.
-pub struct Sending<'a>(&'a AtomicUsize);
+pub struct Sending<'a>(&'a Room);
+
+impl Sending<'_> {
+    /// It is there, and its segment has made room. That counts as a move, however long ago its bytes were taken.
+    pub fn arrived(self) {
+        self.0.moved.fetch_add(1, Ordering::SeqCst);
+    }
+}
 
 impl Drop for Sending<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.sending.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -83,7 +90,7 @@ impl Room {
     /// An object is on its way.
     pub fn send(&self) -> Sending<'_> {
         self.sending.fetch_add(1, Ordering::Relaxed);
-        Sending(&self.sending)
+        Sending(self)
     }
 }
 
@@ -165,12 +172,15 @@ impl SegmentStore {
 
     /// Whether content is on its way to a store, which makes room as soon as it is there.
     fn is_moving(&self, search: &mut Search) -> bool {
-        let (moved, now) = (self.room.moved.load(Ordering::Relaxed), self.now_ms());
+        // In this order, so that an object that arrives just now is seen as one or the other.
+        let is_sending = self.room.sending.load(Ordering::SeqCst) > 0;
+        let (moved, now) = (self.room.moved.load(Ordering::SeqCst), self.now_ms());
         match search.moved {
             Some((before, since)) if before == moved => {
                 // A request to a bucket fails by itself once nothing moves; until then the line is only slow.
-                let is_slow = search.failed_tries.is_some() && search.failed_tries == self.failed_tries();
-                self.room.sending.load(Ordering::Relaxed) > 0 && (is_slow || now.saturating_sub(since) < STILL_MS)
+                let is_slow =
+                    search.failed_tries.is_some_and(|then| self.failed_tries().is_none_or(|tries| tries == then));
+                is_sending && (is_slow || now.saturating_sub(since) < STILL_MS)
             }
             // Whether or not another one is on its way just now.
             _ => {

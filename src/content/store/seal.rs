@@ -265,7 +265,6 @@ impl SegmentStore {
         }
         let sending = (!store.is_here()).then(|| self.room.send());
         let put = block_on(store.objects.put(blob, &mut source));
-        drop(sending);
         if matches!(put, Ok(()) | Err(Error::Exists)) {
             source.sum()?;
         }
@@ -284,6 +283,9 @@ impl SegmentStore {
         match store.is_here() {
             true => self.leave_segment(&*store.objects, segment, file)?,
             false => self.leave_for_good(&*store.objects, segment, file)?,
+        }
+        if let Some(sending) = sending {
+            sending.arrived();
         }
         reach("seal.moved");
         Ok(len)
