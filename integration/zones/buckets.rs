@@ -68,14 +68,21 @@ fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
 
     expect(&bob.path("cached"), &cached)?;
     ensure!(fetched(bob)? == 0, "the store was asked for what a member has cached");
+    nodes.at_mut(0)?.stop()?;
+    // Who has tried in vain pauses before it connects again, but not for a read.
+    for _ in 0..8 {
+        let read = errno(fs::read(nodes.at(2)?.path("cached")).map(drop));
+        ensure!(read == Some(5), "what nobody can give was read with {read:?}, not EIO");
+    }
     let alice = nodes.at_mut(0)?;
-    alice.stop()?;
     fs::remove_dir_all(alice.mount.data().join("cache"))?;
     alice.mount.start()?;
+    expect(&nodes.at(2)?.path("cached"), &cached)?;
     nodes.agree()?;
+    let by_then = fetched(nodes.at(0)?)?;
     let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
     expect(&bob.path("evicted"), &evicted)?;
-    let (by_alice, by_bob) = (fetched(alice)?, fetched(bob)?);
+    let (by_alice, by_bob) = (fetched(alice)? - by_then, fetched(bob)?);
     ensure!(by_alice == 0 && by_bob >= LEN as u64, "the writer has fetched {by_alice} bytes, the reader {by_bob}");
     expect(&carol.path("evicted"), &evicted)?;
 

@@ -125,6 +125,11 @@ impl PeerClient {
         self.target.is_gone().await
     }
 
+    /// Has the next call try to connect, however lately that has failed: for who has nobody else to ask.
+    pub fn end_pause(&self) {
+        self.target.end_pause();
+    }
+
     /// Where to look for it from the next connection on.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         self.target.set_addresses(addresses);

@@ -91,6 +91,11 @@ impl Target {
         }
     }
 
+    pub(super) fn end_pause(&self) {
+        let mut state = self.state.lock();
+        (state.connected, state.not_before) = (None, None);
+    }
+
     pub(super) async fn is_gone(&self) -> bool {
         let addresses = self.state.lock().addresses.clone();
         let refused = addresses.iter().map(|address| async move {

@@ -122,7 +122,7 @@ impl Sources {
         if let Some(bytes) = self.copy(&range).await {
             return Ok(bytes);
         }
-        let writers = self.writers.iter().map(|peer| self.ask(peer, &range, false, LAST).boxed());
+        let writers = self.writers.iter().map(|peer| self.insist(peer, &range).boxed());
         let mut asked: futures_util::stream::FuturesUnordered<_> = writers.collect();
         asked.push(self.stored(&range).boxed());
         let mut failed = Error::NotFound;
@@ -148,6 +148,12 @@ impl Sources {
             return Err(Error::Corrupt(format!("blob {blob:016x} in {address} is damaged behind byte {start}")));
         }
         Ok(bytes.slice(wanted))
+    }
+
+    /// Asks the writer, also if it was away a moment ago.
+    async fn insist(&self, writer: &Peer, range: &Range<u64>) -> Result<Bytes> {
+        writer.client.end_pause();
+        self.ask(writer, range, false, LAST).await
     }
 
     async fn ask(&self, peer: &Peer, range: &Range<u64>, at_hand: bool, limit: Duration) -> Result<Bytes> {
