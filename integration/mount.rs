@@ -3,14 +3,14 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
 use crate::failure::{Check, During, Stop, ensure, fail};
-use crate::tool::{Tool, wait_until};
+use crate::tool::{Tool, wait_until, without_credentials};
 use crate::transport::Transport;
 
 /// How long a daemon may take to answer, to recover and to end.
@@ -144,11 +144,11 @@ impl Mount {
         // Not by `ip netns exec`, which would hide the mount from all others.
         let mut command = match &self.network {
             Some(namespace) => {
-                let mut command = Command::new("nsenter");
+                let mut command = without_credentials("nsenter");
                 command.arg(format!("--net={}", namespace.display())).arg(&self.binary);
                 command
             }
-            None => Command::new(&self.binary),
+            None => without_credentials(&self.binary),
         };
         command.args(["mount", "-f", "--data"]).arg(&self.data).arg(&self.point);
         command.arg("-o").arg(match &self.options {

@@ -31,10 +31,21 @@ pub struct Ended {
     pub err: String,
 }
 
+/// A command that gets nothing of what whoever runs the tests has set for a cloud.
+pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|cloud| name.as_encoded_bytes().starts_with(cloud.as_bytes())) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 impl Tool {
     /// The program `name`, looked up in the path.
     pub fn new(name: impl AsRef<OsStr>) -> Tool {
-        let mut command = Command::new(name.as_ref());
+        let mut command = without_credentials(name.as_ref());
         command.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
         let name = Path::new(name.as_ref()).file_name().unwrap_or_default().to_string_lossy().into_owned();
         Tool { command, name, limit: Duration::from_secs(300), input: None }
