@@ -27,6 +27,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a flush can be cut short, and sending goes on", cut_short),
         Case::new("whoever waits for a silent server can be killed", killed),
         Case::new("who is killed before the daemon has its request waits for no server", killed_early),
+        Case::new("a program's timer does not end its fsync", timer),
     ]
 }
 
@@ -177,5 +178,20 @@ fn killed_early(lab: &Lab) -> Check {
     far.server.signal(Signal::CONT)?;
     far.flush(lab)?;
     far.expect("new", b"new")?;
+    far.finish()
+}
+
+/// Databases and git catch SIGALRM and SIGHUP, and go on. By the C library, as Python would call again after EINTR.
+fn timer(lab: &Lab) -> Check {
+    const PROGRAM: &str = "import ctypes, os, signal; f = os.open('new', os.O_CREAT | os.O_WRONLY)\n\
+        os.write(f, bytes(3 << 20)); signal.signal(signal.SIGALRM, lambda *_: None)\n\
+        signal.setitimer(signal.ITIMER_REAL, 0.05); assert ctypes.CDLL(None).fsync(f) == 0";
+    let far = Far::new(lab, "store")?;
+    far.mount
+        .program()
+        .args(["store", "set", "default", "--upload-limit", "1M", "--mount"])
+        .arg(far.mount.point())
+        .ok()?;
+    Tool::python(PROGRAM).within(far.mount.point()).ok()?;
     far.finish()
 }

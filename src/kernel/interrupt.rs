@@ -1,7 +1,8 @@
 //! Requests whose caller gives up. A request that waits for something far away, for minutes maybe, asks
 //! here whether anybody still waits for it: the process that made it got a signal that ends it.
 //!
-//! Other signals do not count: a program that catches one goes on, and most expect no EINTR of a file.
+//! Other signals do not count: a program that catches one goes on, and most expect no EINTR of a file. Only one that
+//! asks it to end does although it is caught, after a while: Python and dd catch Ctrl-C.
 //!
 //! INTERRUPT only makes that known sooner. Over io_uring the kernel sends none for a signal that comes before the
 //! daemon has taken the request (Linux 6.18), and it never tells of a second one: so who waits keeps looking.
@@ -29,6 +30,9 @@ const MOST_EARLY: usize = 64;
 const MOST_WORKS: usize = 128;
 /// SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGALRM and SIGTERM, as /proc writes sets of signals.
 const ENDING: u64 = 0x6107;
+/// SIGINT, SIGQUIT and SIGTERM, and how long a program that catches them still waits for its answer.
+const ASKING: u64 = 0x4006;
+const GRACE: Duration = Duration::from_secs(2);
 
 /// The requests of one session.
 #[derive(Default)]
@@ -48,6 +52,8 @@ struct Slot {
     caller: AtomicU32,
     /// The request whose caller got a signal.
     told: AtomicU64,
+    /// The request whose caller was asked to end, and when that was first seen.
+    asked: Mutex<Option<(u64, Instant)>>,
     thread: Thread,
     /// The session has ended.
     is_over: Arc<AtomicBool>,
@@ -83,6 +89,7 @@ impl Requests {
             request: AtomicU64::new(0),
             caller: AtomicU32::new(0),
             told: AtomicU64::new(0),
+            asked: Mutex::default(),
             thread: thread::current(),
             is_over: self.is_over.clone(),
         });
@@ -159,9 +166,18 @@ impl Slot {
         }
         // Without an INTERRUPT it may be a request that its thread does not wait for, as one of asynchronous I/O is.
         match fs::read_to_string(format!("/proc/{caller}/status")) {
-            Ok(status) => is_ending(&status) && (self.is_told() || is_held(&status)),
+            Ok(status) if self.is_told() || is_held(&status) => {
+                is_ending(&status) || pending(&status) & ASKING != 0 && self.has_had_grace()
+            }
+            Ok(_) => false,
             Err(error) => self.is_told() && error.kind() == std::io::ErrorKind::NotFound,
         }
+    }
+
+    fn has_had_grace(&self) -> bool {
+        let (request, mut asked) = (self.request.load(Ordering::SeqCst), self.asked.lock());
+        asked.take_if(|(earlier, _)| *earlier != request);
+        asked.get_or_insert_with(|| (request, Instant::now())).1.elapsed() >= GRACE
     }
 
     /// Waits until there is an outcome, for which this thread is unparked; `None` if the request is given up before.
@@ -183,8 +199,15 @@ impl Slot {
 
 /// Whether a thread has a signal before it that ends it, by its status in /proc.
 fn is_ending(status: &str) -> bool {
-    let set = |name| field(status, name).and_then(|set| u64::from_str_radix(set, 16).ok()).unwrap_or(0);
-    (set("SigPnd:") | set("ShdPnd:")) & !set("SigBlk:") & ENDING != 0
+    pending(status) & !signals(status, "SigCgt:") & ENDING != 0
+}
+
+fn pending(status: &str) -> u64 {
+    (signals(status, "SigPnd:") | signals(status, "ShdPnd:")) & !signals(status, "SigBlk:")
+}
+
+fn signals(status: &str, name: &str) -> u64 {
+    field(status, name).and_then(|set| u64::from_str_radix(set, 16).ok()).unwrap_or(0)
 }
 
 /// Whether it sleeps in spite of signals, as it does once one has found it waiting for an answer.
