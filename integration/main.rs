@@ -167,7 +167,7 @@ fn run(arguments: &Arguments) -> failure::Check<bool> {
         Suite::Storm => ("storm", storm::run(&lab, filter)),
         Suite::Programs => ("programs", report::run(&lab, &programs::cases(), filter)),
         Suite::Store => ("store", report::run_beside(&lab, &store::cases(), filter, store::LANES)),
-        Suite::Clouds => ("clouds", report::run(&lab, &clouds::cases(), filter)),
+        Suite::Clouds => ("clouds", report::run_beside(&lab, &clouds::cases(), filter, clouds::LANES)),
         Suite::Attach => ("attach", report::run_beside(&lab, &attach::cases(), filter, attach::LANES)),
         Suite::Zones => ("zones", report::run_beside(&lab, &zones::cases(), filter, zones::LANES)),
         Suite::History => {

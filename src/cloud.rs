@@ -300,7 +300,7 @@ pub fn bucket(place: &CloudPlace, limits: StoreLimits, memory: Arc<StoreMemory>,
     let options = CloudOptions { deadline: ATTACHED.0, silence: ATTACHED.1, ..options(place)? };
     let bucket = Bucket::open(&place.url, &options, Limiter::new(limits), memory).map_err(failed)?;
     if look {
-        bucket.page("", true, None, 1).map_err(failed)?;
+        bucket.check().map_err(failed)?;
     }
     Ok(bucket)
 }

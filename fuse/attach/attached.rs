@@ -1,6 +1,6 @@
-//! [`Attached`]: what looks at a bucket, and reads and writes its objects as files.
+//! [`Attached`]: what looks at a bucket, and reads its objects as files.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,21 +8,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nexus::cloud::{Bucket, ObjectInfo, ObjectsRead};
-use nexus_fuse_transport::{Attr, SetAttr, Time};
+use nexus_fuse_transport::{Attr, Time};
 use nexus_kernel::interrupt::Requests;
 use nexus_kernel::{Error, Result};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
-use super::files::Staged;
 use super::known::Order;
 use super::line::{Content, Line};
 use super::listing::Listing;
-use super::tree::{Found, ROOT, Tree};
-
-/// Pages that are looked through for one name.
-const LOOK_PAGES: usize = 20;
-/// Bytes of an object that are fetched at a time to be staged.
-const FETCH: u64 = 8 << 20;
+use super::tree::{Found, Node, ROOT, Tree};
+use super::turns::Turns;
 
 /// How a bucket is shown.
 #[derive(Clone, Debug)]
@@ -35,14 +30,15 @@ pub struct View {
     pub uid: u32,
     /// Which group's.
     pub gid: u32,
-    /// Where content is staged.
+    /// Where content is staged: a folder for this attachment alone.
     pub folder: PathBuf,
 }
 
 /// An open file.
 pub(super) struct Open {
     /// The object as it was at open(2): all that is read is of that state.
-    object: Option<ObjectInfo>,
+    object: ObjectInfo,
+    pub(super) writes: bool,
     content: OnceLock<Content>,
 }
 
@@ -57,8 +53,9 @@ pub struct Attached {
     pub(super) listings: Mutex<HashMap<u64, Arc<Mutex<Listing>>>>,
     /// Directories that this mount saw and that may have no object any more.
     pub(super) held: Mutex<HashSet<String>>,
-    /// Read by who stores under a name, written by who changes names.
-    pub(super) names: RwLock<()>,
+    /// The nodes that are kept, so that nobody has to look for them.
+    pub(super) kept: Mutex<BTreeSet<u64>>,
+    pub(super) turns: Turns,
     pub(super) requests: Requests,
     next: AtomicU64,
     began: SystemTime,
@@ -82,7 +79,8 @@ impl Attached {
             opens: Mutex::default(),
             listings: Mutex::default(),
             held: Mutex::default(),
-            names: RwLock::default(),
+            kept: Mutex::default(),
+            turns: Turns::default(),
             requests: Requests::default(),
             next: AtomicU64::new(1),
             began: SystemTime::now(),
@@ -109,24 +107,36 @@ impl Attached {
         if key.is_empty() {
             return Ok(Some(Found::Dir));
         }
-        let (mut token, mut file) = (None, None);
+        let page = self.line.page("", key, None)?;
+        // Keys like `key.1` come between the object and the directory, however many there are.
         let end = format!("{key}/");
-        for _ in 0..LOOK_PAGES {
-            let page = self.line.page("", key, token.take())?;
-            if page.prefixes.iter().any(|prefix| prefix == key) {
-                return Ok(Some(Found::Dir));
-            }
-            let is_past = page.objects.iter().any(|object| object.key > end);
-            file = file.or_else(|| page.objects.into_iter().find(|object| object.key == key));
-            token = page.next;
-            if token.is_none() || is_past {
-                break;
-            }
+        let is_past = page.objects.iter().map(|object| &object.key).chain(&page.prefixes).any(|other| *other > end);
+        let may_follow = page.next.is_some() && !is_past;
+        if page.prefixes.iter().any(|prefix| prefix == key) || may_follow && self.has_below(key, |_| true)? {
+            return Ok(Some(Found::Dir));
         }
+        let file = page.objects.into_iter().find(|object| object.key == key);
         if file.is_none() && self.held.lock().contains(key) {
             return Ok(Some(Found::Dir));
         }
         Ok(file.map(Found::File))
+    }
+
+    /// Whether there is an object below a directory that `counts`, or one that can't be shown.
+    pub(super) fn has_below(&self, dir: &str, counts: impl Fn(&ObjectInfo) -> bool) -> Result<bool> {
+        let (below, mut token) = (format!("{dir}/"), None);
+        loop {
+            let page = self.ask(|bucket| bucket.page(&below, false, token, 2))?;
+            let has = !page.odd.is_empty() || page.objects.iter().any(&counts);
+            token = page.next;
+            if has || token.is_none() {
+                return Ok(has);
+            }
+        }
+    }
+
+    pub(super) fn node(&self, id: u64) -> Result<Node> {
+        self.tree.lock().get(id).cloned().ok_or(Error::Stale)
     }
 
     pub(super) fn key_of(&self, node: u64) -> Result<String> {
@@ -139,7 +149,7 @@ impl Attached {
             return Err(Error::NameTooLong);
         }
         let name = std::str::from_utf8(name).map_err(|_| Error::Invalid)?;
-        if name.chars().any(char::is_control) {
+        if name.chars().any(|letter| letter.is_ascii_control()) {
             return Err(Error::Invalid);
         }
         Ok(join(&self.key_of(parent)?, name))
@@ -147,13 +157,7 @@ impl Attached {
 
     /// A node with content of its own is what it is here; else the bucket tells.
     pub(super) fn look(&self, key: &str) -> Result<Option<Found>> {
-        let local = {
-            let tree = self.tree.lock();
-            tree.id_of(key)
-                .and_then(|id| tree.get(id))
-                .filter(|node| node.staged.is_some())
-                .map(|node| node.found.clone())
-        };
+        let local = self.tree.lock().own(key).map(|node| node.found.clone());
         match local {
             Some(found) => Ok(Some(found)),
             None => self.find(key),
@@ -161,11 +165,9 @@ impl Attached {
     }
 
     /// The same as it was within the time that this is believed, and when.
-    fn seen(&self, key: &str) -> Result<Option<(Found, Instant)>> {
+    pub(super) fn seen(&self, key: &str) -> Result<Option<(Found, Instant)>> {
         let known = self.line.known.lock().get(key, self.view.refresh);
-        let is_staged = |id| self.tree.lock().get(id).is_some_and(|node| node.staged.is_some());
-        let id = self.tree.lock().id_of(key);
-        if known.is_some() && !id.is_some_and(is_staged) {
+        if known.is_some() && self.tree.lock().own(key).is_none() {
             return Ok(known);
         }
         let now = Instant::now();
@@ -175,7 +177,7 @@ impl Attached {
     /// How long the kernel may believe what it is told of a node.
     pub(super) fn ttl(&self, id: u64) -> Duration {
         let tree = self.tree.lock();
-        let seen = tree.get(id).filter(|node| node.staged.is_none()).and_then(|node| node.seen);
+        let seen = tree.get(id).filter(|node| !node.is_own()).and_then(|node| node.seen);
         self.view.refresh.saturating_sub(seen.map_or(Duration::ZERO, |seen| seen.elapsed()))
     }
 
@@ -185,16 +187,20 @@ impl Attached {
             Err(Error::Invalid) => return Ok(None),
             key => key?,
         };
-        match self.seen(&key)? {
-            Some((found, seen)) => {
-                let id = self.tree.lock().enter(&key, found, seen);
-                Ok(Some((id, self.attr(id)?)))
+        let asked = Instant::now();
+        let seen = self.seen(&key)?;
+        let mut tree = self.tree.lock();
+        let newer = || tree.get(tree.id_of(&key)?).filter(|node| node.is_newer_than(asked));
+        let Some((found, seen)) = seen.or_else(|| Some((newer()?.found.clone(), asked))) else {
+            // What somebody has opened to write to it is stored under this name all the same.
+            if tree.id_of(&key).and_then(|id| tree.get(id)).is_some_and(|node| node.writers == 0) {
+                tree.take_name(&key);
             }
-            None => {
-                self.tree.lock().take_name(&key);
-                Ok(None)
-            }
-        }
+            return Ok(None);
+        };
+        let id = tree.enter(&key, found, seen);
+        drop(tree);
+        Ok(Some((id, self.attr(id)?)))
     }
 
     /// GETATTR: as seen within the time that this is believed.
@@ -204,29 +210,28 @@ impl Attached {
     }
 
     fn refresh(&self, id: u64) -> Result<()> {
-        let node = self.tree.lock().get(id).cloned().ok_or(Error::Stale)?;
+        let node = self.node(id)?;
         let is_fresh = node.seen.is_some_and(|seen| seen.elapsed() < self.view.refresh);
-        if id == ROOT || node.gone || node.staged.is_some() || is_fresh {
+        if id == ROOT || node.gone || node.is_own() || is_fresh {
             return Ok(());
         }
         let (found, seen) = self.seen(&node.key)?.ok_or(Error::NotFound)?;
-        if (found == Found::Dir) != (node.found == Found::Dir) {
-            return Err(Error::Stale);
+        let mut tree = self.tree.lock();
+        if tree.id_of(&node.key) != Some(id) || tree.get_mut(id).is_some_and(|node| node.see(&found, seen)) {
+            return Ok(());
         }
-        if let Some(node) = self.tree.lock().get_mut(id) {
-            node.found = found;
-            node.seen = Some(seen);
-        }
-        Ok(())
+        // Who has it open stays with it, as with a file that another was renamed over.
+        tree.take_name(&node.key);
+        if node.opens > 0 { Ok(()) } else { Err(Error::Stale) }
     }
 
     /// Attributes as they are known here.
     pub(super) fn attr(&self, id: u64) -> Result<Attr> {
-        let node = self.tree.lock().get(id).cloned().ok_or(Error::Stale)?;
+        let node = self.node(id)?;
         let staged = node.staged.as_ref().map(|staged| staged.lock());
         let (mode, size, time) = match (&node.found, staged) {
             (Found::Dir, _) => (0o040_755, 0, time_of(self.began)),
-            (Found::File(_), Some(staged)) if staged.ready => (0o100_644, staged.len, time_of(staged.modified)),
+            (Found::File(_), Some(staged)) => (0o100_644, staged.len, time_of(staged.modified)),
             (Found::File(info), _) => (0o100_644, info.size, Time { sec: info.modified.0, nsec: info.modified.1 }),
         };
         Ok(Attr {
@@ -238,7 +243,8 @@ impl Attached {
             ctime: time,
             btime: time,
             mode,
-            nlink: if mode == 0o040_755 { 2 } else { 1 },
+            // Of a directory, 2 would tell programs that there are none in it.
+            nlink: 1,
             uid: self.view.uid,
             gid: self.view.gid,
             rdev: 0,
@@ -250,24 +256,35 @@ impl Attached {
     pub fn open(&self, id: u64, writes: bool) -> Result<u64> {
         if writes {
             self.writable()?;
-        }
-        self.refresh(id)?;
-        let mut object = None;
-        if let Some(node) = self.tree.lock().get_mut(id) {
-            node.opens += 1;
-            if let Found::File(info) = &node.found {
-                object = Some(info.clone());
+            // A change of its name goes on without a caller who was killed. The kernel looks the path up anew then.
+            if self.turns.wait_for_name(&self.node(id)?.key)? {
+                self.key_of(id)?;
             }
         }
+        // The same for a file that is gone elsewhere, which the caller may want to have made.
+        self.refresh(id).map_err(|error| if error == Error::NotFound { Error::Stale } else { error })?;
+        self.enter_open(id, writes)
+    }
+
+    /// Counts an open file, of the state that is known.
+    pub(super) fn enter_open(&self, id: u64, writes: bool) -> Result<u64> {
+        let object = {
+            let mut tree = self.tree.lock();
+            let node = tree.get_mut(id).filter(|node| !node.gone || node.writers > 0).ok_or(Error::Stale)?;
+            let Found::File(object) = node.found.clone() else { return Err(Error::IsDirectory) };
+            node.opens += 1;
+            node.writers += u32::from(writes);
+            object
+        };
         let handle = self.number();
-        self.opens.lock().insert(handle, Arc::new(Open { object, content: OnceLock::new() }));
+        self.opens.lock().insert(handle, Arc::new(Open { object, writes, content: OnceLock::new() }));
         Ok(handle)
     }
 
     /// Whether what the kernel has of an open file's content is of the state that was opened.
     pub fn has_pages(&self, id: u64, handle: u64) -> bool {
         let open = self.opens.lock().get(&handle).cloned();
-        let etag = open.and_then(|open| open.object.as_ref()?.etag.clone());
+        let etag = open.and_then(|open| open.object.etag.clone());
         let tree = self.tree.lock();
         etag.is_some() && tree.get(id).is_some_and(|node| node.staged.is_none() && node.pages_of == etag)
     }
@@ -284,15 +301,13 @@ impl Attached {
         };
         if let Some(staged) = staged {
             let staged = staged.lock();
-            if staged.ready {
-                let most = (out.len() as u64).min(staged.len.saturating_sub(offset)) as usize;
-                let room = out.get_mut(..most).unwrap_or_default();
-                staged.file.read_exact_at(room, offset).map_err(|error| Error::from_io("staged content", &error))?;
-                return Ok(most);
-            }
+            let most = (out.len() as u64).min(staged.len.saturating_sub(offset)) as usize;
+            let room = out.get_mut(..most).unwrap_or_default();
+            staged.file.read_exact_at(room, offset).map_err(|error| Error::from_io("staged content", &error))?;
+            return Ok(most);
         }
         let open = self.opens.lock().get(&handle).cloned().ok_or(Error::Stale)?;
-        let object = open.object.as_ref().ok_or(Error::Stale)?;
+        let object = &open.object;
         {
             let mut tree = self.tree.lock();
             let node = tree.get_mut(id).ok_or(Error::Stale)?;
@@ -319,18 +334,22 @@ impl Attached {
     fn content(&self, object: &ObjectInfo) -> Content {
         let (next, mine) = self.order.lock().read(object, &self.line.known.lock());
         for next in next {
-            let content = Content::new(&self.line, &next, &self.reads);
+            let content = self.content_of(&next);
             if !content.want() {
                 break;
             }
             // Bound, so that what is old goes without the lock.
             let _old = self.order.lock().keep(next, content);
         }
-        mine.unwrap_or_else(|| Content::new(&self.line, object, &self.reads))
+        mine.unwrap_or_else(|| self.content_of(object))
+    }
+
+    pub(super) fn content_of(&self, object: &ObjectInfo) -> Content {
+        Content::new(&self.line, object, &self.reads)
     }
 
     /// An object that is another one by now: the next open sees it.
-    fn changed(&self, id: u64, error: Error) -> Error {
+    pub(super) fn changed(&self, id: u64, error: Error) -> Error {
         if !matches!(error, Error::Conflict | Error::NotFound | Error::Exists) {
             return error;
         }
@@ -339,159 +358,6 @@ impl Attached {
             self.line.known.lock().changed(&node.key);
         }
         Error::Stale
-    }
-
-    /// Has the content of a file staged, with what the object has if it is to be kept.
-    pub(super) fn stage(&self, id: u64, keep: bool) -> Result<Arc<Mutex<Staged>>> {
-        self.writable()?;
-        loop {
-            let (staged, key, info) = {
-                let mut tree = self.tree.lock();
-                let node = tree.get_mut(id).ok_or(Error::Stale)?;
-                let Found::File(info) = node.found.clone() else { return Err(Error::IsDirectory) };
-                node.pages_of = None;
-                let staged = match &node.staged {
-                    Some(staged) => staged.clone(),
-                    None => {
-                        let staged = Arc::new(Mutex::new(Staged::new(&self.view.folder, true)?));
-                        node.staged.insert(staged).clone()
-                    }
-                };
-                (staged, node.key.clone(), info)
-            };
-            let mut guard = staged.lock();
-            if !guard.ready {
-                let now = self.tree.lock().get(id).and_then(|node| node.staged.clone());
-                if !now.is_some_and(|now| Arc::ptr_eq(&now, &staged)) {
-                    // Whoever fetched it meanwhile could not, and nobody would store what is written to it.
-                    continue;
-                }
-                if keep && let Err(error) = self.fetch(&key, &info, &mut guard) {
-                    if let Some(node) = self.tree.lock().get_mut(id) {
-                        node.staged = None;
-                    }
-                    return Err(self.changed(id, error));
-                }
-                guard.ready = true;
-            }
-            drop(guard);
-            return Ok(staged);
-        }
-    }
-
-    fn fetch(&self, key: &str, info: &ObjectInfo, staged: &mut Staged) -> Result<()> {
-        let mut at = 0;
-        while at < info.size {
-            let range = at..(at + FETCH).min(info.size);
-            let bytes = self.ask(|bucket| bucket.read(key, info.etag.clone(), range))?;
-            staged.file.write_all_at(&bytes, at).map_err(|error| Error::from_io("cannot stage content", &error))?;
-            at += bytes.len() as u64;
-        }
-        staged.len = info.size;
-        Ok(())
-    }
-
-    /// WRITE.
-    pub fn write(&self, id: u64, offset: u64, data: &[u8]) -> Result<u32> {
-        let staged = self.stage(id, true)?;
-        let mut staged = staged.lock();
-        let end = offset.checked_add(data.len() as u64).ok_or(Error::FileTooLarge)?;
-        staged.dirty = true;
-        staged.version += 1;
-        staged.file.write_all_at(data, offset).map_err(|error| Error::from_io("cannot stage content", &error))?;
-        staged.len = staged.len.max(end);
-        staged.modified = SystemTime::now();
-        Ok(data.len() as u32)
-    }
-
-    /// SETATTR: a size is set; modes and times are taken and have no effect; an owner must be
-    /// the one that all files have.
-    pub fn setattr(&self, id: u64, set: &SetAttr) -> Result<Attr> {
-        self.writable()?;
-        let (view, other) = (&self.view, |set: Option<u32>, is| set.is_some_and(|set| set != is && set != u32::MAX));
-        if other(set.uid, view.uid) || other(set.gid, view.gid) {
-            return Err(Error::NotPermitted);
-        }
-        if let Some(size) = set.size {
-            let staged = self.stage(id, size > 0)?;
-            {
-                let mut staged = staged.lock();
-                staged.file.set_len(size).map_err(|error| Error::from_io("cannot stage content", &error))?;
-                (staged.len, staged.dirty, staged.modified) = (size, true, SystemTime::now());
-                staged.version += 1;
-            }
-            if self.tree.lock().get(id).is_some_and(|node| node.opens == 0) {
-                let stored = self.commit(id);
-                // Or who closes the file next would store what this call did not.
-                self.unstage(id);
-                stored?;
-            }
-        }
-        self.getattr(id)
-    }
-
-    /// Stores what is staged, if it is not what the bucket has. FLUSH and FSYNC.
-    pub fn commit(&self, id: u64) -> Result<()> {
-        let _names = self.names.read();
-        self.commit_named(id)
-    }
-
-    /// The same, for who keeps names from being changed.
-    pub(super) fn commit_named(&self, id: u64) -> Result<()> {
-        let Some(node) = self.tree.lock().get(id).cloned() else { return Ok(()) };
-        let Some(shared) = node.staged.filter(|_| !node.gone) else { return Ok(()) };
-        let _storing = node.storing.lock();
-        let (file, len, version) = {
-            let staged = shared.lock();
-            if !staged.dirty {
-                return Ok(());
-            }
-            let file = staged.file.try_clone().map_err(|error| Error::from_io("staged content", &error))?;
-            (file, staged.len, staged.version)
-        };
-        // Not under the lock, so that others can look at the file meanwhile.
-        let etag = self.ask(|bucket| bucket.put(&node.key, &file, len, false));
-        self.line.known.lock().changed(&node.key);
-        let etag = etag?;
-        let mut staged = shared.lock();
-        staged.stored = true;
-        if staged.version != version {
-            // Who wrote meanwhile will store it again.
-            return Ok(());
-        }
-        staged.dirty = false;
-        let (size, modified) = (staged.len, time_of(staged.modified));
-        drop(staged);
-        if let Some(node) = self.tree.lock().get_mut(id) {
-            let modified = (modified.sec, modified.nsec);
-            node.found = Found::File(ObjectInfo { key: node.key.clone(), size, modified, etag });
-            node.seen = None;
-        }
-        Ok(())
-    }
-
-    /// Lets go of staged content, unless somebody has opened the file meanwhile, who may have written to it.
-    pub(super) fn unstage(&self, id: u64) {
-        if let Some(node) = self.tree.lock().get_mut(id).filter(|node| node.opens == 0) {
-            node.staged = None;
-        }
-    }
-
-    /// RELEASE. What was written through a map after the last close is stored now.
-    pub fn release(&self, id: u64, handle: u64) {
-        self.opens.lock().remove(&handle);
-        let last = self.tree.lock().get_mut(id).is_some_and(|node| {
-            node.opens = node.opens.saturating_sub(1);
-            node.opens == 0
-        });
-        if last {
-            if let Err(error) = self.commit(id) {
-                let key = self.key_of(id).unwrap_or_default();
-                log::error!("{key} is closed and its last changes are lost: they could not be stored: {error}");
-            }
-            self.unstage(id);
-            self.tree.lock().forget(id, 0);
-        }
     }
 }
 

@@ -2,16 +2,16 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use nexus::cloud::{ObjectInfo, PAGE_KEYS};
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
-use super::attached::Attached;
-use super::files::Staged;
+use super::attached::{Attached, time_of};
 use super::listing::{Listing, Row};
-use super::tree::Found;
+use super::tree::{Found, is_within};
+use super::turns::Work;
 
 /// Objects that a directory may have to be renamed here; beyond, mv(1) copies by itself.
 const MOST_RENAMED: usize = 10_000;
@@ -19,12 +19,14 @@ const MOST_RENAMED: usize = 10_000;
 const MOST_HELD: usize = 10_000;
 /// How often a rename copies anew what others store meanwhile.
 const MOST_COPIES: usize = 5;
+/// Objects of a directory that are copied or deleted at a time.
+const AT_ONCE: usize = 32;
 /// `RENAME_NOREPLACE`.
 const NOREPLACE: u32 = 1;
 
 impl Attached {
     /// Keeps a directory in mind that may have no object any more.
-    fn hold(&self, key: &str) {
+    pub(super) fn hold(&self, key: &str) {
         let mut held = self.held.lock();
         if !key.is_empty() && held.len() < MOST_HELD {
             held.insert(key.to_owned());
@@ -47,7 +49,7 @@ impl Attached {
         local.extend(held.into_iter().map(|name| Row { name, found: Found::Dir }));
         {
             let tree = self.tree.lock();
-            for (id, key) in tree.staged_below(&key) {
+            for (id, key) in tree.own_below(&key) {
                 if let (Some(name), Some(node)) = (below(&key), tree.get(id)) {
                     local.push(Row { name, found: node.found.clone() });
                 }
@@ -58,43 +60,51 @@ impl Attached {
         Ok(handle)
     }
 
-    /// CREATE and MKNOD. Answers the node, which counts a look-up.
-    pub fn create(&self, parent: u64, name: &[u8], exclusive: bool) -> Result<u64> {
+    /// MKNOD, and CREATE with O_EXCL, for which the kernel has just looked the name up. Answers the node, which counts
+    /// a look-up.
+    pub fn create_new(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
-        let key = self.child(parent, name)?;
-        match self.look(&key)? {
-            Some(_) if exclusive => return Err(Error::Exists),
-            Some(Found::Dir) => return Err(Error::IsDirectory),
-            Some(found) => return Ok(self.tree.lock().enter(&key, found, Instant::now())),
-            None => {}
+        let (_turn, [key]) = self.turns.take(Work::Store, || Ok([self.child(parent, name)?]))?;
+        if self.tree.lock().own(&key).is_some() {
+            return Err(Error::Exists);
         }
-        let mut staged = Staged::new(&self.view.folder, false)?;
-        let mut etag = None;
-        if exclusive {
-            let put = self.ask(|bucket| bucket.put(&key, &staged.file, 0, true));
-            self.line.known.lock().changed(&key);
-            etag = put?;
-            (staged.dirty, staged.stored) = (false, true);
+        let etag = self.ask(|bucket| bucket.create(&key));
+        self.line.known.lock().changed(&key);
+        Ok(self.tree.lock().enter(&key, Found::File(empty(&key, etag?)), Instant::now()))
+    }
+
+    /// Any other CREATE; answers node and handle. The kernel takes the file for new, and `cuts` nothing itself of one
+    /// that was stored elsewhere just now.
+    pub fn create(&self, parent: u64, name: &[u8], cuts: bool) -> Result<(u64, u64)> {
+        self.writable()?;
+        self.turns.wait_for_name(&self.child(parent, name)?)?;
+        let (key, asked) = (self.child(parent, name)?, Instant::now());
+        let found = self.look(&key)?;
+        if found == Some(Found::Dir) {
+            return Err(Error::IsDirectory);
         }
-        let now = super::attached::time_of(staged.modified);
-        let info = ObjectInfo { key: key.clone(), size: 0, modified: (now.sec, now.nsec), etag };
-        let mut tree = self.tree.lock();
-        let id = tree.enter(&key, Found::File(info), Instant::now());
-        if let Some(node) = tree.get_mut(id) {
-            node.staged = Some(Arc::new(Mutex::new(staged)));
-            node.pages_of = None;
+        let is_emptied = cuts || found.is_none();
+        let id = self.tree.lock().enter(&key, found.unwrap_or_else(|| Found::File(empty(&key, None))), asked);
+        let handle = self.enter_open(id, true)?;
+        if is_emptied && let Err(error) = self.cut(id, 0) {
+            self.release(id, handle);
+            self.tree.lock().forget(id, 1);
+            return Err(error);
         }
-        Ok(id)
+        Ok((id, handle))
     }
 
     /// MKDIR.
     pub fn mkdir(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
-        let key = self.child(parent, name)?;
+        let (_turn, [key]) = self.turns.take(Work::Store, || Ok([self.child(parent, name)?]))?;
         if self.look(&key)?.is_some() {
             return Err(Error::Exists);
         }
-        self.ask(|bucket| bucket.make_marker(&key))?;
+        if !self.ask(|bucket| bucket.make_marker(&key))? {
+            // Nothing else tells of it, however many are held.
+            self.held.lock().insert(key.clone());
+        }
         self.line.known.lock().changed(&key);
         self.hold(&key);
         Ok(self.tree.lock().enter(&key, Found::Dir, Instant::now()))
@@ -103,25 +113,24 @@ impl Attached {
     /// UNLINK.
     pub fn unlink(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
-        let key = self.child(parent, name)?;
-        match self.look(&key)? {
-            None => return Err(Error::NotFound),
-            Some(Found::Dir) => return Err(Error::IsDirectory),
-            Some(Found::File(_)) => {}
+        let (_turn, [key]) = self.turns.take(Work::Delete, || Ok([self.child(parent, name)?]))?;
+        if self.seen(&key)?.ok_or(Error::NotFound)?.0 == Found::Dir {
+            return Err(Error::IsDirectory);
         }
-        let _names = self.names.write();
         let deleted = self.ask(|bucket| bucket.delete(&key));
         self.line.known.lock().changed(&key);
         deleted?;
         self.tree.lock().take_name(&key);
         self.hold_parent(&key);
-        Ok(())
+        self.review_within(&key)
     }
 
     /// RMDIR.
     pub fn rmdir(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
         let key = self.child(parent, name)?;
+        self.check_unused(&key)?;
+        let (_turn, [key]) = self.turns.take(Work::Delete, || Ok([self.child(parent, name)?]))?;
         match self.find(&key)? {
             None => return Err(Error::NotFound),
             Some(Found::File(_)) => return Err(Error::NotDirectory),
@@ -137,14 +146,14 @@ impl Attached {
     }
 
     fn check_empty(&self, key: &str) -> Result<()> {
-        let below = format!("{key}/");
-        let page = self.ask(|bucket| bucket.page(&below, false, None, 2))?;
-        let is_held = self.held.lock().iter().any(|held| held.starts_with(&below));
-        let is_staged = !self.tree.lock().staged_below(key).is_empty();
-        if is_held || is_staged || page.objects.iter().any(|object| object.key != *key) {
-            return Err(Error::NotEmpty);
-        }
-        Ok(())
+        self.check_unused(key)?;
+        if self.has_below(key, |object| object.key != key)? { Err(Error::NotEmpty) } else { Ok(()) }
+    }
+
+    /// The same as far as this mount knows, which waits for no upload.
+    fn check_unused(&self, key: &str) -> Result<()> {
+        let is_held = self.held.lock().iter().any(|held| held != key && is_within(held, key));
+        if is_held || !self.tree.lock().own_below(key).is_empty() { Err(Error::NotEmpty) } else { Ok(()) }
     }
 
     /// RENAME and RENAME2.
@@ -153,9 +162,14 @@ impl Attached {
         if flags & !NOREPLACE != 0 {
             return Err(Error::Invalid);
         }
-        let _names = self.names.write();
-        let (from, to) = (self.child(parent, name)?, self.child(new_parent, new_name)?);
-        let source = self.look(&from)?.ok_or(Error::NotFound)?;
+        let keys = || Ok([self.child(parent, name)?, self.child(new_parent, new_name)?]);
+        let (_turn, [from, to]) = self.turns.take(Work::Rename, keys)?;
+        let (itself, below) = {
+            let tree = self.tree.lock();
+            (tree.id_of(&from), tree.own_below(&from))
+        };
+        below.into_iter().map(|(id, _)| id).chain(itself).try_for_each(|id| self.store(id, &|| true))?;
+        let source = self.find(&from)?.ok_or(Error::NotFound)?;
         let target = self.look(&to)?;
         if flags & NOREPLACE != 0 && target.is_some() {
             return Err(Error::Exists);
@@ -163,12 +177,12 @@ impl Attached {
         if from == to {
             return Ok(());
         }
-        let renamed = match (&source, target) {
+        let renamed = match (source, target) {
             (Found::File(_), Some(Found::Dir)) => Err(Error::IsDirectory),
             (Found::Dir, Some(Found::File(_))) => Err(Error::NotDirectory),
-            (Found::File(_), _) => self.rename_file(&from, &to),
+            (Found::File(object), _) => self.rename_file(&from, &to, object),
             (Found::Dir, target) => {
-                if to.strip_prefix(&from).is_some_and(|rest| rest.starts_with('/')) {
+                if is_within(&to, &from) {
                     return Err(Error::Invalid);
                 }
                 if target.is_some() {
@@ -181,25 +195,28 @@ impl Attached {
         renamed
     }
 
-    fn rename_file(&self, from: &str, to: &str) -> Result<()> {
-        let staged = self.tree.lock().id_of(from);
-        if let Some(id) = staged {
-            self.commit_named(id)?;
-        }
-        let mut copied = None;
+    fn rename_file(&self, from: &str, to: &str, mut object: ObjectInfo) -> Result<()> {
         for _ in 0..MOST_COPIES {
-            let state = self.find(from)?;
-            if copied.is_none() || state.is_some() && copied != state {
-                self.copy(from, to)?;
-                copied = state;
-                continue;
+            if !self.line.bucket.copies(object.size) {
+                return Err(Error::CrossZone);
             }
-            self.tree.lock().rename(from, to);
-            self.ask(|bucket| bucket.delete(from))?;
-            self.hold_parent(from);
-            return Ok(());
+            self.copy(from, to)?;
+            match self.find(from)? {
+                Some(Found::File(now)) if now != object => object = now,
+                _ => {
+                    self.renamed(from, to)?;
+                    return self.ask(|bucket| bucket.delete(from));
+                }
+            }
         }
         Err(Error::Stale)
+    }
+
+    fn renamed(&self, from: &str, to: &str) -> Result<()> {
+        self.tree.lock().rename(from, to);
+        self.line.known.lock().clear();
+        self.hold_parent(from);
+        self.review_within(to)
     }
 
     fn copy(&self, from: &str, to: &str) -> Result<()> {
@@ -214,12 +231,8 @@ impl Attached {
     /// Copies all, then deletes all: what breaks off leaves some of it under both names, and
     /// nothing under none. It is looked at once more in between, as others may have stored some anew.
     fn rename_dir(&self, from: &str, to: &str) -> Result<()> {
-        let staged = self.tree.lock().staged_below(from);
-        for (id, _) in staged {
-            self.commit_named(id)?;
-        }
         let renamed = |key: &str| format!("{to}{}", key.strip_prefix(from).unwrap_or_default());
-        let (mut copied, mut markers) = (HashMap::new(), HashSet::new());
+        let (mut copied, markers) = (HashMap::new(), Mutex::new(HashSet::new()));
         let mut is_settled = false;
         for _ in 0..MOST_COPIES {
             let objects = self.objects_below(from)?;
@@ -229,23 +242,22 @@ impl Attached {
             if is_settled {
                 break;
             }
-            for object in changed {
-                match self.copy(&object.key, &renamed(&object.key)) {
-                    // Listings tell of the marker of an empty directory as of an empty object.
-                    Err(Error::NotFound) if object.size == 0 => {
-                        self.ask(|bucket| bucket.make_marker(&renamed(&object.key)))?;
-                        markers.insert(object.key.clone());
-                    }
-                    copied => copied?,
+            side_by_side(&changed, |object| match self.copy(&object.key, &renamed(&object.key)) {
+                // Listings tell of the marker of an empty directory as of an empty object.
+                Err(Error::NotFound) if object.size == 0 => {
+                    markers.lock().insert(object.key.clone());
+                    self.hold(&renamed(&object.key));
+                    self.ask(|bucket| bucket.make_marker(&renamed(&object.key))).map(drop)
                 }
-                copied.insert(object.key.clone(), object);
-            }
+                copied => copied,
+            })?;
+            copied.extend(changed.into_iter().map(|object| (object.key.clone(), object)));
         }
         if !is_settled {
             return Err(Error::Stale);
         }
         self.ask(|bucket| bucket.make_marker(to))?;
-        self.tree.lock().rename(from, to);
+        self.renamed(from, to)?;
         {
             let mut held = self.held.lock();
             let below = format!("{from}/");
@@ -255,16 +267,11 @@ impl Attached {
             held.extend(new);
         }
         self.hold(to);
-        for key in copied.keys() {
-            if markers.contains(key) {
-                self.ask(|bucket| bucket.drop_marker(key))?;
-            } else {
-                self.ask(|bucket| bucket.delete(key))?;
-            }
-        }
-        self.ask(|bucket| bucket.drop_marker(from))?;
-        self.hold_parent(from);
-        Ok(())
+        let markers = markers.into_inner();
+        let files: Vec<_> = copied.keys().filter(|key| !markers.contains(*key)).collect();
+        side_by_side(&files, |key| self.ask(|bucket| bucket.delete(key)))?;
+        side_by_side(&Vec::from_iter(markers), |key| self.ask(|bucket| bucket.drop_marker(key)).map(drop))?;
+        self.ask(|bucket| bucket.drop_marker(from)).map(drop)
     }
 
     fn objects_below(&self, key: &str) -> Result<Vec<ObjectInfo>> {
@@ -272,8 +279,13 @@ impl Attached {
         let mut objects = Vec::new();
         loop {
             let page = self.ask(|bucket| bucket.page(&below, false, token.take(), PAGE_KEYS))?;
+            if let Some(odd) = page.odd.first() {
+                log::warn!("{key} is not renamed: the object {odd:?} would stay behind");
+                return Err(Error::NotPermitted);
+            }
+            let is_too_large = page.objects.iter().any(|object| !self.line.bucket.copies(object.size));
             objects.extend(page.objects.into_iter().filter(|object| object.key != *key));
-            if objects.len() > MOST_RENAMED {
+            if is_too_large || objects.len() > MOST_RENAMED {
                 return Err(Error::CrossZone);
             }
             token = page.next;
@@ -282,4 +294,28 @@ impl Attached {
             }
         }
     }
+}
+
+fn empty(key: &str, etag: Option<String>) -> ObjectInfo {
+    let now = time_of(SystemTime::now());
+    ObjectInfo { key: key.to_owned(), size: 0, modified: (now.sec, now.nsec), etag }
+}
+
+/// Does `work` for all items, several at a time; begins no more once one has failed.
+fn side_by_side<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    let left = Mutex::new(Ok(items.iter()));
+    let next = || left.lock().as_mut().ok()?.next();
+    let take_part = || {
+        if let Err(error) = std::iter::from_fn(next).try_for_each(&work) {
+            *left.lock() = Err(error);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..AT_ONCE.min(items.len()) {
+            // With fewer threads it only takes longer.
+            let _ = std::thread::Builder::new().name("nexus-rename".into()).spawn_scoped(scope, take_part);
+        }
+        take_part();
+    });
+    left.into_inner().map(drop)
 }

@@ -58,6 +58,9 @@ impl Listing {
 
     fn take(&mut self, number: usize, page: Page) {
         let mut rows: Vec<Row> = Vec::new();
+        for key in &page.odd {
+            log::warn!("{key:?} can't be a file name, and is not shown");
+        }
         let dirs: std::collections::HashSet<&String> = page.prefixes.iter().collect();
         let objects = page.objects.iter().filter(|object| {
             let hidden = dirs.contains(&object.key);

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -17,6 +18,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::attached::{Attached, View};
+use super::files::Staged;
+use super::served::Served;
 use crate::mount::table::mounts;
 use crate::mount::{self, MountOptions, Mounted, Unmount};
 
@@ -26,6 +29,9 @@ const MOST: usize = 64;
 /// An attachment, as it is remembered. Credentials are no part of it, at most the file that has them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Spec {
+    /// Names its folder in `staged/`.
+    #[serde(default = "Spec::new_number")]
+    pub number: u64,
     /// The directory, from the volume's root.
     pub path: PathBuf,
     /// Its inode number there, by which it is found after it or one above it was renamed; `None` in a zone.
@@ -50,6 +56,13 @@ pub struct Spec {
     /// What the bucket may be asked for.
     #[serde(default, skip_serializing_if = "SpecLimits::is_empty")]
     pub limits: SpecLimits,
+}
+
+impl Spec {
+    /// A number that no other attachment has.
+    pub fn new_number() -> u64 {
+        RandomState::new().hash_one(())
+    }
 }
 
 /// Limits of an attached bucket, as they are remembered.
@@ -87,7 +100,9 @@ impl From<SpecLimits> for StoreLimits {
 
 struct Active {
     spec: Spec,
-    mounted: Option<(Mounted, Arc<Attached>)>,
+    mounted: Option<Mounted>,
+    /// Outlives a mount that is taken away and comes back, as it may be storing files.
+    attached: Option<Arc<Attached>>,
 }
 
 /// An attachment, as it is now.
@@ -100,6 +115,8 @@ pub struct Listed {
     pub is_served: bool,
     /// What its bucket was asked for since it was mounted.
     pub traffic: Traffic,
+    /// Files that wait on this disk for the bucket.
+    pub waiting_files: usize,
 }
 
 /// All attachments of a daemon.
@@ -145,8 +162,8 @@ impl Attachments {
         let mut active = self.active.lock();
         let mut moved = false;
         let table = if active.is_empty() { Vec::new() } else { mounts().unwrap_or_default() };
-        for Active { spec, mounted } in active.iter_mut() {
-            let Some((mounted, _)) = mounted else { continue };
+        for Active { spec, mounted, .. } in active.iter_mut() {
+            let Some(mounted) = mounted else { continue };
             mounted.follow(&table, &self.root);
             if let Ok(path) = mounted.target().strip_prefix(&self.root)
                 && spec.path != self.subdir.join(path)
@@ -174,7 +191,15 @@ impl Attachments {
             }),
             Err(_) => Vec::new(),
         };
-        self.active.lock().extend(specs.into_iter().map(|spec| Active { spec: self.found(spec), mounted: None }));
+        let mut active = self.active.lock();
+        active.extend(specs.into_iter().map(|spec| Active { spec: self.found(spec), mounted: None, attached: None }));
+        // Those of older builds have got their numbers just now.
+        if !active.is_empty()
+            && let Err(problem) = self.save(&active)
+        {
+            log::warn!("{problem}");
+        }
+        drop(active);
         self.resume();
     }
 
@@ -198,9 +223,10 @@ impl Attachments {
         let spec = self.found(Spec { path: self.subdir.join(path), directory: None, ..spec });
         self.check_free(target, &spec.path)?;
         // Not under the lock: the bucket may be slow to answer, and two can't be mounted at one place.
-        let mounted = Some(self.mount(&spec, true)?);
+        let mut new = Active { spec, mounted: None, attached: None };
+        self.mount(&mut new, true).inspect_err(|_| self.clear(&new.spec))?;
         let mut active = self.active.lock();
-        active.push(Active { spec, mounted });
+        active.push(new);
         self.save(&active)
     }
 
@@ -216,12 +242,35 @@ impl Attachments {
         Ok(())
     }
 
-    fn mount(&self, spec: &Spec, look: bool) -> Result<(Mounted, Arc<Attached>), String> {
+    fn folder(&self, spec: &Spec) -> PathBuf {
+        self.data.join(format!("staged/{:016x}", spec.number))
+    }
+
+    fn clear(&self, spec: &Spec) {
+        let folder = self.folder(spec);
+        if folder.exists()
+            && let Err(error) = fs::remove_dir_all(&folder)
+        {
+            log::warn!("{} stays behind: {error}", folder.display());
+        }
+    }
+
+    fn mount(&self, active: &mut Active, look: bool) -> Result<(), String> {
+        let spec = &active.spec;
         let outside = || format!("{} is outside of what is mounted", spec.path.display());
         let target = self.target(spec).ok_or_else(outside)?;
         if !target.is_dir() {
             return Err(format!("{} is no directory: make it (mkdir), then attach", target.display()));
         }
+        let attached = active.attached.clone().map_or_else(|| self.open(spec, look), Ok)?;
+        let handler = Arc::new(Served(active.attached.insert(attached).clone()));
+        let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
+        let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &Attached::settings());
+        active.mounted = Some(mounted.map_err(|error| error.to_string())?);
+        Ok(())
+    }
+
+    fn open(&self, spec: &Spec, look: bool) -> Result<Arc<Attached>, String> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = CloudPlace {
@@ -235,7 +284,7 @@ impl Attachments {
         // A part of its own, so that one that does not answer holds up nobody who stores in another.
         let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), look);
         let bucket = bucket.map_err(|error| error.to_string())?;
-        let folder = self.data.join("staged");
+        let folder = self.folder(spec);
         fs::create_dir_all(&folder).map_err(|error| format!("{} can't be made: {error}", folder.display()))?;
         let view = View {
             refresh: Duration::from_secs(spec.refresh_sec),
@@ -244,10 +293,14 @@ impl Attachments {
             gid: rustix::process::getegid().as_raw(),
             folder,
         };
-        let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
-        let handler = Arc::new(Attached::new(bucket, view, reads));
-        let mounted = mount::serve_attached(&spec.url, &target, &options, handler.clone(), &Attached::settings());
-        mounted.map(|mounted| (mounted, handler)).map_err(|error| error.to_string())
+        let attached = Arc::new(Attached::new(bucket, view, reads));
+        let folder = attached.view.folder.display();
+        attached.take_up().map_err(|error| format!("what waits for it in {folder} can't be read: {error}"))?;
+        let weak = Arc::downgrade(&attached);
+        let storing =
+            std::thread::Builder::new().name("nexus-kept".into()).spawn(move || Attached::keep_storing(&weak));
+        storing.map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(attached)
     }
 
     fn reads(&self) -> nexus_kernel::Result<Arc<ObjectsRead>> {
@@ -272,15 +325,28 @@ impl Attachments {
         write().map_err(|error| format!("it is done now, but can't be remembered for the next mount: {error}"))
     }
 
-    /// Detaches what is attached at the absolute path `target`, and forgets it.
-    pub fn detach(&self, target: &Path) -> Result<(), String> {
+    /// Detaches what is attached at the absolute path `target`, and forgets it. Refuses while files wait for the
+    /// bucket, unless it is to `discard` them.
+    pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
         let mut active = self.active();
         let at = active.iter().position(|active| self.target(&active.spec).as_deref() == Some(target));
         let at = at.ok_or_else(|| format!("no bucket is attached at {}", target.display()))?;
-        if let Some((mounted, _)) = active.get(at).and_then(|active| active.mounted.as_ref()) {
+        let waiting = active.get(at).map_or(0, |active| Staged::count_in(&self.folder(&active.spec)));
+        if waiting > 0 && !discard {
+            return Err(format!(
+                "the bucket has not taken {waiting} of the files in {} yet: wait until `nexus-fuse status` tells of none, \
+                 or give them up with --discard",
+                target.display()
+            ));
+        }
+        if let Some(mounted) = active.get(at).and_then(|active| active.mounted.as_ref()) {
             mounted.unmount(Unmount::WhenIdle).map_err(|error| error.to_string())?;
         }
-        active.remove(at);
+        let gone = active.remove(at);
+        if let Some(attached) = &gone.attached {
+            attached.discard();
+        }
+        self.clear(&gone.spec);
         self.save(&active)
     }
 
@@ -288,7 +354,7 @@ impl Attachments {
     /// says so, and those that are gone are mounted again.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         let result = self.active().iter_mut().try_for_each(|active| {
-            if let Some((mounted, _)) = &active.mounted {
+            if let Some(mounted) = &active.mounted {
                 mounted.unmount(how).map_err(|error| error.to_string())?;
             }
             active.mounted = None;
@@ -304,9 +370,10 @@ impl Attachments {
     pub fn resume(&self) {
         let mut active = self.active.lock();
         let is_due = |active: &&mut Active| active.mounted.is_none() && self.target(&active.spec).is_some();
-        for Active { spec, mounted } in active.iter_mut().filter(is_due) {
-            let tried = self.mount(spec, false);
-            *mounted = tried.inspect_err(|why| log::warn!("{} is not attached: {why}", spec.url)).ok();
+        for active in active.iter_mut().filter(is_due) {
+            if let Err(why) = self.mount(active, false) {
+                log::warn!("{} is not attached: {why}", active.spec.url);
+            }
         }
     }
 
@@ -318,7 +385,7 @@ impl Attachments {
         let found = found.ok_or_else(|| format!("no bucket is attached at {}", target.display()))?;
         let limits = change.over(found.spec.limits.into());
         found.spec.limits = limits.into();
-        if let Some((_, attached)) = &found.mounted {
+        if let Some(attached) = &found.attached {
             attached.line.bucket.set_limits(limits);
         }
         self.save(&active)?;
@@ -331,12 +398,9 @@ impl Attachments {
             Some(Listed {
                 target: self.target(&active.spec)?,
                 spec: active.spec.clone(),
-                is_served: active.mounted.as_ref().is_some_and(|(mounted, _)| mounted.is_served()),
-                traffic: active
-                    .mounted
-                    .as_ref()
-                    .map(|(_, attached)| attached.line.bucket.traffic())
-                    .unwrap_or_default(),
+                is_served: active.mounted.as_ref().is_some_and(Mounted::is_served),
+                waiting_files: Staged::count_in(&self.folder(&active.spec)),
+                traffic: active.attached.as_ref().map(|attached| attached.line.bucket.traffic()).unwrap_or_default(),
             })
         };
         self.active().iter().filter_map(told).collect()

@@ -7,6 +7,7 @@
 mod attached;
 mod changes;
 mod files;
+mod kept;
 mod known;
 mod line;
 mod listing;
@@ -15,6 +16,8 @@ mod served;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod turns;
+mod writes;
 
 pub use attached::{Attached, View};
 pub use manager::{Attachments, Listed, Spec, SpecLimits};

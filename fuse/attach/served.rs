@@ -1,12 +1,13 @@
 //! An [`Attached`] bucket as a session serves it: requests unpacked, replies packed.
 
-use std::time::Instant;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_fuse_transport::abi::{fopen, init};
 use nexus_fuse_transport::{
     Answer, Bulk, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Opened, Operation, Settings,
 };
+use nexus_kernel::interrupt::let_go_on;
 use nexus_kernel::{Error, Result};
 
 use super::attached::{Attached, join};
@@ -15,13 +16,21 @@ use super::tree::Found;
 
 /// The extended attribute with an object's ETag.
 const ETAG: &[u8] = b"user.nexus.etag";
+/// The one with the bytes that are only on this disk, as the volume's own files have it.
+const PENDING: &[u8] = b"nexus.pending";
 const O_EXCL: u32 = 0o200;
+const O_TRUNC: u32 = 0o1000;
 const O_ACCMODE: u32 = 3;
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 const DIR: u32 = 0o040_000;
 /// Blocks that statfs(2) tells of: a bucket has no end.
 const BLOCKS: u64 = 1 << 40;
+
+type NameChange<T> = fn(&Attached, u64, &[u8]) -> Result<T>;
+
+/// What a session hands its requests to.
+pub struct Served(pub Arc<Attached>);
 
 impl Attached {
     /// What to ask of the kernel.
@@ -38,35 +47,58 @@ impl Attached {
         Ok(Entry { node: id, attr: self.attr(id)?, ttl: self.ttl(id) })
     }
 
-    fn answer(&self, header: &Header, operation: Operation<'_>) -> Result<Answer> {
+    /// Makes a change, which goes on if its caller is killed.
+    fn apart<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let fs = self.clone();
+        let_go_on(move || change(&fs)).unwrap_or(Err(Error::Interrupted))
+    }
+
+    /// The same for one of a name in a directory.
+    fn apart_at<T: Send + 'static>(self: &Arc<Self>, parent: u64, name: &[u8], change: NameChange<T>) -> Result<T> {
+        let name = name.to_vec();
+        self.apart(move |fs| change(fs, parent, &name))
+    }
+
+    /// FSYNC and FLUSH tell whether the bucket has the file; if not, it is kept before they return.
+    fn sync(self: &Arc<Self>, id: u64) -> Result<()> {
+        if !self.is_dirty(id) {
+            return Ok(());
+        }
+        self.apart(move |fs| fs.commit(id)).or_else(|error| self.keep(id, &error).and(Err(error)))
+    }
+
+    fn answer(self: &Arc<Self>, header: &Header, operation: Operation<'_>) -> Result<Answer> {
         let (node, ttl) = (header.node, self.view.refresh);
         let done = |()| Answer::Done;
+        let named = |name, change: NameChange<u64>| self.apart_at(node, name, change);
         match operation {
             Operation::Lookup { name } => Ok(match self.lookup(node, name)? {
                 Some((id, attr)) => Answer::Entry(Entry { node: id, attr, ttl: self.ttl(id) }),
                 None => Answer::Entry(Entry { ttl, ..Entry::default() }),
             }),
+            // For a read(2), which is of the state that was opened whatever the bucket has now.
+            Operation::Getattr { handle: Some(_) } => self.attr(node).map(|attr| Answer::Attr(attr, self.ttl(node))),
             Operation::Getattr { .. } => self.getattr(node).map(|attr| Answer::Attr(attr, self.ttl(node))),
             Operation::Statx { .. } => self.getattr(node).map(|attr| Answer::Statx(attr, self.ttl(node))),
-            Operation::Setattr(set) => self.setattr(node, &set).map(|attr| Answer::Attr(attr, ttl)),
+            Operation::Setattr(set) => self.apart(move |fs| fs.setattr(node, &set)).map(|attr| Answer::Attr(attr, ttl)),
             Operation::Mknod { mode, .. } if mode & S_IFMT != S_IFREG => Err(Error::NotPermitted),
-            Operation::Mknod { name, .. } => {
-                let id = self.create(node, name, true)?;
-                if let Some(node) = self.tree.lock().get_mut(id) {
-                    node.staged = None;
-                }
-                self.entry(id).map(Answer::Entry)
-            }
-            Operation::Mkdir { name, .. } => self.entry(self.mkdir(node, name)?).map(Answer::Entry),
+            Operation::Mknod { name, .. } => self.entry(named(name, Attached::create_new)?).map(Answer::Entry),
+            Operation::Mkdir { name, .. } => self.entry(named(name, Attached::mkdir)?).map(Answer::Entry),
             Operation::Create { name, flags, .. } => {
-                let id = self.create(node, name, flags & O_EXCL != 0)?;
-                let handle = self.open(id, true)?;
+                let (id, handle) = match flags & O_EXCL {
+                    0 => self.create(node, name, flags & O_TRUNC != 0)?,
+                    _ => named(name, Attached::create_new).and_then(|id| Ok((id, self.enter_open(id, true)?)))?,
+                };
                 Ok(Answer::Created(self.entry(id)?, Opened { handle, flags: 0 }))
             }
-            Operation::Unlink { name } => self.unlink(node, name).map(done),
-            Operation::Rmdir { name } => self.rmdir(node, name).map(done),
+            Operation::Unlink { name } => self.apart_at(node, name, Attached::unlink).map(done),
+            Operation::Rmdir { name } => self.apart_at(node, name, Attached::rmdir).map(done),
             Operation::Rename { name, new_parent, new_name, flags } => {
-                self.rename(node, name, new_parent, new_name, flags).map(done)
+                let (name, new_name) = (name.to_vec(), new_name.to_vec());
+                self.apart(move |fs| fs.rename(node, &name, new_parent, &new_name, flags)).map(done)
             }
             Operation::Open { flags, .. } => {
                 let handle = self.open(node, flags & O_ACCMODE != 0)?;
@@ -74,7 +106,11 @@ impl Attached {
                 Ok(Answer::Opened(Opened { handle, flags }))
             }
             Operation::Write { offset, data, .. } => self.write(node, offset, data).map(Answer::Written),
-            Operation::Flush { .. } | Operation::Fsync { .. } => self.commit(node).map(done),
+            // A reader does not publish, or wait for, what somebody else is half through.
+            Operation::Flush { handle, .. } if self.opens.lock().get(&handle).is_some_and(|open| !open.writes) => {
+                Ok(Answer::Done)
+            }
+            Operation::Flush { .. } | Operation::Fsync { .. } => self.sync(node).map(done),
             Operation::Release { handle, .. } => {
                 self.release(node, handle);
                 Ok(Answer::Done)
@@ -94,10 +130,12 @@ impl Attached {
                 bsize: 4096,
                 namelen: 255,
             })),
-            Operation::Getxattr { name, size } => match self.etag(node)? {
-                Some(etag) if name == ETAG => fit(etag.into(), size),
-                _ => Err(Error::NoAttribute),
-            },
+            Operation::Getxattr { name: ETAG, size } => fit(self.etag(node)?.ok_or(Error::NoAttribute)?.into(), size),
+            Operation::Getxattr { name: PENDING, size } => {
+                let bytes = if self.is_dirty(node) { self.attr(node)?.size } else { 0 };
+                fit(bytes.to_string().into(), size)
+            }
+            Operation::Getxattr { .. } => Err(Error::NoAttribute),
             Operation::Listxattr { size } => {
                 let list = self.etag(node)?.map(|_| [ETAG, b"\0"].concat()).unwrap_or_default();
                 fit(list.into(), size)
@@ -121,12 +159,10 @@ impl Attached {
 
     fn etag(&self, id: u64) -> Result<Option<String>> {
         self.getattr(id)?;
-        let tree = self.tree.lock();
-        let node = tree.get(id).filter(|node| node.staged.is_none());
-        Ok(node.and_then(|node| match &node.found {
-            Found::File(info) => info.etag.clone(),
-            Found::Dir => None,
-        }))
+        Ok(match self.node(id)?.found {
+            Found::File(info) if !self.is_dirty(id) => info.etag,
+            _ => None,
+        })
     }
 
     fn list(&self, node: u64, handle: u64, offset: u64, plus: bool, out: &mut [u8]) -> Result<usize> {
@@ -168,20 +204,16 @@ impl Attached {
         let mode = if row.found == Found::Dir { DIR } else { S_IFREG };
         let key = join(dir, &row.name);
         let line = |ino| ListingEntry { name: row.name.as_bytes(), ino, next, mode };
+        let ino = self.tree.lock().id_of(&key).unwrap_or(u64::MAX);
         if !plus {
-            let known = self.tree.lock().id_of(&key);
-            return Ok(reply.add(&line(known.unwrap_or(u64::MAX))));
+            return Ok(reply.add(&line(ino)));
         }
-        let id = {
-            // What a page told long ago is asked for again.
-            let known = self.line.known.lock().get(&key, self.view.refresh);
-            let now = Instant::now();
-            let seen = known.map_or(now.checked_sub(self.view.refresh).unwrap_or(now), |(_, seen)| seen);
-            let mut tree = self.tree.lock();
-            let staged = tree.id_of(&key).and_then(|id| tree.get(id)).filter(|node| node.staged.is_some());
-            let found = staged.map_or(row.found.clone(), |node| node.found.clone());
-            tree.enter(&key, found, seen)
+        let known = self.line.known.lock().get(&key, self.view.refresh);
+        let Some((found, seen)) = known else {
+            // The page is from long ago, or from before a change: the kernel asks if it wants to know more.
+            return Ok(reply.add_plus(&line(ino), &Entry::unknown(ino, mode)));
         };
+        let id = self.tree.lock().enter(&key, found, seen);
         let added = reply.add_plus(&line(id), &self.entry(id)?);
         if !added {
             self.tree.lock().forget(id, 1);
@@ -190,31 +222,31 @@ impl Attached {
     }
 }
 
-impl Handler for Attached {
+impl Handler for Served {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Answer {
-        let _at = self.requests.enter(header.unique, header.pid);
-        self.answer(header, operation).unwrap_or_else(|error| Answer::Error(failed(header, &error)))
+        let _at = self.0.requests.enter(header.unique, header.pid);
+        self.0.answer(header, operation).unwrap_or_else(|error| Answer::Error(failed(header, &error)))
     }
 
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> std::result::Result<usize, Errno> {
-        let _at = self.requests.enter(header.unique, header.pid);
+        let _at = self.0.requests.enter(header.unique, header.pid);
         let filled = match bulk {
-            Bulk::Read { handle, offset, .. } => self.read(header.node, handle, offset, out),
-            Bulk::Readdir { handle, offset, .. } => self.list(header.node, handle, offset, false, out),
-            Bulk::Readdirplus { handle, offset, .. } => self.list(header.node, handle, offset, true, out),
+            Bulk::Read { handle, offset, .. } => self.0.read(header.node, handle, offset, out),
+            Bulk::Readdir { handle, offset, .. } => self.0.list(header.node, handle, offset, false, out),
+            Bulk::Readdirplus { handle, offset, .. } => self.0.list(header.node, handle, offset, true, out),
         };
         filled.map_err(|error| failed(header, &error))
     }
 
     fn forget(&self, forgotten: &[Forget]) {
-        let mut tree = self.tree.lock();
+        let mut tree = self.0.tree.lock();
         for forget in forgotten {
             tree.forget(forget.node, forget.lookups);
         }
     }
 
     fn interrupt(&self, unique: u64) {
-        self.requests.interrupt(unique);
+        self.0.requests.interrupt(unique);
     }
 }
 

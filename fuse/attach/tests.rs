@@ -1,12 +1,10 @@
 //! An attached bucket in memory, through the operations that a mount would ask for.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus::cloud::{Bucket, ObjectsRead, TransferMemory};
 use nexus_fuse_transport::SetAttr;
 use nexus_kernel::Error;
-use parking_lot::Mutex;
 
 use super::attached::{Attached, View};
 use super::files::Staged;
@@ -19,12 +17,15 @@ fn attached(folder: &std::path::Path) -> Attached {
 }
 
 fn write(fs: &Attached, parent: u64, name: &str, content: &[u8]) -> u64 {
-    let id = fs.create(parent, name.as_bytes(), false).unwrap();
-    let handle = fs.open(id, true).unwrap();
+    let (id, handle) = fs.create(parent, name.as_bytes(), true).unwrap();
     fs.write(id, 0, content).unwrap();
     fs.commit(id).unwrap();
     fs.release(id, handle);
     id
+}
+
+fn named(fs: &Attached, name: &str) -> u64 {
+    fs.lookup(ROOT, name.as_bytes()).unwrap().unwrap().0
 }
 
 fn read(fs: &Attached, id: u64) -> Result<Vec<u8>, Error> {
@@ -45,7 +46,7 @@ fn files_are_written_read_renamed_and_deleted() {
     assert_eq!(read(&fs, id).unwrap(), b"content");
     assert_eq!(fs.getattr(id).unwrap().size, 7);
     assert_eq!(fs.rmdir(ROOT, b"d"), Err(Error::NotEmpty));
-    assert_eq!(fs.create(dir, b"f", true), Err(Error::Exists));
+    assert_eq!(fs.create_new(dir, b"f"), Err(Error::Exists));
     fs.setattr(id, &SetAttr { size: Some(3), ..SetAttr::default() }).unwrap();
     assert_eq!(read(&fs, id).unwrap(), b"con");
     write(&fs, dir, "g", b"g");
@@ -66,7 +67,7 @@ fn files_are_written_read_renamed_and_deleted() {
 fn change(fs: &Attached, folder: &std::path::Path, byte: u8, len: u64) {
     let other = folder.join("other");
     std::fs::write(&other, vec![byte; len as usize]).unwrap();
-    fs.line.bucket.put("f", &std::fs::File::open(&other).unwrap(), len, false).unwrap();
+    fs.line.bucket.put("f", &std::fs::File::open(&other).unwrap(), len, &|| true).unwrap();
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn what_others_store_during_a_rename_is_not_deleted() {
     let store = |key: &'static str, path: std::path::PathBuf| {
         std::fs::write(&path, "newer").unwrap();
         move |bucket: &Bucket| {
-            bucket.put(key, &std::fs::File::open(path).unwrap(), 5, false).unwrap();
+            bucket.put(key, &std::fs::File::open(path).unwrap(), 5, &|| true).unwrap();
         }
     };
     *fs.meanwhile.lock() = Some(Box::new(store("d/f", folder.path().join("other"))));
@@ -120,9 +121,9 @@ fn what_was_fetched_of_an_older_state_is_not_read_beside_a_newer_one() {
     let mut out = vec![0; 1000];
     assert_eq!(fs.read(id, older, 0, &mut out), Ok(1000));
     change(&fs, folder.path(), 2, 400_000);
-    let newer = fs.open(id, false).unwrap();
-    assert_eq!(fs.read(id, older, 1000, &mut out), Err(Error::Stale));
-    assert_eq!((fs.read(id, newer, 1000, &mut out), out[0]), (Ok(1000), 2));
+    assert_eq!(fs.open(id, false), Err(Error::Stale), "the kernel looks the name up anew");
+    assert_eq!(read(&fs, named(&fs, "f")).unwrap(), vec![2; 400_000]);
+    assert_eq!(fs.read(id, older, 300_000, &mut out), Err(Error::Stale));
 }
 
 #[test]
@@ -148,16 +149,17 @@ fn pages_are_kept_of_the_state_that_is_opened_alone() {
     assert!(fs.commit(id).is_err());
     fs.release(id, handle);
     *fs.line.failed.lock() = None;
-    assert_eq!([keeps(true), keeps(true)], [false, true], "what was written and is lost");
+    fs.store_kept().unwrap();
+    assert_eq!([keeps(true), keeps(true)], [false, true], "what was stored late");
 }
 
-/// The kernel asks for attributes each few seconds while a file is read.
+/// A file that is open for writing stays the same node.
 #[test]
 fn nor_does_it_once_its_new_state_was_looked_at() {
     let folder = tempfile::tempdir().unwrap();
     let fs = attached(folder.path());
     let id = write(&fs, ROOT, "f", &vec![1; 400_000]);
-    let handle = fs.open(id, false).unwrap();
+    let handle = fs.open(id, true).unwrap();
     let mut out = vec![0; 1000];
     assert_eq!(fs.read(id, handle, 0, &mut out), Ok(1000));
     change(&fs, folder.path(), 2, 500_000);
@@ -174,9 +176,9 @@ fn a_late_release_takes_nothing_from_who_has_opened_the_file_meanwhile() {
     let folder = tempfile::tempdir().unwrap();
     let fs = attached(folder.path());
     let id = write(&fs, ROOT, "f", b"first");
-    let handle = fs.open(id, true).unwrap();
+    let (earlier, handle) = (fs.open(id, true).unwrap(), fs.open(id, true).unwrap());
     fs.write(id, 0, b"other").unwrap();
-    fs.unstage(id);
+    fs.release(id, earlier);
     fs.commit(id).unwrap();
     fs.release(id, handle);
     assert_eq!(read(&fs, id).unwrap(), b"other");
@@ -188,17 +190,10 @@ fn what_is_written_behind_a_fetch_that_failed_is_stored() {
     let fs = attached(folder.path());
     let id = write(&fs, ROOT, "f", b"first");
     let handle = fs.open(id, true).unwrap();
-    let failing = Arc::new(Mutex::new(Staged::new(folder.path(), true).unwrap()));
-    fs.tree.lock().get_mut(id).unwrap().staged = Some(failing.clone());
-    std::thread::scope(|scope| {
-        let fetching = failing.lock();
-        let writer = scope.spawn(|| fs.write(id, 0, b"o"));
-        // Until it waits.
-        std::thread::sleep(Duration::from_millis(100));
-        fs.tree.lock().get_mut(id).unwrap().staged = None;
-        drop(fetching);
-        assert_eq!(writer.join().unwrap(), Ok(1));
-    });
+    *fs.line.failed.lock() = Some(Instant::now());
+    assert!(fs.write(id, 0, b"x").is_err());
+    *fs.line.failed.lock() = None;
+    assert_eq!(fs.write(id, 0, b"o"), Ok(1));
     fs.commit(id).unwrap();
     fs.release(id, handle);
     assert_eq!(read(&fs, id).unwrap(), b"oirst");
@@ -294,4 +289,64 @@ fn what_is_changed_here_is_known_at_once_and_elsewhere_in_time() {
     assert_eq!((size(&fs, b"f"), size(&fs, b"h")), (None, Some(7)));
     write(&fs, ROOT, "h", b"longer than before");
     assert_eq!(size(&fs, b"h"), Some(18));
+}
+
+#[test]
+fn a_reader_that_stays_hides_no_change_made_elsewhere() {
+    let folder = tempfile::tempdir().unwrap();
+    let fs = attached(folder.path());
+    let id = write(&fs, ROOT, "f", b"first");
+    let reader = fs.open(id, false).unwrap();
+    write(&fs, ROOT, "f", b"second");
+    assert_eq!(fs.getattr(id).unwrap().size, 6);
+    assert_eq!(fs.read(id, reader, 0, &mut [0; 9]), Ok(6), "what is written here is followed");
+    change(&fs, folder.path(), 2, 6);
+    assert_eq!(read(&fs, named(&fs, "f")).unwrap(), [2; 6]);
+}
+
+/// Replaces the file `f` while the bucket is away.
+fn write_unheard(fs: &Attached, content: &[u8]) {
+    let (id, handle) = fs.create(ROOT, b"f", true).unwrap();
+    fs.write(id, 0, content).unwrap();
+    *fs.line.failed.lock() = Some(Instant::now() + Duration::from_secs(1000));
+    fs.release(id, handle);
+    fs.tree.lock().forget(id, u64::MAX);
+    *fs.line.failed.lock() = None;
+    assert_eq!(Staged::count_in(&fs.view.folder), 1);
+}
+
+/// What the objects have, in the order of their keys, once nothing is kept any more.
+fn in_the_end(fs: &Attached) -> Vec<Vec<u8>> {
+    fs.store_kept().unwrap();
+    assert_eq!(Staged::count_in(&fs.view.folder), 0);
+    let objects = fs.line.bucket.page("", false, None, 9).unwrap().objects;
+    objects.iter().map(|object| fs.line.bucket.read(&object.key, None, 0..object.size).unwrap().into()).collect()
+}
+
+#[test]
+fn what_comes_late_replaces_only_what_it_was_meant_to() {
+    let folder = tempfile::tempdir().unwrap();
+    let fs = attached(folder.path());
+    write(&fs, ROOT, "f", b"first");
+    write_unheard(&fs, b"late");
+    assert_eq!(in_the_end(&fs), [b"late"]);
+    write_unheard(&fs, b"aab");
+    change(&fs, folder.path(), b'a', 2);
+    assert_eq!(in_the_end(&fs), [b"aab"], "an earlier try had arrived");
+    write_unheard(&fs, b"own");
+    change(&fs, folder.path(), b'x', 3);
+    assert_eq!(in_the_end(&fs), [b"xxx", b"own"]);
+}
+
+#[test]
+fn what_is_deleted_or_replaced_while_it_waits_does_not_come_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let fs = attached(folder.path());
+    write(&fs, ROOT, "g", b"other");
+    write_unheard(&fs, b"late");
+    fs.unlink(ROOT, b"f").unwrap();
+    write_unheard(&fs, b"later");
+    fs.rename(ROOT, b"g", ROOT, b"f", 0).unwrap();
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(in_the_end(&fs), [b"other"]);
 }

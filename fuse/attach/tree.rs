@@ -1,6 +1,6 @@
 //! The nodes that the kernel knows, by number and by key.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -32,10 +32,18 @@ pub struct Node {
     pub seen: Option<Instant>,
     /// Content that is not in the bucket yet, or may be changed.
     pub staged: Option<Arc<Mutex<Staged>>>,
-    /// Held by who stores it, so that the last content is the last one stored.
-    pub storing: Arc<Mutex<()>>,
+    /// Held by who stages it.
+    pub staging: Arc<Mutex<()>>,
     /// Open files.
     pub opens: u32,
+    /// Those of them that may write.
+    pub writers: u32,
+    /// Those that might, and whose content is being seen to as they end.
+    pub closing: u32,
+    /// Its content waits for the bucket.
+    pub is_kept: bool,
+    /// When it was last stored from here: what was asked for before may tell of what it replaced.
+    pub stored: Option<Instant>,
     /// The ETag of the state that the kernel has pages of, once it is certain that it has none of another one.
     pub pages_of: Option<String>,
     /// Its name was taken away.
@@ -46,11 +54,76 @@ pub struct Node {
 /// All of them.
 pub struct Tree {
     nodes: HashMap<u64, Node>,
-    by_key: HashMap<String, u64>,
+    by_key: BTreeMap<String, u64>,
     next: u64,
 }
 
+/// Whether `key` is `dir`, or below it.
+pub fn is_within(key: &str, dir: &str) -> bool {
+    key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
 impl Node {
+    fn new(key: &str, found: Found, seen: Option<Instant>) -> Node {
+        Node {
+            key: key.to_owned(),
+            found,
+            seen,
+            staged: None,
+            staging: Arc::default(),
+            opens: 0,
+            writers: 0,
+            closing: 0,
+            is_kept: false,
+            stored: None,
+            pages_of: None,
+            gone: false,
+            lookups: 1,
+        }
+    }
+
+    /// Whether it is what is staged here, whatever the bucket says. Not so once only readers are left.
+    pub fn is_own(&self) -> bool {
+        self.staged.is_some() && (self.writers + self.closing > 0 || self.is_kept)
+    }
+
+    /// Has content take the place of the object `base`.
+    pub fn stage(&mut self, base: ObjectInfo, staged: Staged) -> Arc<Mutex<Staged>> {
+        (self.found, self.pages_of) = (Found::File(base), None);
+        self.staged.insert(Arc::new(Mutex::new(staged))).clone()
+    }
+
+    /// Takes in what the bucket had at that time; `false` if that has to be another node: it is of another kind, or
+    /// those who read this one would find its pages among theirs.
+    pub fn see(&mut self, found: &Found, seen: Instant) -> bool {
+        if self.is_newer_than(seen) {
+            return true;
+        }
+        if (self.found == Found::Dir) != (*found == Found::Dir) {
+            return false;
+        }
+        let is_same = |now| if self.staged.is_some() { self.may_be(now) } else { self.is_as(now) };
+        if matches!(found, Found::File(now) if !is_same(now)) {
+            if self.opens > 0 && self.writers == 0 {
+                return false;
+            }
+            self.staged = None;
+        }
+        (self.found, self.seen) = (found.clone(), Some(seen));
+        true
+    }
+
+    /// Whether more is known of it here than the bucket told at that time.
+    pub fn is_newer_than(&self, seen: Instant) -> bool {
+        self.is_own() || self.stored.is_some_and(|stored| stored > seen)
+    }
+
+    /// Whether an object may be the one that was staged or stored here, whose time only the service knows.
+    pub fn may_be(&self, object: &ObjectInfo) -> bool {
+        let Found::File(known) = &self.found else { return false };
+        known.size == object.size && (object.etag.is_none() || known.etag == object.etag)
+    }
+
     /// Whether it is an object in the same state as this one.
     pub fn is_as(&self, object: &ObjectInfo) -> bool {
         let Found::File(now) = &self.found else { return false };
@@ -64,18 +137,8 @@ impl Node {
 impl Tree {
     /// Only the root.
     pub fn new() -> Tree {
-        let root = Node {
-            key: String::new(),
-            found: Found::Dir,
-            seen: None,
-            staged: None,
-            storing: Arc::default(),
-            opens: 0,
-            pages_of: None,
-            gone: false,
-            lookups: 1,
-        };
-        Tree { nodes: HashMap::from([(ROOT, root)]), by_key: HashMap::from([(String::new(), ROOT)]), next: ROOT + 1 }
+        let root = Node::new("", Found::Dir, None);
+        Tree { nodes: HashMap::from([(ROOT, root)]), by_key: BTreeMap::from([(String::new(), ROOT)]), next: ROOT + 1 }
     }
 
     /// The node of this number.
@@ -98,28 +161,15 @@ impl Tree {
     pub fn enter(&mut self, key: &str, found: Found, seen: Instant) -> u64 {
         let known = self.by_key.get(key).and_then(|id| Some((*id, self.nodes.get_mut(id)?)));
         if let Some((id, node)) = known
-            && (node.found == Found::Dir) == (found == Found::Dir)
+            && node.see(&found, seen)
         {
-            node.found = found;
-            node.seen = Some(seen);
             node.lookups += 1;
             return id;
         }
         self.take_name(key);
         let id = self.next;
         self.next += 1;
-        let node = Node {
-            key: key.to_owned(),
-            found,
-            seen: Some(seen),
-            staged: None,
-            storing: Arc::default(),
-            opens: 0,
-            pages_of: None,
-            gone: false,
-            lookups: 1,
-        };
-        self.nodes.insert(id, node);
+        self.nodes.insert(id, Node::new(key, found, Some(seen)));
         self.by_key.insert(key.to_owned(), id);
         id
     }
@@ -136,9 +186,7 @@ impl Tree {
     /// Gives `from`, and all below it, the keys that begin with `to`.
     pub fn rename(&mut self, from: &str, to: &str) {
         self.take_name(to);
-        let below = format!("{from}/");
-        let moved: Vec<String> =
-            self.by_key.keys().filter(|key| *key == from || key.starts_with(&below)).cloned().collect();
+        let moved: Vec<String> = self.below(from).map(|(key, _)| key.clone()).chain([from.to_owned()]).collect();
         for old in moved {
             let new = format!("{to}{}", old.strip_prefix(from).unwrap_or_default());
             if let Some(id) = self.by_key.remove(&old)
@@ -151,19 +199,31 @@ impl Tree {
         }
     }
 
-    /// Nodes below the directory `key` with content that is staged.
-    pub fn staged_below(&self, key: &str) -> Vec<(u64, String)> {
-        let below = if key.is_empty() { String::new() } else { format!("{key}/") };
-        let staged = |node: &&Node| node.staged.is_some() && !node.gone && node.key.starts_with(&below);
-        let ids = self.nodes.iter().filter(|(_, node)| staged(node));
-        ids.map(|(id, node)| (*id, node.key.clone())).collect()
+    fn below(&self, dir: &str) -> impl Iterator<Item = (&String, &u64)> {
+        let below = if dir.is_empty() { String::new() } else { format!("{dir}/") };
+        self.by_key.range(below.clone()..).take_while(move |(key, _)| key.starts_with(&below))
     }
 
-    /// Takes back look-ups; a node without any, and not open, goes.
+    /// The node of `key`, if it has content of its own.
+    pub fn own(&self, key: &str) -> Option<&Node> {
+        self.get(self.id_of(key)?).filter(|node| node.is_own())
+    }
+
+    /// Such nodes below the directory `key`.
+    pub fn own_below(&self, key: &str) -> Vec<(u64, String)> {
+        let own = self.below(key).filter(|(_, id)| self.get(**id).is_some_and(Node::is_own));
+        own.map(|(key, id)| (*id, key.clone())).collect()
+    }
+
+    /// Takes back look-ups; content that is neither open nor kept goes, and without any so does the node.
     pub fn forget(&mut self, id: u64, lookups: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.lookups = node.lookups.saturating_sub(lookups);
-        if id != ROOT && node.lookups == 0 && node.opens == 0 {
+        if node.opens > 0 || node.is_kept {
+            return;
+        }
+        node.staged = None;
+        if id != ROOT && node.lookups == 0 {
             if self.by_key.get(&node.key) == Some(&id) {
                 self.by_key.remove(&node.key);
             }

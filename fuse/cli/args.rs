@@ -473,6 +473,9 @@ pub struct AttachArgs {
 pub struct DetachArgs {
     /// Where the bucket is attached
     pub target: PathBuf,
+    /// Give up changes that the bucket has not taken yet
+    #[arg(long)]
+    pub discard: bool,
 }
 
 /// Arguments of `flush`.

@@ -17,6 +17,7 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
     let place = &args.place;
     let credentials = place.credentials()?;
     let spec = Spec {
+        number: Spec::new_number(),
         path: PathBuf::new(),
         directory: None,
         url: place.url.to_string(),
@@ -33,9 +34,9 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
 }
 
 /// Detaches what is attached at `target`; answers what to print.
-pub fn detach(target: &Path) -> Result<String, String> {
+pub fn detach(target: &Path, discard: bool) -> Result<String, String> {
     let target = absolute(target)?;
-    ask(&target, &Request::Detach { target: target.clone() })?;
+    ask(&target, &Request::Detach { target: target.clone(), discard })?;
     Ok(format!("{} is detached; the bucket is as it was", target.display()))
 }
 

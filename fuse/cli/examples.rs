@@ -210,8 +210,9 @@ Examples:
   nexus-fuse attach s3://theirs /mnt/nexus/theirs --credentials-file /etc/nexus/theirs --profile work
 
 Each object is a file, each common prefix a directory, for reading and writing. Files are stored
-whole, at close and at fsync; what close returns tells whether that worked. There are no links,
-and files have no owners or permissions of their own. docs/attach.md tells what else is different.
+whole, at close and at fsync; what close returns tells whether that worked. If the bucket is away,
+they wait on this disk, and are stored when it is back. There are no links, and files have no
+owners or permissions of their own. docs/attach.md tells what else is different.
 
 The attachment comes back at every mount until you `detach` it. Credentials are those that the
 daemon had when the volume was mounted (see `mount --help`), or those in the file that

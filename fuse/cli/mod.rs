@@ -104,7 +104,7 @@ fn run_command(command: &Command) -> ExitCode {
         Command::Du(args) => exit(cache::du(args).map(|text| print(&text)), 1),
         Command::Migrate(args) => exit(place::migrate(args).map(|text| print(&text)), 1),
         Command::Attach(args) => exit(attach::attach(args).map(|text| print(&text)), 1),
-        Command::Detach(args) => exit(attach::detach(&args.target).map(|text| print(&text)), 1),
+        Command::Detach(args) => exit(attach::detach(&args.target, args.discard).map(|text| print(&text)), 1),
         Command::Share(args) => exit(zone::share(args).map(|text| print(&text)), 1),
         Command::Join(args) => exit(zone::join(args).map(|text| print(&text)), 1),
         Command::Zone { command } => exit(zone::run(command).map(|text| print(&text)), 1),

@@ -169,6 +169,13 @@ fn describe_running(status: &Status) -> String {
         let read_only = if attached.read_only { ", read-only" } else { "" };
         let missing = if attached.mounted { "" } else { ", NOT MOUNTED (see the log)" };
         let _ = writeln!(out, "  attached   {} at {}{read_only}{missing}", attached.url, attached.target.display());
+        if attached.waiting_files > 0 {
+            let _ = writeln!(
+                out,
+                "  waiting    {} of its files, on this disk until the bucket takes them",
+                attached.waiting_files
+            );
+        }
         if let Some(limits) = super::store::limits_of(attached.limits) {
             let _ = writeln!(out, "    limits   {limits}");
         }

@@ -7,7 +7,7 @@ use nexus::config::ByteSize;
 use nexus::folder::{DataFolder, Layout};
 
 use super::{find, flush};
-use crate::control::{ControlError, Request};
+use crate::control::{ControlError, Reply, Request};
 use crate::mount::{self, Unmount};
 
 /// How long a daemon may take to close its volume before the command stops waiting.
@@ -34,13 +34,28 @@ pub fn send_all(target: &Path) -> Result<(), String> {
             break;
         }
     }
-    Ok(())
+    match waiting_files(&volume) {
+        0 => Ok(()),
+        files => Err(format!(
+            "attached buckets have not taken {files} of their files yet (see `nexus-fuse status`); {} stays mounted",
+            target.display()
+        )),
+    }
+}
+
+/// Files that wait for attached buckets.
+fn waiting_files(volume: &find::Volume) -> usize {
+    match volume.ask(&Request::Status, STATUS_PATIENCE) {
+        Ok(Reply::Status(status)) => status.attachments.iter().map(|attached| attached.waiting_files).sum(),
+        _ => 0,
+    }
 }
 
 /// Unmounts `target`, and waits until its daemon has closed the volume.
 pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
     let volume = find::by_mount_point(target)?;
     let waiting = volume.as_ref().and_then(flush::waiting_bytes).unwrap_or(0);
+    let files = volume.as_ref().map_or(0, waiting_files);
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
     // Who has it now; somebody who can't be asked for belongs to another user.
@@ -60,6 +75,12 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
             "nexus-fuse: {} are only on this disk so far; they go to the store when the volume is mounted again \
              (nexus-fuse umount --wait sends them first)",
             ByteSize(waiting)
+        );
+    }
+    if files > 0 {
+        eprintln!(
+            "nexus-fuse: attached buckets have not taken {files} of their files yet; these are safe on this disk, and are \
+             stored when the volume is mounted again"
         );
     }
     match (data, holder, how) {

@@ -155,6 +155,9 @@ pub enum Request {
     Detach {
         /// The directory.
         target: PathBuf,
+        /// Files that wait for the bucket are given up.
+        #[serde(default)]
+        discard: bool,
     },
     /// Take all attached buckets away, for the mount is about to go; they stay remembered.
     Suspend {
@@ -426,6 +429,9 @@ pub struct AttachmentStatus {
     pub read_only: bool,
     /// Whether it is mounted there.
     pub mounted: bool,
+    /// Files that wait on this disk for the bucket.
+    #[serde(default)]
+    pub waiting_files: usize,
     /// What the bucket may be asked for, where there is a limit.
     #[serde(default, skip_serializing_if = "crate::attach::SpecLimits::is_empty")]
     pub limits: crate::attach::SpecLimits,

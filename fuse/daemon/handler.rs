@@ -107,6 +107,7 @@ impl DaemonHandler {
             url: found.spec.url,
             read_only: found.spec.read_only,
             mounted: found.is_served,
+            waiting_files: found.waiting_files,
             limits: found.spec.limits,
         };
         self.attachments.list().into_iter().map(told).collect()
@@ -262,7 +263,7 @@ impl Handler for DaemonHandler {
                 let limits = self.attachments.set_limits(&target, limits_change(&limits)?)?;
                 Ok(Reply::Limits { limits })
             }
-            Request::Detach { target } => self.attachments.detach(&target).map(|()| Reply::Done),
+            Request::Detach { target, discard } => self.attachments.detach(&target, discard).map(|()| Reply::Done),
             Request::Suspend { lazy } => {
                 let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
                 self.suspend(how).map(|()| Reply::Done)

@@ -1,6 +1,8 @@
 //! An existing bucket, in a real S3 server, as files on a living mount: what is done on either
 //! side is seen on the other; the server is away; the daemon is killed.
 
+mod waiting;
+
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -25,7 +27,8 @@ pub const LANES: usize = 3;
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
-    vec![
+    let mut cases = waiting::cases();
+    cases.extend([
         Case::new("what is done here is done there", here_and_there),
         Case::new("changes made elsewhere are seen", elsewhere),
         Case::new("trees and large files come over whole", copies),
@@ -38,7 +41,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("attachments come back after SIGKILL", killed),
         Case::new("attachments stay with their directories", moved),
         Case::new("a thousand and more objects are listed", many),
-    ]
+    ]);
+    cases
 }
 
 /// A volume with a bucket attached at `data`.
@@ -475,5 +479,10 @@ fn many(lab: &Lab) -> Check {
     wait_until("the directory is seen", PATIENCE, || Ok(bench.here("many").exists()))?;
     let listed = names(&bench.here("many"))?;
     ensure!(listed == names(&bench.there("many"))?, "{} names of {FILES} are listed", listed.len());
+    // Listings have all of these before the directory `log`.
+    (0..1100).try_for_each(|i| fs::write(bench.there(&format!("log.{i}")), ""))?;
+    fs::create_dir(bench.there("log"))?;
+    fs::write(bench.there("log/a"), "a")?;
+    expect(&bench.here("log/a"), b"a")?;
     bench.finish()
 }

@@ -1,6 +1,6 @@
-"""Makes a bucket, deletes an object or tells the objects' names, in a server that speaks S3.
+"""Makes a bucket, makes or deletes an object or tells the objects' names, in a server that speaks S3.
 
-usage: bucket.py make|list|delete ENDPOINT KEY SECRET BUCKET [NAME]
+usage: bucket.py make|list|put|delete ENDPOINT KEY SECRET BUCKET [NAME]
 """
 import hashlib
 import hmac
@@ -39,8 +39,8 @@ def request(method, path, query):
 
 if what == "make":
     request("PUT", bucket, {})
-elif what == "delete":
-    request("DELETE", f"{bucket}/{sys.argv[6]}", {})
+elif what in ("put", "delete"):
+    request(what.upper(), f"{bucket}/{sys.argv[6]}", {})
 else:
     after = {}
     while after is not None:

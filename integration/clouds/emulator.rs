@@ -167,6 +167,18 @@ impl Emulator {
         }
     }
 
+    /// Makes an empty object, as somebody else would.
+    pub fn make_empty(&self, name: &str) -> Check {
+        match self.cloud {
+            Cloud::Gcs => {
+                let file = self.folder.join("buckets").join(BUCKET).join(name);
+                Tool::new("install").args(["-D", "/dev/null"]).arg(file).ok().map(drop)
+            }
+            Cloud::Azure => self.container("put", &[name]).map(drop),
+            Cloud::Minio => self.bucket("put", &[name]).map(drop),
+        }
+    }
+
     fn bucket(&self, what: &str, more: &[&str]) -> Check<String> {
         let tool = Tool::python(include_str!("bucket.py"));
         tool.args([what, &self.endpoint(), MINIO_USER, MINIO_KEY, BUCKET]).args(more).ok()

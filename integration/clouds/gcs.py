@@ -65,6 +65,15 @@ def objects(bucket):
     return sorted((name for name in found if not name.startswith(".")), key=str.encode)
 
 
+def content_of(path):
+    """What stat tells of an object, and its bytes."""
+    try:
+        with open(path, "rb") as file:
+            return os.fstat(file.fileno()), file.read()
+    except OSError:
+        raise Refused(404, "NoSuchKey", "The specified key does not exist.") from None
+
+
 def etag(path):
     with open(path, "rb") as file:
         return '"%s"' % hashlib.md5(file.read()).hexdigest()
@@ -145,7 +154,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             upload["parts"][int(query["partNumber"])] = body
             self.answer(200, head=[("ETag", '"%s"' % hashlib.md5(body).hexdigest())])
         elif self.command == "PUT":
-            self.store(path, [body])
+            source = self.headers.get("x-goog-copy-source")
+            self.store(path, [content_of(os.path.join(FOLDER, urllib.parse.unquote(source)))[1] if source else body])
             head = [("ETag", etag(path)), ("x-goog-generation", os.stat(path).st_mtime_ns)]
             self.answer(200, head=head)
         elif self.command == "POST" and "uploads" in query:
@@ -195,6 +205,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         with open(new, "wb") as file:
             file.writelines(parts)
         with LOCK:
+            # Folders that deleted objects have left.
+            for folder, _, _ in os.walk(path, topdown=False):
+                os.rmdir(folder)
             now = os.stat(path).st_mtime_ns if os.path.exists(path) else 0
             if wanted is not None and int(wanted) != now:
                 os.unlink(new)
@@ -203,11 +216,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             os.rename(new, path)
 
     def read(self, path):
-        try:
-            with open(path, "rb") as file:
-                stat, content = os.fstat(file.fileno()), file.read()
-        except OSError:
-            raise Refused(404, "NoSuchKey", "The specified key does not exist.") from None
+        stat, content = content_of(path)
         head = [("ETag", '"%s"' % hashlib.md5(content).hexdigest()), ("x-goog-generation", stat.st_mtime_ns),
                 ("Last-Modified", formatdate(stat.st_mtime, usegmt=True)), ("Accept-Ranges", "bytes")]
         ranged = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
@@ -222,6 +231,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 class Server(http.server.ThreadingHTTPServer):
     daemon_threads = True
+    request_queue_size = 64
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 //! suite of stores, a volume that comes back with nothing cached, stores added to a mounted volume,
 //! and what is said when bucket or key are wrong.
 
+mod attached;
 mod emulator;
 
 use std::fs;
@@ -21,6 +22,9 @@ use emulator::{Cloud, Emulator};
 /// How long deleted content may stay in the bucket while it is collected.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Cases that run at a time.
+pub const LANES: usize = 2;
+
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
@@ -31,6 +35,7 @@ pub fn cases() -> Vec<Case> {
             Case::new(name("a volume comes back from its bucket"), move |lab| comes_back(lab, cloud)),
             Case::new(name("what is wrong is told"), move |lab| refusals(lab, cloud)),
             Case::new(name("an emptied bucket deletes nothing here"), move |lab| emptied(lab, cloud)),
+            Case::new(name("an attached bucket is like a folder"), move |lab| attached::like_a_folder(lab, cloud)),
         ]);
     }
     cases.push(Case::new("a mounted volume gets a store of each", both));

@@ -23,6 +23,7 @@ use super::failure::explain;
 use super::folder::FolderStore;
 use super::profile::{self, CredentialsFile};
 use super::sender::Sender;
+use super::sieve::Sieve;
 use super::url::{Provider, StoreUrl};
 
 /// How long a connection may take to be made, and is kept without use.
@@ -246,9 +247,14 @@ impl HttpService for Counting {
     {
         Box::pin(async move {
             let again = may_come_again(&request);
+            let sieve = request.extensions().get::<Sieve>().cloned();
             let came = match Sender::takes(&request) {
                 true => self.sender.send(request).await,
                 false => self.inner.execute(request).await,
+            };
+            let came = match (came, sieve) {
+                (Ok(answer), Some(sieve)) => sieve.pass(answer).await,
+                (came, _) => came,
             };
             // A connection that was kept may be closed by the service just when it is used again, as MinIO does at times. The
             // client library tries that again only where it knows that a request may come twice.

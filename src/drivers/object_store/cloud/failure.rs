@@ -8,6 +8,8 @@ const MOST_WORDS: usize = 240;
 /// Stands for what [`no_credentials`] says.
 const NO_CREDENTIALS: &str = "no credentials were found";
 
+/// What is said where the credentials are good, but not for this.
+pub const DENIED: &str = "access is denied: the key must be allowed to list, read, write and delete below the prefix";
 const REFUSED: &str = "the credentials are refused: check them";
 const NO_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS names a file that can't be used: it has to be the JSON file of \
                        a service account's key";
@@ -42,7 +44,7 @@ const MEANINGS: [(&str, &str); 29] = [
     ("Unable to open service account", NO_FILE),
     ("Unable to decode service account", NO_FILE),
     ("No RSA key found", NO_FILE),
-    ("AccessDenied", "access is denied: the key must be allowed to list, read, write and delete below the prefix"),
+    ("AccessDenied", DENIED),
     ("SlowDown", "it asks for fewer requests; they will be tried again"),
     ("InvalidBucketName", "that can't be a bucket's name"),
     ("Connection refused", "nothing answers at its address: is the service running, and --endpoint right?"),
@@ -82,9 +84,7 @@ pub fn explain(what: &str, error: &object_store::Error) -> Error {
         (_, Some(meaning)) => Error::Unavailable(format!("{what}: {meaning}")),
         (object_store::Error::NotFound { .. }, None) => Error::NotFound,
         (object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. }, None) => {
-            Error::Unavailable(format!(
-                "{what}: access is denied: the key must be allowed to list, read, write and delete below the prefix"
-            ))
+            Error::Unavailable(format!("{what}: {DENIED}"))
         }
         _ => Error::Unavailable(format!("{what} does not answer as it should: {}", short(&words))),
     }

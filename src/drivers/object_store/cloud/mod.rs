@@ -15,6 +15,7 @@ mod limits;
 mod probe;
 mod profile;
 mod sender;
+mod sieve;
 mod unfinished;
 mod upload;
 mod url;

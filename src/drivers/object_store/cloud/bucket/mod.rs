@@ -1,6 +1,8 @@
 //! [`Bucket`]: somebody's own objects below a prefix, by their keys: paged listings, ranged
 //! reads of one state of an object, whole puts, copies, deletes. Calls wait; each has a deadline.
 
+mod listing;
+
 use std::collections::VecDeque;
 use std::fs::File;
 use std::future::Future;
@@ -16,7 +18,7 @@ use nexus_kernel::interrupt::unless_given_up;
 use nexus_kernel::object_store::Traffic;
 use object_store::aws::{AmazonS3, AwsAuthorizer};
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
-use object_store::list::{PaginatedListOptions, PaginatedListStore};
+use object_store::list::PaginatedListStore;
 use object_store::path::Path as Key;
 use object_store::signer::Signer;
 use object_store::{CopyMode, CopyOptions, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
@@ -25,10 +27,12 @@ use tokio::task::JoinHandle;
 
 use super::Counters;
 use super::connect::{CloudOptions, client_options, connect_parts};
-use super::failure::explain;
+use super::failure::{DENIED, explain};
 use super::limits::{Limited, Limiter, StoreLimits, Urgency, Way};
-use super::url::StoreUrl;
+use super::url::{Provider, StoreUrl};
 use crate::object_store::transfer::{PartMemory, StoreMemory};
+use listing::quoted;
+pub use listing::{ObjectInfo, PAGE_KEYS, Page};
 
 /// Threads that wait for the network.
 const THREADS: usize = 2;
@@ -39,32 +43,10 @@ const MOST_PARTS: u64 = 9_000;
 const PARTS: (usize, usize) = (2, 8);
 /// A part that takes less makes room for one more beside it. On a slow line each of many would run out of time.
 const QUICK: Duration = Duration::from_secs(2);
-/// Keys of a page at the most.
-pub const PAGE_KEYS: usize = 1000;
-
-/// An object as listings tell of it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ObjectInfo {
-    /// Its key below the bucket's prefix, without a slash at its end.
-    pub key: String,
-    /// Bytes.
-    pub size: u64,
-    /// When it was stored: seconds since 1970 and nanoseconds.
-    pub modified: (i64, u32),
-    /// Tells its states apart.
-    pub etag: Option<String>,
-}
-
-/// A part of a listing.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Page {
-    /// Objects.
-    pub objects: Vec<ObjectInfo>,
-    /// What comes before the next slash in keys that have one, without that slash.
-    pub prefixes: Vec<String>,
-    /// Where the listing goes on; `None` at its end.
-    pub next: Option<String>,
-}
+/// Bytes of the largest object that S3 copies in one request.
+const MOST_COPIED: u64 = 5 << 30;
+/// How often Azure is asked whether a copy is done, and the pause in between.
+const COPY_LOOKS: (u32, Duration) = (600, Duration::from_secs(1));
 
 /// Objects below a prefix.
 pub struct Bucket {
@@ -82,6 +64,7 @@ struct Inner {
     /// What goes past `objects` begins here, too.
     limiter: Arc<Limiter>,
     counters: Counters,
+    provider: Provider,
     name: String,
     prefix: String,
 }
@@ -114,7 +97,7 @@ impl Bucket {
         let prefix = url.prefix.clone();
         let objects = Arc::new(Limited::new(parts.objects, limiter.clone()));
         let (pages, name) = (Some(parts.pages), url.to_string());
-        Bucket::over(Inner { objects, pages, markers, limiter, counters, name, prefix }, memory)
+        Bucket::over(Inner { objects, pages, markers, limiter, counters, provider: url.provider, name, prefix }, memory)
     }
 
     /// An empty one in memory, for tests.
@@ -126,7 +109,8 @@ impl Bucket {
         let limiter = Limiter::new(limits);
         let objects = Arc::new(Limited::new(Arc::new(object_store::memory::InMemory::new()), limiter.clone()));
         let (counters, name, prefix) = (Counters::default(), "memory".into(), String::new());
-        let inner = Inner { objects, pages: None, markers: None, limiter, counters, name, prefix };
+        let inner =
+            Inner { objects, pages: None, markers: None, limiter, counters, provider: Provider::Memory, name, prefix };
         Bucket::over(inner, StoreMemory::alone())
     }
 
@@ -168,10 +152,18 @@ impl Bucket {
         self.inner.limiter.set(limits);
     }
 
+    /// Whether it can be listed; if not, the error says what to do.
+    pub fn check(&self) -> Result<()> {
+        match self.page("", true, None, 1) {
+            Err(Error::AccessDenied) => Err(Error::Unavailable(format!("{}: {DENIED}", self.inner.name))),
+            listed => listed.map(drop),
+        }
+    }
+
     /// A page of at most `most` keys that begin with `prefix`; those with a further slash are
     /// told as prefixes if it is `delimited`.
     pub fn page(&self, prefix: &str, delimited: bool, token: Option<String>, most: usize) -> Result<Page> {
-        let (inner, prefix) = (self.inner.clone(), self.inner.full(prefix));
+        let (inner, prefix) = (self.inner.clone(), prefix.to_owned());
         self.ask(async move { inner.page(prefix, delimited, token, most).await })
     }
 
@@ -194,7 +186,7 @@ impl Bucket {
             options.extensions.insert(urgency);
             let got = inner.objects.get_opts(&key, options).await.map_err(|error| inner.failed(&error))?;
             // Not every service heeds the condition.
-            if etag.is_some() && got.meta.e_tag.is_some() && got.meta.e_tag != etag {
+            if etag.is_some() && got.meta.e_tag.is_some() && quoted(got.meta.e_tag.clone()) != etag {
                 return Err(Error::Conflict);
             }
             let bytes = got.bytes().await.map_err(|error| inner.failed(&error))?;
@@ -203,26 +195,34 @@ impl Bucket {
         })
     }
 
-    /// Stores the first `len` bytes of `file` as an object, whole or not at all; answers its
-    /// ETag. With `exclusive`, [`Error::Exists`] if there is one.
-    pub fn put(&self, key: &str, file: &File, len: u64, exclusive: bool) -> Result<Option<String>> {
-        let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
+    /// Stores the first `len` bytes of `file` as an object, whole or not at all; answers its ETag.
+    /// [`Error::Interrupted`] if it goes in parts, and `is_wanted` says no before one of them.
+    pub fn put(&self, key: &str, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
+        let key = self.inner.key(key)?;
         if len > PART {
-            return self.put_parts(key, file, len);
+            return self.put_parts(key, file, len, is_wanted).map(quoted);
         }
-        let (held, bytes) = self.read_part(file, 0, len)?;
+        let (_held, bytes) = self.read_part(file, 0, len)?;
+        self.put_whole(key, bytes, PutMode::Overwrite)
+    }
+
+    /// Makes an empty object, and answers its ETag; [`Error::Exists`] if there is one.
+    pub fn create(&self, key: &str) -> Result<Option<String>> {
+        self.put_whole(self.inner.key(key)?, Bytes::new(), PutMode::Create)
+    }
+
+    fn put_whole(&self, key: Key, bytes: Bytes, mode: PutMode) -> Result<Option<String>> {
+        let (inner, len) = (self.inner.clone(), bytes.len() as u64);
         self.run(async move {
-            let _held = held;
             count(&inner.counters.puts);
-            let mode = if exclusive { PutMode::Create } else { PutMode::Overwrite };
             let put = inner.objects.put_opts(&key, bytes.into(), PutOptions::from(mode)).await;
-            let etag = put.map(|put| put.e_tag).map_err(|error| inner.failed(&error))?;
+            let etag = put.map(|put| quoted(put.e_tag)).map_err(|error| inner.failed(&error))?;
             inner.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
             Ok(etag)
         })
     }
 
-    fn put_parts(&self, key: Key, file: &File, len: u64) -> Result<Option<String>> {
+    fn put_parts(&self, key: Key, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
         let inner = self.inner.clone();
         count(&inner.counters.puts);
         let mut upload =
@@ -244,6 +244,9 @@ impl Bucket {
             let take = part.min(len - at);
             sent = sent.and_then(|()| {
                 let (held, bytes) = self.read_part(file, at, take)?;
+                if !is_wanted() {
+                    return Err(Error::Interrupted);
+                }
                 let (inner, sending) = (self.inner.clone(), upload.put_part(PutPayload::from(bytes)));
                 count(&inner.counters.puts);
                 under_way.push_back(self.spawn(async move {
@@ -288,13 +291,30 @@ impl Bucket {
         Ok((held, part.into()))
     }
 
+    /// Whether the service copies an object of so many bytes.
+    pub fn copies(&self, size: u64) -> bool {
+        self.inner.provider != Provider::S3 || size <= MOST_COPIED
+    }
+
     /// Copies an object within the bucket, over what is there.
     pub fn copy(&self, from: &str, to: &str) -> Result<()> {
         let (inner, from, to) = (self.inner.clone(), self.inner.key(from)?, self.inner.key(to)?);
         self.run(async move {
             count(&inner.counters.puts);
             let options = CopyOptions::new().with_mode(CopyMode::Overwrite);
-            inner.objects.copy_opts(&from, &to, options).await.map_err(|error| inner.failed(&error))
+            inner.objects.copy_opts(&from, &to, options).await.map_err(|error| inner.failed(&error))?;
+            if inner.provider != Provider::Azure {
+                return Ok(());
+            }
+            // Azure may answer before it has copied, and the new object is empty until then:
+            // <https://learn.microsoft.com/rest/api/storageservices/copy-blob>.
+            for _ in 0..COPY_LOOKS.0 {
+                if inner.head(&to).await?.size > 0 || inner.head(&from).await?.size == 0 {
+                    return Ok(());
+                }
+                tokio::time::sleep(COPY_LOOKS.1).await;
+            }
+            Err(Error::Io(format!("{}: the copy of {from} does not get done", inner.name)))
         })
     }
 
@@ -362,7 +382,11 @@ impl Markers {
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
         authorizer.try_authorize(&mut request, None).map_err(|error| explain(name, &error))?;
         let response = self.http.execute(request).await.map_err(|error| bad(error.to_string()))?;
-        if response.status().is_success() { Ok(()) } else { Err(bad(format!("the answer is {}", response.status()))) }
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            reqwest::StatusCode::FORBIDDEN => Err(Error::AccessDenied),
+            status => Err(bad(format!("the answer is {status}"))),
+        }
     }
 }
 
@@ -377,67 +401,14 @@ impl Inner {
     }
 
     fn failed(&self, error: &object_store::Error) -> Error {
-        match error {
-            object_store::Error::InvalidPath { source } => Error::Io(format!(
-                "{}: a key can't be a file name, so its directory can't be shown: {source}",
-                self.name
-            )),
-            error => {
-                let error = explain(&self.name, error);
-                if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
-                    count(&self.counters.failures);
-                }
-                error
-            }
+        let error = explain(&self.name, error);
+        if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
+            count(&self.counters.failures);
         }
-    }
-
-    fn relative(&self, key: &Key) -> String {
-        let key = key.as_ref();
-        let rest = if self.prefix.is_empty() { Some(key) } else { key.strip_prefix(self.prefix.as_str()) };
-        rest.unwrap_or(key).trim_start_matches('/').to_owned()
-    }
-
-    async fn page(&self, prefix: String, delimited: bool, token: Option<String>, most: usize) -> Result<Page> {
-        count(&self.counters.lists);
-        let (result, next) = match &self.pages {
-            Some(pages) => {
-                let options = PaginatedListOptions {
-                    delimiter: delimited.then_some("/".into()),
-                    max_keys: Some(most.min(PAGE_KEYS)),
-                    page_token: token,
-                    ..PaginatedListOptions::default()
-                };
-                let _place = self.limiter.begin(Way::Down, 0, Urgency::Demand).await;
-                let page = pages.list_paginated(Some(&prefix), options).await.map_err(|error| self.failed(&error))?;
-                (page.result, page.page_token)
-            }
-            None => (self.whole(&prefix, delimited).await?, None),
-        };
-        let objects = result.objects.into_iter().map(|meta| ObjectInfo {
-            key: self.relative(&meta.location),
-            size: meta.size,
-            modified: (meta.last_modified.timestamp(), meta.last_modified.timestamp_subsec_nanos()),
-            etag: meta.e_tag,
-        });
-        let prefixes = result.common_prefixes.iter().map(|key| self.relative(key)).collect();
-        Ok(Page { objects: objects.collect(), prefixes, next })
-    }
-
-    /// A listing of a store that has no pages.
-    async fn whole(&self, prefix: &str, delimited: bool) -> Result<object_store::ListResult> {
-        use futures_util::TryStreamExt;
-        let folder = Key::from(prefix.rsplit_once('/').map_or("", |(folder, _)| folder));
-        let mut result = if delimited {
-            self.objects.list_with_delimiter(Some(&folder)).await.map_err(|error| self.failed(&error))?
-        } else {
-            let objects: std::result::Result<Vec<_>, _> = self.objects.list(Some(&folder)).try_collect().await;
-            let objects = objects.map_err(|error| self.failed(&error))?;
-            object_store::ListResult { common_prefixes: Vec::new(), objects, extensions: Default::default() }
-        };
-        result.objects.retain(|meta| meta.location.as_ref().starts_with(prefix));
-        result.common_prefixes.retain(|key| key.as_ref().starts_with(prefix));
-        Ok(result)
+        match error {
+            Error::Unavailable(why) if why.ends_with(DENIED) => Error::AccessDenied,
+            error => error,
+        }
     }
 }
 
@@ -470,7 +441,7 @@ mod tests {
             work();
             began.elapsed().as_secs_f64()
         };
-        let up = took(&|| drop(bucket.put("a", &file, 2 * RATE, false).unwrap()));
+        let up = took(&|| drop(bucket.put("a", &file, 2 * RATE, &|| true).unwrap()));
         let down = took(&|| drop(bucket.read("a", None, 0..RATE).unwrap()));
         assert!(up > 1.2 && down > 0.5, "2 s of sending took {up} s, 1 s of fetching {down} s");
     }
@@ -485,7 +456,7 @@ mod tests {
         file.set_len(len).unwrap();
         std::thread::scope(|scope| {
             let (bucket, file) = (&bucket, &file);
-            let put = |name| move || bucket.put(name, file, len, false).unwrap();
+            let put = |name| move || bucket.put(name, file, len, &|| true).unwrap();
             let putting: Vec<_> = ["a", "b", "c", "d"].map(|name| scope.spawn(put(name))).into();
             while !putting.iter().all(|one| one.is_finished()) {
                 assert!(memory.held() <= 2 * PART);
@@ -500,18 +471,18 @@ mod tests {
         let bucket = Bucket::in_memory().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"content").unwrap();
-        let etag = bucket.put("a/b", &file, 7, true).unwrap();
-        assert_eq!(bucket.put("a/b", &file, 7, true), Err(Error::Exists));
+        let etag = bucket.put("a/b", &file, 7, &|| true).unwrap();
+        assert_eq!(bucket.create("a/b"), Err(Error::Exists));
         assert_eq!(bucket.read("a/b", etag.clone(), 1..4).unwrap(), "ont");
         bucket.copy("a/b", "c").unwrap();
         let page = bucket.page("", true, None, 10).unwrap();
         assert_eq!((page.prefixes, page.objects.len()), (vec!["a".to_owned()], 1));
         assert_eq!(bucket.page("a/", false, None, 10).unwrap().objects[0].key, "a/b");
-        bucket.put("a/b", &file, 3, false).unwrap();
+        bucket.put("a/b", &file, 3, &|| true).unwrap();
         assert_eq!(bucket.read("a/b", etag, 0..1), Err(Error::Conflict));
         bucket.delete("a/b").unwrap();
         assert_eq!(bucket.read("a/b", None, 0..1), Err(Error::NotFound));
-        assert_eq!(bucket.put("a//b", &file, 3, false), Err(Error::Invalid));
+        assert_eq!(bucket.put("a//b", &file, 3, &|| true), Err(Error::Invalid));
         let Traffic { puts, gets, heads, lists, deletes, failures, bytes_up, bytes_down, .. } = bucket.traffic();
         assert_eq!((puts, gets, heads, lists, deletes, failures), (4, 3, 0, 2, 1, 0), "copies are puts, too");
         assert_eq!((bytes_up, bytes_down), (10, 3));
