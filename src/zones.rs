@@ -297,7 +297,7 @@ impl Volume {
             self.fs.attach_at(joined.index(), detached).map_err(failed)?;
             return Err(failed(error));
         }
-        self.zones.remove(&dynamic);
+        self.zones.give_up(&dynamic);
         // Nothing stands behind these any more; they become directories again.
         for place in self.fs.zone_mounts(ZoneIndex(0)).map_err(failed)? {
             if place.target.zone == joined.id().0 {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use nexus_kernel::{BlobId, Zone};
 use parking_lot::RwLock;
 
+use crate::metadata::zone_blobs;
+
 /// What a zone that is not open may refer to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Held {
@@ -24,12 +26,14 @@ pub struct ZoneSet(Arc<RwLock<Inner>>);
 struct Inner {
     zones: Vec<Arc<dyn Zone>>,
     held: BTreeMap<String, Held>,
+    /// What zones knew that are gone for good, until the collector has looked at it.
+    left: BTreeSet<BlobId>,
 }
 
 impl ZoneSet {
     /// These zones.
     pub fn new(zones: Vec<Arc<dyn Zone>>) -> ZoneSet {
-        ZoneSet(Arc::new(RwLock::new(Inner { zones, held: BTreeMap::new() })))
+        ZoneSet(Arc::new(RwLock::new(Inner { zones, ..Inner::default() })))
     }
 
     /// All that are open now.
@@ -42,7 +46,21 @@ impl ZoneSet {
         self.0.write().zones.push(zone);
     }
 
-    /// Takes one away: what only it refers to will be deleted, unless that is held.
+    /// Takes one away for good: what only it refers to will be deleted, unless that is held.
+    pub fn give_up(&self, zone: &Arc<dyn Zone>) {
+        self.remove(zone);
+        match zone_blobs(&**zone) {
+            Ok(blobs) => self.0.write().left.extend(blobs.into_keys()),
+            Err(error) => log::warn!("the content of a zone that is gone stays until the next mount: {error}"),
+        }
+    }
+
+    /// Answers once what such zones have left.
+    pub(crate) fn take_left(&self) -> BTreeSet<BlobId> {
+        std::mem::take(&mut self.0.write().left)
+    }
+
+    /// Takes one away whose content others have.
     pub fn remove(&self, zone: &Arc<dyn Zone>) {
         self.0.write().zones.retain(|other| !Arc::ptr_eq(other, zone));
     }

@@ -139,7 +139,7 @@ impl Volume {
             self.fs.router().detach(joined.index()).map_err(failed)?;
         }
         self.node()?.forget(joined).map_err(failed)?;
-        self.zones.remove(&dynamic);
+        self.zones.give_up(&dynamic);
         self.take_from_places(joined.id())
     }
 

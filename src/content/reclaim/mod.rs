@@ -169,6 +169,7 @@ impl Reclaimer {
             Need::Room | Need::Gc => self.config.pass_bytes.saturating_mul(ROOM_BUDGETS),
         };
         self.decide()?;
+        self.condemn_left()?;
         // What is dead already costs nothing and makes room for the rest.
         self.drop_dead(need, &mut memory, &mut progress)?;
         self.delete_condemned(&mut memory, &mut progress)?;
@@ -202,6 +203,17 @@ impl Reclaimer {
         }
         if self.zones.all().iter().all(|zone| zone.be_current(Interest::Anything).is_ok()) {
             self.store.decide(&self.zones)?;
+        }
+        Ok(())
+    }
+
+    /// Has what is sealed deleted if only zones knew it that are gone. Segments are seen to when they are to be sealed.
+    fn condemn_left(&self) -> Result<()> {
+        for id in self.zones.take_left() {
+            let is_sealed = self.is_own(id) && self.store.place_of(id) == Where::Elsewhere;
+            if is_sealed && self.records(id)?.is_empty() && !self.zones.holds(id) {
+                self.store.condemn([id]);
+            }
         }
         Ok(())
     }
