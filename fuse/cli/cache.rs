@@ -35,14 +35,17 @@ Examples:
   nexus-fuse warmup /mnt/nexus/a /mnt/nexus/b && umount-the-network
 
 Fetches what is in a bucket and not yet in the cache on this disk. Refused if it does not fit
-(--store-cache of `mount`). If you run it again, it only fetches what is missing.";
+(--store-cache of `mount`). If you run it again, it only fetches what is missing.
+
+In a zone, this node gets copies of what other members wrote, and can read it without them. Zones
+below a directory are not entered: name them, too.";
 
 pub const EVICT_HELP: &str = "\
 Examples:
   nexus-fuse evict /mnt/nexus/project
 
 Removes these files from the cache on this disk, with other files that share objects with them.
-What is not in its bucket yet stays.";
+What is not in its bucket yet stays, and so do copies of what other members of a zone wrote.";
 
 pub const DU_HELP: &str = "\
 Examples:
@@ -58,21 +61,23 @@ struct Sums {
     bytes: u64,
     cached: u64,
     only_here: u64,
+    of_others: u64,
     limit: Option<u64>,
 }
 
 fn sums(path: &Path) -> Result<Sums, String> {
-    let (volume, path) = find::containing(path)?;
+    let (volume, path) = find::containing_zones(path)?;
     let mut sums = Sums::default();
     walk(&path, &mut |inodes, kind| {
         if kind == Kind::Directories {
             return Ok(());
         }
         match ask(&volume, &Request::Residency { inodes: inodes.to_vec() })? {
-            Reply::Residency { bytes, cached, only_here, limit } => {
+            Reply::Residency { bytes, cached, only_here, of_others, limit } => {
                 sums.bytes += bytes;
                 sums.cached += cached;
                 sums.only_here += only_here;
+                sums.of_others += of_others;
                 sums.limit = limit;
                 Ok(())
             }
@@ -95,10 +100,11 @@ pub fn du(args: &DuArgs) -> Result<String, String> {
 
 /// Fetches what is not here.
 pub fn warmup(args: &PathsArgs) -> Result<String, String> {
-    let (mut wanted, mut limit) = (0u64, None);
+    let (mut all, mut wanted, mut limit) = (0u64, 0u64, None);
     for path in &args.paths {
         let sums = sums(path)?;
-        wanted = wanted.saturating_add(sums.bytes.saturating_sub(sums.only_here));
+        all = all.saturating_add(sums.bytes);
+        wanted = wanted.saturating_add(sums.bytes.saturating_sub(sums.only_here + sums.of_others));
         limit = limit.or(sums.limit);
     }
     if let Some(limit) = limit.filter(|limit| wanted > *limit) {
@@ -110,7 +116,7 @@ pub fn warmup(args: &PathsArgs) -> Result<String, String> {
     }
     let mut done = 0u64;
     for path in &args.paths {
-        let (volume, path) = find::containing(path)?;
+        let (volume, path) = find::containing_zones(path)?;
         walk(&path, &mut |inodes, kind| {
             let mut next = (kind == Kind::Files).then_some((0, 0));
             while let Some((file, offset)) = next {
@@ -121,7 +127,7 @@ pub fn warmup(args: &PathsArgs) -> Result<String, String> {
                     }
                     other => return Err(find::unexpected(&other)),
                 };
-                progress(&format!("{} of {}", ByteSize(done), ByteSize(wanted)));
+                progress(&format!("{} of {}", ByteSize(done), ByteSize(all)));
             }
             Ok(())
         })?;
@@ -135,7 +141,7 @@ pub fn evict(args: &PathsArgs) -> Result<String, String> {
     let (mut bytes, mut kept) = (0u64, 0u64);
     for path in &args.paths {
         kept = kept.saturating_add(sums(path)?.only_here);
-        let (volume, path) = find::containing(path)?;
+        let (volume, path) = find::containing_zones(path)?;
         walk(&path, &mut |inodes, kind| {
             if kind == Kind::Directories {
                 return Ok(());

@@ -97,7 +97,9 @@ fn around(path: &Path) -> Result<Option<Entry>, String> {
 fn in_other(path: &Path, entry: &Entry) -> String {
     let (path, target) = (path.display(), entry.target.display());
     match entry.is_zone() {
-        true => format!("{path} is in the zone at {target}, which keeps its files on the disks of its members"),
+        true => {
+            format!("{path} is in the zone at {target}, whose members each keep what they write in their first store")
+        }
         false => format!(
             "{path} is in the bucket that is attached at {target}: what is written there is stored by fsync and close"
         ),

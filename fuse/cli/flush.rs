@@ -34,8 +34,8 @@ pub fn run(target: Option<&Path>) -> Result<String, String> {
 
 /// The file or directory that `target` is, below the top of a mounted volume.
 fn inside(target: &Path) -> Option<(find::Volume, PathBuf)> {
-    let (volume, path) = find::containing(target).ok()?;
-    let is_top = volume.mount.as_ref().is_some_and(|mount| mount.target == path);
+    let (volume, path) = find::containing_zones(target).ok()?;
+    let is_top = volume.mount.as_ref().is_some_and(|mount| mount.target == path && !mount.is_zone());
     (!is_top && !find::is_data_folder(&path)).then_some((volume, path))
 }
 

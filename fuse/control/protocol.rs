@@ -301,6 +301,9 @@ pub enum Reply {
         cached: u64,
         /// Bytes that are nowhere but on this disk, though their store is elsewhere.
         only_here: u64,
+        /// Written by other members of a zone.
+        #[serde(default)]
+        of_others: u64,
         /// Most bytes that are kept here; nothing if no store is elsewhere.
         limit: Option<u64>,
     },

@@ -241,9 +241,9 @@ impl Handler for DaemonHandler {
                 Ok(Reply::Placement { store, fsync: fsync.to_owned() })
             }
             Request::Residency { inodes } => {
-                let Residency { bytes, cached, only_here } =
+                let Residency { bytes, cached, only_here, of_others } =
                     self.volume.residency(&self.nodes(&inodes)).map_err(text)?;
-                Ok(Reply::Residency { bytes, cached, only_here, limit: self.volume.cache_limit() })
+                Ok(Reply::Residency { bytes, cached, only_here, of_others, limit: self.volume.cache_limit() })
             }
             Request::Warm { inodes, file, offset } => {
                 let from = Cursor { file, offset };

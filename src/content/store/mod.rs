@@ -68,7 +68,7 @@ use unsynced::Unsynced;
 
 pub(crate) use carrier::Carrier;
 pub use mounts::StoreShape;
-pub use residency::{Cursor, Residency};
+pub use residency::{Cursor, OthersContent, Residency};
 pub use retained::Sent;
 pub use room::{RoomPolicy, WhenFull};
 pub(crate) use seal::Where;

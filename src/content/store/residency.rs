@@ -1,6 +1,7 @@
 //! What of files is kept on this disk: counted, fetched and thrown out.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use nexus_kernel::{BlobId, ContentStore, Error, Ino, Result, Zone, block_on};
 
@@ -21,6 +22,17 @@ pub struct Residency {
     pub cached: u64,
     /// Nowhere but on this disk, though their store is elsewhere.
     pub only_here: u64,
+    /// Written by other members of a zone; among `cached` as far as this node has copies.
+    pub of_others: u64,
+}
+
+/// This node's copies of what other members of a zone have written.
+pub trait OthersContent {
+    /// Bytes of a range that are here.
+    fn has(&mut self, blob: BlobId, range: Range<u64>) -> Result<u64>;
+
+    /// Fetches what is missing of these, and keeps it.
+    fn keep(&self, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()>;
 }
 
 /// Where to go on with a list of files: which file, and where in it.
@@ -33,20 +45,29 @@ pub struct Cursor {
 }
 
 impl SegmentStore {
+    fn is_of_others(&self, zone: &dyn Zone, blob: BlobId) -> bool {
+        zone.is_replicated() && !crate::zones::is_own(self.config.writer, blob)
+    }
+
     /// Where the bytes of files are.
-    pub fn residency(&self, zone: &dyn Zone, inos: &[Ino]) -> Result<Residency> {
+    pub fn residency(&self, zone: &dyn Zone, others: &mut dyn OthersContent, inos: &[Ino]) -> Result<Residency> {
         let mut found = Residency::default();
         for ino in inos {
             for (blob, extent) in all_extents(zone, *ino)? {
                 found.bytes += extent.len;
+                let range = extent.blob_offset..extent.blob_offset + extent.len;
+                if self.is_of_others(zone, blob) {
+                    found.of_others += extent.len;
+                    found.cached += others.has(blob, range)?;
+                    continue;
+                }
                 let store = self.mounts.of(blob)?;
                 if store.is_here() {
                     found.cached += extent.len;
                 } else if self.segments.read().contains_key(&blob) {
                     found.only_here += extent.len;
                 } else {
-                    let end = extent.blob_offset + extent.len;
-                    found.cached += store.objects.cached(blob, extent.blob_offset..end);
+                    found.cached += store.objects.cached(blob, range);
                 }
             }
         }
@@ -73,15 +94,26 @@ impl SegmentStore {
 
     /// Fetches what of the files is not on this disk, from `from` on, about `budget` bytes of
     /// it; answers how many bytes were looked at, and where to go on if that is not all.
-    pub fn warm(&self, zone: &dyn Zone, inos: &[Ino], from: Cursor, budget: u64) -> Result<(u64, Option<Cursor>)> {
-        let mut done = 0;
+    pub fn warm(
+        &self,
+        zone: &dyn Zone,
+        others: &dyn OthersContent,
+        inos: &[Ino],
+        from: Cursor,
+        budget: u64,
+    ) -> Result<(u64, Option<Cursor>)> {
+        let (mut done, mut theirs) = (0, Vec::new());
         for (file, ino) in inos.iter().enumerate().skip(from.file) {
             let start = if file == from.file { from.offset } else { 0 };
             for (blob, extent) in all_extents(zone, *ino)?.into_iter().filter(|(_, extent)| extent.offset >= start) {
                 if done >= budget {
-                    return Ok((done, Some(Cursor { file, offset: extent.offset })));
+                    return others.keep(theirs).map(|()| (done, Some(Cursor { file, offset: extent.offset })));
                 }
                 done += extent.len;
+                if self.is_of_others(zone, blob) {
+                    theirs.push((blob, extent.blob_offset..extent.blob_offset + extent.len));
+                    continue;
+                }
                 match self.warm_extent(blob, &extent) {
                     // Moved since it was listed.
                     Ok(()) | Err(Error::NotFound) => {}
@@ -89,7 +121,7 @@ impl SegmentStore {
                 }
             }
         }
-        Ok((done, None))
+        others.keep(theirs).map(|()| (done, None))
     }
 
     fn warm_extent(&self, blob: BlobId, extent: &BlobExtent) -> Result<()> {
@@ -118,7 +150,7 @@ impl SegmentStore {
         }
         let mut bytes = 0;
         for blob in blobs {
-            if !self.segments.read().contains_key(&blob) {
+            if !self.is_of_others(zone, blob) && !self.segments.read().contains_key(&blob) {
                 bytes += self.mounts.of(blob)?.objects.evict(blob);
             }
         }

@@ -305,8 +305,8 @@ fn files_are_flushed_without_others() {
         steps += 1;
         assert!(steps < 100, "it does not end");
     }
-    assert!(rig.store.residency(zone, &[wanted]).unwrap().only_here > 0, "what came later was waited for");
-    assert!(rig.store.residency(zone, &[other]).unwrap().only_here > 0, "others were sent, too");
+    assert!(rig.store.flush_files(zone, &[wanted], u64::MAX, false).unwrap() > 0, "what came later was waited for");
+    assert!(rig.store.flush_files(zone, &[other], u64::MAX, false).unwrap() > 0, "others were sent, too");
     assert_eq!(rig.store.flush_files(zone, &[wanted, other], 0, true).unwrap(), 0);
 }
 
@@ -333,7 +333,7 @@ fn a_segment_that_may_be_stored_takes_no_more_writes() {
         *far.uploads.lock() = Uploads { most: 2, ..Uploads::default() };
         rig.clock.advance_ms(1_000_000);
         rig.collect().unwrap();
-        assert_eq!(rig.store.residency(&*rig.zone, &[ino]).unwrap().only_here, 0, "mute {mute} away {away}");
+        assert_eq!(rig.store.flush_files(&*rig.zone, &[ino], u64::MAX, false).unwrap(), 0, "mute {mute} away {away}");
         assert_eq!(rig.read(ino).unwrap(), [old, new].concat(), "mute {mute} away {away}");
         rig.assert_sound("sent by the next");
     }

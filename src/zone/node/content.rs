@@ -1,7 +1,7 @@
 //! Content that other members have written: what this machine has no copy of is fetched ([`Sources`]), ahead of who
 //! reads in order, and kept in memory for a while.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
@@ -13,13 +13,13 @@ use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Stage
 use nexus_kernel::disk::DiskSpace;
 use nexus_kernel::interrupt::unless_given_up;
 use nexus_kernel::model::{Piece, Placement, Receipt};
-use nexus_kernel::{BlobId, Error, Ino, Result, StoreId};
+use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::ZoneNode;
 use super::pace::Pace;
 use super::sources::{Absences, Sources};
-use crate::mirror::MirrorStore;
+use crate::mirror::{MirrorStore, Part, Ranges};
 
 /// Bytes that are fetched at once, from a multiple of as many on.
 const CHUNK: u64 = Receipt::CHUNK;
@@ -101,6 +101,32 @@ impl SharedContent {
     /// Fetches through this node from now on.
     pub fn connect(&self, node: &Arc<ZoneNode>) {
         let _ = self.node.set(Arc::downgrade(node));
+    }
+
+    /// What this node has a copy of, of another member's blob.
+    pub fn copied(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
+        self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?.mirror.ranges(zone, blob)
+    }
+
+    /// Makes durable copies of what it has none of. The ranges must be ones that files of the zone refer to.
+    pub fn copy(&self, zone: ZoneIndex, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()> {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return Ok(()) };
+        // In the order of the blobs, in which they are fetched ahead.
+        let mut wanted: BTreeMap<BlobId, Ranges> = BTreeMap::new();
+        ranges.into_iter().for_each(|(blob, range)| wanted.entry(blob).or_default().add(range.start, range.end));
+        for (blob, ranges) in wanted {
+            let here = node.mirror.ranges(zone, blob)?;
+            for (start, end) in ranges.iter().flat_map(|(start, end)| here.missing(start, end)) {
+                self.local.check_space(end - start)?;
+                for offset in (start..end).step_by(CHUNK as usize) {
+                    let mut bytes = vec![0; CHUNK.min(end - offset) as usize];
+                    self.read_to_copy(blob, offset, &mut bytes)?;
+                    node.mirror.put(zone, &[Part { blob, offset, bytes: bytes.into() }], &[])?;
+                }
+            }
+            node.mirror.put(zone, &[], &[blob])?;
+        }
+        Ok(())
     }
 
     /// What is damaged or missing of this node's own content, others may have a copy of.
