@@ -288,6 +288,11 @@ impl NexusFs {
         self.unlock(node, &LockAsk::whole(owner, false))
     }
 
+    /// Whether programs of this node may have locks of a file.
+    pub fn has_locks(&self, node: NodeId) -> bool {
+        self.held.newest(node).is_some()
+    }
+
     /// The lock that would be in the way of one.
     pub fn lock_in_way(&self, node: NodeId, ask: &LockAsk) -> Result<Option<LockFound>> {
         let (zone, ino) = self.router.resolve(node)?;
@@ -365,6 +370,11 @@ impl NexusFs {
     /// Proposes a change of a lock; answers whether it is waited for. If it is not known what became
     /// of it, all of the session's are given up, so that none is held by nobody.
     fn change_lock(&self, zone: &dyn Zone, ino: Ino, lock: FileLock, change: LockChange) -> Result<bool> {
+        // A lock may guard other files than its own, and a shared one may take the place of an exclusive one.
+        if let Some(behind) = zone.behind().filter(|_| change == LockChange::Release || !lock.exclusive) {
+            // Whose writes are lost is told so.
+            let _ = behind.flush_all();
+        }
         let changed = zone.propose(&Command::SetLock { ino, lock, change });
         if changed.as_ref().is_err_and(|error| error.is_unclear() || *error == Error::LockLost) {
             self.lost(zone, lock.owner.session);
