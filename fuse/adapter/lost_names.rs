@@ -2,7 +2,7 @@
 //! name of a file that a program uses. Who opens one by such a name would write to a file that is gone, or has another
 //! name now. Such a call is refused once with ESTALE, upon which Linux looks all names of its path up anew and asks again.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,17 @@ struct State {
     order: VecDeque<(Instant, u64)>,
     /// Threads that were told to look again. What they find then they have by a name that holds, or by no name at all, as
     /// through `/proc/self/fd`; a second refusal would be the program's.
-    told: HashSet<u32>,
+    told: HashMap<u32, Told>,
+}
+
+/// How far a thread is that was told to look again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Told {
+    Looks,
+    /// The name was not in this directory. Its call may have ended with that; but for a name that it had cached, the kernel asks twice.
+    Missed(u64),
+    /// It was there the second time, as a file.
+    Found,
 }
 
 impl LostNames {
@@ -52,14 +62,55 @@ impl LostNames {
         let mut state = self.state.lock();
         state.forget(now);
         self.is_any.store(!state.nodes.is_empty(), Ordering::SeqCst);
-        !state.told.remove(&thread) && state.nodes.contains_key(&node) && state.told.insert(thread)
+        let is_back = state.told.remove(&thread).is_some_and(|told| !matches!(told, Told::Missed(_)));
+        !is_back && state.nodes.contains_key(&node) && state.told.insert(thread, Told::Looks).is_none()
     }
 
-    /// A thread has found nothing, and asks for no node.
-    pub fn found_nothing(&self, thread: u32) {
+    /// Whether a node is among them.
+    pub fn has(&self, node: u64, now: Instant) -> bool {
+        self.state.lock().nodes.get(&node).is_some_and(|at| now.duration_since(*at) < LASTS)
+    }
+
+    /// A thread is told to look again for another reason.
+    pub fn sent_back(&self, thread: u32, now: Instant) {
+        if thread != 0 {
+            // No file has this number; it has the thread remembered for as long as any name would be.
+            self.note([0].into_iter(), now);
+            self.state.lock().told.insert(thread, Told::Looks);
+        }
+    }
+
+    /// Whether a thread has looked again, which Linux does only once.
+    pub fn is_back(&self, thread: u32) -> bool {
+        self.told(thread).is_some_and(|told| !matches!(told, Told::Missed(_)))
+    }
+
+    /// Whether it has found nothing then. What it finds next in that directory is believed, and has to be up to date for that.
+    pub fn has_missed(&self, thread: u32, dir: u64) -> bool {
+        self.told(thread) == Some(Told::Missed(dir))
+    }
+
+    /// A thread has looked a name up in a directory; `leads_on` tells of what it has found whether paths go through it.
+    pub fn looked_up(&self, thread: u32, dir: u64, leads_on: Option<bool>) {
+        match (self.told(thread), leads_on) {
+            (None, _) | (Some(Told::Looks), Some(_)) => None,
+            (Some(Told::Looks), None) => self.state.lock().told.insert(thread, Told::Missed(dir)),
+            (Some(Told::Missed(within)), Some(leads_on)) if within == dir => {
+                self.state.lock().told.insert(thread, if leads_on { Told::Looks } else { Told::Found })
+            }
+            (Some(Told::Missed(_) | Told::Found), _) => self.state.lock().told.remove(&thread),
+        };
+    }
+
+    /// A thread has come to the end of a path, and opens no file that it has found there.
+    pub fn asks_otherwise(&self, thread: u32) {
         if self.is_any.load(Ordering::SeqCst) {
             self.state.lock().told.remove(&thread);
         }
+    }
+
+    fn told(&self, thread: u32) -> Option<Told> {
+        if self.is_any.load(Ordering::SeqCst) { self.state.lock().told.get(&thread).copied() } else { None }
     }
 }
 
@@ -90,7 +141,12 @@ mod tests {
         assert!(doubtful(5, 1, Duration::ZERO) && doubtful(5, 2, Duration::ZERO) && !doubtful(7, 3, Duration::ZERO));
         assert!(!doubtful(6, 1, Duration::ZERO), "what it finds then holds, whatever it is");
         assert!(doubtful(5, 1, Duration::ZERO), "another call of the same thread");
-        names.found_nothing(1);
+        let looks = |found: &[bool]| found.iter().for_each(|is_found| names.looked_up(1, 9, is_found.then_some(false)));
+        looks(&[true, false, true]);
+        assert!(!doubtful(5, 1, Duration::ZERO) && doubtful(5, 1, Duration::ZERO), "it came back within the call");
+        looks(&[false, true, true]);
+        assert!(doubtful(5, 1, Duration::ZERO), "that is another call");
+        looks(&[false]);
         assert!(doubtful(5, 1, Duration::ZERO) && !doubtful(7, 1, Duration::ZERO));
         assert!(!doubtful(5, 0, Duration::ZERO), "nobody knows who that is");
         names.note([5].into_iter(), start + FILE_TTL);

@@ -9,9 +9,12 @@
 mod calls;
 mod files;
 mod groups;
+mod killed;
 mod lost_names;
+mod lost_paths;
 mod notices;
 mod ops;
+mod pages;
 mod references;
 mod served;
 pub mod translate;

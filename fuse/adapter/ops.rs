@@ -17,6 +17,9 @@ use super::translate;
 use super::translate::LockKind;
 use super::view::{Coherence, View};
 
+/// How often a file is tried to be made or opened whose name other nodes keep making and removing.
+const CREATE_TRIES: usize = 64;
+
 /// What a mount asks of its adapter beside its view.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
@@ -97,6 +100,32 @@ impl Adapter {
             Err(Error::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Waits for what others have done in a node's zone.
+    pub fn catch_up(&self, node: u64) -> Result<()> {
+        self.fs.catch_up(self.view.node(node))
+    }
+
+    /// The same for renames alone, of which word has come already.
+    pub fn await_renames(&self, node: u64) -> Result<()> {
+        self.fs.await_renames(self.view.node(node))
+    }
+
+    /// What a node is, as far as is known here.
+    pub fn kind(&self, node: u64) -> Option<FileKind> {
+        self.inode(node).map(|inode| inode.kind)
+    }
+
+    /// The directory above one in its zone.
+    pub fn parent(&self, dir: u64) -> Option<u64> {
+        let parent = self.view.fuse_id(NodeId::new(self.view.node(dir).zone(), self.inode(dir)?.parent));
+        (parent != dir).then_some(parent)
+    }
+
+    fn inode(&self, node: u64) -> Option<Inode> {
+        let (zone, ino) = self.fs.router().resolve(self.view.node(node)).ok()?;
+        zone.inode(ino).ok()?
     }
 
     /// FORGET.
@@ -228,18 +257,29 @@ impl Adapter {
         let parent = self.view.node(parent);
         let options = translate::open_options(flags, kill_privileges);
         let alone = OpenOptions { exclusive: true, ..options };
-        match self.fs.create(caller, parent, name, mode & 0o7777, alone) {
-            Err(Error::Exists) if !options.exclusive => self.open_found(caller, parent, name, flags, options),
-            created => {
-                let (attr, handle) = created?;
-                self.names_changed(parent)?;
-                Ok((self.view.attr(&attr), handle))
+        for _ in 0..CREATE_TRIES {
+            match self.fs.create(caller, parent, name, mode & 0o7777, alone) {
+                Err(Error::Exists) if !options.exclusive => match self.open_found(caller, parent, name, flags, options)
+                {
+                    Err(Error::NotFound) => {}
+                    opened => return opened,
+                },
+                // It was there each time that it was to be made, and gone when it was looked for.
+                Err(Error::Conflict) if options.exclusive => return Err(Error::Exists),
+                Err(Error::Conflict) => {}
+                created => {
+                    let (attr, handle) = created?;
+                    self.names_changed(parent)?;
+                    return Ok((self.view.attr(&attr), handle));
+                }
             }
         }
+        Err(Error::Stale)
     }
 
     /// Opens what another node has made since the kernel looked for it. That asks for no rights to what it takes for
     /// made, so whoever does not have them for certain is to look again, and is asked for them then.
+    /// [`Error::NotFound`] if it is gone again.
     fn open_found(
         &self,
         caller: &Caller,
@@ -248,17 +288,24 @@ impl Adapter {
         flags: u32,
         options: OpenOptions,
     ) -> Result<(Attr, u64)> {
-        let found = match self.fs.lookup(parent, name) {
-            Err(Error::NotFound) => return Err(Error::Stale),
-            found => found?,
-        };
+        let found = self.fs.lookup(parent, name)?;
         let shown = self.view.attr(&found);
         if found.inode.kind != FileKind::Regular || !translate::owner_may_open(caller.uid, &shown, flags) {
             return Err(Error::Stale);
         }
-        let handle = self.fs.open(found.node, options)?;
+        let handle = self
+            .open_as_found(found.node, options)
+            .map_err(|error| if error == Error::Stale { Error::NotFound } else { error })?;
         let attr = if options.truncate { self.getattr(shown.ino)? } else { shown };
         Ok((attr, handle))
+    }
+
+    /// Opens a file that was found within this call, also if it has lost its name since: that is only told once.
+    fn open_as_found(&self, node: NodeId, options: OpenOptions) -> Result<u64> {
+        match self.fs.open(node, options) {
+            Err(Error::Stale) => self.fs.open(node, options),
+            opened => opened,
+        }
     }
 
     /// TMPFILE; answers the handle, too.
@@ -303,12 +350,18 @@ impl Adapter {
         self.fs.release(self.view.node(node), handle)
     }
 
-    /// FLUSH: a process closes a descriptor, and so gives up what it has locked with fcntl(2).
-    pub fn flush(&self, node: u64, handle: u64, owner: u64) -> Result<()> {
+    /// FLUSH: a process closes a descriptor, and so gives up what it has locked with fcntl(2). Only one that `writes`
+    /// waits for what was written.
+    pub fn flush(&self, node: u64, handle: u64, owner: u64, writes: bool) -> Result<()> {
         let node = self.view.node(node);
-        let flushed = self.fs.flush(node, handle);
+        let flushed = if writes { self.fs.flush(node, handle) } else { Ok(()) };
         self.fs.unlock_closed(node, owner)?;
         flushed
+    }
+
+    /// Whether programs here may have locks of a file.
+    pub fn has_locks(&self, node: u64) -> bool {
+        self.fs.has_locks(self.view.node(node))
     }
 
     /// GETLK.
@@ -352,8 +405,7 @@ impl Adapter {
 
     /// Whether a file has setuid, setgid or capabilities.
     pub fn has_privileges(&self, node: u64) -> bool {
-        let inode = self.fs.router().resolve(self.view.node(node)).and_then(|(zone, ino)| zone.inode(ino));
-        matches!(inode, Ok(Some(inode)) if inode.has_privileges())
+        self.inode(node).is_some_and(|inode| inode.has_privileges())
     }
 
     /// Takes setuid, setgid and capabilities from a file that somebody unprivileged changes

@@ -109,6 +109,11 @@ pub fn owner_may_open(uid: u32, file: &Attr, flags: u32) -> bool {
     uid == 0 || uid == file.uid && file.mode & wanted == wanted
 }
 
+/// Whether a file that is opened with these flags can be written to.
+pub fn may_write(flags: u32) -> bool {
+    flags & O_ACCMODE != O_RDONLY
+}
+
 /// What fallocate(2)'s mode asks for.
 pub fn range_op(mode: u32) -> Result<RangeOp> {
     const PUNCH: u32 = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;

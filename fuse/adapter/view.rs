@@ -19,8 +19,8 @@ pub const LONG_TTL: Duration = Duration::from_secs(3600);
 /// The same of files that others change, too: the kernel is told of that, so this bounds only what is missed
 /// where one of its answers and what it is told cross each other.
 pub const FILE_TTL: Duration = Duration::from_secs(1);
-/// The same of directories, whose names the kernel can't be made to let go of while it has names in them, and
-/// where it can't be made to let go of names at all.
+/// The same of directories, whose names the kernel can't be made to let go of while it has names in them, of
+/// symbolic links, which paths lead through as well, and where it can't be made to let go of names at all.
 pub const NAME_TTL: Duration = Duration::from_millis(10);
 
 /// Whether anything but this mount changes the file system.

@@ -87,7 +87,7 @@ impl DeviceQueue {
     /// Serves until the connection is over. A spare thread has given its place back when it
     /// returns without an error.
     fn serve(self: &Arc<Self>, spare: bool) -> io::Result<()> {
-        let own = clone_device(&self.shared.device);
+        let own = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
         let device: &OwnedFd = own.as_ref().unwrap_or(&self.shared.device);
         // The request's, then its reply's; takes up memory only as far as it is used.
         let mut buffer = Pages::new(self.shared.agreed.payload() + 4096)?;

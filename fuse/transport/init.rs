@@ -17,11 +17,14 @@ pub struct Settings {
     pub max_readahead: u32,
     /// Requests of the background (read-ahead, asynchronous I/O) under way at the most.
     pub max_background: u16,
+    /// Whether requests may be answered by [`Notifier::interrupted`](crate::Notifier::interrupted). All threads share one
+    /// descriptor of the device then, as the kernel takes a reply only where the request was read.
+    pub answers_early: bool,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { wanted: 0, max_transfer: 1 << 20, max_readahead: 1 << 20, max_background: 64 }
+        Settings { wanted: 0, max_transfer: 1 << 20, max_readahead: 1 << 20, max_background: 64, answers_early: false }
     }
 }
 

@@ -84,6 +84,12 @@ impl Notifier {
         self.prunes
     }
 
+    /// Answers a request with EINTR while its handler is still at it, whose own answer is dropped then. Only over the device,
+    /// and with [`Settings::answers_early`](crate::Settings::answers_early).
+    pub fn interrupted(&self, unique: u64) -> io::Result<()> {
+        write_reply(&self.device, unique, -libc::EINTR, &[])
+    }
+
     /// That the kernel does not know the node, or does not have the entry, is no failure: `false`.
     fn send(&self, code: i32, body: &[u8]) -> io::Result<bool> {
         match write_reply(&self.device, 0, code, body) {

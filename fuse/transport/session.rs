@@ -116,6 +116,7 @@ pub struct Shared {
     pub handler: Arc<dyn Handler>,
     pub device: Arc<OwnedFd>,
     pub agreed: Agreed,
+    pub answers_early: bool,
     pub life: Arc<Life>,
 }
 
@@ -147,7 +148,8 @@ impl Session {
         let (agreed, why_not_ring) = handshake(&device, settings, choice)?;
         let ring = why_not_ring.is_none();
         let device = Arc::new(device);
-        let shared = Arc::new(Shared { handler, device, agreed, life: Arc::default() });
+        let shared =
+            Arc::new(Shared { handler, device, agreed, answers_early: settings.answers_early, life: Arc::default() });
         let transport = if ring { Transport::Ring } else { Transport::Device };
         // With rings the device still brings FORGET and INTERRUPT, and everything should the
         // kernel turn the rings off again.

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use super::{FAILOVER, Node, Nodes, PATIENCE, errno, expect};
+use super::{FAILOVER, Node, Nodes, PATIENCE, errno, expect, expect_cached};
 use crate::failure::{Check, ensure, fail};
 use crate::lab::Lab;
 use crate::random::Random;
 use crate::scratch::Scratch;
 use crate::store::server::Server;
-use crate::tool::wait_until;
+use crate::tool::{Tool, wait_until};
 
 /// Bytes of a file: several chunks, the last one short.
 const LEN: usize = 3_000_000;
@@ -130,5 +130,68 @@ pub fn added_store(lab: &Lab) -> Check {
     let bytes = stored(&alice, "file", 1)?;
     let nodes = share(vec![alice, Node::new(lab, "bob")?])?;
     expect(&nodes.at(1)?.path("file"), &bytes)?;
+    nodes.finish()
+}
+
+/// Objects go that only the zone had a use for; one that it shares with the volume stays.
+pub fn given_back(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let nodes = share(vec![in_bucket(lab, &server, "alice", &[])?, in_bucket(lab, &server, "bob", &[])?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let has = |node: &Node, name, objects| {
+        wait_until(&format!("{name} has {objects} objects"), PATIENCE, || {
+            node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
+            Ok(server.blobs(name)?.len() == objects)
+        })
+    };
+    let outside = alice.mount.point().join("outside");
+    fs::write(&outside, [7; 50_000])?;
+    fs::write(alice.path("small"), "small")?;
+    stored(alice, "a", 1)?;
+    let bytes = stored(bob, "b", 2)?;
+    bob.zone(&["leave", "zone"]).ok()?;
+    has(bob, "bob", 0)?;
+    expect(&alice.path("b"), &bytes)?;
+    alice.zone(&["destroy", "zone", "--yes"]).ok()?;
+    has(alice, "alice", 1)?;
+    expect(&outside, &[7; 50_000])?;
+    nodes.finish()
+}
+
+/// The commands about what is on this disk work in a zone, and a file keeps its pages until it is changed.
+pub fn warmed(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let mut nodes = share(vec![in_bucket(lab, &server, "alice", &[])?, Node::new(lab, "bob")?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let run = |node: &Node, command: &[&str]| node.mount.program().args(command).arg(node.path("warm")).ok();
+    let has = |node: &Node, expected: &str| -> Check {
+        let said = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(said.contains(&format!("only here 2 MiB {expected} 0 B")), "not {expected} are here: {said}");
+        Ok(())
+    };
+    let warm = Random::new(lab.seed).bytes(2 << 20);
+    fs::write(alice.path("warm"), &warm)?;
+    run(alice, &["flush"])?;
+    run(alice, &["evict"])?;
+    for node in [alice, bob] {
+        has(node, "0 B")?;
+        run(node, &["warmup"])?;
+        has(node, "2 MiB")?;
+    }
+    for content in ["one", "two"] {
+        // Of the same size and time as before, which is all that the kernel looks at.
+        Tool::shell(&format!("printf {content} 1<> same; touch -d @1 same")).within(&alice.zone).ok()?;
+        (0..2).try_for_each(|_| expect(&bob.path("same"), content.as_bytes()))?;
+    }
+    // More than the daemon keeps in its own memory.
+    let large = vec![7; 40 << 20];
+    fs::write(alice.path("large"), &large)?;
+    expect(&bob.path("large"), &large)?;
+    nodes.at_mut(0)?.mount.kill()?;
+    expect(&nodes.at(1)?.path("warm"), &warm)?;
+    expect_cached(&nodes.at(1)?.path("large"), &large)?;
+    nodes.at_mut(0)?.mount.start()?;
     nodes.finish()
 }

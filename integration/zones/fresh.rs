@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use super::{Nodes, PATIENCE};
 use crate::failure::{Check, During, ensure, fail};
 use crate::lab::Lab;
-use crate::tool::wait_until;
+use crate::tool::{Tool, wait_until};
 
 const FILES: usize = 600;
 const BLOCK: usize = 128 << 10;
@@ -91,4 +91,10 @@ pub fn renamed_while_open(lab: &Lab) -> Check {
         ensure!(same.metadata()?.ino() == held.metadata()?.ino(), "round {round}: that is another file");
     }
     Ok(())
+}
+
+/// Directories and links are replaced as releases are, and used elsewhere right away.
+pub fn paths(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    Tool::python(include_str!("paths.py")).args(nodes.0.iter().map(|node| &node.zone)).ok().map(drop)
 }

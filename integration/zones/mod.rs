@@ -8,6 +8,7 @@ mod buckets;
 mod certificates;
 mod closed;
 mod copies;
+mod crowd;
 mod far;
 mod fresh;
 mod hard;
@@ -62,6 +63,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("members far apart work together", far::apart),
         Case::new("a directory is shared, and joined elsewhere", shared),
         Case::new("of many that make a name one wins", exclusive),
+        Case::new("a name that comes and goes can always be opened", |lab| crowd::together(lab, "names")),
+        Case::new("the lock of one file guards another", |lab| crowd::together(lab, "counter")),
+        Case::new("who waits for a majority can be killed", crowd::killed),
+        Case::new("a zone that is left or destroyed gives its space back", buckets::given_back),
+        Case::new("what was warmed up or read before is read without its writer", buckets::warmed),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
         Case::new("a zone at rest costs nothing, and wakes", rest::at_rest).alone(),
@@ -86,6 +92,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("what was closed elsewhere is whole when it is opened", fresh::closed),
         Case::new("what was written out of order is read elsewhere as it is", fresh::out_of_order),
         Case::new("a file that is open gives its name away at once", fresh::renamed_while_open),
+        Case::new("a path leads to what it stands for now", fresh::paths).alone(),
         Case::new("what the kernel keeps is told of", kept::told),
         Case::new("what the kernel keeps is never behind what it is told", kept::in_order),
         Case::new("locks hold on all nodes", locks::everywhere),
@@ -120,7 +127,14 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
+/// A file has this content: as the kernel may have cached it, and from wherever it lies.
 fn expect(path: &Path, content: &[u8]) -> Check {
+    expect_cached(path, content)?;
+    rustix::fs::fadvise(File::open(path)?, 0, None, rustix::fs::Advice::DontNeed)?;
+    expect_cached(path, content)
+}
+
+fn expect_cached(path: &Path, content: &[u8]) -> Check {
     let read = fs::read(path).during(path.display())?;
     ensure!(read == content, "{} has {} bytes, not the {} expected", path.display(), read.len(), content.len());
     Ok(())

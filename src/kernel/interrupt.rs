@@ -197,7 +197,12 @@ impl Slot {
     }
 }
 
-/// Whether a thread has a signal before it that ends it, by its status in /proc.
+/// Whether a thread has a signal before it that ends it.
+pub fn is_killed(thread: u32) -> bool {
+    fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| is_ending(&status))
+}
+
+/// The same, by its status in /proc.
 fn is_ending(status: &str) -> bool {
     pending(status) & !signals(status, "SigCgt:") & ENDING != 0
 }

@@ -91,6 +91,13 @@ pub trait Zone: Send + Sync {
         Ok(false)
     }
 
+    /// Whether a change of another member has come and is not applied yet that removes or replaces this name in a
+    /// directory; without one, that renames anything. Asks nobody.
+    fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
+        let _ = name;
+        false
+    }
+
     /// As [`Zone::catch_up`], but fails where it can't be known that nothing is missing.
     fn be_current(&self, interest: Interest<'_>) -> Result<()> {
         let _ = interest;

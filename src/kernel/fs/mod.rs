@@ -229,6 +229,17 @@ impl NexusFs {
         if self.is_strict() && zone.is_replicated() { self.freshen(zone, interest) } else { Ok(false) }
     }
 
+    /// Waits for all that others have done in a node's zone, as far as the mount's consistency asks for it.
+    pub fn catch_up(&self, node: NodeId) -> Result<()> {
+        self.freshen(&*self.router.zone(node.zone())?, Interest::Anything).map(drop)
+    }
+
+    /// The same only if word has come of a rename, after which the path to the node may be another.
+    pub fn await_renames(&self, node: NodeId) -> Result<()> {
+        let (zone, ino) = self.router.resolve(node)?;
+        if zone.is_renaming(None) { self.freshen(&*zone, Interest::Inode(ino)).map(drop) } else { Ok(()) }
+    }
+
     /// Whether readers of zones miss nothing that was acknowledged anywhere before they asked.
     pub fn is_strict(&self) -> bool {
         self.consistency() == Consistency::Strict

@@ -28,9 +28,10 @@ impl NexusFs {
         let name = Name::new(name)?;
         let index = parent.zone();
         let is_fresh = self.freshen_if_strict(&*zone, Interest::Name(dir, name.as_bytes()))?;
+        let is_going = zone.is_renaming(Some((dir, name.as_bytes())));
         let mut found = zone.lookup(dir, name)?;
-        if found.is_none() && !is_fresh && self.freshen(&*zone, Interest::Name(dir, name.as_bytes()))? {
-            // Somebody elsewhere may have made it.
+        if (found.is_none() || is_going) && !is_fresh && self.freshen(&*zone, Interest::Name(dir, name.as_bytes()))? {
+            // Somebody elsewhere may have made it, or been told that it is gone.
             found = zone.lookup(dir, name)?;
         }
         directory_inode(&self.router, &*zone, dir)?;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use nexus_kernel::Command;
 use nexus_kernel::command::Interest;
+use nexus_kernel::{Command, Ino};
 use parking_lot::Mutex;
 
 use super::delegation::holder_key;
@@ -78,6 +78,33 @@ impl Tail {
         }
     }
 
+    /// Whether another member's entry from `applied` on takes this name away; without one, renames anything. Only the
+    /// last ones are looked at.
+    pub fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
+        let entries: Vec<Entry> = {
+            let state = self.state.lock();
+            let last = state.recent.iter().rev().take(MOST_ENTRIES as usize);
+            last.take_while(|entry| entry.position.index >= applied).cloned().collect()
+        };
+        let takes = |command: Command| match command {
+            Command::Unlink { parent, name, .. } | Command::RemoveDir { parent, name, .. } => {
+                wanted == Some((parent, &name))
+            }
+            Command::Rename { parent, name, new_parent, new_name, .. } => {
+                wanted.is_none_or(|wanted| wanted == (parent, &name) || wanted == (new_parent, &new_name))
+            }
+            _ => false,
+        };
+        entries.iter().any(|entry| {
+            let Payload::Proposals(batch) = &entry.payload else { return false };
+            let has =
+                |batch: Batch| batch.commands.iter().any(|(_, command)| Command::decode(command).is_ok_and(takes));
+            Batch::proposer(batch) != Some(self.me)
+                && wanted.is_none_or(|(_, name)| memchr::memmem::find(batch, name).is_some())
+                && Batch::decode(batch).is_ok_and(has)
+        })
+    }
+
     /// Whether it is certain that entries from `applied` to before `end` change nothing of `interest`.
     pub fn spares(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
         if interest == Interest::Anything || end.saturating_sub(applied) > MOST_ENTRIES {
@@ -113,7 +140,6 @@ fn batch_spares(batch: &Batch, interest: Interest<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nexus_kernel::Ino;
     use nexus_kernel::command::{NewKind, SmallBytes};
 
     use super::*;

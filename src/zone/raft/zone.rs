@@ -359,6 +359,10 @@ impl Zone for RaftZone {
         Ok(true)
     }
 
+    fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
+        self.group().tail().renames(self.replica().applied(), name)
+    }
+
     fn be_current(&self, interest: Interest<'_>) -> Result<()> {
         if self.delegate.knows(interest) {
             return Ok(());

@@ -1,10 +1,12 @@
 //! An [`Adapter`] as a session serves it: requests unpacked, replies packed, errors turned into
 //! their numbers.
 
+mod shared;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nexus_fuse_transport::abi::{O_APPEND, fopen, init};
@@ -12,18 +14,20 @@ use nexus_fuse_transport::{
     Answer, Attr, Bulk, CopyRange, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, LockRequest,
     Notifier, Opened, Operation, Settings,
 };
-use nexus_kernel::fs::{Caller, Client, LockTicket};
+use nexus_kernel::fs::{Caller, LockTicket};
 use nexus_kernel::interrupt::Requests;
 use nexus_kernel::model::{FileKind, XATTR_ACL_ACCESS};
-use nexus_kernel::{Error, Name, NodeId, Result, ZoneIndex};
+use nexus_kernel::{Error, Name, Result};
 
 use super::calls::Calls;
 use super::files::OpenFiles;
+use super::killed::Callers;
 use super::lost_names::LostNames;
+use super::lost_paths::LostPaths;
 use super::notices::{Notices, Since};
 use super::ops::Adapter;
 use super::references::References;
-use super::translate::{XattrAnswer, xattr_answer};
+use super::translate::{XattrAnswer, may_write, xattr_answer};
 use super::view::{BLOCK_BYTES, Coherence, FILE_TTL, LONG_TTL, NAME_TTL};
 use super::waits::LockWaits;
 
@@ -39,8 +43,10 @@ pub struct Served {
     references: Arc<References>,
     files: OpenFiles,
     calls: Calls,
+    callers: Arc<Callers>,
     notices: Notices,
     lost_names: LostNames,
+    lost_paths: LostPaths,
     /// Whether the zone has another mount on this node, too.
     is_accompanied: AtomicBool,
     requests: Requests,
@@ -56,8 +62,10 @@ impl Served {
             references: references.clone(),
             files: OpenFiles::new(),
             calls: Calls::default(),
+            callers: Arc::default(),
             notices: Notices::new(references),
             lost_names: LostNames::default(),
+            lost_paths: LostPaths::default(),
             is_accompanied: AtomicBool::new(false),
             requests: Requests::default(),
             waits: LockWaits::default(),
@@ -67,6 +75,7 @@ impl Served {
 
     /// Tells the kernel of what other nodes change by this.
     pub fn tell_by(&self, notifier: Notifier) {
+        self.callers.by(notifier.clone());
         self.notices.by(notifier);
     }
 
@@ -95,7 +104,7 @@ impl Served {
         };
         // With it, the kernel checks permissions whatever the mount says. ACLs are kept either way.
         let checked = if self.adapter.is_for_root_only() { 0 } else { init::POSIX_ACL };
-        Settings { wanted: wanted | shared | checked, ..Settings::default() }
+        Settings { wanted: wanted | shared | checked, answers_early: self.is_shared(), ..Settings::default() }
     }
 
     /// What the kernel is told of a node; it will say when it lets go of it.
@@ -113,7 +122,6 @@ impl Served {
     /// How long the kernel may keep attributes that were looked up since then, and the name that they were looked
     /// up by; it is certain that they will be told, or they are only listed.
     fn ttl(&self, attr: &Attr, since: Option<Since>, is_certain: bool) -> Duration {
-        let is_directory = attr.mode & S_IFMT == FileKind::Directory.mode_bits();
         match self.adapter.view().coherence {
             Coherence::Sole => LONG_TTL,
             // Writes through another mount of this node count at once, and are told of only later.
@@ -121,18 +129,27 @@ impl Served {
             Coherence::Shared if self.adapter.is_strict() || !self.notices.may_keep(attr.ino, since, is_certain) => {
                 Duration::ZERO
             }
-            Coherence::Shared if is_directory || !self.notices.tells_names() => NAME_TTL,
+            Coherence::Shared if leads_on(attr) || !self.notices.tells_names() => NAME_TTL,
             // The kernel can't be made to let go of its name, either.
             Coherence::Shared if self.files.has(attr.ino) => NAME_TTL,
             Coherence::Shared => FILE_TTL,
         }
     }
 
-    fn lookup(&self, parent: u64, name: &[u8], since: Option<Since>) -> Result<Answer> {
-        match self.adapter.lookup(parent, name)? {
+    fn lookup(&self, header: &Header, name: &[u8], since: Option<Since>) -> Result<Answer> {
+        let is_second = self.lost_names.has_missed(header.pid, header.node);
+        if is_second {
+            self.adapter.catch_up(header.node)?;
+        }
+        let found = self.adapter.lookup(header.node, name)?;
+        self.lost_names.looked_up(header.pid, header.node, found.as_ref().map(leads_on));
+        match found {
+            // It holds for this call alone.
+            Some(attr) if is_second => Ok(Answer::Entry(self.entry(attr, None))),
             Some(attr) => Ok(Answer::Entry(self.entry(attr, since))),
             // The kernel keeps the absence of a name, too, where nobody else could make it.
             None if !self.is_shared() => Ok(Answer::Entry(Entry { ttl: LONG_TTL, ..Entry::default() })),
+            None if self.is_in_lost_tree(header) => Err(Error::Stale),
             None => Err(Error::NotFound),
         }
     }
@@ -169,21 +186,9 @@ impl Served {
         let known = |attr| (attr, self.ttl(&attr, since, true));
         let done = |()| Answer::Done;
         match operation {
-            Operation::Lookup { name } => {
-                let found = self.lookup(node, name, since);
-                if matches!(found, Err(Error::NotFound)) {
-                    self.lost_names.found_nothing(header.pid);
-                }
-                found
-            }
+            Operation::Lookup { name } => self.lookup(header, name, since),
             Operation::Getattr { .. } => adapter.getattr(node).map(known).map(|(attr, ttl)| Answer::Attr(attr, ttl)),
             Operation::Statx { .. } => adapter.getattr(node).map(known).map(|(attr, ttl)| Answer::Statx(attr, ttl)),
-            // As truncate(2) has it. A length of zero may be an open's, which can't look again any more.
-            Operation::Setattr(set)
-                if set.handle.is_none() && set.size.is_some_and(|size| size > 0) && self.is_lost(header, node) =>
-            {
-                Err(Error::Stale)
-            }
             Operation::Setattr(set) => {
                 adapter.setattr(header, node, &set).map(known).map(|(attr, ttl)| Answer::Attr(attr, ttl))
             }
@@ -197,7 +202,7 @@ impl Served {
             Operation::Create { .. } | Operation::Open { .. } if self.opens_itself => Ok(Answer::Error(Errno::ENOSYS)),
             Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
                 let (attr, handle) = adapter.create(&caller(umask), node, name, mode, flags, kill_privileges)?;
-                self.opened(attr.ino, handle)?;
+                self.opened(attr.ino, handle, may_write(flags))?;
                 Ok(Answer::Created(self.entry(attr, since), Opened { handle, flags: self.reply_flags(flags) }))
             }
             Operation::Tmpfile { mode, umask, .. } => {
@@ -208,7 +213,7 @@ impl Served {
                     // Nobody will tell of its end but FORGET.
                     adapter.release(attr.ino, handle)?;
                 } else {
-                    self.opened(attr.ino, handle)?;
+                    self.opened(attr.ino, handle, true)?;
                 }
                 Ok(created)
             }
@@ -219,17 +224,13 @@ impl Served {
             }
             Operation::Link { node: file, name } => adapter.link(file, node, name).map(made),
             Operation::Open { flags, kill_privileges } => {
-                let opened = adapter.open(header, node, flags, kill_privileges);
-                // Afterwards: opening it waits for what others have done before.
-                if self.is_lost(header, node) {
-                    if let Ok(handle) = opened {
-                        adapter.release(node, handle)?;
-                    }
-                    return Err(Error::Stale);
-                }
-                let handle = opened?;
-                self.opened(node, handle)?;
-                Ok(Answer::Opened(Opened { handle, flags: self.reply_flags(flags) }))
+                let handle = self.open(header, flags, kill_privileges)?;
+                self.opened(node, handle, may_write(flags))?;
+                let flags = match self.reply_flags(flags) {
+                    0 if self.keeps_pages(node, handle) => fopen::KEEP_CACHE,
+                    flags => flags,
+                };
+                Ok(Answer::Opened(Opened { handle, flags }))
             }
             Operation::Write { handle, data, append: true, kill_privileges, .. } if self.is_shared() => {
                 let append = || adapter.append(header, node, handle, data, kill_privileges);
@@ -239,10 +240,7 @@ impl Served {
                 let write = || adapter.write(header, node, handle, offset, data, kill_privileges);
                 self.taking(node, kill_privileges, write).map(Answer::Written)
             }
-            Operation::Release { handle, .. } => match self.files.close(handle) {
-                true => adapter.release(node, handle).map(done),
-                false => Ok(Answer::Done),
-            },
+            Operation::Release { handle, .. } => self.release(node, handle).map(done),
             Operation::Fsync { handle, data_only } => adapter.fsync(node, handle, data_only).map(done),
             Operation::Fsyncdir { handle, data_only } => adapter.fsyncdir(node, handle, data_only).map(done),
             Operation::Syncfs => adapter.fsync(node, 0, false).map(done),
@@ -269,7 +267,9 @@ impl Served {
             Operation::Releasedir { .. } | Operation::Destroy => Ok(Answer::Done),
             Operation::Access { mask } if adapter.is_for_root_only() => adapter.access(node, mask).map(done),
             Operation::Ioctl { .. } => Ok(Answer::Error(Errno::ENOTTY)),
-            Operation::Flush { handle, owner } if self.is_shared() => adapter.flush(node, handle, owner).map(done),
+            Operation::Flush { handle, owner } if self.is_shared() => {
+                adapter.flush(node, handle, owner, self.files.writes(handle)).map(done)
+            }
             Operation::Getlk(request) if self.is_shared() => adapter.getlk(node, &request).map(Answer::Lock),
             Operation::Setlk { request, wait } if self.is_shared() => self.lock(header, &request, wait).map(done),
             // What the kernel does itself once it is told that nobody here does. Of FLUSH: each
@@ -283,14 +283,13 @@ impl Served {
         }
     }
 
-    /// A file is open until the kernel tells of its end, or the mount is gone.
-    fn opened(&self, node: u64, handle: u64) -> Result<()> {
-        if self.files.open(handle, node) { Ok(()) } else { self.adapter.release(node, handle) }
+    fn release(&self, node: u64, handle: u64) -> Result<()> {
+        if self.files.close(handle) { self.adapter.release(node, handle) } else { Ok(()) }
     }
 
-    /// Whether a file may have been found by a name that it has lost elsewhere.
-    fn is_lost(&self, header: &Header, node: u64) -> bool {
-        self.is_shared() && self.lost_names.is_doubtful(node, header.pid, Instant::now())
+    /// A file is open until the kernel tells of its end, or the mount is gone.
+    fn opened(&self, node: u64, handle: u64, writes: bool) -> Result<()> {
+        if self.files.open(handle, node, writes) { Ok(()) } else { self.adapter.release(node, handle) }
     }
 
     /// SETLK and SETLKW.
@@ -381,8 +380,9 @@ impl Served {
 impl Handler for Served {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Answer {
         let _at = self.requests.enter(header.unique, header.pid);
-        let _call = (self.is_shared() && gives_nodes(&operation)).then(|| self.calls.begin());
-        let answer = self.answer(header, operation).unwrap_or_else(|error| Answer::Error(self.failed(header, &error)));
+        let answer =
+            if self.is_shared() { self.answer_shared(header, operation) } else { self.answer(header, operation) };
+        let answer = answer.unwrap_or_else(|error| Answer::Error(self.failed(header, &error)));
         // Whoever waited for others' changes finds them all.
         self.notices.deliver(header.node);
         answer
@@ -392,7 +392,12 @@ impl Handler for Served {
         let _at = self.requests.enter(header.unique, header.pid);
         let _call = (self.is_shared() && matches!(bulk, Bulk::Readdirplus { .. })).then(|| self.calls.begin());
         let filled = match bulk {
-            Bulk::Read { handle, offset, .. } => self.adapter.read(header.node, handle, offset, out),
+            Bulk::Read { handle, offset, .. } => {
+                if self.is_shared() {
+                    self.files.read(handle, header.node);
+                }
+                self.adapter.read(header.node, handle, offset, out)
+            }
             Bulk::Readdir { offset, .. } => self.list(header.node, offset, false, out),
             Bulk::Readdirplus { offset, .. } => self.list(header.node, offset, true, out),
         };
@@ -408,6 +413,9 @@ impl Handler for Served {
     fn interrupt(&self, unique: u64) {
         self.requests.interrupt(unique);
         self.waits.interrupt(unique);
+        if self.is_shared() {
+            self.callers.interrupt(unique);
+        }
     }
 
     fn ended(&self) {
@@ -422,61 +430,9 @@ impl Handler for Served {
     }
 }
 
-impl Client for Served {
-    fn zone(&self) -> ZoneIndex {
-        self.adapter.view().root.zone()
-    }
-
-    fn has(&self, node: NodeId) -> bool {
-        self.references.has(self.adapter.view().fuse_id(node))
-    }
-
-    fn settle(&self, until: Instant) -> bool {
-        self.calls.settle(until)
-    }
-
-    fn changed(&self, nodes: &[NodeId]) {
-        self.notices.changed(nodes.iter().map(|node| self.adapter.view().fuse_id(*node)), false);
-    }
-
-    fn renamed(&self, nodes: &[NodeId]) {
-        let nodes = || nodes.iter().map(|node| self.adapter.view().fuse_id(*node));
-        self.lost_names.note(nodes().filter(|node| self.references.has(*node)), Instant::now());
-        self.notices.changed(nodes(), true);
-    }
-
-    fn unnamed(&self, dir: NodeId, name: &[u8]) {
-        // Names that others change, too, are kept for a moment alone.
-        if !self.is_shared() {
-            self.notices.unnamed(self.adapter.view().fuse_id(dir), name);
-        }
-    }
-
-    fn replaced(&self) {
-        if self.is_shared() {
-            self.notices.replaced();
-        }
-    }
-
-    fn accompanied(&self) {
-        self.is_accompanied.store(true, Ordering::SeqCst);
-        self.notices.replaced();
-    }
-}
-
-/// Whether the answer may tell the kernel of a node, or open one.
-fn gives_nodes(operation: &Operation<'_>) -> bool {
-    matches!(
-        operation,
-        Operation::Lookup { .. }
-            | Operation::Mknod { .. }
-            | Operation::Mkdir { .. }
-            | Operation::Symlink { .. }
-            | Operation::Link { .. }
-            | Operation::Create { .. }
-            | Operation::Tmpfile { .. }
-            | Operation::Open { .. }
-    )
+/// Whether paths go on through a node.
+fn leads_on(attr: &Attr) -> bool {
+    [FileKind::Directory, FileKind::Symlink].iter().any(|kind| attr.mode & S_IFMT == kind.mode_bits())
 }
 
 /// Fits an attribute's value to the caller's buffer.
