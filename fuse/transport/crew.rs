@@ -1,10 +1,11 @@
 //! Threads that serve one queue of requests: how many there are, how many are at work, and
 //! when one more is wanted. A handler may block for as long as a disk or a network takes, so
-//! there is always one more thread than are at work, up to a limit.
+//! there is always one more thread than are at work, up to a limit. The limit rises while all of them
+//! are stuck: else those who wait for one silent store would stop everybody else.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -15,16 +16,48 @@ use crate::ring::sys::ask_for_short_slices;
 /// crowds, and making a thread costs more than most of them.
 const LATELY: Duration = Duration::from_secs(1);
 
+/// A queue is stuck if none of its requests ends for so long.
+const STUCK: Duration = Duration::from_millis(250);
+/// Threads that it may have then, and bytes that their requests may have brought along before it gets no more.
+const MOST_STUCK: usize = 512;
+const MOST_BROUGHT: usize = 96 << 20;
+/// Requests with fewer bytes are not counted for that.
+const FEW_BYTES: usize = 16 << 10;
+
 /// Counts of one queue.
 #[derive(Debug)]
 pub struct Crew {
     threads: AtomicUsize,
     busy: AtomicUsize,
-    most: usize,
+    /// The limit as a rule, and now.
+    usual: usize,
+    most: AtomicUsize,
     spare: usize,
+    brought: AtomicUsize,
+    is_watched: AtomicBool,
+    round: Mutex<Round>,
     /// Most that were at work at once since `lately` began.
     crowd: AtomicUsize,
     lately: Mutex<Lately>,
+}
+
+/// What has happened since a watched queue was last looked at.
+#[derive(Debug, Default)]
+struct Round {
+    number: u64,
+    /// Requests that have begun since, and go on.
+    young: usize,
+    has_ended_any: bool,
+}
+
+/// A request that a thread is at.
+pub struct Work {
+    /// Too few threads wait now, and there may be one more.
+    wants_more: bool,
+    /// There may not: somebody is to look whether they get stuck.
+    wants_watch: bool,
+    round: Option<u64>,
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -40,7 +73,11 @@ impl Crew {
         Crew {
             threads: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
-            most: most.max(1),
+            usual: most.max(1),
+            most: AtomicUsize::new(most.max(1)),
+            brought: AtomicUsize::new(0),
+            is_watched: AtomicBool::new(false),
+            round: Mutex::default(),
             spare,
             crowd: AtomicUsize::new(0),
             lately: Mutex::new(Lately { began: Instant::now(), crowd: 0 }),
@@ -49,7 +86,7 @@ impl Crew {
 
     /// Takes a place for one more thread: answers how many there were; `None` if all are taken.
     pub fn join(&self) -> Option<usize> {
-        let more = |threads| (threads < self.most).then_some(threads + 1);
+        let more = |threads| (threads < self.most.load(Ordering::Acquire)).then_some(threads + 1);
         self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok()
     }
 
@@ -58,8 +95,12 @@ impl Crew {
         self.threads.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Gives a thread's place back if without it, `keep` others wait for work, and would have lately.
+    /// Gives a thread's place back if without it, `keep` others wait for work, and would have lately; or if the limit has fallen.
     pub fn leave_if_idle(&self, keep: usize, now: Instant) -> bool {
+        let fewer = |threads: usize| (threads > self.most.load(Ordering::Acquire)).then(|| threads - 1);
+        if self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok() {
+            return true;
+        }
         let busy = self.busy.load(Ordering::Acquire);
         if self.threads.load(Ordering::Acquire).saturating_sub(busy) <= keep {
             return false;
@@ -80,19 +121,99 @@ impl Crew {
         lately.crowd.max(self.crowd.load(Ordering::Acquire))
     }
 
-    /// Notes that a thread has got work; `true` if now too few wait, and one more is wanted.
-    pub fn begin(&self) -> bool {
+    /// Notes that a thread has got a request of so many bytes.
+    fn begin(&self, bytes: usize) -> Work {
         let busy = self.busy.fetch_add(1, Ordering::AcqRel) + 1;
         if busy > self.crowd.load(Ordering::Relaxed) {
             self.crowd.fetch_max(busy, Ordering::AcqRel);
         }
         let threads = self.threads.load(Ordering::Acquire);
-        busy + self.spare > threads && threads < self.most
+        if bytes >= FEW_BYTES {
+            self.brought.fetch_add(bytes, Ordering::Relaxed);
+        }
+        let round = self.is_watched.load(Ordering::SeqCst).then(|| {
+            let mut round = self.round.lock();
+            round.young += 1;
+            round.number
+        });
+        let wants_more = busy + self.spare > threads && threads < self.most.load(Ordering::Acquire);
+        let wants_watch = busy >= self.usual && !self.is_watched.swap(true, Ordering::SeqCst);
+        Work { wants_more, wants_watch, round, bytes }
     }
 
     /// Notes that a thread has done its work.
-    pub fn end(&self) {
+    pub fn end(&self, work: Work) {
         self.busy.fetch_sub(1, Ordering::AcqRel);
+        if work.bytes >= FEW_BYTES {
+            self.brought.fetch_sub(work.bytes, Ordering::Relaxed);
+        }
+        if work.round.is_some() || self.is_watched.load(Ordering::Relaxed) {
+            let mut round = self.round.lock();
+            round.young -= usize::from(work.round == Some(round.number));
+            round.has_ended_any = true;
+        }
+    }
+
+    /// Whether whoever watches is to go on: until fewer than usual are at work.
+    fn stays_watched(&self) -> bool {
+        // Whoever fills the queue right now either finds it unwatched, or is counted here.
+        self.is_watched.store(false, Ordering::SeqCst);
+        if self.busy.load(Ordering::SeqCst) < self.usual {
+            self.most.store(self.usual, Ordering::Release);
+            return false;
+        }
+        !self.is_watched.swap(true, Ordering::SeqCst)
+    }
+
+    /// Sets the limit by what has happened since the last look; whether the queue is stuck, and may grow.
+    fn look(&self) -> bool {
+        let mut round = self.round.lock();
+        let (busy, threads) = (self.busy.load(Ordering::Acquire), self.threads.load(Ordering::Acquire));
+        let is_stuck = !round.has_ended_any && busy >= threads && self.brought.load(Ordering::Relaxed) < MOST_BROUGHT;
+        let most = match is_stuck {
+            true => (2 * threads).min(MOST_STUCK),
+            false => self.most.load(Ordering::Acquire).min(self.usual + busy.saturating_sub(round.young)),
+        };
+        self.most.store(most.max(self.usual), Ordering::Release);
+        *round = Round { number: round.number + 1, ..Round::default() };
+        is_stuck
+    }
+}
+
+/// Threads that serve a queue, of either transport.
+pub trait Queue: Send + Sync + Sized + 'static {
+    /// Their counts.
+    fn crew(&self) -> &Crew;
+
+    /// Starts one more, if there is a place for it.
+    fn reinforce(self: &Arc<Self>) -> io::Result<()>;
+
+    /// A thread has got a request of so many bytes: sees to it that another one waits for the next.
+    fn begin(self: &Arc<Self>, bytes: usize) -> Work {
+        let work = self.crew().begin(bytes);
+        if work.wants_more && self.reinforce().is_err() {
+            log::warn!("no further thread could be started for requests; they may wait for one another");
+        }
+        if work.wants_watch {
+            // It does not keep a connection open whose threads are gone.
+            let queue = Arc::downgrade(self);
+            let watch = move || {
+                loop {
+                    std::thread::sleep(STUCK);
+                    let Some(queue) = queue.upgrade() else { return };
+                    if queue.crew().look() && queue.reinforce().is_err() {
+                        log::warn!("no further thread could be started for requests, of which all wait");
+                    }
+                    if !queue.crew().stays_watched() {
+                        return;
+                    }
+                }
+            };
+            if std::thread::Builder::new().name("fuse-watch".into()).spawn(watch).is_err() {
+                self.crew().is_watched.store(false, Ordering::SeqCst);
+            }
+        }
+        work
     }
 }
 
@@ -167,13 +288,34 @@ mod tests {
     fn one_more_is_wanted_when_all_are_at_work() {
         let crew = Crew::new(2, 1);
         assert!(crew.join().is_some());
-        assert!(crew.begin(), "the only one is at work");
+        let first = crew.begin(0);
+        assert!(first.wants_more, "the only one is at work");
         assert!(crew.join().is_some());
         assert!(crew.join().is_none(), "two at the most");
-        assert!(!crew.begin(), "no more can be had");
-        crew.end();
-        crew.end();
-        assert!(!crew.begin(), "one waits");
+        let second = crew.begin(0);
+        assert!(!second.wants_more && second.wants_watch, "no more can be had");
+        crew.end(first);
+        crew.end(second);
+        assert!(!crew.begin(0).wants_more, "one waits");
+    }
+
+    #[test]
+    fn the_limit_rises_for_those_that_are_stuck_alone() {
+        let crew = Crew::new(2, 1);
+        let fill = |bytes| std::iter::from_fn(|| crew.join().map(|_| crew.begin(bytes))).collect::<Vec<_>>();
+        let go_on =
+            |all: Vec<Work>| all.into_iter().map(|work| crew.end(work)).map(|()| crew.begin(0)).collect::<Vec<_>>();
+        let large = fill(MOST_BROUGHT / 2);
+        assert!(!crew.look(), "more of these would take too much memory");
+        let mut all = go_on(large);
+        assert!(!crew.look() && fill(0).is_empty(), "it is only busy");
+        assert!(crew.look());
+        all.extend(fill(0));
+        assert_eq!(all.len(), 4);
+        go_on(all.split_off(1));
+        assert!(!crew.look());
+        let leaves = || crew.leave_if_idle(2, Instant::now());
+        assert!(leaves() && !leaves(), "two as usual, and one that is stuck");
     }
 
     #[test]
@@ -183,21 +325,17 @@ mod tests {
         for _ in 0..6 {
             assert!(crew.join().is_some());
         }
-        for _ in 0..3 {
-            crew.begin();
-        }
+        let [first, second, third] = [0; 3].map(|bytes| crew.begin(bytes));
         assert!(crew.leave_if_idle(2, began), "one more than three at work and two that wait");
-        for _ in 0..2 {
-            crew.end();
-        }
+        crew.end(first);
+        crew.end(second);
         assert!(!crew.leave_if_idle(2, began), "three were at work just now");
         assert!(!crew.leave_if_idle(2, began + LATELY), "and may be again");
         assert!(crew.leave_if_idle(2, began + 2 * LATELY));
         assert!(crew.leave_if_idle(2, began + 2 * LATELY));
         assert!(!crew.leave_if_idle(2, began + 9 * LATELY), "one works, two wait");
-        crew.begin();
-        crew.end();
-        crew.end();
+        crew.end(crew.begin(0));
+        crew.end(third);
         assert!(crew.leave_if_idle(2, began + 99 * LATELY), "nothing was heard of it for long");
     }
 

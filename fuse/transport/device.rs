@@ -9,7 +9,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno as Os;
 
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
-use crate::crew::Crew;
+use crate::crew::{Crew, Queue};
 use crate::dispatch::{Turn, finish, take};
 use crate::request::{Header, Request};
 use crate::ring::GATHER_FROM;
@@ -43,6 +43,16 @@ enum Message {
     Again,
     /// The connection is over.
     Gone,
+}
+
+impl Queue for DeviceQueue {
+    fn crew(&self) -> &Crew {
+        &self.crew
+    }
+
+    fn reinforce(self: &Arc<Self>) -> io::Result<()> {
+        self.grow(true)
+    }
 }
 
 impl DeviceQueue {
@@ -103,11 +113,9 @@ impl DeviceQueue {
                     return Ok(());
                 }
             };
-            if self.crew.begin() && self.grow(true).is_err() {
-                log::warn!("no further thread could be started for requests; they may wait for one another");
-            }
+            let work = self.begin(len);
             let answered = self.answer(device, len, &mut buffer);
-            self.crew.end();
+            self.crew.end(work);
             let (used, forgot) = answered?;
             if len >= GATHER_FROM {
                 // It has written that much, and will write more.

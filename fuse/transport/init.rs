@@ -15,16 +15,20 @@ pub struct Settings {
     pub max_transfer: u32,
     /// Bytes the kernel may read ahead.
     pub max_readahead: u32,
-    /// Requests of the background (read-ahead, asynchronous I/O) under way at the most.
+    /// Requests of the background (read-ahead, asynchronous I/O) under way at the most. Nobody reads a file beyond
+    /// that, so it has to be more than wait for a silent store.
     pub max_background: u16,
     /// Whether requests may be answered by [`Notifier::interrupted`](crate::Notifier::interrupted). All threads share one
     /// descriptor of the device then, as the kernel takes a reply only where the request was read.
     pub answers_early: bool,
 }
 
+/// Requests of the background from which on the kernel leaves out what is not urgent.
+const CONGESTED: u16 = 48;
+
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { wanted: 0, max_transfer: 1 << 20, max_readahead: 1 << 20, max_background: 64, answers_early: false }
+        Settings { wanted: 0, max_transfer: 1 << 20, max_readahead: 1 << 20, max_background: 448, answers_early: false }
     }
 }
 
@@ -87,7 +91,7 @@ impl Agreed {
     /// `fuse_init_out`.
     pub fn encode(&self, buffer: &mut [u8]) -> Option<usize> {
         let mut out = Writer::new(buffer);
-        let congestion = (u32::from(self.max_background) * 3 / 4).max(1) as u16;
+        let congestion = self.max_background.min(CONGESTED);
         out.u32(abi::VERSION).u32(self.minor).u32(self.max_readahead).u32(self.flags as u32);
         out.u16(self.max_background).u16(congestion).u32(self.max_transfer).u32(1);
         out.u16((self.max_transfer / PAGE) as u16).u16(0).u32((self.flags >> 32) as u32).zeros(28);

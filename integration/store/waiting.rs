@@ -14,6 +14,7 @@ use crate::lab::Lab;
 use crate::mount::signal;
 use crate::report::Case;
 use crate::tool::{Tool, wait_until};
+use crate::transport::Transport;
 
 /// System calls, as /proc numbers them.
 const READ: &str = "0";
@@ -28,6 +29,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("whoever waits for a silent server can be killed", killed),
         Case::new("who is killed before the daemon has its request waits for no server", killed_early),
         Case::new("a program's timer does not end its fsync", timer),
+        Case::new("a crowd that waits for a silent server stops nobody else", |lab| crowd(lab, None)),
+        Case::new("nor does a crowd over the device", |lab| crowd(lab, Some(Transport::Device))),
     ]
 }
 
@@ -193,5 +196,37 @@ fn timer(lab: &Lab) -> Check {
         .arg(far.mount.point())
         .ok()?;
     Tool::python(PROGRAM).within(far.mount.point()).ok()?;
+    far.finish()
+}
+
+/// More programs wait than there are threads for requests as a rule, and than the kernel would read ahead for.
+fn crowd(lab: &Lab, transport: Option<Transport>) -> Check {
+    const READERS: usize = 200;
+    let mut far = Far::new(lab, "store")?;
+    let files = (0..READERS).map(|number| far.file(&number.to_string(), 100_000)).collect::<Check<Vec<_>>>()?;
+    far.flush(lab)?;
+    far.mount = far.mount.over(transport);
+    far.remount_empty()?;
+    far.server.signal(Signal::STOP)?;
+    let opened = (0..READERS).map(|number| fs::File::open(far.mount.point().join(number.to_string())));
+    let opened = opened.collect::<Result<Vec<_>, _>>()?;
+    let begun = std::sync::Barrier::new(READERS + 1);
+    std::thread::scope(|scope| {
+        let read = |mut file: &fs::File| {
+            let mut read = Vec::new();
+            begun.wait();
+            file.read_to_end(&mut read).map(|_| read)
+        };
+        let readers: Vec<_> = opened.iter().map(|file| scope.spawn(move || read(file))).collect();
+        begun.wait();
+        let work = Tool::shell("for i in $(seq 30); do echo $i > new$i; grep $i new$i; done").within(far.mount.point());
+        let worked = work.limit_s(3 * super::PROMPT.as_secs()).ok();
+        far.server.signal(Signal::CONT)?;
+        for (reader, content) in readers.into_iter().zip(files) {
+            ensure!(matches!(reader.join(), Ok(Ok(read)) if read == content), "who has waited did not get the file");
+        }
+        worked
+    })?;
+    drop(opened);
     far.finish()
 }

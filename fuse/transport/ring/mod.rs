@@ -26,14 +26,14 @@ use self::entry::RingEntry;
 use self::post::Post;
 use crate::abi::opcode;
 use crate::answer::Encoded;
-use crate::crew::Crew;
+use crate::crew::{Crew, Queue};
 use crate::dispatch::{Turn, finish, take};
 use crate::request::ParseError;
 use crate::session::Shared;
 
 /// Memory that payload buffers of all queues may fill, in bytes.
 const PAYLOAD_BUDGET: usize = 64 << 20;
-/// Most threads of a queue; beyond, requests wait in the kernel.
+/// Most threads of a queue that is not stuck; beyond, requests wait in the kernel.
 const MOST_THREADS: usize = 64;
 /// Threads of a queue that wait for work while others are at it.
 const SPARE: usize = 2;
@@ -80,6 +80,16 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
     }
     drop(made);
     first.iter().take(cpus.into()).collect()
+}
+
+impl Queue for RingQueue {
+    fn crew(&self) -> &Crew {
+        &self.crew
+    }
+
+    fn reinforce(self: &Arc<Self>) -> io::Result<()> {
+        self.grow(None)
+    }
 }
 
 impl RingQueue {
@@ -137,10 +147,8 @@ impl RingQueue {
         if matches!(header.opcode, opcode::READ | opcode::WRITE) {
             self.regular.store(header.node, Ordering::Relaxed);
         }
-        if self.crew.begin() && self.grow(None).is_err() {
-            log::warn!("no further thread could be started for requests; they may wait for one another");
-        }
         let came = request.as_ref().map_or(0, |request| request.payload.len());
+        let work = self.begin(came);
         let turn = take(handler, request, header);
         let filled = if let Turn::Fill(_, bulk) = &turn { bulk.size() as usize } else { 0 };
         post.choose(filled > LARGE);
@@ -149,7 +157,7 @@ impl RingQueue {
         }
         // A request that wants no reply still has to give its entry back.
         let encoded = finish(handler, turn, entry.answer_room()).unwrap_or(Encoded { error: 0, len: 0 });
-        self.crew.end();
+        self.crew.end(work);
         Ok((header.unique, encoded, came.max(encoded.len)))
     }
 }

@@ -17,6 +17,9 @@ use slots::{Slots, Ticket};
 
 pub use limited::Limited;
 
+/// Requests at once where nobody has set a limit: each takes memory, and hundreds of programs may wait for a store.
+const USUAL_REQUESTS: u32 = 96;
+
 /// What of a store is limited; nothing where it is not said.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StoreLimits {
@@ -91,7 +94,7 @@ impl Limiter {
         let now = self.begun.elapsed();
         let mut state = self.state.lock();
         state.limits = limits;
-        state.slots.set(limits.max_requests);
+        state.slots.set(limits.max_requests.or(Some(USUAL_REQUESTS)));
         state.up.set(now, limits.upload);
         state.down.set(now, limits.download);
         drop(state);
@@ -125,17 +128,22 @@ impl Limiter {
                 tokio::time::sleep(wait).await;
             }
         }
-        let ticket = self.state.lock().slots.join(urgency);
+        // In one step, so that nobody queues behind a request that need not wait.
+        let (ticket, mut has_place) = {
+            let slots = &mut self.state.lock().slots;
+            let ticket = slots.join(urgency);
+            (ticket, slots.enter(ticket))
+        };
         let waiting = Entering { limiter: self, ticket };
-        loop {
+        while !has_place {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
-            if self.state.lock().slots.enter(waiting.ticket) {
-                break;
+            has_place = self.state.lock().slots.enter(waiting.ticket);
+            if !has_place {
+                waited = true;
+                freed.await;
             }
-            waited = true;
-            freed.await;
         }
         if waited {
             let us = u64::try_from(came.elapsed().as_micros()).unwrap_or(u64::MAX);
