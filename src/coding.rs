@@ -2,12 +2,9 @@
 //! that comes from a file, the environment or a command, and is never written down here.
 
 use std::fmt;
-use std::io::Read;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::str::FromStr;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_drivers::object_store::{CodedStore, KeyRing};
@@ -124,37 +121,15 @@ impl KeySource {
 }
 
 fn run(command: &KeyCommand) -> Result<Vec<u8>, String> {
-    let mut shell = Command::new("sh");
-    // A group of its own, so that all of it can be ended.
-    shell.arg("-c").arg(&command.line).process_group(0);
-    let spawned = shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn();
-    let mut child = spawned.map_err(|error| error.to_string())?;
-    let group = i32::try_from(child.id()).ok().and_then(rustix::process::Pid::from_raw);
-    let (ended, end) = mpsc::channel();
-    let waiter = std::thread::Builder::new().name("nexus-key".to_owned()).spawn(move || {
-        let mut text = Vec::new();
-        let read = child.stdout.take().map(|out| out.take(MOST_KEY_BYTES as u64 + 1).read_to_end(&mut text));
-        // Nobody may listen any more.
-        let _ = ended.send((read, text, child.wait()));
-    });
-    waiter.map_err(|error| error.to_string())?;
-    match end.recv_timeout(Duration::from_secs(command.seconds.into())) {
-        Ok((Some(Err(error)), ..) | (_, _, Err(error))) => Err(error.to_string()),
-        Ok((_, text, Ok(status))) if status.success() => Ok(text),
-        Ok((.., Ok(status))) => Err(format!("it ended with {status}")),
-        Err(_) => {
-            if let Some(group) = group {
-                // It may just have ended by itself.
-                let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
-            }
-            Err(format!(
-                "it took longer than {} seconds and was ended: see that it asks nobody for anything, or give it more \
-                 time with command+{}s:COMMAND",
-                command.seconds,
-                command.seconds.saturating_mul(4).min(MOST_COMMAND_SECONDS)
-            ))
-        }
-    }
+    let limit = Duration::from_secs(command.seconds.into());
+    nexus_drivers::command::output(&command.line, limit, MOST_KEY_BYTES as u64 + 1)?.ok_or_else(|| {
+        format!(
+            "it took longer than {} seconds and was ended: see that it asks nobody for anything, or give it more time \
+             with command+{}s:COMMAND",
+            command.seconds,
+            command.seconds.saturating_mul(4).min(MOST_COMMAND_SECONDS)
+        )
+    })
 }
 
 impl Coding {

@@ -26,6 +26,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("a store that is away at mounting is told of at once", mounting),
         Case::new("a command for keys that does not end is ended", key_command),
         Case::new("an added store has credentials of its own, or is told where they are missing", credentials),
+        Case::new("keys that have expired are renewed without a remount", renewed),
         Case::new("unmounting waits until all is sent, if asked to", unmounting),
         Case::new("figures of stores are told, also as Prometheus takes them", figures),
     ]
@@ -149,6 +150,34 @@ fn credentials(lab: &Lab) -> Check {
     ensure!(stores.contains(&file) && !stores.contains("nexus-test"), "the data folder has a key: {stores}");
     let log = fs::read_to_string(scratch.path().join("daemon.log"))?;
     ensure!(!log.contains("nexus-test"), "the log has a key");
+    mount.fsck()
+}
+
+fn renewed(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "store")?;
+    let server = Server::start(lab, &scratch)?;
+    let file = scratch.path().join("keys");
+    let set = |lines: &str| fs::write(&file, format!("[default]\n{lines}\n"));
+    let given = |key| format!("aws_access_key_id = {key}\naws_secret_access_key = {key}");
+    let mount = server
+        .mount(lab, &scratch, "volume")?
+        .without_variable("AWS_ACCESS_KEY_ID")
+        .without_variable("AWS_SECRET_ACCESS_KEY");
+    let mut mount = mount.with_variable("AWS_SHARED_CREDENTIALS_FILE", &file.to_string_lossy());
+    set("credential_process = false")?;
+    let refused = mount.start().err().map(|stop| stop.reason().to_owned()).unwrap_or_default();
+    ensure!(refused.contains("volume: the profile's credential_process gives no keys"), "it said {refused:?}");
+    set(&given("nexus-test"))?;
+    mount.start()?;
+    let is_stored = || Ok(Tool::shell("echo x >> file; sync file").within(mount.point()).run()?.code == 0);
+    let printed = r#"credential_process = echo '{"AccessKeyId": "nexus-test", "SecretAccessKey": "nexus-test"}'"#;
+    for good in [&given("nexus-test"), printed] {
+        set(&given("nexus-expired"))?;
+        wait_until("the keys have expired", PATIENCE, || is_stored().map(|is_stored| !is_stored))?;
+        set(good)?;
+        wait_until("the new keys are used", PATIENCE, is_stored)?;
+    }
+    mount.stop()?;
     mount.fsck()
 }
 

@@ -2,6 +2,7 @@
 //! and runs that trait's conformance suite; which ones run is chosen when the process starts.
 
 pub mod cache_store;
+pub mod command;
 pub mod disk;
 pub mod metastore;
 pub mod object_store;

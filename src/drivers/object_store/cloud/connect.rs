@@ -22,6 +22,7 @@ use super::body::Vouched;
 use super::failure::explain;
 use super::folder::FolderStore;
 use super::profile::{self, CredentialsFile};
+use super::renewal::Renewed;
 use super::sender::Sender;
 use super::sieve::Sieve;
 use super::url::{Provider, StoreUrl};
@@ -128,10 +129,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             };
             let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(counting);
             if let Some(profile) = profile {
-                builder = builder.with_access_key_id(profile.key).with_secret_access_key(profile.secret);
-                if let Some(token) = profile.token {
-                    builder = builder.with_token(token);
-                }
+                builder = builder.with_credentials(Arc::new(Renewed::new(options.credentials.clone())));
                 if let Some(region) = profile.region {
                     builder = builder.with_region(region);
                 }

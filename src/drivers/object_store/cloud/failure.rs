@@ -80,6 +80,9 @@ pub fn explain(what: &str, error: &object_store::Error) -> Error {
     match (error, meant) {
         (object_store::Error::AlreadyExists { .. }, _) => Error::Exists,
         (object_store::Error::Precondition { .. }, _) => Error::Conflict,
+        (object_store::Error::Generic { store: super::renewal::KEYS, source }, _) => {
+            Error::Unavailable(format!("{what}: {source}"))
+        }
         (_, Some(NO_CREDENTIALS)) => Error::Unavailable(format!("{what}: {}", no_credentials(what))),
         (_, Some(meaning)) => Error::Unavailable(format!("{what}: {meaning}")),
         (object_store::Error::NotFound { .. }, None) => Error::NotFound,

@@ -14,6 +14,7 @@ mod folder;
 mod limits;
 mod probe;
 mod profile;
+mod renewal;
 mod sender;
 mod sieve;
 mod unfinished;

@@ -9,15 +9,20 @@ use std::path::PathBuf;
 
 use nexus_kernel::error::{Error, Result};
 
-/// Keys of a profile.
+/// Where a profile has its keys from.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Keys {
+    /// They stand in it: who, the proof, and a token if they are temporary.
+    Given { key: String, secret: String, token: Option<String> },
+    /// This line for the shell prints them.
+    Printed(String),
+}
+
+/// A profile.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Profile {
-    /// Who.
-    pub key: String,
-    /// The proof.
-    pub secret: String,
-    /// Of temporary keys.
-    pub token: Option<String>,
+    /// Its keys.
+    pub keys: Keys,
     /// The region to use, if the file names one.
     pub region: Option<String>,
 }
@@ -93,7 +98,8 @@ pub fn aws() -> Result<Option<Profile>> {
     match find(&credentials, &config, name) {
         None if named.is_some() => Err(Error::Unavailable(format!(
             "AWS_PROFILE of the daemon is {name:?}, but its shared credentials file (AWS_SHARED_CREDENTIALS_FILE, else \
-             ~/.aws/credentials) has no key under that name"
+             ~/.aws/credentials) has no key under that name. For a role or single sign-on, use another profile with \
+             credential_process = aws configure export-credentials --profile {name}"
         ))),
         found => Ok(found),
     }
@@ -105,12 +111,11 @@ fn find(credentials: &str, config: &str, name: &str) -> Option<Profile> {
     let mut more = section(config, &heading);
     let region = own.remove("region").or_else(|| more.remove("region"));
     let mut take = |key: &str| own.remove(key).or_else(|| more.remove(key));
-    Some(Profile {
-        key: take("aws_access_key_id")?,
-        secret: take("aws_secret_access_key")?,
-        token: take("aws_session_token"),
-        region,
-    })
+    let keys = match take("aws_access_key_id").zip(take("aws_secret_access_key")) {
+        Some((key, secret)) => Keys::Given { key, secret, token: take("aws_session_token") },
+        None => Keys::Printed(take("credential_process")?),
+    };
+    Some(Profile { keys, region })
 }
 
 /// The settings under a heading.
@@ -134,6 +139,10 @@ fn section(text: &str, name: &str) -> HashMap<String, String> {
 mod tests {
     use super::*;
 
+    fn given(key: &str, secret: &str, token: Option<&str>) -> Keys {
+        Keys::Given { key: key.into(), secret: secret.into(), token: token.map(str::to_owned) }
+    }
+
     #[test]
     fn a_store_can_have_a_file_of_its_own() {
         let folder = tempfile::tempdir().unwrap();
@@ -141,7 +150,7 @@ mod tests {
         let of = |profile: Option<&str>| CredentialsFile { file: file.clone(), profile: profile.map(str::to_owned) };
         assert!(matches!(of(None).aws(), Err(Error::Unavailable(text)) if text.contains("can't be read")));
         fs::write(&file, "[x]\naws_access_key_id=A\naws_secret_access_key=B\n").unwrap();
-        assert_eq!(of(Some("x")).aws().unwrap().key, "A");
+        assert!(of(Some("x")).aws().unwrap().keys == given("A", "B", None));
         assert!(matches!(of(None).aws(), Err(Error::Unavailable(text)) if text.contains("under [default]")));
         fs::write(&file, "# mine\nAZURE_STORAGE_ACCOUNT_NAME = a\nAZURE_STORAGE_ACCOUNT_KEY=b==\n").unwrap();
         let pairs = of(None).settings().unwrap();
@@ -156,10 +165,10 @@ mod tests {
                            [work]\naws_access_key_id=C\naws_secret_access_key = D=\naws_session_token=E\n";
         let config = "[default]\nregion = eu-west-1\n[profile work]\nregion=us-east-2\n[profile bare]\nregion=x\n";
         let found = find(credentials, config, "default").unwrap();
-        assert_eq!((found.key.as_str(), found.secret.as_str(), found.token), ("A", "B", None));
+        assert!(found.keys == given("A", "B", None));
         assert_eq!(found.region.as_deref(), Some("eu-west-1"));
         let found = find(credentials, config, "work").unwrap();
-        assert_eq!((found.secret.as_str(), found.token.as_deref()), ("D=", Some("E")));
+        assert!(found.keys == given("C", "D=", Some("E")));
         assert_eq!(found.region.as_deref(), Some("us-east-2"));
         assert_eq!(find(credentials, config, "bare"), None);
         assert!(!format!("{found:?}").contains('D'));
