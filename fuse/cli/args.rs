@@ -348,7 +348,7 @@ pub struct StoreAddArgs {
 /// Limits of a store.
 #[derive(Args, Debug, Clone)]
 pub struct LimitArgs {
-    /// Most requests at once, or none for no limit
+    /// Most requests at once, or none for the usual 96
     #[arg(long, value_name = "COUNT")]
     pub max_requests: Option<Count>,
     /// Most bytes sent in a second: 10M, 512K/s, or none

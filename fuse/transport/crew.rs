@@ -84,6 +84,11 @@ impl Crew {
         }
     }
 
+    /// Threads that it has at the most unless it is stuck.
+    pub fn usual(&self) -> usize {
+        self.usual
+    }
+
     /// Takes a place for one more thread: answers how many there were; `None` if all are taken.
     pub fn join(&self) -> Option<usize> {
         let more = |threads| (threads < self.most.load(Ordering::Acquire)).then_some(threads + 1);

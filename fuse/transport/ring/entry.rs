@@ -73,8 +73,15 @@ impl RingEntry {
     }
 
     /// Sends the reply and waits for the next request; once there was a `large` transfer, gives the buffer's
-    /// memory back when none comes for a while.
-    pub fn reply(&mut self, device: &OwnedFd, unique: u64, encoded: Encoded, large: bool) -> io::Result<()> {
+    /// memory back when none comes for a while: hardly any, if it is an `extra` one beyond the queues' budget.
+    pub fn reply(
+        &mut self,
+        device: &OwnedFd,
+        unique: u64,
+        encoded: Encoded,
+        large: bool,
+        extra: bool,
+    ) -> io::Result<()> {
         let bytes = self.header.bytes_mut();
         let mut head = Writer::new(bytes);
         head.u32((abi::OUT_HEADER + encoded.len) as u32).u32(encoded.error as u32).u64(unique);
@@ -83,7 +90,7 @@ impl RingEntry {
         }
         self.push(device, abi::RING_COMMIT_AND_FETCH)?;
         self.is_wide |= large;
-        self.wait(self.is_wide.then_some(PATIENCE))
+        self.wait(self.is_wide.then_some(if extra { PATIENCE / 500 } else { PATIENCE }))
     }
 
     /// The request that has come, and the header of it.

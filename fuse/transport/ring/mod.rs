@@ -98,7 +98,7 @@ impl RingQueue {
         let Some(others) = self.crew.join() else { return Ok(()) };
         let queue = Arc::clone(self);
         let started = self.shared.life.spawn(format!("fuse-ring-{}", self.cpu), move || {
-            let served = queue.serve(others > 0, made);
+            let served = queue.serve(others, made);
             queue.crew.leave();
             served
         });
@@ -110,7 +110,8 @@ impl RingQueue {
 
     /// Serves until the connection is over. An entry can't be taken back from the kernel before,
     /// so a queue only grows.
-    fn serve(self: &Arc<Self>, late: bool, made: Option<Sender<io::Result<()>>>) -> io::Result<()> {
+    fn serve(self: &Arc<Self>, others: usize, made: Option<Sender<io::Result<()>>>) -> io::Result<()> {
+        let (late, extra) = (others > 0, others >= self.crew.usual());
         let mut post = Post::new(self.cpu, self.anywhere);
         let entry = RingEntry::new(self.cpu, self.shared.agreed.payload());
         if let Some(made) = made {
@@ -135,7 +136,7 @@ impl RingQueue {
                 Err(error) => return Err(error),
             }
             let (unique, encoded, moved) = self.answer(&mut entry, &mut post)?;
-            arrived = entry.reply(device, unique, encoded, moved > LARGE);
+            arrived = entry.reply(device, unique, encoded, moved > LARGE, extra);
         }
     }
 
