@@ -241,13 +241,13 @@ impl Adapter {
         if options.kill_privileges {
             self.drop_bare_setgid(who, node)?;
         }
-        self.fs.open(node, options)
+        if translate::may_write(flags) { self.fs.open_to_write(node, options) } else { self.fs.open(node, options) }
     }
 
-    /// CREATE; answers the handle, too.
+    /// CREATE, by a caller and its thread; answers the handle, too.
     pub fn create(
         &self,
-        caller: &Caller,
+        (caller, thread): (&Caller, u32),
         parent: u64,
         name: &[u8],
         mode: u32,
@@ -259,11 +259,12 @@ impl Adapter {
         let alone = OpenOptions { exclusive: true, ..options };
         for _ in 0..CREATE_TRIES {
             match self.fs.create(caller, parent, name, mode & 0o7777, alone) {
-                Err(Error::Exists) if !options.exclusive => match self.open_found(caller, parent, name, flags, options)
-                {
-                    Err(Error::NotFound) => {}
-                    opened => return opened,
-                },
+                Err(Error::Exists) if !options.exclusive => {
+                    match self.open_found((caller, thread), parent, name, flags, options) {
+                        Err(Error::NotFound) => {}
+                        opened => return opened,
+                    }
+                }
                 // It was there each time that it was to be made, and gone when it was looked for.
                 Err(Error::Conflict) if options.exclusive => return Err(Error::Exists),
                 Err(Error::Conflict) => {}
@@ -282,7 +283,7 @@ impl Adapter {
     /// [`Error::NotFound`] if it is gone again.
     fn open_found(
         &self,
-        caller: &Caller,
+        (caller, thread): (&Caller, u32),
         parent: NodeId,
         name: &[u8],
         flags: u32,
@@ -290,7 +291,18 @@ impl Adapter {
     ) -> Result<(Attr, u64)> {
         let found = self.fs.lookup(parent, name)?;
         let shown = self.view.attr(&found);
-        if found.inode.kind != FileKind::Regular || !translate::owner_may_open(caller.uid, &shown, flags) {
+        // ACLs, and others' files in a directory like /tmp, are left to the kernel.
+        let is_plain =
+            !found.inode.flags.has(InodeFlags::ACL_ACCESS) && self.fs.getattr(parent)?.inode.mode & mode::S_ISVTX == 0;
+        let rights = match caller.uid {
+            0 => 0o7,
+            uid if uid == shown.uid => shown.mode >> 6,
+            _ if !is_plain => 0,
+            _ if caller.gid == shown.gid || process_in_group(thread, shown.gid) => shown.mode >> 3,
+            // Its groups may be unknown.
+            _ => shown.mode >> 3 & shown.mode,
+        };
+        if found.inode.kind != FileKind::Regular || !translate::may_open(rights, flags) {
             return Err(Error::Stale);
         }
         let handle = self

@@ -56,7 +56,7 @@ impl Rig {
 
 /// A file with some bytes, of `mode`, that belongs to root and group 50.
 fn file(adapter: &Adapter, name: &[u8], mode: u32) -> u64 {
-    let (stat, handle) = adapter.create(&Caller::ROOT, 1, name, 0o600, 0o2, false).unwrap();
+    let (stat, handle) = adapter.create((&Caller::ROOT, 0), 1, name, 0o600, 0o2, false).unwrap();
     assert_eq!(adapter.write(&Header::default(), stat.ino, handle, 0, &[7; 10_000], false), Ok(10_000));
     adapter.release(stat.ino, handle).unwrap();
     set(adapter, stat.ino, SetAttr { gid: Some(50), ..SetAttr::default() });
@@ -114,7 +114,7 @@ fn a_file_that_is_there_is_opened_by_creation_only_for_who_may() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let theirs = file(&adapter, b"theirs", 0o600);
-    let create = |caller: &Caller, name: &[u8], flags| adapter.create(caller, 1, name, 0o644, flags, false);
+    let create = |caller: &Caller, name: &[u8], flags| adapter.create((caller, 0), 1, name, 0o644, flags, false);
     assert_eq!(create(&ALICE, b"theirs", 0o1002), Err(Error::Stale), "she is to look again");
     assert_eq!(adapter.getattr(theirs).unwrap().size, 10_000);
     assert_eq!(create(&ALICE, b"theirs", 0o202), Err(Error::Exists));

@@ -1,7 +1,7 @@
 //! Pure translations between the protocol's flag words and the kernel tier's types. The
 //! numbers are Linux's own, from the headers named at each.
 
-use nexus_fuse_transport::{Attr, FileLock};
+use nexus_fuse_transport::FileLock;
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::fs::{LockFound, OpenOptions, Seek};
 use nexus_kernel::{Error, Result};
@@ -97,16 +97,15 @@ pub fn open_options(flags: u32, kill_privileges: bool) -> OpenOptions {
     OpenOptions { truncate, exclusive: flags & O_EXCL != 0, kill_privileges: truncate && kill_privileges }
 }
 
-/// Whether a user is root, or a file's owner whom its mode lets open it by these flags. Others may have the right by
-/// groups and ACLs, which only the kernel can tell.
-pub fn owner_may_open(uid: u32, file: &Attr, flags: u32) -> bool {
+/// Whether who has these rights, the lowest three bits, may open a file by these flags.
+pub fn may_open(rights: u32, flags: u32) -> bool {
     let wanted = match flags & O_ACCMODE {
-        O_RDONLY => 0o400,
-        O_WRONLY => 0o200,
-        _ => 0o600,
+        O_RDONLY => 0o4,
+        O_WRONLY => 0o2,
+        _ => 0o6,
     };
-    let wanted = if flags & O_TRUNC != 0 { wanted | 0o200 } else { wanted };
-    uid == 0 || uid == file.uid && file.mode & wanted == wanted
+    let wanted = if flags & O_TRUNC != 0 { wanted | 0o2 } else { wanted };
+    rights & wanted == wanted
 }
 
 /// Whether a file that is opened with these flags can be written to.
@@ -234,13 +233,11 @@ mod tests {
     }
 
     #[test]
-    fn owners_open_as_their_mode_says() {
-        let file = Attr { uid: 7, mode: 0o100_466, ..Attr::default() };
-        assert!(owner_may_open(7, &file, O_RDONLY) && owner_may_open(0, &file, O_WRONLY));
+    fn files_are_opened_as_rights_allow() {
+        assert!(may_open(0o4, O_RDONLY) && may_open(0o2, O_WRONLY));
         for refused in [O_WRONLY, 2, 3, O_RDONLY | O_TRUNC] {
-            assert!(!owner_may_open(7, &file, refused), "{refused}");
+            assert!(!may_open(0o664, refused), "{refused}");
         }
-        assert!(!owner_may_open(8, &file, O_RDONLY), "it depends on more than the mode");
     }
 
     #[test]

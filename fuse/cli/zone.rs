@@ -24,10 +24,17 @@ pub fn share(args: &ShareArgs) -> Result<String, String> {
     }
     let own = path.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = args.name.clone().or(own).ok_or("the root of a volume can't be shared: share a directory below it")?;
+    let mounts = crate::mount::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+    if let Some(inner) =
+        mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(&path))
+    {
+        let (what, at) = (&inner.source, inner.target.display());
+        return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
+    }
     let users = open_below(&path);
     if let Some(user) = users.first() {
         return Err(format!(
-            "{} is in use by {user}{}: end it first, or what it writes from now on would be lost",
+            "{} is in use by {user}{}: end it first, or what it writes from now on would fail",
             path.display(),
             if users.len() > 1 { format!(" and {} more", users.len() - 1) } else { String::new() }
         ));

@@ -78,7 +78,8 @@ impl Mounted {
         let is_it = |entry: &&Entry| entry.device == self.device && entry.is_ours() && entry.target.starts_with(root);
         let places = || table.iter().filter(is_it).map(|entry| &entry.target);
         let moved = places().next().filter(|_| !places().any(|target| *target == self.target));
-        match moved.cloned() {
+        // The number of a device that is gone is given to the next mount.
+        match moved.cloned().filter(|_| self.is_served()) {
             Some(target) => {
                 self.target = target;
                 true

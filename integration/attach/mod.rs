@@ -433,6 +433,8 @@ fn moved(lab: &Lab) -> Check {
     fs::create_dir_all(&old)?;
     let url = ["--endpoint", &bench.server.endpoint()].map(str::to_owned);
     bench.mount.program().args(["attach", "s3://bucket/shared"]).arg(&old).args(&url).ok()?;
+    let refused = bench.mount.program().arg("share").arg(point.join("old")).run()?;
+    ensure!(refused.code != 0 && refused.err.contains("the zone would hide"), "{refused:?}");
     fs::rename(point.join("old"), point.join("new"))?;
     ensure!(listed(&bench, &new)?, "status does not know the new name");
     remount(&mut bench)?;

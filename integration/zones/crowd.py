@@ -13,10 +13,17 @@ ROUNDS = 100
 
 def names(zone):
     """A name that others keep making and removing can always be opened with O_CREAT, as lock files are."""
+    os.chdir(zone)
+    os.chmod(".", 0o2775)
+    os.umask(0)
+    # Each is another user of one team.
+    os.setgroups([os.stat(".").st_gid])
+    os.setgid(2000 + zones.index(zone))
+    os.setuid(2000 + zones.index(zone))
     for _ in range(ROUNDS):
-        os.close(os.open(f"{zone}/lock", os.O_CREAT | os.O_WRONLY))
+        os.close(os.open("lock", os.O_CREAT | os.O_WRONLY, 0o660))
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(f"{zone}/lock")
+            os.unlink("lock")
 
 
 def counter(zone):

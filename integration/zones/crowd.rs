@@ -1,8 +1,9 @@
 //! Programs that get in each other's way, and those that are killed while they wait.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 
@@ -64,5 +65,45 @@ pub fn killed(lab: &Lab) -> Check {
     nodes.agree()?;
     expect(&bob.path("2/f"), b"y")?;
     expect(&bob.path("3/f"), b"x")?;
+    nodes.finish()
+}
+
+/// Who has a file open that `share` does not see, as it is another user's or was opened just now, is refused or has the share
+/// refused; what is moved into the directory meanwhile is in one of its two places.
+pub fn shared_meanwhile(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 1)?;
+    let node = nodes.at(0)?;
+    for (around, name) in [(node.mount.point(), "outer"), (&node.zone, "inner")] {
+        let dir = around.join(name);
+        fs::create_dir_all(dir.join("sub"))?;
+        let mut file = fs::File::create(dir.join("sub/open"))?;
+        let stop = AtomicBool::new(false);
+        let bring = || -> Check<u32> {
+            let mut count = 0;
+            while !stop.load(Ordering::Relaxed) {
+                let from = around.join(count.to_string());
+                fs::create_dir(&from)?;
+                // Across a zone's edge it stays where it is.
+                let _ = fs::rename(from, dir.join(format!("sub/{count}")));
+                count += 1;
+            }
+            Ok(count)
+        };
+        let (shared, brought) = std::thread::scope(|scope| {
+            let bringing = scope.spawn(bring);
+            let blind = Tool::new("unshare").args(["--pid", "--fork", "--mount-proc"]).arg(&lab.binary);
+            let shared = blind.arg("share").arg(&dir).run();
+            stop.store(true, Ordering::Relaxed);
+            (shared, bringing.join())
+        });
+        let (shared, Ok(brought)) = (shared?, brought) else { fail!("a thread has panicked") };
+        ensure!(shared.code == 0 || shared.err.contains("open on this node"), "{shared:?}");
+        if file.write_all(b"late").and_then(|()| file.sync_all()).is_ok() {
+            expect(&dir.join("sub/open"), b"late")?;
+        }
+        for name in (0..brought?).map(|number| number.to_string()) {
+            ensure!(around.join(&name).exists() != dir.join("sub").join(&name).exists(), "{name} is lost or doubled");
+        }
+    }
     nodes.finish()
 }

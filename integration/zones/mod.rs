@@ -68,6 +68,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("who waits for a majority can be killed", crowd::killed),
         Case::new("a zone that is left or destroyed gives its space back", buckets::given_back),
         Case::new("what was warmed up or read before is read without its writer", buckets::warmed),
+        Case::new("nothing is lost that is written while its directory is shared", crowd::shared_meanwhile),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
         Case::new("a zone at rest costs nothing, and wakes", rest::at_rest).alone(),

@@ -98,6 +98,17 @@ pub trait Zone: Send + Sync {
         false
     }
 
+    /// Whether changes wait, as one of its directories is being made a zone.
+    fn is_paused(&self) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Waits for the end of that; [`Error::Stale`](crate::Error::Stale) if this inode has gone into the new zone.
+    fn await_resumption(&self, ino: Ino) -> Result<()> {
+        let _ = ino;
+        Ok(())
+    }
+
     /// As [`Zone::catch_up`], but fails where it can't be known that nothing is missing.
     fn be_current(&self, interest: Interest<'_>) -> Result<()> {
         let _ = interest;

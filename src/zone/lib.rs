@@ -18,5 +18,5 @@ mod testing;
 
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
-pub use crate::local::{Access, Background, LocalZone, NewZone, ZoneConfig, ZoneParts};
+pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
 pub use crate::log::{Claim, Cut, LogConfig, LogStats, NodeLog, Preallocate};

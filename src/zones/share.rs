@@ -153,7 +153,7 @@ impl Sharing<'_> {
         let root = &self.volume.root;
         let mut why = None;
         let mut inner = None;
-        let done = root.propose_alone(|| {
+        let done = root.give_away(|| {
             let mut filled = Ok(());
             root.read(&mut |state| {
                 filled = self.fill(state);
@@ -168,7 +168,8 @@ impl Sharing<'_> {
                 }
             }
             let (parent, name, target) = self.place()?;
-            Ok(Command::MountZone { parent, name, replace: true, target, now: root.now() })
+            let tree = nexus_zone::Subtree { top: self.dir.ino(), below: inodes_below_root(&**self.joined.zone())? };
+            Ok((Command::MountZone { parent, name, replace: true, target, now: root.now() }, tree))
         });
         if let Some(why) = why {
             return Err(why);
@@ -249,11 +250,13 @@ impl Sharing<'_> {
         Ok((parent.ino(), entry.as_ref().into(), model::encode(&target)?.to_vec()))
     }
 
-    /// Waits until no other member has a file of the directory open.
+    /// Waits until no member has a file of the directory open. None is opened for writing during a pause.
     fn wait_unused(&self, outer: &JoinedZone) -> std::result::Result<(), Refused> {
         let inodes = inodes_below_root(&**self.joined.zone())?;
         let until = Instant::now() + OPEN_ELSEWHERE;
-        while let Some(whom) = self.node.held_elsewhere(outer, &inodes) {
+        let is_open_here = || inodes.iter().any(|ino| self.volume.fs.is_open(NodeId::new(outer.index(), *ino)));
+        let here = || is_open_here().then(|| "this node".to_owned());
+        while let Some(whom) = here().or_else(|| self.node.held_elsewhere(outer, &inodes)) {
             if Instant::now() >= until {
                 return Err(Refused::InUse(whom));
             }

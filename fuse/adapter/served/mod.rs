@@ -201,7 +201,8 @@ impl Served {
             // The kernel makes the file with MKNOD then, and opens it by itself.
             Operation::Create { .. } | Operation::Open { .. } if self.opens_itself => Ok(Answer::Error(Errno::ENOSYS)),
             Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
-                let (attr, handle) = adapter.create(&caller(umask), node, name, mode, flags, kill_privileges)?;
+                let (attr, handle) =
+                    adapter.create((&caller(umask), header.pid), node, name, mode, flags, kill_privileges)?;
                 self.opened(attr.ino, handle, may_write(flags))?;
                 Ok(Answer::Created(self.entry(attr, since), Opened { handle, flags: self.reply_flags(flags) }))
             }

@@ -9,6 +9,7 @@ use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneI
 use parking_lot::Mutex;
 
 use super::config::{Access, Background, ZoneConfig};
+use super::moved::{Moved, Subtree};
 use super::pressure::Pressure;
 use super::threads::Wake;
 use crate::log::{Claim, NodeLog};
@@ -25,6 +26,7 @@ pub struct Inner {
     pub writer: Mutex<Writing>,
     /// Held while the metastore is written.
     pub drain: Mutex<()>,
+    pub moved: Moved,
     pub pressure: Pressure,
     pub wake: Wake,
     /// This zone's last command.
@@ -62,22 +64,26 @@ impl Inner {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
         }
-        let payload = command.encode()?;
+        let (payload, shared) = (command.encode()?, self.moved.count());
         self.admit(command)?;
-        let outcome = self.order(&mut self.writer.lock(), command, &payload)?;
+        let mut writer = self.writer.lock();
+        self.moved.check(command, shared)?;
+        let outcome = self.order(&mut writer, command, &payload)?;
+        drop(writer);
         self.drain_if_due();
         Ok(outcome)
     }
 
     /// Proposes what `decide` says, with no other command between what it sees and that.
-    pub fn propose_alone(&self, decide: impl FnOnce() -> Result<Command>) -> Result<Outcome> {
+    pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
         }
         let mut writer = self.writer.lock();
         writer.check()?;
-        let command = decide()?;
+        let (command, tree) = decide()?;
         let outcome = self.order(&mut writer, &command, &command.encode()?)?;
+        self.moved.add(&tree);
         drop(writer);
         self.drain_if_due();
         Ok(outcome)

@@ -7,6 +7,7 @@
 mod checkpoint;
 mod config;
 mod inner;
+mod moved;
 mod open;
 mod pressure;
 #[cfg(test)]
@@ -15,4 +16,5 @@ mod threads;
 mod zone;
 
 pub use config::{Access, Background, NewZone, ZoneConfig, ZoneParts};
+pub use moved::Subtree;
 pub use zone::LocalZone;

@@ -92,6 +92,7 @@ impl LocalZone {
             next_ino: AtomicU64::new(view.usage().next_ino.0),
             state: State::new(metastore, caches, view),
             writer: Mutex::new(Writing::Open),
+            moved: Default::default(),
             drain: Mutex::new(()),
             pressure,
             wake: Wake::default(),

@@ -21,10 +21,10 @@ pub struct LocalZone {
 }
 
 impl LocalZone {
-    /// Proposes what `decide` says. Nothing is changed between what it reads and that: all
-    /// other changes wait.
-    pub fn propose_alone(&self, decide: impl FnOnce() -> Result<Command>) -> Result<Outcome> {
-        self.inner.propose_alone(decide)
+    /// Proposes the command by which `decide` has a zone take a subtree's place. Nothing is changed between what it reads
+    /// and that: all other changes wait, and those of the subtree are refused from then on.
+    pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, super::Subtree)>) -> Result<Outcome> {
+        self.inner.give_away(decide)
     }
 
     /// [`crate::digest`] of the zone's state.

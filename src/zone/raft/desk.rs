@@ -192,7 +192,7 @@ impl Desk {
                 self.await_resumption()?;
                 waited = true;
             }
-            if waited && below_detached(&self.replica.state(), command)? {
+            if waited && below_detached(&self.replica.state(), &command.inodes())? {
                 // Its directory has become a zone meanwhile: whoever came by a path finds that there.
                 return Err(Error::Stale);
             }
@@ -217,7 +217,7 @@ impl Desk {
     }
 
     /// Waits until the zone is not paused any more, or nobody seems to look after the pause.
-    fn await_resumption(&self) -> Result<()> {
+    pub fn await_resumption(&self) -> Result<()> {
         let most = Instant::now() + MOST_PAUSE;
         let (mut seen, mut until) = (None, Instant::now() + self.patience.get());
         loop {

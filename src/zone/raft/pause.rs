@@ -127,9 +127,8 @@ impl Shared {
     }
 }
 
-/// Whether a command is about something in a directory that a zone was put in place of.
-pub(super) fn below_detached(state: &State, command: &Command) -> Result<bool> {
-    let wanted = command.inodes();
+/// Whether one of these is in a directory that a zone was put in place of.
+pub(super) fn below_detached(state: &State, wanted: &[Ino]) -> Result<bool> {
     let mut found = false;
     state.read(&mut |state| {
         let mut ahead = detached(state)?;

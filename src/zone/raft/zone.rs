@@ -24,6 +24,7 @@ use super::delegation::{Concern, Delegate};
 use super::desk::{Desk, unclear};
 use super::messages::{Links, Refusal};
 use super::patience::Patience;
+use super::pause::below_detached;
 use super::proposer::Proposer;
 use super::replica::Replica;
 use super::succession::Succession;
@@ -361,6 +362,18 @@ impl Zone for RaftZone {
 
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
         self.group().tail().renames(self.replica().applied(), name)
+    }
+
+    fn is_paused(&self) -> Result<bool> {
+        Ok(self.replica().paused()?.is_some())
+    }
+
+    fn await_resumption(&self, ino: Ino) -> Result<()> {
+        self.desk.await_resumption()?;
+        // In this order: what has gone there loses its name here soon.
+        let has_gone =
+            below_detached(&self.replica().state(), &[ino])? || self.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
+        if has_gone { Err(Error::Stale) } else { Ok(()) }
     }
 
     fn be_current(&self, interest: Interest<'_>) -> Result<()> {
