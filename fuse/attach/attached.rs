@@ -4,13 +4,13 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nexus::cloud::{Bucket, ObjectInfo, ObjectsRead};
 use nexus_fuse_transport::{Attr, Time};
 use nexus_kernel::interrupt::Requests;
-use nexus_kernel::{Error, Result};
+use nexus_kernel::{Error, NexusFs, Result};
 use parking_lot::Mutex;
 
 use super::known::Order;
@@ -26,6 +26,8 @@ pub struct View {
     pub refresh: Duration,
     /// Changes are refused.
     pub read_only: bool,
+    /// The volume around it: they are also while that is read-only.
+    pub volume: Weak<NexusFs>,
     /// Whose all files are.
     pub uid: u32,
     /// Which group's.
@@ -99,7 +101,9 @@ impl Attached {
     }
 
     pub(super) fn writable(&self) -> Result<()> {
-        if self.view.read_only { Err(Error::ReadOnly) } else { Ok(()) }
+        let is_read_only =
+            self.view.read_only || self.view.volume.upgrade().is_some_and(|volume| volume.is_read_only());
+        if is_read_only { Err(Error::ReadOnly) } else { Ok(()) }
     }
 
     /// What `key` stands for in the bucket.

@@ -138,8 +138,13 @@ impl Attachments {
     pub fn new(volume: &Volume, root: &Path, options: &MountOptions) -> Attachments {
         let named = |part: Component<'_>| matches!(part, Component::Normal(_)).then(|| part.as_os_str().to_owned());
         let subdir = options.subdir.iter().flat_map(|path| path.components()).filter_map(named).collect();
-        let options =
-            MountOptions { allow_other: options.allow_other, transport: options.transport, ..MountOptions::default() };
+        let options = MountOptions {
+            allow_other: options.allow_other,
+            transport: options.transport,
+            uid: options.uid,
+            gid: options.gid,
+            ..MountOptions::default()
+        };
         Attachments {
             fs: volume.fs().clone(),
             root: root.to_owned(),
@@ -289,8 +294,9 @@ impl Attachments {
         let view = View {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
-            uid: rustix::process::geteuid().as_raw(),
-            gid: rustix::process::getegid().as_raw(),
+            volume: Arc::downgrade(&self.fs),
+            uid: self.options.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
+            gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             folder,
         };
         let attached = Arc::new(Attached::new(bucket, view, reads));

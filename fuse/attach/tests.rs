@@ -12,7 +12,14 @@ use super::listing::Listing;
 use super::tree::ROOT;
 
 fn attached(folder: &std::path::Path) -> Attached {
-    let view = View { refresh: Duration::ZERO, read_only: false, uid: 0, gid: 0, folder: folder.to_owned() };
+    let view = View {
+        refresh: Duration::ZERO,
+        read_only: false,
+        volume: Default::default(),
+        uid: 0,
+        gid: 0,
+        folder: folder.to_owned(),
+    };
     Attached::new(Bucket::in_memory().unwrap(), view, ObjectsRead::new(TransferMemory::new(32 << 20).share()).unwrap())
 }
 

@@ -450,6 +450,10 @@ fn moved(lab: &Lab) -> Check {
     bench.mount = bench.mount.with_options("subdir=data");
     remount(&mut bench)?;
     ensure!(fs::read_dir(&point)?.next().is_none(), "something is attached in another directory");
+    bench.mount = bench.mount.with_options("ro,uid=7,gid=8");
+    remount(&mut bench)?;
+    let said = Tool::shell("stat -c %u:%g first; rm first").within(&new).run()?;
+    ensure!(said.out == "7:8\n" && said.err.contains("Read-only"), "the mount's options do not hold there: {said:?}");
     bench.mount = bench.mount.with_options("subdir=/");
     remount(&mut bench)?;
     expect(&new.join("first"), b"first")?;
