@@ -1,7 +1,7 @@
 //! Changes of an attached bucket that take long, or that it does not take.
 
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::fs;
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -25,12 +25,14 @@ pub fn cases() -> Vec<Case> {
 }
 
 fn kept(lab: &Lab) -> Check {
-    let mut bench = Bench::attached(lab)?;
-    let mut file = File::create(bench.here("first"))?;
+    let mut bench = Bench::new(lab)?;
+    fs::write(bench.there("first"), "first")?;
+    bench.attach("bucket/shared", &["--refresh", "60"]).ok()?;
+    expect(&bench.here("first"), b"first")?;
     bench.server.stop()?;
-    file.write_all(b"late")?;
-    ensure!(file.sync_all().is_err(), "fsync says that the bucket has it");
-    drop(file);
+    // Not in this process, whose children would wait for the bucket as they close the file.
+    let said = Tool::shell("printf late | tee first").within(bench.here("")).run()?;
+    ensure!(said.err.contains("Input/output error"), "close says that the bucket has it: {said:?}");
     bench.mount.kill()?;
     bench.mount.start()?;
     wait_until("it is attached again", PATIENCE, || is_mount_point(&bench.here("")))?;
@@ -72,7 +74,8 @@ fn killed(lab: &Lab) -> Check {
         drop(child.stdin.take());
         lines.next();
         let stat = format!("/proc/{}/stat", child.id());
-        wait_until("the program waits", PROMPT, || Ok(fs::read_to_string(&stat)?.contains(") S ")))?;
+        wait_until("the program waits", PROMPT, || Ok(fs::read_to_string(&stat)?.contains(") S ")))
+            .during(format!("{call}: {:?}", fs::read_to_string(&stat)))?;
         signal(child.id(), Signal::TERM)?;
         wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
         bench.server.signal(Signal::CONT)?;

@@ -8,10 +8,13 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
+use super::PATIENCE;
+use super::waiting::is_all;
 use crate::failure::{Check, During, ensure};
 use crate::lab::Lab;
 use crate::mount::{Mount, signal};
 use crate::scratch::Scratch;
+use crate::tool::wait_until;
 
 /// The server's keys.
 const KEY: &str = "nexus-test";
@@ -63,10 +66,10 @@ impl Server {
 
     /// Has it answer nothing, with all connections as they are, or go on.
     pub fn signal(&self, what: Signal) -> Check {
-        match &self.process {
-            Some(process) => signal(process.id(), what),
-            None => Ok(()),
-        }
+        let Some(process) = &self.process else { return Ok(()) };
+        signal(process.id(), what)?;
+        // Its other threads answer until the one that got the signal has run.
+        wait_until("the server is suspended", PATIENCE, || Ok(what != Signal::STOP || is_all(process.id(), &['T'])?))
     }
 
     /// As `--store` takes it.

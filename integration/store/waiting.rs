@@ -55,7 +55,7 @@ fn is_in(pid: u32, calls: &[&str]) -> Check<bool> {
 }
 
 /// Whether all threads of a process are in one of these states, by the letters of ps(1).
-fn is_all(pid: u32, states: &[char]) -> Check<bool> {
+pub(super) fn is_all(pid: u32, states: &[char]) -> Check<bool> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let mut lines = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
     Ok(lines.all(|line| line.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(states))))
