@@ -235,13 +235,13 @@ impl Adapter {
         if self.options.sync_names { self.fs.fsyncdir(parent, false) } else { Ok(()) }
     }
 
-    /// OPEN; answers the handle.
-    pub fn open(&self, who: &Header, node: u64, flags: u32, kill_privileges: bool) -> Result<u64> {
+    /// OPEN, of a file that was `just_found` by a look-up of this very call, or not; answers the handle.
+    pub fn open(&self, who: &Header, node: u64, flags: u32, kill_privileges: bool, just_found: bool) -> Result<u64> {
         let (node, options) = (self.view.node(node), translate::open_options(flags, kill_privileges));
         if options.kill_privileges {
             self.drop_bare_setgid(who, node)?;
         }
-        if translate::may_write(flags) { self.fs.open_to_write(node, options) } else { self.fs.open(node, options) }
+        self.open_node(node, flags, options, just_found)
     }
 
     /// CREATE, by a caller and its thread; answers the handle, too.
@@ -305,19 +305,19 @@ impl Adapter {
         if found.inode.kind != FileKind::Regular || !translate::may_open(rights, flags) {
             return Err(Error::Stale);
         }
-        let handle = self
-            .open_as_found(found.node, options)
-            .map_err(|error| if error == Error::Stale { Error::NotFound } else { error })?;
+        let handle = self.open_node(found.node, flags, options, true)?;
         let attr = if options.truncate { self.getattr(shown.ino)? } else { shown };
         Ok((attr, handle))
     }
 
-    /// Opens a file that was found within this call, also if it has lost its name since: that is only told once.
-    fn open_as_found(&self, node: NodeId, options: OpenOptions) -> Result<u64> {
-        match self.fs.open(node, options) {
-            Err(Error::Stale) => self.fs.open(node, options),
+    /// A file that was `just_found` is opened also if it has lost its name since, which is only told once; not for writing
+    /// if it has gone into another zone.
+    fn open_node(&self, node: NodeId, flags: u32, options: OpenOptions, just_found: bool) -> Result<u64> {
+        let open = || match self.fs.open(node, options) {
+            Err(Error::Stale) if just_found => self.fs.open(node, options),
             opened => opened,
-        }
+        };
+        if translate::may_write(flags) { self.fs.open_to_write(node, open) } else { open() }
     }
 
     /// TMPFILE; answers the handle, too.

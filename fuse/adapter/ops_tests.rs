@@ -180,11 +180,11 @@ fn changes_by_others_than_root_take_privileges() {
                 .unwrap();
         }),
         ("open with O_TRUNC", |adapter, caller, node, _| {
-            let handle = adapter.open(caller, node, 0o1001, caller.uid != 0).unwrap();
+            let handle = adapter.open(caller, node, 0o1001, caller.uid != 0, false).unwrap();
             adapter.release(node, handle).unwrap();
         }),
         ("write", |adapter, caller, node, _| {
-            let handle = adapter.open(caller, node, 1, false).unwrap();
+            let handle = adapter.open(caller, node, 1, false, false).unwrap();
             adapter.write(caller, node, handle, 0, b"x", caller.uid != 0).unwrap();
             adapter.release(node, handle).unwrap();
         }),

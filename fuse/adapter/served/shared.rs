@@ -52,12 +52,8 @@ impl Served {
     }
 
     pub(super) fn open(&self, header: &Header, flags: u32, kill_privileges: bool) -> Result<u64> {
-        let open = || self.adapter.open(header, header.node, flags, kill_privileges);
-        let opened = match open() {
-            // It has lost its name only since this call has begun, which is told once.
-            Err(Error::Stale) if self.lost_names.is_back(header.pid) => open(),
-            opened => opened,
-        };
+        let opened =
+            self.adapter.open(header, header.node, flags, kill_privileges, self.lost_names.is_back(header.pid));
         // Afterwards: opening it waits for what others have done before.
         if self.is_shared() && self.is_lost(header) {
             if let Ok(handle) = opened {

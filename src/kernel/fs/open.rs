@@ -18,12 +18,12 @@ impl NexusFs {
         self.open_node(node, options)
     }
 
-    /// The same for who may write to it, which has to wait while a directory of its zone is being shared.
-    pub fn open_to_write(&self, node: NodeId, options: OpenOptions) -> Result<u64> {
+    /// Has `open` open a file for who may write to it, which has to wait while a directory of its zone is being shared.
+    pub fn open_to_write(&self, node: NodeId, open: impl Fn() -> Result<u64>) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         loop {
             // Open first: either whoever shares finds it so, or the pause is found here.
-            let handle = self.open(node, options)?;
+            let handle = open()?;
             if zone.is_paused() == Ok(false) {
                 return Ok(handle);
             }
