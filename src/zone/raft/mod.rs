@@ -10,6 +10,7 @@ mod engine;
 mod entry;
 mod flusher;
 mod group_log;
+mod intake;
 mod listener;
 mod messages;
 mod patience;

@@ -39,6 +39,8 @@ pub struct Pending {
 #[derive(Default)]
 struct Waiting {
     next: u64,
+    /// Most that have waited at once since that was asked.
+    crowd: usize,
     answers: BTreeMap<u64, Arc<Answer>>,
 }
 
@@ -50,7 +52,19 @@ impl Pending {
         let seq = waiting.next;
         let answer = Arc::new(Answer::default());
         waiting.answers.insert(seq, answer.clone());
+        waiting.crowd = waiting.crowd.max(waiting.answers.len());
         (seq, answer)
+    }
+
+    /// Most that have waited at once since [`Pending::count_anew`].
+    pub fn crowd(&self) -> usize {
+        self.waiting.lock().crowd
+    }
+
+    /// The crowd is those that wait now.
+    pub fn count_anew(&self) {
+        let mut waiting = self.waiting.lock();
+        waiting.crowd = waiting.answers.len();
     }
 
     /// Below this, nobody waits.
@@ -84,5 +98,22 @@ impl Pending {
         for answer in all.into_values() {
             answer.give(Err(error.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_is_answered_and_comes_back_counts_once() {
+        let pending = Pending::default();
+        let [first, second] = [(); 2].map(|()| pending.add().0);
+        pending.count_anew();
+        [first, second].into_iter().for_each(|seq| pending.answer(seq, Ok(Outcome::default())));
+        pending.add();
+        assert_eq!(pending.crowd(), 2);
+        pending.count_anew();
+        assert_eq!(pending.crowd(), 1, "the other has not come back");
     }
 }

@@ -130,6 +130,11 @@ impl Pledges {
         Some(state.passed)
     }
 
+    /// Whether a member may hold one.
+    pub fn holds(&self, member: MemberId) -> bool {
+        self.state.lock().members.get(&member).is_some_and(|held| held.until > steady_now())
+    }
+
     /// A member has answered by `vote` that its log is like this one's up to `index`.
     pub fn acked(&self, vote: Vote, member: MemberId, index: u64) {
         let mut state = self.state.lock();

@@ -128,8 +128,8 @@ impl Proposer {
 
 async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
     let mut next = None;
-    // Proposals in the last entry, and where the log ended before it.
-    let (mut last, mut end) = (0, 0);
+    // Where the log ended before the last entry, and how many more commands than callers that had.
+    let (mut end, mut surplus) = (0, 0);
     loop {
         let first = match next.take() {
             Some(first) => first,
@@ -138,20 +138,19 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
                 None => return,
             },
         };
-        let has_waited = courier.turn.available_permits() == 0;
         // While it waits for its turn to be sent, others join it.
         let turn = tokio::time::timeout(GATHERING, courier.turn.clone().acquire_owned()).await;
         let Ok(place) = courier.places.clone().acquire_owned().await else { return };
-        let mut bytes = first.bytes();
+        let (mut bytes, mut commands) = (first.bytes(), first.commands.len());
         let mut batch = vec![first];
         // Callers fall into two groups, of which one works while the other is on its way. That is best for a member
         // alone; beside others, the disks are busy anyway, and one entry for both groups halves their work.
         let is_alone = courier.group.tail().end() <= end + 1;
-        let waiting = if has_waited { 1 + queue.len() } else { 0 };
-        let expected = if is_alone { 0 } else { last + waiting };
+        let expected =
+            if is_alone || turn.is_err() { 0 } else { courier.replica.pending.crowd().saturating_sub(surplus) };
         let until = tokio::time::Instant::now() + RETURNING;
         while batch.len() < BATCH_COMMANDS {
-            let more = match batch.len() < expected {
+            let more = match commands < expected {
                 true => tokio::time::timeout_at(until, queue.recv()).await.ok().flatten(),
                 false => queue.try_recv().ok(),
             };
@@ -161,13 +160,14 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
                     break;
                 }
                 Some(more) => {
-                    bytes += more.bytes();
+                    (bytes, commands) = (bytes + more.bytes(), commands + more.commands.len());
                     batch.push(more);
                 }
                 None => break,
             }
         }
-        (last, end) = (batch.len(), courier.group.tail().end());
+        (end, surplus) = (courier.group.tail().end(), commands.saturating_sub(batch.len()));
+        courier.replica.pending.count_anew();
         let courier = courier.clone();
         tokio::spawn(async move {
             courier.deliver(batch, (turn, place)).await;

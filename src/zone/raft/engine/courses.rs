@@ -3,7 +3,8 @@
 //! nothing happens are idle.
 //!
 //! While entries come one close after the other, an append that only tells how far they are committed waits a little for
-//! one with entries, which tells that, too. Whoever proposed an entry hears of its commit by the answer to that.
+//! one with entries, which tells that, too. Whoever proposed an entry hears of its commit by the answer to that. A
+//! member whose programs read is told at once, as they wait for what is in its log.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -29,6 +30,9 @@ const COMMIT: Duration = Duration::from_millis(1);
 const BUSY: Duration = Duration::from_millis(2);
 const STAYS_BUSY: Duration = Duration::from_millis(8);
 
+/// Whether programs read at the member now.
+pub type Reads = Box<dyn Fn() -> bool + Send>;
+
 /// Why no more replies come.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Broken {
@@ -42,6 +46,7 @@ pub enum Broken {
 /// open the next.
 struct Source {
     appends: BoxStream<'static, Append>,
+    reads: Reads,
     /// Handed out and not answered.
     unanswered: usize,
     /// Whether the last stream was closed as there was nothing to send.
@@ -113,7 +118,8 @@ impl Course {
             source.unsent.push_back((before, held.previous));
         }
         let is_busy = self.last.zip(self.close).is_some_and(|(last, close)| last < close + STAYS_BUSY);
-        if is_busy && append.entries.is_empty() && append.previous.is_some() && append.previous == self.end {
+        let only_tells = append.entries.is_empty() && append.previous.is_some() && append.previous == self.end;
+        if is_busy && only_tells && !(self.source.lock().reads)() {
             self.held = Some((append, Box::pin(tokio::time::sleep(COMMIT))));
             return None;
         }
@@ -189,12 +195,14 @@ type Replies = BoxStream<'static, Result<AppendReply>>;
 pub fn replies(
     link: Arc<dyn Link>,
     appends: BoxStream<'static, Append>,
+    reads: Reads,
     limit: Duration,
     idle: Duration,
 ) -> impl Stream<Item = std::result::Result<AppendReply, Broken>> + Send {
     let source: Shared = Arc::new(Mutex::new(Source {
         // A stream asks once more after the last.
         appends: appends.fuse().boxed(),
+        reads,
         unanswered: 0,
         was_idle: false,
         unsent: VecDeque::new(),
@@ -367,7 +375,7 @@ mod tests {
         runtime().block_on(async {
             let (link, (send, appends)) = (Arc::new(Answering::new(usize::MAX)), channel());
             let asked = link.asked.clone();
-            let mut replies = std::pin::pin!(replies(link, appends, SHORT, SHORT));
+            let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             assert!(tokio::time::timeout(SHORT * 2, replies.next()).await.is_err());
             assert_eq!(asked.lock().streams, 0, "nothing is opened for nothing");
             for index in 0..20 {
@@ -390,7 +398,7 @@ mod tests {
         runtime().block_on(async {
             let (link, (send, appends)) = (Arc::new(Answering::new(usize::MAX)), channel());
             let asked = link.asked.clone();
-            let mut replies = std::pin::pin!(replies(link, appends, SHORT, SHORT));
+            let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             // Nothing waits behind a single entry.
             for append in [with(0), commit(1, 1), with(1), commit(2, 2), commit(2, 2), with(2), commit(3, 3)] {
                 send.send(append).unwrap();
@@ -414,11 +422,21 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_reads_is_told_of_each_commit() {
+        runtime().block_on(async {
+            let link = Arc::new(Answering::new(usize::MAX));
+            let appends = stream::iter([with(0), with(1), append(2), with(2)]).boxed();
+            assert_eq!(replies(link.clone(), appends, Box::new(|| true), SHORT, SHORT).count().await, 4);
+            assert_eq!(link.asked.lock().appends.len(), 4);
+        });
+    }
+
+    #[test]
     fn what_is_not_sent_is_refused_with_what_it_follows() {
         runtime().block_on(async {
             let (send, appends) = channel();
             let link = Arc::new(Answering { refuses: Some(at(1)), ..Answering::new(usize::MAX) });
-            let mut replies = std::pin::pin!(replies(link, appends, SHORT, SHORT));
+            let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             for append in [with(0), with(1), append(2), with(2)] {
                 send.send(append).unwrap();
             }
@@ -435,7 +453,7 @@ mod tests {
         runtime().block_on(async {
             let appends = stream::iter([1, 2, 3].map(append)).chain(stream::pending());
             let link = Arc::new(Answering::new(2));
-            let mut replies = std::pin::pin!(replies(link, appends.boxed(), SHORT, SHORT));
+            let mut replies = std::pin::pin!(replies(link, appends.boxed(), Box::new(|| false), SHORT, SHORT));
             assert_eq!((replies.next().await, replies.next().await), (matched(1), matched(2)));
             assert_eq!(replies.next().await, None, "the third is not sent as if it followed");
         });

@@ -11,7 +11,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::{Error, Metastore, Result};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::{self, AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
 use openraft::storage::RaftLogStorage;
 use openraft::{
@@ -23,7 +23,8 @@ use super::members::take_in;
 use super::network::Network;
 use super::tailed::Tailed;
 use super::timers::RaftTimers;
-use super::types::{Proposals, TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
+use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
+use super::writes::Writes;
 use crate::raft::consensus::{Consensus, GroupStatus, Role};
 use crate::raft::entry::{Member, MemberId, Membership, Position, Vote};
 use crate::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
@@ -73,6 +74,7 @@ pub struct Group {
     replica: Arc<Replica>,
     pledges: Arc<Pledges>,
     tail: Arc<Tail>,
+    writes: Arc<Writes>,
 }
 
 impl Group {
@@ -133,7 +135,8 @@ impl Group {
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
         let rest = Arc::new(Rest::new(rest, Box::new(timers), std::time::Instant::now()));
-        Ok(Group { raft, me, rest, replica, pledges, tail })
+        let writes = Arc::new(Writes::start(raft.clone()));
+        Ok(Group { raft, me, rest, replica, pledges, tail, writes })
     }
 
     fn stir(&self) {
@@ -223,26 +226,8 @@ impl Consensus for Group {
 
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
         self.stir();
-        let raft = self.raft.clone();
-        async move {
-            let mut may_confirm = true;
-            loop {
-                match raft.client_write(Proposals(batch.clone())).await {
-                    Ok(done) => return Ok(position(&done.log_id)),
-                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))
-                        if may_confirm && to.reason == ForwardReason::LeaseExpired =>
-                    {
-                        may_confirm = false;
-                        confirm(&raft).await?;
-                    }
-                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
-                        return Err(Refusal::NotLeader(to.leader_id.map(MemberId)));
-                    }
-                    Err(error) => return Err(Refusal::Unclear(error.to_string())),
-                }
-            }
-        }
-        .boxed()
+        let writes = self.writes.clone();
+        async move { writes.propose(batch).await }.boxed()
     }
 
     fn committed(&self, at: Position) -> BoxFuture<'static, ()> {

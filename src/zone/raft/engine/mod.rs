@@ -17,6 +17,7 @@ mod suite_tests;
 mod tailed;
 mod timers;
 mod types;
+mod writes;
 
 pub use group::{Group, GroupConfig};
 pub use log_store::LogStore;

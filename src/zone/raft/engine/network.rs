@@ -170,7 +170,9 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let (link, limit) = (self.link.clone(), option.hard_ttl());
         let timed_out = self.timeout(RPCTypes::AppendEntries, &option);
         let (pledges, target) = (self.pledges.clone(), self.target);
-        let replies = courses::replies(link, appends, limit, courses::IDLE).then(move |reply| {
+        let given = pledges.clone();
+        let reads = Box::new(move || given.holds(target));
+        let replies = courses::replies(link, appends, reads, limit, courses::IDLE).then(move |reply| {
             let (pledges, by) = (pledges.clone(), by.get().copied());
             async move {
                 if let (Ok(reply), Some(by)) = (&reply, by) {
