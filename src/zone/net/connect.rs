@@ -20,6 +20,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
+use super::cork::Corked;
 use super::line::Line;
 use super::tls;
 
@@ -140,7 +141,7 @@ impl Connector {
             .connect_with_connector_lazy(self)
     }
 
-    async fn connect(self) -> io::Result<TokioIo<TlsStream<Line>>> {
+    async fn connect(self) -> io::Result<TokioIo<Corked<TlsStream<Line>>>> {
         let (addresses, config) = {
             let mut state = self.target.state.lock();
             let now = Instant::now();
@@ -161,7 +162,7 @@ impl Connector {
             match tokio::time::timeout(self.timing.connect, self.attempt(address, &config)).await {
                 Ok(Ok(stream)) => {
                     self.target.state.lock().connected = Some(Instant::now());
-                    return Ok(TokioIo::new(stream));
+                    return Ok(TokioIo::new(Corked::new(stream)));
                 }
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
                 Err(_) => failures.push(format!("{address}: no answer in {:?}", self.timing.connect)),
@@ -191,7 +192,7 @@ impl Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<TlsStream<Line>>;
+    type Response = TokioIo<Corked<TlsStream<Line>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

@@ -4,6 +4,7 @@
 mod client;
 mod connect;
 mod convert;
+mod cork;
 mod identity;
 mod invite;
 mod join;

@@ -23,6 +23,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 
 use super::connect::{CALL_WINDOW, FRAME, WINDOW};
+use super::cork::Corked;
 use super::identity::{ZoneId, parse_dns_name};
 use super::peer::{Caller, Guard, Peer};
 use super::pki::{NodeIdentity, PeerCertificate, PkiError};
@@ -273,7 +274,7 @@ async fn run(
         .max_send_buf_size(1 << 20)
         .keep_alive_interval(limits.keepalive)
         .keep_alive_timeout(limits.keepalive_timeout);
-    let serving = http.serve_connection(TokioIo::new(stream), service);
+    let serving = http.serve_connection(TokioIo::new(Corked::new(stream)), service);
     let mut serving = std::pin::pin!(serving);
     // How a connection ends is of no interest: whoever had requests on it is told.
     tokio::select! {

@@ -30,6 +30,9 @@ const MESSAGE: RangeInclusive<u64> = 16 << 10..=1 << 20;
 const AHEAD: usize = 4;
 /// Copies on their way at once.
 const IN_FLIGHT: usize = 4;
+/// How long few bytes wait for those on their way to be kept, so that more share the next message and its sync.
+const GATHERING: Duration = Duration::from_millis(5);
+const FEW: u64 = 256 << 10;
 /// What waits to be sent; who comes then waits for room.
 const QUEUE: usize = 1024;
 /// How long a member may take to keep a message, before others are asked: at first, and once all were asked.
@@ -167,7 +170,7 @@ impl Copies for ZoneCopies {
 }
 
 async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
-    let mut next = None;
+    let (mut next, turns) = (None, Arc::new(Semaphore::new(1)));
     loop {
         let first = match next.take() {
             Some(first) => first,
@@ -177,6 +180,10 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
             },
         };
         // While it waits for its turn, others join it.
+        let turn = match bytes(&first.spans) < FEW {
+            true => tokio::time::timeout(GATHERING, turns.clone().acquire_owned()).await.ok(),
+            false => None,
+        };
         let Ok(place) = shared.places.clone().acquire_owned().await else { return };
         let (mut spans, mut waiting) = (first.spans, vec![first.done]);
         while let Ok(more) = queue.try_recv() {
@@ -190,7 +197,7 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
         let shared = shared.clone();
         tokio::spawn(async move {
             let copied = shared.copy(&spans).await;
-            drop(place);
+            drop((turn, place));
             for done in waiting {
                 // Who waited may have given up.
                 let _ = done.send(copied.clone());

@@ -66,9 +66,9 @@ pub use joined::{Alone, JoinedZone, MemberStatus, ZoneReport};
 pub use recover::{NoRecovery, RecoveryPlan, plan as plan_recovery};
 pub use stored::{StoredZone, stored_zones};
 
-/// Most threads of the runtime, which wait for the network more than they work; and the fewest, so that
-/// one is left where another can't be interrupted. Beyond the number of processors, they only wake each other.
-const THREADS: std::ops::RangeInclusive<usize> = 2..=4;
+/// Threads of the runtime: one for every other processor. Its tasks are short and follow one another, so threads that have
+/// no processor to themselves only wake each other. What takes long leaves them (`block_in_place`).
+const THREADS: std::ops::RangeInclusive<usize> = 1..=4;
 /// How long a new member may take to get the zone's state and a vote.
 const CATCH_UP: Duration = Duration::from_secs(600);
 /// How long nothing is heard of the others before one that leaves asks whether it is out already.
@@ -185,7 +185,7 @@ impl ZoneNode {
     pub fn new(parts: NodeParts) -> Result<Arc<ZoneNode>> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(processors.clamp(*THREADS.start(), *THREADS.end()))
+            .worker_threads((processors / 2).clamp(*THREADS.start(), *THREADS.end()))
             .thread_name("nexus-zones")
             .enable_all()
             .build()

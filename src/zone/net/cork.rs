@@ -1,0 +1,118 @@
+//! [`Corked`]: a connection that sends in one piece what is written to it in one moment.
+//!
+//! A call's head, its message and its end come from different tasks, and HTTP/2 flushes after each: three TLS records,
+//! three packets, and the other end is woken three times.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Most bytes that are held back: those of a TLS record.
+const HELD: usize = 16 << 10;
+
+/// Holds small writes back until the tasks that are ready have had their turn. No timer is waited for.
+pub(super) struct Corked<S> {
+    stream: S,
+    held: Vec<u8>,
+    /// Whether a flush has waited since the last write.
+    has_yielded: bool,
+}
+
+impl<S: AsyncWrite + Unpin> Corked<S> {
+    pub(super) fn new(stream: S) -> Self {
+        Corked { stream, held: Vec::new(), has_yielded: false }
+    }
+
+    fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.held.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => drop(self.held.drain(..written)),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, into)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let len: usize = parts.iter().map(|part| part.len()).sum();
+        if self.held.len() + len > HELD {
+            ready!(self.poll_release(context))?;
+            return Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        }
+        parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        self.has_yielded = false;
+        Poll::Ready(Ok(len))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.held.is_empty() && !std::mem::replace(&mut self.has_yielded, true) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        ready!(self.poll_release(context))?;
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_release(context))?;
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_flush_lets_others_add_to_it_once() {
+        let mut corked = Corked::new(Vec::new());
+        for part in ["head", "body"] {
+            corked.write_all(part.as_bytes()).await.unwrap();
+            assert!(corked.flush().now_or_never().is_none() && corked.stream.is_empty());
+        }
+        corked.flush().now_or_never().unwrap().unwrap();
+        assert_eq!(corked.stream, b"headbody");
+    }
+
+    #[tokio::test]
+    async fn all_arrives_in_order_through_a_narrow_line() {
+        let (near, mut far) = tokio::io::duplex(100);
+        let parts: Vec<Vec<u8>> = [1, HELD - 1, 1, 3 * HELD, 7].iter().zip(0..).map(|(len, n)| vec![n; *len]).collect();
+        let sending = async {
+            let mut corked = Corked::new(near);
+            for part in &parts {
+                corked.write_all(part).await.unwrap();
+                assert!(corked.held.len() <= HELD);
+            }
+            corked.shutdown().await.unwrap();
+        };
+        let mut came = Vec::new();
+        tokio::join!(sending, far.read_to_end(&mut came)).1.unwrap();
+        assert!(came == parts.concat());
+    }
+}
