@@ -259,7 +259,7 @@ impl Backups {
         let (number, bytes) = self.put(chain, file)?;
         *chain = chain.with((number, header.taken), bytes, mark_of(&header.files), base.is_some());
         *self.newest.lock() = Some(header.taken);
-        if base.is_none() {
+        if base.is_none() && number > 1 {
             self.parts.shelf.forget_before(number);
         }
         Ok(true)

@@ -143,6 +143,12 @@ pub trait ContentStore: ContentSync {
         true
     }
 
+    /// [`ObjectStore::depth`](crate::ObjectStore::depth) of a blob's store.
+    fn depth(&self, blob: BlobId) -> u64 {
+        let _ = blob;
+        0
+    }
+
     /// Whether a range of a blob is read without a request to its store.
     fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = range;

@@ -68,6 +68,12 @@ pub trait DiskFile: Send + Sync {
         self.read_at(&mut bytes, offset)?;
         Ok(bytes)
     }
+    /// The first `len` bytes without a copy: the pages in which the system keeps the file, and which it can take back.
+    /// Nobody may change or cut them off meanwhile. `None` where that can't be had; `read_at` then tells what is wrong.
+    fn map(&self, len: usize) -> Option<bytes::Bytes> {
+        let _ = len;
+        None
+    }
     /// As `read_at`, for much that the caller keeps: what is not in memory yet comes from the medium right into `buf`,
     /// and is not kept a second time, where that can be had. Fast if `buf` begins at a page and lies on huge ones.
     fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {

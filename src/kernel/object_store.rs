@@ -24,6 +24,11 @@ pub trait BlobSource: Send {
     }
     /// The next piece, at most `max` bytes; empty at the end.
     fn next(&mut self, max: usize) -> Result<Bytes>;
+    /// Has the pieces come from a mapping of their file, so that they take no memory; whether they do. To be called
+    /// before the first.
+    fn map(&mut self) -> bool {
+        false
+    }
     /// The local file that holds exactly these bytes and may be moved away, if there is one.
     fn local_file(&self) -> Option<&Path> {
         None
@@ -123,6 +128,10 @@ pub trait ObjectStore: Send + Sync {
     fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let _ = (id, len, range);
         true
+    }
+    /// Bytes ahead of a reader that it is worth to `want` at present; 0 if that is not known.
+    fn depth(&self) -> u64 {
+        0
     }
     /// As `get`, for somebody who does not wait for them: what others wait for goes first.
     fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 /// Frames of one request that fetches ahead, at the most.
 pub const PIECE: u64 = 64;
-/// Frames ahead of a reader when it is first found to be regular, and at the most.
+/// Frames ahead of a reader when it is first found to be regular, and at the most unless more is allowed.
 const WINDOW: Range<u64> = 4..512;
 /// Readers of a blob that are told apart; the one not heard of for longest makes room.
 const STREAMS: usize = 8;
@@ -29,6 +29,8 @@ const MOST_STEPS: u64 = 32;
 #[derive(Debug)]
 pub struct Readers {
     total: u64,
+    /// Most frames ahead of a reader.
+    depth: u64,
     streams: Vec<Stream>,
     recent: VecDeque<Seen>,
     /// Reads so far.
@@ -73,7 +75,12 @@ struct Stream {
 impl Readers {
     /// None yet, of a blob of so many frames.
     pub fn none(total: u64) -> Readers {
-        Readers { total, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
+        Readers { total, depth: WINDOW.end, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
+    }
+
+    /// Lets windows grow to so many frames from now on, if that is more than as a rule.
+    pub fn allow(&mut self, depth: u64) {
+        self.depth = depth.max(WINDOW.end);
     }
 
     /// Notes that somebody reads `frames`; answers what to fetch ahead, the most urgent first.
@@ -105,7 +112,7 @@ impl Readers {
     /// Says that somebody who came to the end of another blob with this window goes on with
     /// this one, of which nothing was read yet.
     pub fn go_on(&mut self, window: u64) {
-        let window = window.clamp(WINDOW.start, WINDOW.end);
+        let window = window.clamp(WINDOW.start, self.depth);
         let stream = Stream { window, used: self.clock, ..Stream::new(false, 0, 0..0) };
         self.add(stream);
     }
@@ -141,7 +148,7 @@ impl Readers {
         let Some((at, stream)) = nearest.and_then(|(_, at)| Some((at, self.streams.get_mut(at)?))) else {
             return Follows::Nobody;
         };
-        let came_on = stream.advance(&mirrored(frames.clone(), total, stream.backward));
+        let came_on = stream.advance(&mirrored(frames.clone(), total, stream.backward), self.depth);
         if came_on {
             stream.used = now;
         }
@@ -252,7 +259,7 @@ impl Stream {
     }
 
     /// Notes a read of this reader; answers whether it brought it forward.
-    fn advance(&mut self, read: &Range<u64>) -> bool {
+    fn advance(&mut self, read: &Range<u64>, depth: u64) -> bool {
         let (expected, reached) =
             if self.stride == 0 { (self.at, read.end) } else { (self.at + self.stride, read.start) };
         if reached <= self.at {
@@ -265,7 +272,7 @@ impl Stream {
         // It has shown a quarter of what is risked for it.
         let used = (self.at - self.grown_at) / unit * if self.stride == 0 { 1 } else { self.len };
         if used >= self.window / 4 {
-            self.window = (self.window * 2).min(WINDOW.end);
+            self.window = (self.window * 2).min(depth);
             self.grown_at = self.at;
         }
         true
@@ -281,11 +288,12 @@ impl Stream {
         if start >= end || end - start < PIECE.min(self.window / 2) && end < total {
             return Vec::new();
         }
-        if end < total && end - start > PIECE {
-            end -= (end - start) % PIECE;
+        // Pieces begin at multiples of their size, as blobs do in a large file: else every other one is two requests.
+        if end < total && end - start >= PIECE {
+            end -= end % PIECE;
         }
         self.ahead = end;
-        (start..end).step_by(PIECE as usize).map(|at| at..(at + PIECE).min(end)).collect()
+        (start / PIECE..end.div_ceil(PIECE)).map(|n| (n * PIECE).max(start)..((n + 1) * PIECE).min(end)).collect()
     }
 
     fn plan_steps(&mut self, total: u64) -> Vec<Range<u64>> {
@@ -339,6 +347,15 @@ mod tests {
             assert_eq!(frames(&ahead), (first..TOTAL).collect::<Vec<_>>());
             assert!(ahead.len() as u64 <= (TOTAL - start) / PIECE + 8, "{ahead:?}");
         }
+    }
+
+    #[test]
+    fn pieces_cross_no_border_of_blobs_and_go_as_deep_as_is_allowed() {
+        let (mut readers, depth) = (Readers::none(100 * WINDOW.end), 4 * WINDOW.end);
+        readers.allow(depth);
+        let ahead = feed(&mut readers, (3..depth).map(one));
+        assert!(ahead.iter().all(|piece| piece.start / PIECE == (piece.end - 1) / PIECE), "{ahead:?}");
+        assert_eq!(ahead.last().map(|piece| piece.end), Some(2 * depth));
     }
 
     #[test]
@@ -434,6 +451,6 @@ mod tests {
         let mut next = Readers::none(TOTAL);
         next.go_on(window);
         let ahead = next.read(&(0..2));
-        assert_eq!(frames(&ahead).len() as u64, window);
+        assert_eq!(frames(&ahead), (2..window).collect::<Vec<_>>());
     }
 }

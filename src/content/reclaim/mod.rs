@@ -145,6 +145,8 @@ impl Reclaimer {
     /// Seals what is not sealed, within the budget, and lets go of what is dead, but copies
     /// nothing: whoever waits for that waits for no more.
     pub fn seal_once(&self) -> Result<Progress> {
+        // A pass that is under way takes them along.
+        self.close_segments(Need::Calm, &mut self.memory.lock())?;
         let _alone = self.store.collecting().lock();
         let mut memory = self.memory.lock();
         memory.end_pass();

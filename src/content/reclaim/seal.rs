@@ -12,9 +12,8 @@ use nexus_kernel::{BlobId, Command, Error, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Memory, Need, Progress, Reclaimer};
+use crate::store::width::MANY;
 
-/// Segments that are sent at once.
-const SENDERS: usize = 8;
 /// How long a pass goes on to send what is closed meanwhile.
 const SENDING: Duration = Duration::from_secs(5);
 /// How often who has nothing to send looks for more while others send.
@@ -70,7 +69,7 @@ impl Reclaimer {
         let far: Vec<_> = settled.iter().filter(|(id, _)| self.store.is_far(*id)).collect();
         // One that is full will be followed by others.
         let is_stream = far.iter().any(|(id, bytes)| *bytes > self.store.segment_bytes(id.store()) / 2);
-        let others = if far.len() > 1 || is_stream { SENDERS - 1 } else { 0 };
+        let others = if far.len() > 1 || is_stream { MANY - 1 } else { 0 };
         let round = Round {
             seen: settled.iter().map(|(id, _)| *id).collect(),
             left: settled.into_iter().map(|(id, _)| id).collect(),
@@ -139,7 +138,9 @@ impl Reclaimer {
             if round.over {
                 return None;
             }
-            while let Some(id) = round.left.pop_front() {
+            while let Some(at) = round.left.iter().position(|id| round.busy < self.store.width(id.store()))
+                && let Some(id) = round.left.remove(at)
+            {
                 if !round.memory.is_away(id.store()) {
                     round.begun = true;
                     return Some(id);

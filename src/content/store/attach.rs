@@ -99,6 +99,7 @@ impl SegmentStore {
         {
             let mut counter = self.counter.lock();
             known.keys().chain(sealed.keys()).for_each(|id| counter.seen(*id));
+            sealed.keys().filter(|id| self.is_far(**id)).for_each(|id| counter.seen_far(*id));
         }
         if set.holds_anything() || zones.iter().any(|zone| zone.is_replicated()) {
             let open = self.segments.read().keys().copied().collect();

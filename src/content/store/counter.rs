@@ -63,6 +63,15 @@ impl BlobCounter {
         }
     }
 
+    /// Notes that a blob is in a store that is far away. If another copy of the data folder has put it there, the next
+    /// ones may be on their way.
+    pub fn seen_far(&mut self, id: BlobId) {
+        let (writer, counter) = id.origin();
+        if writer == self.writer {
+            self.next = self.next.max(counter + STEP);
+        }
+    }
+
     /// A number that was never handed out before.
     pub fn allocate(&mut self, store: StoreId) -> Result<BlobId> {
         if self.next >= self.limit {

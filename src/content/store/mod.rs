@@ -30,6 +30,7 @@ mod sync;
 mod unsynced;
 mod upload;
 mod wake;
+pub(crate) mod width;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;

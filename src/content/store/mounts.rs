@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::lanes::{LaneSizes, Lanes};
 use super::sync::GroupSync;
+use super::width::Width;
 
 /// Neighbours of a store that are remembered.
 const MOST_NEIGHBOURS: usize = 16;
@@ -43,6 +44,8 @@ pub struct MountedStore {
     pub lanes: Mutex<Lanes>,
     /// Uploads that somebody waits for, a round at a time.
     pub uploads: GroupSync<BlobId>,
+    /// How many go at once.
+    pub width: Width,
     /// Stores of other nodes in the same bucket, by their addresses; they remember how their objects are laid out.
     neighbours: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>,
 }
@@ -51,7 +54,8 @@ impl MountedStore {
     /// A store with empty lanes.
     pub fn new(id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape, sizes: LaneSizes) -> MountedStore {
         let lanes = Mutex::new(Lanes::new(sizes));
-        MountedStore { id, objects, shape, lanes, uploads: GroupSync::default(), neighbours: Mutex::default() }
+        let (uploads, width, neighbours) = Default::default();
+        MountedStore { id, objects, shape, lanes, uploads, width, neighbours }
     }
 
     /// As [`ObjectStore::neighbour`].

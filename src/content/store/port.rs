@@ -66,6 +66,10 @@ impl ContentStore for SegmentStore {
         self.want_sealed(blob, range)
     }
 
+    fn depth(&self, blob: BlobId) -> u64 {
+        self.mounts.of(blob).map_or(0, |store| store.objects.depth())
+    }
+
     fn scattered(&self, ino: Ino, range: Range<u64>) {
         self.scattered.note(ino, range);
     }

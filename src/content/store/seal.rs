@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 use nexus_kernel::disk::DiskFile;
@@ -44,7 +45,7 @@ struct SegmentSource<'a> {
     moved: Arc<AtomicU64>,
     /// Where the checksums are noted before the first byte is given away, unless that was done.
     unsummed: Option<Unsummed>,
-    /// All of the blob, if it was read for its checksums.
+    /// All of the blob, as far as it is not given away, if it is mapped or was read for its checksums.
     whole: Bytes,
     /// The checksums of all its frames were taken when it was written, so they need no look at its bytes.
     is_known: bool,
@@ -80,7 +81,9 @@ impl SegmentSource<'_> {
             self.expected = (!stays).then(|| PassingCheck::of(sums.clone()));
             sums
         } else if self.len <= READ_WHOLE {
-            self.whole = self.file.read_new(self.len as usize, 0)?.into();
+            if self.whole.is_empty() {
+                self.whole = self.file.read_new(self.len as usize, 0)?.into();
+            }
             let sums = FrameSums::of_bytes(blob, &self.whole, grain);
             self.checked = sums.are_as_noted(&known).map_err(|error| self.store.poison.set(error))?;
             sums
@@ -119,19 +122,20 @@ impl BlobSource for SegmentSource<'_> {
         self.moved.fetch_add(step, Ordering::Relaxed);
         let bytes = match self.whole.is_empty() {
             false => self.whole.split_to(step as usize),
-            true => {
-                let buf = self.file.read_new(step as usize, self.at - step)?;
-                if let Some(expected) = &mut self.expected {
-                    expected.pass(&buf).map_err(|error| self.store.poison.set(error))?;
-                }
-                buf.into()
-            }
+            true => self.file.read_new(step as usize, self.at - step)?.into(),
         };
+        if let Some(expected) = &mut self.expected {
+            expected.pass(&bytes).map_err(|error| self.store.poison.set(error))?;
+        }
         if self.at == self.len && !self.checked {
             self.checked = true;
             self.check()?;
         }
         Ok(bytes)
+    }
+
+    fn map(&mut self) -> bool {
+        self.file.map(self.len as usize).map(|pages| self.whole = pages).is_some()
     }
 
     fn local_file(&self) -> Option<&Path> {
@@ -162,6 +166,11 @@ impl SegmentStore {
     /// Bytes that a segment of a store which many files share may have; none if there is no such store.
     pub(crate) fn segment_bytes(&self, id: StoreId) -> u64 {
         self.mounts.get(id).map_or(0, |store| store.lanes.lock().sizes().shared)
+    }
+
+    /// How many segments go to a store at once.
+    pub(crate) fn width(&self, id: StoreId) -> usize {
+        self.mounts.get(id).map_or(1, |store| store.width.get())
     }
 
     /// Segments that nobody writes to, with their bytes, in order of id.
@@ -264,7 +273,9 @@ impl SegmentStore {
             source.sum()?;
         }
         let sending = (!store.is_here()).then(|| self.room.send());
+        let began = Instant::now();
         let put = block_on(store.objects.put(blob, &mut source));
+        store.width.sent(if put.is_ok() { len } else { 0 }, began.elapsed());
         if matches!(put, Ok(()) | Err(Error::Exists)) {
             source.sum()?;
         }
@@ -273,6 +284,9 @@ impl SegmentStore {
             (Ok(()), Some(sums)) => {
                 self.write_sums(&sums)?;
                 len
+            }
+            (Err(Error::Exists), None) if !stays && !inherited => {
+                self.confirm_or_replace(&*store.objects, blob, source)?
             }
             // Put by an earlier attempt that could not note it.
             (Err(Error::Exists), None) if !source.is_first && self.sealed_len(blob)? == len => len,
@@ -288,6 +302,22 @@ impl SegmentStore {
             sending.arrived();
         }
         reach("seal.moved");
+        Ok(len)
+    }
+
+    /// The store has an object in a new segment's place. As a rule an earlier attempt has put it there, whose answer was lost;
+    /// but a daemon that this one has overtaken may have had one of the same number on its way.
+    fn confirm_or_replace(&self, store: &dyn ObjectStore, blob: BlobId, source: SegmentSource<'_>) -> Result<u64> {
+        let len = source.len;
+        match self.sealed_len(blob).and_then(|there| if there == len { self.scrub(blob) } else { Ok(there) }) {
+            Ok(there) if there == len => return Ok(len),
+            Ok(_) | Err(Error::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+        }
+        log::warn!("the store has other bytes in the place of blob {:016x}; they are replaced", blob.0);
+        block_on(store.delete(blob))?;
+        let expected = Some(PassingCheck::of(self.sums(blob)?));
+        block_on(store.put(blob, &mut SegmentSource { at: 0, whole: Bytes::new(), expected, ..source }))?;
         Ok(len)
     }
 

@@ -9,9 +9,6 @@ use nexus_kernel::{BlobId, Error, Result, StoreId};
 use super::SegmentStore;
 use super::mounts::MountedStore;
 
-/// Segments that one round sends at once.
-const AT_ONCE: usize = 8;
-
 impl SegmentStore {
     /// Has the stores of `blobs` take them. Callers that come while a round of uploads runs
     /// share the next one, so that many small files that are synced together go up together.
@@ -31,8 +28,9 @@ impl SegmentStore {
         wanted.sort_unstable();
         wanted.dedup();
         let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let send = || {
-            while let Some(blob) = wanted.get(next.fetch_add(1, Ordering::Relaxed))
+        let send = |number: usize| {
+            while number < store.width.get()
+                && let Some(blob) = wanted.get(next.fetch_add(1, Ordering::Relaxed))
                 && !failed.load(Ordering::Relaxed)
             {
                 self.upload_one(store, *blob).inspect_err(|_| failed.store(true, Ordering::Relaxed))?;
@@ -42,9 +40,10 @@ impl SegmentStore {
         let sent = thread::scope(|scope| {
             let name = || thread::Builder::new().name("nexus-upload".into());
             // Without threads for it, they go one after the other.
-            let others: Vec<_> =
-                (1..wanted.len().min(AT_ONCE)).filter_map(|_| name().spawn_scoped(scope, send).ok()).collect();
-            let sent = send();
+            let others: Vec<_> = (1..wanted.len().min(store.width.get()))
+                .filter_map(|i| name().spawn_scoped(scope, move || send(i)).ok())
+                .collect();
+            let sent = send(0);
             let died = |_| Err(Error::Io("a thread that uploads had panicked".into()));
             others.into_iter().map(|other| other.join().unwrap_or_else(died)).fold(sent, Result::and)
         });

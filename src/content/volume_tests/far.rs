@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::object_store::MemoryStore;
+use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::disk::Disk;
 use nexus_kernel::model::BlobState;
 use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
@@ -15,6 +16,7 @@ use nexus_kernel::{BlobId, ContentStore, Error, Ino, ObjectStore, Result};
 use parking_lot::{Condvar, Mutex};
 
 use super::rig::{ROOT, Rig, memory, small};
+use crate::store::width::MANY;
 use crate::testing::Random;
 
 /// Longest that an upload waits for another one, so that the test ends if none comes.
@@ -107,7 +109,7 @@ fn segments_are_sent_side_by_side() {
     rig.clock.advance_ms(1_000_000);
     let pass = rig.reclaimer.run_once().unwrap();
     let uploads = far.uploads.lock();
-    assert!((2..=8).contains(&uploads.most) && uploads.under_way == 0, "{} at once", uploads.most);
+    assert!((2..=MANY).contains(&uploads.most) && uploads.under_way == 0, "{} at once", uploads.most);
     assert!(pass.sealed >= 4 && pass.sent == pass.sealed && uploads.tries as u64 == pass.sealed, "{pass:?}");
     drop(uploads);
     for (ino, data) in files {
@@ -212,7 +214,7 @@ fn who_waits_for_several_segments_has_them_sent_side_by_side() {
     let (rig, files) = volume(&far);
     let blobs: Vec<_> = crate::metadata::zone_blobs(&*rig.zone).unwrap().into_keys().collect();
     nexus_kernel::ContentStore::upload(&*rig.store, &blobs).unwrap();
-    assert!((2..=8).contains(&far.uploads.lock().most));
+    assert!((2..=MANY).contains(&far.uploads.lock().most));
     assert_eq!(rig.store.unsealed_bytes(u64::MAX), 0);
     for (ino, data) in files {
         assert_eq!(rig.read(ino).unwrap(), data);
@@ -336,5 +338,23 @@ fn a_segment_that_may_be_stored_takes_no_more_writes() {
         assert_eq!(rig.store.flush_files(&*rig.zone, &[ino], u64::MAX, false).unwrap(), 0, "mute {mute} away {away}");
         assert_eq!(rig.read(ino).unwrap(), [old, new].concat(), "mute {mute} away {away}");
         rig.assert_sound("sent by the next");
+    }
+}
+
+/// A daemon that was overtaken had an object on its way, with a number that this one gives, too.
+#[test]
+fn what_another_has_put_in_a_segments_place_is_not_taken_for_it() {
+    for others_len in [20_000, 5] {
+        let far = Arc::new(Far::default());
+        far.uploads.lock().most = 2;
+        let rig = Rig::over(SimDisk::new(), memory(), far.clone(), small()).unwrap();
+        let (ino, data) = (rig.create().unwrap(), Random::new(43).bytes(20_000));
+        rig.write(ino, 0, &data).unwrap();
+        let blob = rig.extents(ino).unwrap()[0].1.blob;
+        nexus_kernel::block_on(far.blobs.put(blob, &mut Memory::new(vec![1; others_len]))).unwrap();
+        rig.collect().unwrap();
+        assert_eq!(rig.store.place_of(blob), crate::store::Where::Elsewhere);
+        assert!(rig.read(ino).unwrap() == data);
+        rig.assert_sound("replaced");
     }
 }

@@ -3,6 +3,7 @@
 
 mod image;
 mod in_place;
+pub(crate) mod mapped;
 mod real;
 mod sim;
 

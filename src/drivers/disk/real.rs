@@ -207,6 +207,10 @@ impl DiskFile for RealFile {
         Ok(bytes)
     }
 
+    fn map(&self, len: usize) -> Option<bytes::Bytes> {
+        super::mapped::map(&self.file, len)
+    }
+
     fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let whole = buf.len() / BLOCK * BLOCK;
         if whole >= THROUGH_FROM

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 
 /// The limit of a store that shares none.
-pub const TRANSFER_BYTES: u64 = 64 << 20;
+pub const TRANSFER_BYTES: u64 = 32 << 20;
 
 /// A limit, and what is held of it.
 ///
@@ -106,8 +106,11 @@ impl Book {
 
     /// Whether so many more bytes of a store are within what all may hold, and what one may.
     fn fits(&self, store: u64, bytes: u64, limit: u64) -> bool {
-        let most = if self.stores.len() > 1 { limit / 2 } else { limit };
-        self.total.sum() + bytes <= limit && self.of(store).sum() + bytes <= most
+        self.total.sum() + bytes <= limit && self.of(store).sum() + bytes <= self.most(limit)
+    }
+
+    fn most(&self, limit: u64) -> u64 {
+        if self.stores.len() > 1 { limit / 2 } else { limit }
     }
 
     fn may_go_up(&self, store: u64, bytes: u64, limit: u64) -> bool {
@@ -133,6 +136,11 @@ impl StoreMemory {
     /// The only part of a limit of its own.
     pub fn alone() -> Arc<StoreMemory> {
         TransferMemory::new(TRANSFER_BYTES).share()
+    }
+
+    /// Bytes that this store may hold.
+    pub fn most(&self) -> u64 {
+        self.all.book.lock().most(self.all.limit)
     }
 
     /// Bytes that all stores hold together.

@@ -30,8 +30,8 @@ struct File {
 }
 
 impl ReadAhead {
-    /// Notes that bytes of a file of `size` are read; answers which to fetch for what will be.
-    fn note(&self, node: NodeId, read: &Range<u64>, size: u64) -> Vec<Range<u64>> {
+    /// Notes that bytes of a file of `size` are read; answers which to fetch for what will be, up to `depth` ahead.
+    fn note(&self, node: NodeId, read: &Range<u64>, size: u64, depth: u64) -> Vec<Range<u64>> {
         let frames = size.div_ceil(FRAME);
         let mut files = self.0.lock();
         // A file that has grown or was cut is another one.
@@ -40,6 +40,7 @@ impl ReadAhead {
             Some(file) => file,
             None => File { node, frames, readers: Readers::none(frames) },
         };
+        file.readers.allow(depth / FRAME);
         let wanted = file.readers.read(&(read.start / FRAME..read.end.min(size).div_ceil(FRAME)));
         files.push_back(file);
         if files.len() > FILES {
@@ -58,9 +59,16 @@ impl ReadAhead {
 }
 
 impl NexusFs {
-    /// Notes a read of a file of `size` bytes whose content is fetched.
-    pub(super) fn read_ahead(&self, zone: &dyn Zone, (node, ino): (NodeId, Ino), read: &Range<u64>, size: u64) {
-        for range in self.ahead.note(node, read, size) {
+    /// Notes a read of a file of `size` bytes whose content is fetched, as that in `blob` is.
+    pub(super) fn read_ahead(
+        &self,
+        zone: &dyn Zone,
+        (node, ino): (NodeId, Ino),
+        read: &Range<u64>,
+        size: u64,
+        blob: BlobId,
+    ) {
+        for range in self.ahead.note(node, read, size, self.content.depth(blob)) {
             let mut runs = None;
             let looked = zone.read(&mut |state| {
                 runs = Some(plan(state, ino, range.start, range.end, EXTENTS)?.runs);

@@ -52,9 +52,11 @@ impl NexusFs {
             })?;
             // The file may have been cut or have grown since the last pass.
             let (inode, end, plan) = seen.ok_or(Error::Stale)?;
-            if at == offset && retries == 0 && plan.runs.iter().any(|(_, extent)| self.content.is_fetched(extent.blob))
+            if at == offset
+                && retries == 0
+                && let Some((_, far)) = plan.runs.iter().find(|(_, extent)| self.content.is_fetched(extent.blob))
             {
-                self.read_ahead(zone, (node, ino), &(offset..end), inode.size);
+                self.read_ahead(zone, (node, ino), &(offset..end), inode.size, far.blob);
             }
             if plan.is_scattered() && !zone.is_replicated() {
                 self.content.scattered(ino, at..end);

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::readers::PIECE;
 
-use super::state::AHEAD_BYTES;
+use super::depth::LEAST;
 use super::*;
 use crate::object_store::MemoryStore;
 
@@ -164,7 +165,7 @@ fn many_readers_share_one_limit_of_memory() {
     bench.remote.held.store(true, Ordering::SeqCst);
     let most = |bench: &Bench| {
         let reserved = bench.store.0.state.lock().memory;
-        assert!(reserved <= AHEAD_BYTES, "{reserved} bytes");
+        assert!(reserved <= LEAST, "{reserved} bytes");
         reserved
     };
     // Each takes what is queued for it itself, so that only what the threads hold is in its way.
@@ -196,7 +197,7 @@ fn many_readers_share_one_limit_of_memory() {
 #[test]
 fn what_does_not_fit_the_limit_is_refused() {
     let mut state = State::new(FRAME, true, super::StoreMemory::alone());
-    let pieces = AHEAD_BYTES / (PIECE * FRAME);
+    let pieces = LEAST / (PIECE * FRAME);
     for number in 0..pieces {
         assert!(state.enqueue(BlobId(1), &(number * PIECE..(number + 1) * PIECE)));
     }
@@ -220,9 +221,22 @@ fn what_will_be_read_is_fetched_while_there_is_memory() {
     assert_eq!(bench.settled().1, 32 << 20);
     bench.remote.held.store(true, Ordering::SeqCst);
     assert!(!bench.store.want(BlobId(2), TOTAL, 0..TOTAL), "more than there may be in memory");
-    assert!(bench.store.0.state.lock().memory <= AHEAD_BYTES);
+    assert!(bench.store.0.state.lock().memory <= LEAST);
     bench.remote.held.store(false, Ordering::SeqCst);
     bench.settled();
     bench.read(2, 0..TOTAL);
     bench.read(1, 0..TOTAL);
+}
+
+#[test]
+fn a_piece_that_has_no_memory_yet_is_fetched_once_it_has() {
+    let (bench, piece) = (Bench::new(2), PIECE * FRAME);
+    bench.remote.held.store(true, Ordering::SeqCst);
+    assert!(bench.store.want(BlobId(1), TOTAL, 0..LEAST));
+    let taken = [0, 1, 2].map(|n| bench.store.want(BlobId(2), TOTAL, n * piece..(n + 1) * piece));
+    assert_eq!((taken, bench.store.0.state.lock().memory), ([true, true, false], LEAST));
+    bench.remote.held.store(false, Ordering::SeqCst);
+    bench.read(1, 0..2 * piece);
+    bench.settled();
+    assert_eq!(bench.store.cached(BlobId(2), 0..TOTAL), 2 * piece);
 }

@@ -61,7 +61,9 @@ impl Shared {
             let file = self.file(&mut self.state.lock(), id);
             file.is_ok_and(|file| file.write_all_at(&bytes, offset).is_ok())
         };
-        self.state.lock().written(place, is_there);
+        let mut state = self.state.lock();
+        state.written(place, is_there);
+        self.want_deferred(&mut state);
         self.kept.notify_all();
     }
 

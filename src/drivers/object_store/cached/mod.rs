@@ -7,6 +7,8 @@
 //!
 //! Without a folder it only reads ahead: what came is in memory until it was read.
 
+mod ahead;
+mod depth;
 mod frames;
 mod keep;
 mod port;
@@ -21,22 +23,22 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
 use nexus_kernel::interrupt::{is_given_up, unless_given_up};
 use nexus_kernel::object_store::ObjectStore;
-use nexus_kernel::readers::PIECE;
 use parking_lot::{Condvar, Mutex};
 
 use super::transfer::StoreMemory;
+use depth::Depth;
 use frames::{FRAME, Frames};
 use state::{Cached, Part, State};
 
-/// Threads that fetch ahead, one request each.
-const FETCHERS: usize = 12;
+/// Threads that fetch ahead, one request each, beyond those that whole pieces would keep busy.
+const SPARE_FETCHERS: usize = 4;
 /// Threads that write what came to the disk.
 const KEEPERS: usize = 2;
 /// How often somebody who waits for what another one fetches looks whether he is killed.
@@ -137,6 +139,7 @@ impl CachedStore {
         memory: Arc<StoreMemory>,
     ) -> Result<CachedStore> {
         let unit = store.grain().clamp(1, FRAME);
+        let fetchers = Depth::requests(memory.most()) + SPARE_FETCHERS;
         let mut state = State::new(unit, disk.is_some(), memory);
         let found = disk.as_ref().map(|(dir, _)| scan::scan(dir, unit)).transpose()?;
         for (id, frames, len) in found.into_iter().flatten() {
@@ -161,7 +164,7 @@ impl CachedStore {
             let started = std::thread::Builder::new().name(name).spawn(move || work(&shared));
             started.map(drop).map_err(|error| Error::from_io("cannot start a thread of the cache", &error))
         };
-        for number in 0..FETCHERS {
+        for number in 0..fetchers {
             start(format!("nexus-ahead-{number}"), Shared::fetch_ahead)?;
         }
         for number in 0..KEEPERS {
@@ -241,6 +244,10 @@ impl Shared {
                 self.reads.count(range.end - range.start, hit);
             }
             if cached.frames.is_loading(&wanted) {
+                // The rest of it is not to take a round trip of its own afterwards.
+                let gaps = cached.frames.gaps(wanted.clone());
+                gaps.iter().for_each(|gap| cached.frames.begin(gap.clone()));
+                self.queue(&mut state, id, gaps);
                 match state.take_queued(id, &wanted) {
                     // Nobody is at it yet, and they may all be busy for long.
                     Some(units) => {
@@ -274,6 +281,7 @@ impl Shared {
                 }
                 let parts = cached.parts(range, self.unit);
                 state.let_go_of_read(id);
+                self.want_deferred(&mut state);
                 let in_file = parts.iter().any(|part| matches!(part, Part::File(_)));
                 return match in_file.then(|| self.file(&mut state, id)).transpose() {
                     Ok(file) => Ok((parts, file)),
@@ -388,10 +396,13 @@ impl Shared {
         let Fetch { id, life, len, units, ahead, reserved, read } = *fetch;
         let start = units.start * self.unit;
         let end = (units.end * self.unit).min(len);
+        let began = Instant::now();
         let got = if ahead { self.store.get_ahead(id, start..end) } else { self.store.get(id, start..end) };
         let got = wait(got);
         let whole = got.as_ref().ok().filter(|bytes| bytes.len() as u64 == end - start);
         let mut state = self.state.lock();
+        let cache = self.disk.as_ref().map_or(u64::MAX, |(_, limits)| limits.bytes);
+        state.timed(whole.map_or(0, |_| end - start), began.elapsed(), cache);
         let may_hold = reserved || whole.is_some() && state.may_hold(units);
         // Thrown out meanwhile, and maybe fetched anew since: that is another life.
         let is_same = |cached: &&mut Cached| cached.life == life;
@@ -424,61 +435,6 @@ impl Shared {
         drop(state);
         self.fetched.notify_all();
         got
-    }
-
-    fn queue(&self, state: &mut State, id: BlobId, pieces: Vec<Range<u64>>) {
-        for piece in pieces {
-            if state.enqueue(id, &piece) {
-                self.wanted.notify_one();
-            } else if let Some(cached) = state.blobs.get_mut(&id) {
-                cached.frames.refuse(&piece);
-            }
-        }
-    }
-
-    /// Has a part of a blob of `len` bytes fetched for somebody who will read it; `false` if there is no
-    /// memory for all of it.
-    fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
-        let mut state = self.state.lock();
-        state.lens.entry(id).or_insert(len);
-        let Some(cached) = self.cached(&mut state, id, len) else { return true };
-        let frames = range.start / FRAME..range.end.min(len).div_ceil(FRAME);
-        for gap in cached.frames.missing(&frames) {
-            for start in (gap.start..gap.end).step_by((PIECE * FRAME / self.unit) as usize) {
-                let piece = start..gap.end.min(start + PIECE * FRAME / self.unit);
-                if !state.enqueue(id, &piece) {
-                    return false;
-                }
-                if let Some(cached) = state.blobs.get_mut(&id) {
-                    cached.frames.begin(piece);
-                }
-                self.wanted.notify_one();
-            }
-        }
-        true
-    }
-
-    fn fetch_ahead(&self) {
-        loop {
-            let mut state = self.state.lock();
-            self.wanted.wait_while(&mut state, |state| !state.stopping && state.queue.is_empty());
-            if state.stopping {
-                return;
-            }
-            let Some((id, units)) = state.queue.pop_front() else { continue };
-            let Some(cached) = state.blobs.get(&id) else {
-                state.release(&units);
-                continue;
-            };
-            let (len, life) = (cached.len, cached.life);
-            drop(state);
-            if let Err(error) =
-                self.fetch(&Fetch { id, life, len, units: &units, ahead: true, reserved: true, read: 0 })
-            {
-                // Who reads it will be told.
-                log::debug!("blob {:016x} could not be fetched ahead: {error}", id.0);
-            }
-        }
     }
 
     /// Throws blobs out until what is left fits; `newest` last.

@@ -36,6 +36,10 @@ impl ObjectStore for CachedStore {
         self.0.want(id, len, range)
     }
 
+    fn depth(&self) -> u64 {
+        self.0.state.lock().depth.bytes()
+    }
+
     fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.0.store.get(id, range)
     }

@@ -11,13 +11,11 @@ use bytes::Bytes;
 use nexus_kernel::ids::BlobId;
 
 use super::super::transfer::StoreMemory;
-use super::frames::Frames;
+use super::depth::Depth;
+use super::frames::{FRAME, Frames};
 
 /// Requests that wait for one of those who fetch ahead; what is beyond is fetched when it is read.
 const MOST_QUEUED: usize = 128;
-/// Bytes of the requests that fetch ahead, waiting and under way, and of what came and is still in memory:
-/// the most memory that all of it takes.
-pub const AHEAD_BYTES: u64 = 32 << 20;
 /// How long a piece that nobody has read yet stays in memory, should others want that: whoever it was fetched for
 /// is about to come, and would have to read it from the disk.
 const DUE: Duration = Duration::from_secs(1);
@@ -44,9 +42,12 @@ pub struct State {
     pub clock: u64,
     /// What is to be fetched ahead.
     pub queue: VecDeque<(BlobId, Range<u64>)>,
+    /// Frames that are to be once there is memory.
+    pub deferred: VecDeque<(BlobId, Range<u64>)>,
     /// Pieces that are to be written to the disk.
     pub unkept: VecDeque<Place>,
-    /// Bytes reserved, of [`AHEAD_BYTES`], and of what stores share.
+    pub depth: Depth,
+    /// Bytes reserved, of that, and of what stores share.
     pub memory: u64,
     shared: Arc<StoreMemory>,
     /// Pieces in memory, the oldest first.
@@ -177,7 +178,9 @@ impl State {
             bytes: 0,
             clock: 0,
             queue: VecDeque::new(),
+            deferred: VecDeque::new(),
             unkept: VecDeque::new(),
+            depth: Depth::default(),
             memory: 0,
             shared,
             held: VecDeque::new(),
@@ -215,7 +218,7 @@ impl State {
 
     /// Reserves memory, for which what is in memory and need not be has to go.
     fn reserve(&mut self, bytes: u64) -> bool {
-        while self.memory + bytes > AHEAD_BYTES || !self.shared.take_ahead(bytes) {
+        while self.memory + bytes > self.depth.bytes() || !self.shared.take_ahead(bytes) {
             let Some(place) = self.held.iter().copied().find(|place| self.held_at(*place).is_some_and(Held::is_spare))
             else {
                 return false;
@@ -224,6 +227,11 @@ impl State {
         }
         self.memory += bytes;
         true
+    }
+
+    /// Notes how long a request took; the cache has room for `cache` bytes, and must not throw out what is yet to be read.
+    pub fn timed(&mut self, bytes: u64, took: Duration, cache: u64) {
+        self.depth.came(bytes, took, self.shared.most().min(cache / 2));
     }
 
     pub fn piece_bytes(&self, piece: &Range<u64>) -> u64 {
@@ -367,6 +375,7 @@ impl State {
     pub fn read(&mut self, id: BlobId, wanted: &Range<u64>) -> Vec<Range<u64>> {
         let Some(cached) = self.blobs.get_mut(&id) else { return Vec::new() };
         let readers = cached.frames.readers();
+        readers.allow(self.depth.bytes() / FRAME);
         if wanted.start == 0 && readers.is_new() {
             let goes_on = |(of, _): &(BlobId, u64)| of.0 < id.0 && id.0 - of.0 <= NEXT_BLOBS;
             let before = self.finished.iter().position(goes_on).and_then(|at| self.finished.remove(at));
@@ -389,6 +398,7 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
+    use super::super::depth::LEAST;
     use super::*;
     use crate::disk::Random;
 
@@ -400,10 +410,10 @@ mod tests {
     #[test]
     fn what_will_be_read_makes_no_room_for_more() {
         let mut state = State::new(UNIT, true, StoreMemory::alone());
-        let units = AHEAD_BYTES / UNIT;
-        state.blobs.insert(ID, Cached::new(1, None, AHEAD_BYTES, Frames::none(AHEAD_BYTES, UNIT)));
+        let units = LEAST / UNIT;
+        state.blobs.insert(ID, Cached::new(1, None, LEAST, Frames::none(LEAST, UNIT)));
         assert!(state.may_hold(&(0..units)));
-        state.hold(ID, 0..units, vec![0; AHEAD_BYTES as usize].into(), 0);
+        state.hold(ID, 0..units, vec![0; LEAST as usize].into(), 0);
         let (place, ..) = state.next_unkept().unwrap();
         state.written(place, true);
         let came = |state: &mut State, at| state.blobs.get_mut(&ID).unwrap().held[0].came = at;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::{LocalFile, Memory, run};
 use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::readers::PIECE;
 
 use super::*;
 use crate::object_store::MemoryStore;
@@ -247,7 +248,7 @@ fn what_gives_way_to_reading_ahead_is_fetched_again() {
             state.distrust(BlobId(7), &range);
             state.hold(BlobId(7), frame..frame + 1, bytes.clone(), FRAME);
             state.unkept.clear();
-            state.memory = state::AHEAD_BYTES;
+            state.memory = depth::LEAST;
         }
         assert!(get(&store, 7, range).unwrap() == bytes, "frame {frame}");
         store.0.state.lock().memory = 0;
@@ -257,7 +258,7 @@ fn what_gives_way_to_reading_ahead_is_fetched_again() {
 #[test]
 fn a_reader_does_not_wait_for_what_nobody_has_begun_to_fetch() {
     let (folder, remote) = (tempfile::tempdir().unwrap(), Arc::new(Remote::default()));
-    let last = FETCHERS as u64 + 1;
+    let last = (Depth::requests(0) + SPARE_FETCHERS) as u64 + 1;
     let contents: Vec<_> = (1..=last).map(|id| put(&*remote, id, 64 * FRAME)).collect();
     let store = CachedStore::open(remote.clone(), folder.path(), PLENTY).unwrap();
     remote.ahead_is_stuck.store(true, Ordering::SeqCst);

@@ -1,7 +1,8 @@
 //! Whose a prefix is. The object `NEXUS` names the volume and the daemon that changed the
 //! prefix last, under a number that each opening raises by a conditional put. So another
 //! volume's prefix is refused before anything is written, and of two copies of a data folder
-//! only the one that was opened last may store or delete: the other one finds out before it does.
+//! only the one that was opened last may store or delete: the other one finds out before it deletes, and before
+//! it takes anything for stored. Only content that it has on its way may still arrive, as garbage.
 //!
 //! The data folder keeps what it last wrote, or was about to write, in a file of its own. An
 //! opening that was cut short between the two is taken up again.
@@ -10,6 +11,7 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::error::{Error, Result};
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, UpdateVersion};
@@ -23,6 +25,10 @@ const TITLE: &str = "nexus volume in an object store, format 1";
 const ANY: u64 = 0;
 /// Longest object of that name that is looked at.
 const MOST_BYTES: u64 = 4096;
+/// Where a check takes this long, content sets out beside the next ones instead of after them...
+const FAR: Duration = Duration::from_millis(10);
+/// ...for this time: less than a request may be on its way in any case.
+const FRESH: Duration = Duration::from_secs(2);
 
 /// Who claims a prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,6 +57,8 @@ pub struct Fence {
     claimed: Arc<Mutex<Option<Mark>>>,
     /// Held by the one change that claims what could not be claimed before.
     claiming: Arc<tokio::sync::Mutex<()>>,
+    /// When the check began that has ended last, if it has passed and was of a store that is [`FAR`].
+    passed: Arc<Mutex<Option<Instant>>>,
 }
 
 /// What the object says.
@@ -70,7 +78,7 @@ struct Memory {
 
 impl Fence {
     pub(super) fn new(claimant: Claimant) -> Fence {
-        Fence { claimant, claimed: Arc::default(), claiming: Arc::default() }
+        Fence { claimant, claimed: Arc::default(), claiming: Arc::default(), passed: Arc::default() }
     }
 
     /// Takes the prefix over from whoever had it, if it is this volume's.
@@ -100,6 +108,11 @@ impl Fence {
         Ok(())
     }
 
+    /// Whether content may set out before its check has ended.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.passed.lock().is_some_and(|at| at.elapsed() < FRESH)
+    }
+
     /// Refuses if somebody else has claimed the prefix since; claims it now if it could not be before.
     pub(super) async fn check(self, remote: Arc<Remote>) -> Result<()> {
         let claimed = self.claimed.lock().clone();
@@ -114,7 +127,11 @@ impl Fence {
                 }
             }
         };
-        match read(&remote).await? {
+        let began = Instant::now();
+        let there = read(&remote).await;
+        let is_ours = there.as_ref().is_ok_and(|there| there.as_ref() == Some(&mark));
+        *self.passed.lock() = (is_ours && began.elapsed() >= FAR).then_some(began);
+        match there? {
             Some(there) if there == mark => Ok(()),
             Some(_) => {
                 remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);

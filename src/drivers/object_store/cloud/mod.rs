@@ -495,13 +495,13 @@ impl ObjectStore for CloudStore {
         let remote = self.remote.clone();
         self.spawn(async move {
             // As for what is not found: an empty bucket lists nothing of what this volume has.
-            if after <= BlobId::BEFORE_CONTENT && !remote.is_volatile {
-                match remote.if_here(Error::NotFound).await {
-                    Error::NotFound => {}
-                    error => return Err(error),
-                }
+            if after > BlobId::BEFORE_CONTENT {
+                return remote.list(after, limit).await;
             }
-            remote.list(after, limit).await
+            match futures_util::future::join(remote.if_here(Error::NotFound), remote.list(after, limit)).await {
+                (Error::NotFound, listed) => listed,
+                (error, _) => Err(error),
+            }
         })
     }
 

@@ -206,3 +206,53 @@ fn demand_overtakes_what_is_read_ahead() {
     });
     assert_eq!(*done.lock(), ["demand", "ahead", "ahead", "ahead", "ahead"]);
 }
+
+#[test]
+fn far_away_content_goes_beside_the_check_and_does_not_count_without_it() {
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+    let (objects, one, two) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let slow = ThrottleConfig { wait_get_per_call: std::time::Duration::from_millis(20), ..ThrottleConfig::default() };
+    let far = Arc::new(ThrottledStore::new(objects.clone() as Arc<dyn object_store::ObjectStore>, slow));
+    let mut old = CloudStore::over(far, "memory".into(), "some/prefix".into()).unwrap();
+    old.claim(Claimant { volume: "v".into(), word: "old".into(), file: one.path().join("store") }).unwrap();
+    let (mark, put) = (old.remote.key("NEXUS"), |id| block_on(old.put(id, &mut Memory::new("content"))));
+    let read_mark = || block_on(block_on(objects.get(&mark)).unwrap().bytes()).unwrap();
+    let olds = read_mark();
+    std::fs::copy(one.path().join("store"), two.path().join("store")).unwrap();
+    let copy = claimed(&objects, two.path(), "v").unwrap();
+    let copys = read_mark();
+    // Overtaken right after a check that has passed: before content, and before a backup.
+    for (n, first, arrives) in [(10, BlobId::new(1, 1), true), (20, BlobId(1), false)] {
+        block_on(objects.put(&mark, olds.clone().into())).unwrap();
+        put(BlobId::new(1, n)).unwrap();
+        block_on(objects.put(&mark, copys.clone().into())).unwrap();
+        for (id, arrives) in [(first, arrives), (BlobId::new(1, n + 1), false)] {
+            assert!(matches!(put(id), Err(Error::Unavailable(text)) if text.contains("taken over")));
+            assert_eq!(block_on(copy.head(id)).is_ok(), arrives, "{id:?}");
+        }
+    }
+}
+
+#[test]
+fn a_full_segment_is_one_request_when_it_is_encrypted_and_takes_little_memory_when_it_is_mapped() {
+    /// Notes how much memory is held when it is read.
+    struct Mapped(Memory, Arc<StoreMemory>, u64);
+    impl BlobSource for Mapped {
+        fn len(&self) -> u64 {
+            self.0.len()
+        }
+        fn next(&mut self, max: usize) -> Result<Bytes> {
+            self.2 = self.1.held();
+            self.0.next(max)
+        }
+        fn map(&mut self) -> bool {
+            true
+        }
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let store = claimed(&Arc::default(), folder.path(), "v").unwrap();
+    let mut source = Mapped(Memory::new(vec![7; (8 << 20) + 4096]), store.memory.clone(), 0);
+    let before = store.traffic().unwrap().puts;
+    block_on(store.put(BlobId::new(1, 1), &mut source)).unwrap();
+    assert_eq!((store.traffic().unwrap().puts - before, source.2), (1, 1 << 20));
+}

@@ -15,17 +15,22 @@ use std::sync::atomic::Ordering;
 
 use super::super::transfer::PartMemory;
 use super::failure::is_refusal_of_form;
+use super::fence::Fence;
 use super::{CloudStore, Remote};
 
 /// Bytes of a part. S3 takes no smaller ones than 5 MiB, and 10,000 of them.
 const PART: usize = 8 << 20;
+/// Most bytes that go in one request: a full segment also when it is encrypted, which makes it a little longer.
+const WHOLE: usize = PART + (64 << 10);
+/// Memory that a request takes whose body is mapped: the buffers of its connection, at the most.
+const MAPPED: u64 = 1 << 20;
 
 type Upload = Box<dyn MultipartUpload>;
 type Sending = FuturesUnordered<BoxFuture<'static, Result<()>>>;
 
 /// Stores a blob, if this volume may.
 pub(super) async fn put(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-    if source.len() <= PART as u64 {
+    if source.len() <= WHOLE as u64 {
         return put_whole(store, id, source).await;
     }
     may_change(store).await?;
@@ -38,23 +43,28 @@ fn may_change(store: &CloudStore) -> BoxFuture<'static, Result<()>> {
 }
 
 async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-    let room = store.memory.take_part(source.len()).await;
+    let room = store.memory.take_part(if source.map() { MAPPED } else { source.len() }).await;
     // While the bytes are read.
     let may = may_change(store);
-    let bytes = next_part(source)?;
+    let bytes = next_part(source, WHOLE)?;
     check_len(id, bytes.len() as u64, source)?;
-    may.await?;
     let remote = store.remote.clone();
     let len = bytes.len() as u64;
-    store
-        .spawn(async move {
-            let put = remote.put_new(&remote.blob(id), bytes.into()).await;
-            drop(room);
-            put.map_err(|error| remote.failed(&error))?;
-            remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
-            Ok(())
-        })
-        .await
+    let put = async move {
+        let put = remote.put_new(&remote.blob(id), bytes.into()).await;
+        drop(room);
+        put.map_err(|error| remote.failed(&error))?;
+        remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
+        Ok(())
+    };
+    // A backup counts by being there; and where a folder's disk is missing, nothing is to be written in its place.
+    let is_harmless = id > BlobId::BEFORE_CONTENT && store.leftovers.is_none();
+    if is_harmless && store.fence.as_ref().is_some_and(Fence::is_fresh) {
+        let (may, put) = join(may, store.spawn(put)).await;
+        return may.and(put);
+    }
+    may.await?;
+    store.spawn(put).await
 }
 
 impl Remote {
@@ -142,7 +152,7 @@ async fn send_parts(
         while let Some(Some(ended)) = sending.next().now_or_never() {
             ended?;
         }
-        let part = next_part(source)?;
+        let part = next_part(source, PART)?;
         if part.is_empty() {
             break;
         }
@@ -169,18 +179,18 @@ fn send_part(store: &CloudStore, upload: &mut Upload, part: Bytes, room: PartMem
     })
 }
 
-/// The next bytes of a source, as many as a part has unless it ends.
-fn next_part(source: &mut dyn BlobSource) -> Result<Bytes> {
-    let most = source.len().min(PART as u64) as usize;
-    let first = source.next(PART)?;
+/// The next bytes of a source, `size` of them unless it ends.
+fn next_part(source: &mut dyn BlobSource, size: usize) -> Result<Bytes> {
+    let most = source.len().min(size as u64) as usize;
+    let first = source.next(size)?;
     // Most give all that is asked for at once.
     if first.len() >= most || first.is_empty() {
         return Ok(first);
     }
     let mut part = BytesMut::with_capacity(most);
     part.extend_from_slice(&first);
-    while part.len() < PART {
-        let piece = source.next(PART - part.len())?;
+    while part.len() < size {
+        let piece = source.next(size - part.len())?;
         if piece.is_empty() {
             break;
         }

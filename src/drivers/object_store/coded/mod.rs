@@ -250,8 +250,10 @@ impl CodedStore {
         let frames = u32::try_from(len.div_ceil(FRAME)).map_err(|_| Error::FileTooLarge)?;
         let footer = Footer { compression: self.compression, key, frames, len, salt };
         let cipher = self.cipher(&footer, id)?;
-        let mut coded = Coded { file: self.scratch_file()?, len: 0, at: 0 };
+        let mut coded = Coded { file: self.scratch_file()?, len: 0, at: 0, pages: None };
         let mut table = Vec::new();
+        // Else a source may read all of itself at once, and no limit of memory holds here.
+        source.map();
         for n in 0..u64::from(frames) {
             let plain = fill(source, (len - n * FRAME).min(FRAME) as usize)?;
             let (entry, stored) = footer.encode_frame(n, &plain, id, cipher.as_ref()).ok_or_else(unable)?;
@@ -324,6 +326,8 @@ struct Coded {
     file: File,
     len: u64,
     at: u64,
+    /// What is left of it, if it is mapped.
+    pages: Option<Bytes>,
 }
 
 impl Coded {
@@ -340,10 +344,18 @@ impl BlobSource for Coded {
     }
 
     fn next(&mut self, max: usize) -> Result<Bytes> {
+        if let Some(pages) = &mut self.pages {
+            return Ok(pages.split_to(max.min(pages.len())));
+        }
         let mut buf = vec![0; (self.len - self.at).min(max as u64) as usize];
         self.file.read_exact_at(&mut buf, self.at).map_err(|error| Error::from_io("read a coded blob", &error))?;
         self.at += buf.len() as u64;
         Ok(buf.into())
+    }
+
+    fn map(&mut self) -> bool {
+        self.pages = crate::disk::mapped::map(&self.file, self.len as usize);
+        self.pages.is_some()
     }
 }
 
