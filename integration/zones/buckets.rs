@@ -1,6 +1,8 @@
 //! Zones whose members have their content in buckets.
 
 use std::fs;
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Instant;
 
 use rustix::process::Signal;
@@ -102,6 +104,35 @@ fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
     }
     knows_of(nodes.at(1)?, objects.len())?;
     nodes.agree()?;
+    nodes.finish()
+}
+
+/// Who reads a large file of another member has its next objects fetched before it comes to them, but not all.
+pub fn ahead(lab: &Lab) -> Check {
+    const MIB: usize = 1 << 20;
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let alice = in_bucket(lab, &server, "alice", &[])?;
+    fs::create_dir(&alice.zone)?;
+    let bytes = Random::new(5).bytes(64 * MIB);
+    fs::write(alice.path("large"), &bytes)?;
+    alice.mount.program().arg("flush").arg(alice.mount.point()).ok()?;
+    alice.mount.program().arg("evict").arg(alice.path("large")).ok()?;
+    let nodes = share(vec![alice, in_bucket(lab, &server, "bob", &[])?])?;
+    let bob = nodes.at(1)?;
+    knows_of(bob, server.blobs("alice")?.len())?;
+    // Past the kernel's own reading ahead, up to the end of the second object.
+    let direct = rustix::fs::OFlags::DIRECT.bits().cast_signed();
+    fs::File::options()
+        .read(true)
+        .custom_flags(direct)
+        .open(bob.path("large"))
+        .and_then(|mut file| (0..64).try_for_each(|_| file.read_exact(&mut vec![0; MIB / 4])))?;
+    let fetched = || bob.mount.told("bytes_down").map(|bytes| bytes as usize / MIB);
+    wait_until("the third object is being fetched", PATIENCE, || Ok(fetched()? > 16))?;
+    ensure!(fetched()? <= 48, "{} MiB were fetched for 16", fetched()?);
+    expect(&bob.path("large"), &bytes)?;
+    ensure!(fetched()? <= 48 + 64, "{} MiB were fetched: some was let go of before it was read", fetched()?);
     nodes.finish()
 }
 

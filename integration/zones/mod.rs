@@ -80,6 +80,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("copies are made up for and follow the zone's setting", copies::made_up),
         Case::new("members with one bucket read there", buckets::shared),
         Case::new("members with one bucket and one key read there", buckets::shared_coded),
+        Case::new("another member's large file is fetched ahead", buckets::ahead),
         Case::new("a member whose bucket is away reads what others have", buckets::own_store_away),
         Case::new("what was shared out of an added store is read elsewhere", buckets::added_store),
         Case::new("what is written counts at once on its node, and soon on all", behind::seen),

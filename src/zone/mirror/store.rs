@@ -98,6 +98,11 @@ impl MirrorStore {
         Ok(())
     }
 
+    /// Whether any zone has a copy of any part of a blob.
+    pub fn knows(&self, blob: BlobId) -> bool {
+        self.state.lock().known.get(&blob).is_some_and(|zones| !zones.is_empty())
+    }
+
     /// Fills `buf`, if a zone's copy has all of it.
     pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, |file| file.read(offset, buf))

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -27,6 +27,11 @@ const CHUNK: u64 = Receipt::CHUNK;
 const KEPT: usize = 64;
 /// Most chunks that are fetched before they are asked for, where a blob is read in order.
 const AHEAD: u64 = 8;
+/// The same where a file is, which may go on in other blobs; and how long they count if nobody comes for them.
+const WANTED: u64 = 40;
+const DUE: Duration = Duration::from_secs(2);
+/// Where chunks come within this time, [`AHEAD`] of them fill the line, and more only wait in buffers.
+const NEAR: Duration = Duration::from_millis(25);
 
 /// How this node's copy of another member's blob is read.
 type ReadMirror = fn(&MirrorStore, BlobId, u64, &mut [u8]) -> Result<bool>;
@@ -40,6 +45,8 @@ pub struct SharedContent {
     absences: Arc<Absences>,
     /// Bytes that are fetched ahead.
     pace: Arc<Pace>,
+    /// When a chunk last came within [`NEAR`].
+    near: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A blob, and where in it a chunk begins.
@@ -51,6 +58,8 @@ type Chunk = Shared<BoxFuture<'static, Option<Bytes>>>;
 struct Kept {
     chunks: HashMap<Place, Chunk>,
     order: VecDeque<Place>,
+    /// Those that are fetched for a reader who has not come yet, and since when.
+    unread: HashMap<Place, Instant>,
 }
 
 impl Kept {
@@ -75,6 +84,16 @@ impl Kept {
         let end = piece.blob_offset.saturating_add(piece.len);
         let first = piece.blob_offset - piece.blob_offset % CHUNK;
         (first..end).step_by(CHUNK as usize).for_each(|start| drop(self.chunks.remove(&(piece.blob, start))));
+        if self.order.len() > self.chunks.len() {
+            self.order.retain(|place| self.chunks.contains_key(place));
+        }
+    }
+
+    /// Bytes that are on their way to readers, or wait for them.
+    fn unread_bytes(&mut self) -> u64 {
+        let is_due = |chunk: &Chunk, since: &Instant| since.elapsed() < DUE || chunk.clone().now_or_never().is_none();
+        self.unread.retain(|place, since| self.chunks.get(place).is_some_and(|chunk| is_due(chunk, since)));
+        self.unread.len() as u64 * CHUNK
     }
 
     /// The chunks behind one that are to be fetched: as many as were read before it.
@@ -94,7 +113,8 @@ impl SharedContent {
             node: OnceLock::new(),
             kept: Mutex::default(),
             absences: Arc::default(),
-            pace: Arc::new(Pace::within(CHUNK / 2..=AHEAD * CHUNK)),
+            near: Arc::default(),
+            pace: Arc::new(Pace::within(CHUNK / 2..=WANTED * CHUNK)),
         })
     }
 
@@ -166,10 +186,13 @@ impl SharedContent {
         let start = range.start - range.start % CHUNK;
         let (skip, needed) = ((range.start - start) as usize, (range.end - start) as usize);
         let chunk = self.coming(node, (blob, start), needed)?;
+        self.kept.lock().unread.remove(&(blob, start));
         let ahead = self.kept.lock().ahead((blob, start));
         for place in ahead.into_iter().filter(|(_, at)| at - start <= self.pace.get()) {
             // Whoever needs it is told what is wrong.
-            let _ = self.coming(node, place, 0);
+            if self.coming(node, place, 0).is_err() {
+                break;
+            }
         }
         let mut bytes = chunk.await;
         if bytes.as_ref().is_some_and(|bytes| bytes.len() < needed) {
@@ -183,22 +206,50 @@ impl SharedContent {
         any.await.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
     }
 
+    /// Has a range of another member's blob fetched; `false` if that is more than the line takes now.
+    fn want_others(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> bool {
+        let is_near = self.near.lock().is_some_and(|at| at.elapsed() < DUE);
+        let most = self.pace.get().min(if is_near { AHEAD } else { WANTED } * CHUNK);
+        for place in (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(|number| (blob, number * CHUNK)) {
+            if self.kept.lock().chunks.contains_key(&place) {
+                continue;
+            }
+            if self.kept.lock().unread_bytes() + CHUNK > most {
+                return false;
+            }
+            // Whoever needs it is told what is wrong.
+            if self.coming(node, place, 0).is_ok() {
+                self.kept.lock().unread.insert(place, Instant::now());
+            }
+        }
+        true
+    }
+
     /// A chunk that is here, or is fetched from now on.
     fn coming(&self, node: &ZoneNode, place: Place, needed: usize) -> Result<Chunk> {
         if let Some(chunk) = self.kept.lock().get(place, needed) {
             return Ok(chunk);
         }
         let sources = Sources::of(node, place.0, self.absences.clone())?;
+        if needed == 0 && sources.ends_before(place.1) {
+            // It would take the place of one that has bytes.
+            return Err(Error::NotFound);
+        }
         let mut kept = self.kept.lock();
         if let Some(chunk) = kept.get(place, needed) {
             return Ok(chunk);
         }
-        let pace = self.pace.clone();
+        let (pace, near) = (self.pace.clone(), self.near.clone());
+        // Beyond what a blob's reader gets, it grows only by what was really on its way.
+        let ahead = pace.get().min(kept.unread_bytes().max(AHEAD * CHUNK / 2));
         let fetched = node.handle.spawn(async move {
-            let (ahead, began) = (pace.get(), Instant::now());
+            let began = Instant::now();
             let chunk = sources.chunk(place.1, needed as u64).await;
             if chunk.as_ref().is_some_and(|bytes| bytes.len() as u64 == CHUNK) {
                 pace.took(ahead, began.elapsed());
+                if began.elapsed() < NEAR {
+                    *near.lock() = Some(Instant::now());
+                }
             }
             chunk
         });
@@ -285,11 +336,21 @@ impl ContentStore for SharedContent {
     }
 
     fn is_fetched(&self, blob: BlobId) -> bool {
-        blob.origin().0 == self.writer && self.local.is_fetched(blob)
+        match blob.origin().0 == self.writer {
+            true => self.local.is_fetched(blob),
+            false => self.node.get().and_then(Weak::upgrade).is_some_and(|node| !node.mirror.knows(blob)),
+        }
     }
 
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
-        self.local.want(blob, range)
+        match blob.origin().0 == self.writer {
+            true => self.local.want(blob, range),
+            false => self.node.get().and_then(Weak::upgrade).is_none_or(|node| self.want_others(&node, blob, range)),
+        }
+    }
+
+    fn depth(&self, blob: BlobId) -> u64 {
+        if blob.origin().0 == self.writer { self.local.depth(blob) } else { 0 }
     }
 
     fn closed(&self, ino: Ino) {

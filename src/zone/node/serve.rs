@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use nexus_kernel::command::known_version;
+use nexus_kernel::model::Receipt;
 use nexus_kernel::model::{self, LockSession, keys};
 use nexus_kernel::scan::find_blob;
 use nexus_kernel::{BlobId, Command, Error, Ino, Interest, Result, Table, Zone};
@@ -25,8 +26,8 @@ use crate::net::{
 };
 use crate::raft::{self, Mark, MemberId, Position, ProcessId, RestOffer, Vote, WITNESS_VERSION, version_key};
 
-/// Bytes of a blob that are read and sent at a time.
-const PIECE: u64 = 128 << 10;
+/// Bytes of a blob that are sent at a time.
+const PIECE: usize = 128 << 10;
 
 pub(super) fn refused(error: &Error) -> net::Refusal {
     match error {
@@ -299,11 +300,11 @@ impl Peer for ZoneNode {
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
                 return Err(net::Refusal::NotFound("it is in its store alone".into()));
             }
-            let pieces = stream::unfold(Some(range.offset), move |at| {
+            let chunks = stream::unfold(Some(range.offset), move |at| {
                 let (content, mirror) = (content.clone(), mirror.clone());
                 async move {
                     let at = at.filter(|at| *at < end)?;
-                    let len = PIECE.min(end - at);
+                    let len = Receipt::CHUNK.min(end - at);
                     let read = tokio::task::block_in_place(|| -> Result<Bytes> {
                         let mut bytes = vec![0; len as usize];
                         // Whoever asks may make a copy of it.
@@ -320,7 +321,11 @@ impl Peer for ZoneNode {
                     }
                 }
             });
-            Ok(Box::pin(pieces) as BoxStream<_>)
+            let pieces = |bytes: Bytes| {
+                let starts = (0..bytes.len()).step_by(PIECE);
+                stream::iter(starts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + PIECE)))))
+            };
+            Ok(Box::pin(chunks.map_ok(pieces).try_flatten()) as BoxStream<_>)
         })
     }
 

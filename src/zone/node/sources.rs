@@ -77,13 +77,15 @@ impl Sources {
         Ok(all)
     }
 
+    /// Whether zones know of nothing from there on.
+    pub fn ends_before(&self, offset: u64) -> bool {
+        self.len <= offset
+    }
+
     /// The chunk that begins at `start`, at least `needed` bytes of it, from the first that has it whole and answers
     /// promptly. What a member has on its disk costs no request, so members come before the store.
     pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
         let range = start..start + self.len.saturating_sub(start).min(Receipt::CHUNK).max(needed);
-        if range.is_empty() {
-            return Some(Bytes::new());
-        }
         let has_store = self.store.is_some() && self.is_there(self.store_holder());
         for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_there(peer.holder)) {
             if let Ok(bytes) = self.ask(peer, &range, has_store, LIMIT).await {
