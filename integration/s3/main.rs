@@ -1,11 +1,13 @@
-//! `nexus-s3-server PORT FOLDER`: an S3 server on 127.0.0.1 whose buckets are the folders in
+//! `nexus-s3-server PORT FOLDER [DELAY_MS]`: an S3 server on 127.0.0.1 whose buckets are the folders in
 //! FOLDER. Access key and secret key are both `nexus-test`; what is refused otherwise is in [`rules`]. Ends
-//! when its standard input does, so that nobody has to look for it when a test is gone.
+//! when its standard input does, so that nobody has to look for it when a test is gone. Each request waits
+//! DELAY_MS first, as if the server were far away.
 
 mod rules;
 
 use std::error::Error;
 use std::io::Read;
+use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -15,22 +17,23 @@ use tokio::net::TcpListener;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
-    let usage = "usage: nexus-s3-server PORT FOLDER";
+    let usage = "usage: nexus-s3-server PORT FOLDER [DELAY_MS]";
     let port: u16 = arguments.next().ok_or(usage)?.parse()?;
     let folder = arguments.next().ok_or(usage)?;
+    let delay = Duration::from_millis(arguments.next().map_or(Ok(0), |millis| millis.parse())?);
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(serve(port, &folder))
+    runtime.block_on(serve(port, &folder, delay))
 }
 
-async fn serve(port: u16, folder: &str) -> Result<(), Box<dyn Error>> {
+async fn serve(port: u16, folder: &str, delay: Duration) -> Result<(), Box<dyn Error>> {
     let files = FileSystem::new(folder).map_err(|error| format!("{folder}: {error:?}"))?;
     let mut builder = S3ServiceBuilder::new(files);
     builder.set_auth(rules::Keys);
-    builder.set_access(rules::Rules { folder: folder.into() });
+    builder.set_access(rules::Rules { folder: folder.into(), delay });
     let service = builder.build();
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on {}", listener.local_addr()?);

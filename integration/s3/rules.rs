@@ -40,11 +40,16 @@ impl S3Auth for Keys {
 pub struct Rules {
     /// Where the buckets are.
     pub folder: PathBuf,
+    /// How long each request waits.
+    pub delay: std::time::Duration,
 }
 
 #[async_trait::async_trait]
 impl S3Access for Rules {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
         let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let Some(who) = request.credentials() else {
             return Err(s3_error!(AccessDenied, "Anonymous access is forbidden."));

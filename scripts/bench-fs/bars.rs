@@ -12,6 +12,8 @@ pub enum Limit {
     Floor(f64),
     /// So many milliseconds.
     Millis(f64),
+    /// That of one operation, of which there are to be so many in a second.
+    Rate(f64),
 }
 
 /// The limits of one row.
@@ -35,7 +37,7 @@ const fn row(row: &'static str, limits: &'static [Limit]) -> Bar {
     Bar { row, limits }
 }
 
-use Limit::{BelowLocal, Floor, Local, Millis};
+use Limit::{BelowLocal, Floor, Local, Millis, Rate};
 
 /// All bars of the table.
 pub const BARS: &[Bar] = &[
@@ -75,6 +77,15 @@ pub const BARS: &[Bar] = &[
     row("S3 sequential read cold", &[Local(1.0 / 0.9)]),
     row("S3 random read 4 KiB cold", &[Local(1.3)]),
     row("S3 untar, against a volume on this disk", &[Local(1.3)]),
+    row("zone: stat cold on a member", &[Local(1.2)]),
+    row("zone: stat on a member", &[Local(1.2)]),
+    row("zone: readdir and stat on a member", &[Local(1.2)]),
+    row("zone: create by 1 process", &[Rate(800.0)]),
+    row("zone: create by 16 processes on all members", &[Rate(5000.0)]),
+    row("zone: create by 16 processes on a member", &[Rate(5000.0)]),
+    row("zone: from create to stat on another member", &[Millis(20.0)]),
+    row("zone: from unlink to ENOENT on another member", &[Millis(20.0)]),
+    row("zone: slowest file while a member is killed", &[Millis(3000.0)]),
     row("metadata beside a writer, p99.99", &[Millis(50.0)]),
 ];
 
@@ -86,6 +97,7 @@ impl Limit {
             Limit::BelowLocal => format!("<1 {local}"),
             Limit::Floor(most) => format!("≤{most:.2} floor"),
             Limit::Millis(most) => format!("≤{most:.0} ms"),
+            Limit::Rate(least) => format!("≥{least:.0}/s"),
         }
     }
 
@@ -96,6 +108,7 @@ impl Limit {
             Limit::BelowLocal => local_s.map(|local| own_s < local),
             Limit::Floor(most) => floor_s.map(|floor| own_s <= floor * most),
             Limit::Millis(most) => Some(own_s * 1000.0 <= most),
+            Limit::Rate(least) => Some(own_s * least <= 1.0),
         }
     }
 }
@@ -136,6 +149,7 @@ mod tests {
         assert_eq!(Limit::BelowLocal.kept(1.0, Some(1.0), None), Some(false));
         assert_eq!(Limit::BelowLocal.kept(0.99, Some(1.0), None), Some(true));
         assert_eq!(Limit::Millis(50.0).kept(0.05, None, None), Some(true));
+        assert_eq!([0.001, 0.002].map(|each| Limit::Rate(800.0).kept(each, None, None)), [Some(true), Some(false)]);
     }
 
     #[test]

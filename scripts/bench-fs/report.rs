@@ -181,8 +181,9 @@ impl Report {
     }
 
     pub(crate) fn met(&self, row: &Row, subject: usize) -> Option<bool> {
-        let median = |i: Option<usize>| i.and_then(|i| row.median_s(i));
-        bar(&row.name)?.met(row.median_s(subject)?, median(self.local()), median(self.floor_of(subject)))
+        let count = if let Unit::Operations(count) = row.unit { count as f64 } else { 1.0 };
+        let median = |subject: Option<usize>| Some(row.median_s(subject?)? / count);
+        bar(&row.name)?.met(median(Some(subject))?, median(self.local()), median(self.floor_of(subject)))
     }
 
     /// How many of the bars that could be judged a subject meets.

@@ -100,6 +100,9 @@ struct Run {
     /// What of it to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "large,tree,bill", requires = "store")]
     parts: Vec<Part>,
+    /// Have the store's server wait so long before each request, as one that is far away.
+    #[arg(long, default_value_t = 0, requires = "store")]
+    delay_ms: u64,
     /// Measure a zone of three daemons on this machine instead, against a volume of one; --only and
     /// --groups do not count then.
     #[arg(long, conflicts_with = "store")]
@@ -224,7 +227,7 @@ impl Run {
         let usual = if self.quick { 64 } else { 512 };
         let large_bytes = self.large_mib.unwrap_or(usual).max(1) << 20;
         let (tree_files, bill_files) = if self.quick { (500, 500) } else { (5000, 10_000) };
-        let amounts = Amounts { large_bytes, tree_files, bill_files };
+        let amounts = Amounts { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
         let (arguments, seed) = (self.nexus_arg.as_slice(), self.seed);
         let (parts, peers) = (self.parts.as_slice(), self.peers);
         let bench = cloud::Bench { program: &program, folder, arguments, interrupt, amounts, seed, parts, peers };

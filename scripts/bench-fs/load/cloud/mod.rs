@@ -30,6 +30,8 @@ use volume::{Requests, Volume};
 const PART: usize = 8 << 20;
 /// Reads at random whose median is a sample.
 const READS: u64 = 200;
+/// So many of them do where the server has each wait, as all take about as long then.
+const FAR_READS: usize = 15;
 /// Most PUTs that the small files of the bill may cost together.
 const MOST_PUTS: u64 = 20;
 /// Most GETs that reading them in order may cost.
@@ -63,6 +65,8 @@ pub struct Amounts {
     pub tree_files: usize,
     /// Files of the bill.
     pub bill_files: usize,
+    /// How long the server has each request wait.
+    pub delay_ms: u64,
 }
 
 /// What stays the same in all runs.
@@ -103,7 +107,7 @@ impl Bench<'_> {
         let mut columns = vec![column("nexus", Role::Nexus), column("reference", Role::Local)];
         columns.extend(peers.iter().map(|kind| column(kind.name(), Role::Peer)));
         let mut outcome = Outcome { report: Report::new(columns), facts: Vec::new(), failed };
-        let server = Server::start(self.folder)?;
+        let server = Server::start(self.folder, self.amounts.delay_ms)?;
         let client = Client::of(&server)?;
         let archive = small::archive(self.folder, self.amounts.tree_files, self.seed, self.interrupt)?;
         for run in 0..runs {
@@ -203,7 +207,8 @@ impl Bench<'_> {
         volume.remount_empty()?;
         let file = File::open(&path).during(|| "opening the large file".to_owned())?;
         let (mut own, mut raw, mut raw_frame) = (Vec::new(), Vec::new(), Vec::new());
-        for offset in self.offsets(run) {
+        let reads = if self.amounts.delay_ms > 0 { FAR_READS } else { READS as usize };
+        for offset in self.offsets(run).into_iter().take(reads) {
             self.interrupt.check()?;
             let mut read = [0; SMALL];
             own.push(timed(|| file.read_exact_at(&mut read, offset).during(|| "reading at random".to_owned()))?);
@@ -219,7 +224,7 @@ impl Bench<'_> {
         let own = median(own);
         outcome.record(READ_AT, Unit::Latency, own, median(raw));
         outcome.record("S3 random read 4 KiB cold, against 64 KiB GETs", Unit::Latency, own, median(raw_frame));
-        outcome.count(&format!("{READS} random reads"), volume.requests()?);
+        outcome.count(&format!("{reads} random reads"), volume.requests()?);
         server.remove(&object)?;
         self.remove(&name, volume, server)
     }

@@ -30,8 +30,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts one with an empty bucket in `folder`.
-    pub fn start(folder: &Path) -> Result<Self, Failure> {
+    /// Starts one with an empty bucket in `folder`, which has each request wait so long.
+    pub fn start(folder: &Path, delay_ms: u64) -> Result<Self, Failure> {
         let folder = folder.join("s3");
         fs::create_dir_all(folder.join(BUCKET)).during(|| "making the bucket".to_owned())?;
         let listener = TcpListener::bind(("127.0.0.1", 0)).during(|| "finding a port".to_owned())?;
@@ -41,6 +41,7 @@ impl Server {
         let mut process = Command::new(&program)
             .arg(port.to_string())
             .arg(&folder)
+            .arg(delay_ms.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)

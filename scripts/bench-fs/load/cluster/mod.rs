@@ -148,6 +148,7 @@ impl Bench<'_> {
         let mut outcome = Outcome { report: Report::new(kinds.iter().map(|kind| kind.column()).collect()), failed };
         let archive = small::archive(self.folder, self.amounts.tree_files, self.seed, self.interrupt)?;
         for run in 0..runs {
+            self.reads_side_by_side(&mut outcome.report)?;
             // Another one goes first in each run; nothing of the others is up meanwhile.
             for (i, kind) in (0..kinds.len()).map(|i| (i + run) % kinds.len()).filter_map(|i| Some((i, *kinds.get(i)?)))
             {
@@ -171,6 +172,14 @@ impl Bench<'_> {
         Ok(outcome)
     }
 
+    /// The rows in which a zone is held to one daemon, with both of them up.
+    fn reads_side_by_side(&self, report: &mut Report) -> Result<(), Failure> {
+        let folder = || tempfile::tempdir_in(self.folder).during(|| "making a folder".to_owned());
+        let folders = (folder()?, folder()?);
+        let (zone, single) = (self.start(Kind::Zone, folders.0.path())?, self.start(Kind::Single, folders.1.path())?);
+        self.reads(&[&*zone, &*single], &mut |column, row, time| rows::record(report, &self.amounts, row, column, time))
+    }
+
     fn one(
         &self,
         kind: Kind,
@@ -180,6 +189,9 @@ impl Bench<'_> {
     ) -> Result<(), Failure> {
         std::fs::create_dir(folder).during(|| format!("making {}", folder.display()))?;
         let done = self.start(kind, folder).and_then(|mut cluster| {
+            if kind.column().role == Role::Peer {
+                self.reads(&[&*cluster], &mut |_, row, time| record(row, time))?;
+            }
             let done = self.rows(cluster.as_mut(), archive, record);
             drop(cluster);
             done

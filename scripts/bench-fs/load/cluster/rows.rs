@@ -10,12 +10,14 @@ use nexus_bench::{Context, Failure, Report, Unit};
 use super::{Amounts, Bench, Cluster};
 use crate::crew::{Crew, time_program};
 use crate::small;
-use crate::subject::{settle_on, time_run};
+use crate::subject::{cpu_time, settle_on, time_run};
 use crate::work::Task;
 use crate::workloads::Cache;
 
 /// Processes that work at once.
 const CROWD: u64 = 16;
+/// How often each reads, where several do in turn.
+const TURNS: usize = 7;
 /// From the start of the load until the node is killed.
 const BEFORE_KILL: Duration = Duration::from_secs(2);
 
@@ -57,7 +59,7 @@ pub fn record(report: &mut Report, amounts: &Amounts, row: &str, column: usize, 
 }
 
 impl Bench<'_> {
-    /// Does all rows on one. The last one is that a node is killed.
+    /// Does all other rows on one. The last one is that a node is killed.
     pub(super) fn rows(
         &self,
         cluster: &mut dyn Cluster,
@@ -70,7 +72,7 @@ impl Bench<'_> {
         };
         let several = points.len() > 1;
         let amounts = self.amounts;
-        self.reads(here, record)?;
+        record(CREATE, self.crew(&[make(here, "one")?], Task::Create, amounts.files, Cache::AsIs)?);
         self.creates(&points, record)?;
         if several {
             let folder = make(here, "seen")?;
@@ -105,17 +107,27 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn reads(&self, here: &Path, record: &mut dyn FnMut(&str, Duration)) -> Result<(), Failure> {
-        let (folder, files) = (make(here, "read")?, self.amounts.files);
-        // Made by one process: that is a row of its own.
-        record(CREATE, self.crew(&[&folder], Task::Create, files, Cache::AsIs)?);
-        for (row, task, cache) in [
-            (STAT_COLD, Task::Stat, Cache::NoInodes),
-            (STAT, Task::Stat, Cache::AsIs),
-            (OPEN, Task::Open, Cache::AsIs),
-            (LIST, Task::List, Cache::AsIs),
-        ] {
-            record(row, self.crew(&[&folder], task, files, cache)?);
+    /// Reads metadata on each of these in turn, several times: a turn is over in milliseconds, and the machine's speed is
+    /// another one a minute later. `record` is told the place of each among them.
+    pub(super) fn reads(
+        &self,
+        clusters: &[&dyn Cluster],
+        record: &mut dyn FnMut(usize, &str, Duration),
+    ) -> Result<(), Failure> {
+        let files = self.amounts.files;
+        let points = clusters.iter().flat_map(|cluster| cluster.points().into_iter().next());
+        let folders: Vec<PathBuf> = points.map(|point| make(&point, "read")).collect::<Result<_, _>>()?;
+        self.crew(&folders, Task::Create, files, Cache::AsIs)?;
+        let turns = if clusters.len() > 1 { TURNS * clusters.len() } else { 1 };
+        for (place, folder) in folders.iter().enumerate().cycle().take(turns) {
+            for (row, task, cache) in [
+                (STAT_COLD, Task::Stat, Cache::NoInodes),
+                (STAT, Task::Stat, Cache::AsIs),
+                (OPEN, Task::Open, Cache::AsIs),
+                (LIST, Task::List, Cache::AsIs),
+            ] {
+                record(place, row, self.crew(&[folder], task, files, cache)?);
+            }
         }
         Ok(())
     }
@@ -135,12 +147,14 @@ impl Bench<'_> {
     /// Processor time of one node in a minute in which nothing is asked of it.
     fn idle(&self, cluster: &dyn Cluster, nodes: usize) -> Result<Duration, Failure> {
         let (processes, started) = (cluster.processes(), Instant::now());
-        let before = time_run(&processes);
+        // Of whole processes: threads that were needed for the rows before end meanwhile.
+        let spent = || processes.iter().filter_map(|pid| cpu_time(*pid)).sum::<Duration>();
+        let before = spent();
         while started.elapsed() < Duration::from_secs(self.amounts.idle_s) {
             self.interrupt.check()?;
             sleep(Duration::from_millis(100));
         }
-        let used = time_run(&processes).saturating_sub(before);
+        let used = spent().saturating_sub(before);
         Ok(used.mul_f64(60.0 / started.elapsed().as_secs_f64() / nodes as f64))
     }
 
