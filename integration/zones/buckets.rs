@@ -131,8 +131,8 @@ pub fn ahead(lab: &Lab) -> Check {
     let fetched = || bob.mount.told("bytes_down").map(|bytes| bytes as usize / MIB);
     wait_until("the third object is being fetched", PATIENCE, || Ok(fetched()? > 16))?;
     ensure!(fetched()? <= 48, "{} MiB were fetched for 16", fetched()?);
-    expect(&bob.path("large"), &bytes)?;
-    ensure!(fetched()? <= 48 + 64, "{} MiB were fetched: some was let go of before it was read", fetched()?);
+    expect_cached(&bob.path("large"), &bytes)?;
+    ensure!(fetched()? <= 96, "{} MiB were fetched: some was let go of before it was read", fetched()?);
     nodes.finish()
 }
 

@@ -143,7 +143,7 @@ pub trait ContentStore: ContentSync {
         true
     }
 
-    /// [`ObjectStore::depth`](crate::ObjectStore::depth) of a blob's store.
+    /// [`ObjectStore::depth`] of a blob's store.
     fn depth(&self, blob: BlobId) -> u64 {
         let _ = blob;
         0
