@@ -149,6 +149,11 @@ impl Reclaimer {
             if round.busy == 0 {
                 return None;
             }
+            if !round.left.is_empty() {
+                // The line takes no more until one has ended, and to look through all that waits for it costs much.
+                let _ = shared.ended.wait_for(round, SENDING);
+                continue;
+            }
             let _ = shared.ended.wait_for(round, LOOK);
             let closed = self.store.settled().into_iter().map(|(id, _)| id).filter(|id| self.store.is_far(*id));
             for id in closed {

@@ -16,7 +16,6 @@ use nexus_kernel::{BlobId, ContentStore, Error, Ino, ObjectStore, Result};
 use parking_lot::{Condvar, Mutex};
 
 use super::rig::{ROOT, Rig, memory, small};
-use crate::store::width::MANY;
 use crate::testing::Random;
 
 /// Longest that an upload waits for another one, so that the test ends if none comes.
@@ -109,7 +108,7 @@ fn segments_are_sent_side_by_side() {
     rig.clock.advance_ms(1_000_000);
     let pass = rig.reclaimer.run_once().unwrap();
     let uploads = far.uploads.lock();
-    assert!((2..=MANY).contains(&uploads.most) && uploads.under_way == 0, "{} at once", uploads.most);
+    assert!((2..=8).contains(&uploads.most) && uploads.under_way == 0, "{} at once", uploads.most);
     assert!(pass.sealed >= 4 && pass.sent == pass.sealed && uploads.tries as u64 == pass.sealed, "{pass:?}");
     drop(uploads);
     for (ino, data) in files {
@@ -214,7 +213,7 @@ fn who_waits_for_several_segments_has_them_sent_side_by_side() {
     let (rig, files) = volume(&far);
     let blobs: Vec<_> = crate::metadata::zone_blobs(&*rig.zone).unwrap().into_keys().collect();
     nexus_kernel::ContentStore::upload(&*rig.store, &blobs).unwrap();
-    assert!((2..=MANY).contains(&far.uploads.lock().most));
+    assert!((2..=8).contains(&far.uploads.lock().most));
     assert_eq!(rig.store.unsealed_bytes(u64::MAX), 0);
     for (ino, data) in files {
         assert_eq!(rig.read(ino).unwrap(), data);
