@@ -29,6 +29,11 @@ pub trait BlobSource: Send {
     fn map(&mut self) -> bool {
         false
     }
+    /// Whether it is content of files, which counts only once metadata tells of it. A store can't see that from an id,
+    /// which may be hidden.
+    fn is_content(&self) -> bool {
+        false
+    }
     /// The local file that holds exactly these bytes and may be moved away, if there is one.
     fn local_file(&self) -> Option<&Path> {
         None

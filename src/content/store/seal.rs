@@ -134,6 +134,10 @@ impl BlobSource for SegmentSource<'_> {
         Ok(bytes)
     }
 
+    fn is_content(&self) -> bool {
+        true
+    }
+
     fn map(&mut self) -> bool {
         self.file.map(self.len as usize).map(|pages| self.whole = pages).is_some()
     }

@@ -210,19 +210,35 @@ fn demand_overtakes_what_is_read_ahead() {
 #[test]
 fn far_away_content_goes_beside_the_check_and_does_not_count_without_it() {
     use object_store::throttle::{ThrottleConfig, ThrottledStore};
+    /// Content, or a backup.
+    struct Source(Memory, bool);
+    impl BlobSource for Source {
+        fn len(&self) -> u64 {
+            self.0.len()
+        }
+        fn next(&mut self, max: usize) -> Result<Bytes> {
+            self.0.next(max)
+        }
+        fn is_content(&self) -> bool {
+            self.1
+        }
+    }
+    // Its id is like any other, as in an encrypted store.
+    let backup = BlobId::new(1, 2);
     let (objects, one, two) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let slow = ThrottleConfig { wait_get_per_call: std::time::Duration::from_millis(20), ..ThrottleConfig::default() };
     let far = Arc::new(ThrottledStore::new(objects.clone() as Arc<dyn object_store::ObjectStore>, slow));
     let mut old = CloudStore::over(far, "memory".into(), "some/prefix".into()).unwrap();
     old.claim(Claimant { volume: "v".into(), word: "old".into(), file: one.path().join("store") }).unwrap();
-    let (mark, put) = (old.remote.key("NEXUS"), |id| block_on(old.put(id, &mut Memory::new("content"))));
+    let (mark, put) =
+        (old.remote.key("NEXUS"), |id| block_on(old.put(id, &mut Source(Memory::new("bytes"), id != backup))));
     let read_mark = || block_on(block_on(objects.get(&mark)).unwrap().bytes()).unwrap();
     let olds = read_mark();
     std::fs::copy(one.path().join("store"), two.path().join("store")).unwrap();
     let copy = claimed(&objects, two.path(), "v").unwrap();
     let copys = read_mark();
     // Overtaken right after a check that has passed: before content, and before a backup.
-    for (n, first, arrives) in [(10, BlobId::new(1, 1), true), (20, BlobId(1), false)] {
+    for (n, first, arrives) in [(10, BlobId::new(1, 1), true), (20, backup, false)] {
         block_on(objects.put(&mark, olds.clone().into())).unwrap();
         put(BlobId::new(1, n)).unwrap();
         block_on(objects.put(&mark, copys.clone().into())).unwrap();

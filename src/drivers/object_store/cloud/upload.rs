@@ -58,7 +58,7 @@ async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) 
         Ok(())
     };
     // A backup counts by being there; and where a folder's disk is missing, nothing is to be written in its place.
-    let is_harmless = id > BlobId::BEFORE_CONTENT && store.leftovers.is_none();
+    let is_harmless = source.is_content() && store.leftovers.is_none();
     if is_harmless && store.fence.as_ref().is_some_and(Fence::is_fresh) {
         let (may, put) = join(may, store.spawn(put)).await;
         return may.and(put);

@@ -250,7 +250,8 @@ impl CodedStore {
         let frames = u32::try_from(len.div_ceil(FRAME)).map_err(|_| Error::FileTooLarge)?;
         let footer = Footer { compression: self.compression, key, frames, len, salt };
         let cipher = self.cipher(&footer, id)?;
-        let mut coded = Coded { file: self.scratch_file()?, len: 0, at: 0, pages: None };
+        let mut coded =
+            Coded { file: self.scratch_file()?, len: 0, at: 0, pages: None, is_content: source.is_content() };
         let mut table = Vec::new();
         // Else a source may read all of itself at once, and no limit of memory holds here.
         source.map();
@@ -328,6 +329,7 @@ struct Coded {
     at: u64,
     /// What is left of it, if it is mapped.
     pages: Option<Bytes>,
+    is_content: bool,
 }
 
 impl Coded {
@@ -351,6 +353,10 @@ impl BlobSource for Coded {
         self.file.read_exact_at(&mut buf, self.at).map_err(|error| Error::from_io("read a coded blob", &error))?;
         self.at += buf.len() as u64;
         Ok(buf.into())
+    }
+
+    fn is_content(&self) -> bool {
+        self.is_content
     }
 
     fn map(&mut self) -> bool {
