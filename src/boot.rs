@@ -552,7 +552,7 @@ impl Volume {
 }
 
 /// Below which number blobs were sent before the volume was restored; 0 if it was not.
-fn restored_below(layout: &Layout) -> Result<u64> {
+pub(crate) fn restored_below(layout: &Layout) -> Result<u64> {
     match std::fs::read_to_string(&layout.restored) {
         Ok(text) => text.trim().parse().map_err(|_| Error::Damaged {
             path: layout.folder.clone(),

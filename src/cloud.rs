@@ -4,11 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_content::{ContentConfig, ReclaimConfig, StoreShape};
+use nexus_content::{ContentConfig, KnownObjects, ReclaimConfig, StoreShape};
+use nexus_drivers::disk::RealDisk;
 pub use nexus_drivers::object_store::{
     Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, ProbeStep, Ranges, TransferMemory,
 };
-use nexus_drivers::object_store::{CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, StoreMemory};
+use nexus_drivers::object_store::{
+    CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, StoreMemory,
+};
 use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::{ObjectStore, StoreId};
 
@@ -168,12 +171,11 @@ pub fn open_place(
     store = store.within(share.memory.clone());
     let scratch = layout.cache_of(id);
     let is_plain = place.coding.is_plain() && config_is_plain(folder, id);
-    let coded = |store: Arc<dyn ObjectStore>| {
-        if is_plain {
-            return Ok(store);
-        }
-        place.coding.over(store, keys.clone(), &scratch).map_err(refused)
+    let coding = place.coding.clone();
+    let code = move |store: Arc<dyn ObjectStore>| {
+        if is_plain { Ok(store) } else { coding.over(store, keys.clone(), &scratch) }
     };
+    let coded = |store| code(store).map_err(refused);
     let Access::Change { new } = access else {
         let objects = coded(Arc::new(store))?;
         let below = Below { objects: objects.clone(), is_plain, is_newest: false };
@@ -194,8 +196,10 @@ pub fn open_place(
     }
     let random = || random_u64().map_err(|error| Error::io("read random numbers", error));
     let word = format!("{:016x}{:016x}", random()?, random()?);
+    let is_checked = !new && !config.accept_outdated && !place.url.is_volatile();
+    let precondition = is_checked.then(|| no_strangers(folder, layout, (id, place), code.clone())).transpose()?;
     let mut away = None;
-    match store.claim(Claimant { volume: id_text(&identity.id), word, file: layout.claim_of(id) }) {
+    match store.claim_if(Claimant { volume: id_text(&identity.id), word, file: layout.claim_of(id) }, precondition) {
         Err(nexus_kernel::Error::Unavailable(why)) if !new => {
             let note = format!("{why}; going on with what is here, the rest will be there once it answers");
             log::warn!("{note}");
@@ -211,6 +215,25 @@ pub fn open_place(
     let store = coded(Arc::new(store))?;
     let cached = CachedStore::within(store.clone(), &layout.cache_of(id), limits, share.memory).map_err(failed)?;
     Ok(Opened { objects: Arc::new(cached), below: Below { objects: store, is_plain, is_newest }, away })
+}
+
+/// That a store has no content which is newer than the data folder is now: that would be deleted as nobody's.
+fn no_strangers(
+    folder: &DataFolder,
+    layout: &Layout,
+    (id, place): (StoreId, &CloudPlace),
+    code: impl Fn(Arc<dyn ObjectStore>) -> std::result::Result<Arc<dyn ObjectStore>, String> + Send + Sync + 'static,
+) -> Result<Precondition> {
+    let (writer, restored_below) = (folder.identity().writer, crate::boot::restored_below(layout)?);
+    let known = KnownObjects::read(&RealDisk::new(), folder.path(), writer, id, restored_below)
+        .map_err(|error| failed_at(folder.path(), place, error))?;
+    let (url, options) = (place.url.clone(), options(place)?);
+    Ok(Arc::new(move || {
+        let objects = code(Arc::new(CloudStore::open(&url, &options)?)).map_err(nexus_kernel::Error::Io)?;
+        let Some(blob) = known.stranger(&*objects)? else { return Ok(()) };
+        log::error!("{url} has blob {:016x}, which this data folder has not sent", blob.0);
+        Err(nexus_kernel::Error::Corrupt(crate::backup::USED_SINCE.to_owned()))
+    }))
 }
 
 /// Before a new volume is made: refuses a store that does not answer, or that has one already.

@@ -103,6 +103,8 @@ pub struct Config {
     pub region: Option<String>,
     /// Whether a new volume may have its content in memory, and so be gone with its daemon.
     pub volatile: bool,
+    /// Whether to go on with a data folder that is older than what its stores have, which is then deleted.
+    pub accept_outdated: bool,
     /// Bytes of the cloud's content that are kept on this disk at the most.
     pub store_cache: u64,
     /// What fsync of content in the cloud waits for, where a directory's placement leaves that open.
@@ -150,6 +152,9 @@ pub struct Settings {
     /// See [`Config::volatile`]; a flag only.
     #[serde(skip)]
     pub volatile: bool,
+    /// See [`Config::accept_outdated`]; a flag only.
+    #[serde(skip)]
+    pub accept_outdated: bool,
     /// See [`Config::store_cache`].
     #[serde(default, deserialize_with = "byte_size")]
     pub store_cache: Option<ByteSize>,
@@ -206,6 +211,7 @@ impl Settings {
             endpoint: text("NEXUS_ENDPOINT")?,
             region: text("NEXUS_REGION")?,
             volatile: false,
+            accept_outdated: false,
             store_cache: parse_variable("NEXUS_STORE_CACHE", text("NEXUS_STORE_CACHE")?)?,
             store_compression: text("NEXUS_STORE_COMPRESSION")?
                 .map(|name| parse_compression(&name).map_err(|problem| setting("NEXUS_STORE_COMPRESSION", problem)))
@@ -281,6 +287,7 @@ impl Settings {
             endpoint: stronger.endpoint.or(self.endpoint),
             region: stronger.region.or(self.region),
             volatile: stronger.volatile || self.volatile,
+            accept_outdated: stronger.accept_outdated || self.accept_outdated,
             store_cache: stronger.store_cache.or(self.store_cache),
             store_fsync: stronger.store_fsync.or(self.store_fsync),
             store_backup: stronger.store_backup.or(self.store_backup),
@@ -379,9 +386,11 @@ impl Settings {
             endpoint,
             region,
             volatile: self.volatile,
+            accept_outdated: self.accept_outdated,
             store_cache: self.store_cache.map_or(DEFAULT_STORE_CACHE, |size| size.0),
             store_fsync: self.store_fsync.unwrap_or_default(),
-            store_backup: self.store_backup.unwrap_or_default(),
+            // Those that are there are of the other copy, and name content that is about to be deleted.
+            store_backup: if self.accept_outdated { BackupTimes::Never } else { self.store_backup.unwrap_or_default() },
             store_limits: LimitsChange {
                 max_requests: self.store_max_requests,
                 upload: self.store_upload_limit,

@@ -35,6 +35,7 @@ fn flags_beat_the_file_and_the_file_beats_the_environment() {
             endpoint: None,
             region: None,
             volatile: false,
+            accept_outdated: false,
             store_cache: DEFAULT_STORE_CACHE,
             store_compression: None,
             store_key: None,

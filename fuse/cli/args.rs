@@ -155,6 +155,10 @@ pub struct VolumeArgs {
     /// daemon ends
     #[arg(long)]
     pub volatile: bool,
+    /// Go on with an old copy of a data folder, and delete what its stores were sent after it was
+    /// made. Backups are removed, and made again from the next mount on
+    #[arg(long)]
+    pub accept_outdated: bool,
     /// Address of the store's service, if it is not the usual one
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<String>,
@@ -501,6 +505,7 @@ impl VolumeArgs {
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
             volatile: self.volatile,
+            accept_outdated: self.accept_outdated,
             store_cache: self.store_cache,
             store_fsync: self.store_fsync,
             store_backup: self.store_backup,

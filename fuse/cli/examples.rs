@@ -85,9 +85,9 @@ Examples:
   nexus-fuse restore s3://bucket/prefix --store-key file:/root/key --data /srv/far
 
 A volume that was made with --store backs its metadata up in that store: every minute if something
-has changed (--store-backup), at `flush` and at unmounting. `nexus-fuse status` tells how old the
-newest backup is. Restoring brings all files back as they were then, content included. Credentials
-come from where `mount` takes them.
+has changed (--store-backup), at a `flush` of the whole mount, and at unmounting. `nexus-fuse status`
+tells how old the newest backup is. Restoring brings all files back as they were then, content
+included. Credentials come from where `mount` takes them.
 
 What was written since the newest backup is lost with the machine, synced or not. With
 --store-backup fsync, fsync waits for a backup, too, so that nothing is lost that it returned for.

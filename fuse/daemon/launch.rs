@@ -110,6 +110,9 @@ fn command(plan: &Plan) -> Command {
     if config.volatile {
         command.arg("--volatile");
     }
+    if config.accept_outdated {
+        command.arg("--accept-outdated");
+    }
     command.arg("--store-cache").arg(config.store_cache.to_string());
     command.arg("--store-fsync").arg(nexus::stores::fsync_name(config.store_fsync));
     command.arg("--store-backup").arg(config.store_backup.to_string());

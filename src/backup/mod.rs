@@ -62,9 +62,9 @@ const LOOK: Duration = Duration::from_millis(100);
 /// The store that has the backups, too.
 const OWN: StoreId = StoreId(0);
 /// What is said of an old copy of a data folder.
-const USED_SINCE: &str = "the volume was used after this copy of its data folder was made, and going on with the copy \
-                          would delete what was written since. `nexus-fuse restore` brings back the newest state; \
-                          `mount --store-backup none` goes on with this one, if no other was mounted since it was made";
+pub(crate) const USED_SINCE: &str = "the volume was used after this copy of its data folder was made, and going on with the \
+    copy would delete what was written since. `nexus-fuse restore` brings back the newest backup, if the volume was made \
+    with --store; `mount --accept-outdated` goes on with this copy, if no other was mounted since it was made";
 
 /// Makes backups of an open volume.
 pub struct Backups {

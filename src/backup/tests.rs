@@ -48,6 +48,16 @@ impl Place {
         settings.decide(&Surroundings::default()).unwrap()
     }
 
+    fn outdated(&self, data: &str) -> Config {
+        Config { accept_outdated: true, store_backup: BackupTimes::Never, ..self.config(data) }
+    }
+
+    /// As somebody does who backs up disks, and never mounts: no claim tells the two apart.
+    fn copy(&self, from: &str, to: &str) {
+        let paths = [from, to].map(|data| self.dir.path().join(data));
+        assert!(std::process::Command::new("cp").arg("-a").args(paths).status().unwrap().success());
+    }
+
     fn open(&self, data: &str) -> Volume {
         self.try_open(&self.config(data)).unwrap()
     }
@@ -291,17 +301,53 @@ fn an_old_copy_of_the_data_folder_is_refused_unless_it_is_meant() {
     let volume = place.open("first");
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
-    let (from, to) = (place.config("first").data, place.dir.path().join("copy"));
-    // As somebody does who backs up disks, and never mounts: no claim tells the two apart.
-    assert!(std::process::Command::new("cp").arg("-a").args([&from, &to]).status().unwrap().success());
+    place.copy("first", "copy");
     write(&volume, "late", &[2; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
     let error = place.try_open(&place.config("copy")).err().unwrap();
     assert!(matches!(&error, VolumeError::Setting { problem, .. } if problem.contains("restore")), "{error}");
-    let volume = place.try_open(&Config { store_backup: BackupTimes::Never, ..place.config("copy") }).unwrap();
+    let volume = place.try_open(&place.outdated("copy")).unwrap();
     assert_eq!((read(&volume, "file"), read(&volume, "late")), (Some(vec![1; 10_000]), None));
     volume.close().unwrap();
+}
+
+#[test]
+fn an_old_copy_deletes_nothing_in_a_store_that_has_no_backups() {
+    let place = Place::new();
+    let config = |data| Config { store_backup: BackupTimes::Never, ..place.config(data) };
+    let volume = place.try_open(&config("first")).unwrap();
+    let other = add_other(&place, &volume);
+    volume.place(&[NodeId::ROOT], Some("other"), None).unwrap();
+    write(&volume, "file", &[1; 10_000]);
+    flush(&volume).unwrap();
+    place.copy("first", "copy");
+    write(&volume, "late", &[2; 10_000]);
+    flush(&volume).unwrap();
+    drop(volume);
+    let error = place.try_open(&config("copy")).err().unwrap().to_string();
+    assert!(error.contains("--accept-outdated") && error.contains(other.to_str().unwrap()), "{error}");
+    assert_eq!(read(&place.try_open(&place.outdated("copy")).unwrap(), "file"), Some(vec![1; 10_000]));
+}
+
+#[test]
+fn an_old_copy_replaces_no_object_by_a_segment_that_was_open_when_it_was_made() {
+    let place = Place::new();
+    let volume = place.open("first");
+    write(&volume, "file", &[1; 10_000]);
+    volume.sync().unwrap();
+    place.copy("first", "copy");
+    write(&volume, "late", &[2; 10_000]);
+    flush(&volume).unwrap();
+    lose(volume);
+    let (store, away) = (place.dir.path().join("store"), place.dir.path().join("away"));
+    std::fs::rename(&store, &away).unwrap();
+    let copy = place.open("copy");
+    std::fs::rename(&away, &store).unwrap();
+    flush(&copy).unwrap_err();
+    lose(copy);
+    place.restore("second").unwrap();
+    assert_eq!(read(&place.open("second"), "late"), Some(vec![2; 10_000]));
 }
 
 #[test]
@@ -310,8 +356,7 @@ fn an_old_copy_makes_no_backup_once_a_store_is_back_that_was_away() {
     let volume = place.open("first");
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
-    let (from, to) = (place.config("first").data, place.dir.path().join("copy"));
-    assert!(std::process::Command::new("cp").arg("-a").args([&from, &to]).status().unwrap().success());
+    place.copy("first", "copy");
     write(&volume, "late", &[2; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
@@ -322,7 +367,7 @@ fn an_old_copy_makes_no_backup_once_a_store_is_back_that_was_away() {
     write(&copy, "new", &[3; 10_000]);
     let refused = flush(&copy).unwrap_err().to_string();
     assert!(refused.contains("restore"), "{refused}");
-    assert!(copy.state().problems.iter().any(|problem| problem.contains("restore")), "{:?}", copy.state());
+    assert!(copy.state().problems.iter().any(|problem| problem.contains("another copy")), "{:?}", copy.state());
     lose(copy);
     place.restore("second").unwrap();
     assert_eq!(read(&place.open("second"), "late"), Some(vec![2; 10_000]));

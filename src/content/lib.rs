@@ -23,5 +23,7 @@ pub use check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check,
 pub use config::{ContentConfig, ReclaimConfig};
 pub use reclaim::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
 pub use repair::{RepairPlan, plan_repair};
-pub use store::{Cursor, OthersContent, Residency, RoomPolicy, SegmentStore, Sent, StoreShape, WhenFull, count_from};
+pub use store::{
+    Cursor, KnownObjects, OthersContent, Residency, RoomPolicy, SegmentStore, Sent, StoreShape, WhenFull, count_from,
+};
 pub use zones::{Held, ZoneSet, is_own};

@@ -9,6 +9,7 @@ mod file_cache;
 mod fill;
 mod frames;
 mod images;
+mod known_objects;
 mod known_sums;
 mod lanes;
 mod layout;
@@ -68,6 +69,7 @@ use sync::{GroupSync, Poison};
 use unsynced::Unsynced;
 
 pub(crate) use carrier::Carrier;
+pub use known_objects::KnownObjects;
 pub use mounts::StoreShape;
 pub use residency::{Cursor, OthersContent, Residency};
 pub use retained::Sent;

@@ -10,7 +10,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::error::{Error, Result};
@@ -50,10 +50,16 @@ impl Claimant {
     }
 }
 
+/// Asked before a prefix is claimed that the claimant had last; [`Error::Corrupt`] refuses. It may block.
+pub type Precondition = Arc<dyn Fn() -> Result<()> + Send + Sync>;
+
 /// A claim of one daemon.
 #[derive(Clone)]
 pub struct Fence {
     claimant: Claimant,
+    precondition: Option<Precondition>,
+    /// What it has refused with; it is not asked again.
+    unmet: Arc<OnceLock<String>>,
     claimed: Arc<Mutex<Option<Mark>>>,
     /// Held by the one change that claims what could not be claimed before.
     claiming: Arc<tokio::sync::Mutex<()>>,
@@ -77,8 +83,9 @@ struct Memory {
 }
 
 impl Fence {
-    pub(super) fn new(claimant: Claimant) -> Fence {
-        Fence { claimant, claimed: Arc::default(), claiming: Arc::default(), passed: Arc::default() }
+    pub(super) fn new(claimant: Claimant, precondition: Option<Precondition>) -> Fence {
+        let (unmet, claimed, claiming, passed) = Default::default();
+        Fence { claimant, precondition, unmet, claimed, claiming, passed }
     }
 
     /// Takes the prefix over from whoever had it, if it is this volume's.
@@ -86,6 +93,7 @@ impl Fence {
         let there = read_version(&remote).await?;
         let memory = Memory::read(&self.claimant.file)?;
         let next = decide(&remote.name, &self.claimant, there.as_ref().map(|(mark, _)| mark), &memory)?;
+        self.meet_precondition(&remote).await?;
         Memory { before: there.as_ref().map(|(mark, _)| mark.clone()), now: Some(next.clone()) }
             .write(&self.claimant.file)?;
         let is_first = there.is_none();
@@ -106,6 +114,20 @@ impl Fence {
         }
         *self.claimed.lock() = Some(next);
         Ok(())
+    }
+
+    async fn meet_precondition(&self, remote: &Remote) -> Result<()> {
+        let Some(precondition) = self.precondition.clone() else { return Ok(()) };
+        if let Some(why) = self.unmet.get() {
+            return Err(Error::Corrupt(why.clone()));
+        }
+        let met = tokio::task::spawn_blocking(move || precondition()).await;
+        let met = met.map_err(|error| Error::Io(error.to_string()))?;
+        if let Err(Error::Corrupt(why)) = &met {
+            self.unmet.get_or_init(|| why.clone());
+            remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
+        met
     }
 
     /// Whether content may set out before its check has ended.

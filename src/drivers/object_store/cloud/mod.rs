@@ -38,7 +38,7 @@ use tokio::runtime::{Handle, Runtime};
 
 pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page};
 pub use connect::CloudOptions;
-pub use fence::{Claimant, Fence};
+pub use fence::{Claimant, Fence, Precondition};
 pub use limits::{Limiter, StoreLimits};
 pub use probe::ProbeStep;
 pub use profile::CredentialsFile;
@@ -214,7 +214,12 @@ impl CloudStore {
     /// [`Error::Unavailable`] if the store does not answer, which leaves the claim to the first
     /// change; [`Error::Corrupt`] if the prefix is somebody else's.
     pub fn claim(&mut self, claimant: Claimant) -> Result<()> {
-        let fence = Fence::new(claimant);
+        self.claim_if(claimant, None)
+    }
+
+    /// The same, if something more holds.
+    pub fn claim_if(&mut self, claimant: Claimant, precondition: Option<Precondition>) -> Result<()> {
+        let fence = Fence::new(claimant, precondition);
         let claimed = self.run(fence.clone().claim(self.opening()));
         *self.silent.get_mut() = match &claimed {
             Err(Error::Unavailable(why)) => Some(why.clone()),

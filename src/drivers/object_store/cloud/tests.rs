@@ -135,7 +135,7 @@ fn changes_that_come_together_claim_once() {
         let (objects, folder) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
         let mut store = CloudStore::over(objects, "memory".into(), "some/prefix".into()).unwrap();
         let claimant = Claimant { volume: "v".into(), word: "w".into(), file: folder.path().join("store") };
-        store.fence = Some(Fence::new(claimant));
+        store.fence = Some(Fence::new(claimant, None));
         let put = |n| block_on(store.put(BlobId::new(1, n), &mut Memory::new("content")));
         let puts: Vec<_> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..8).map(|n| scope.spawn(move || put(n))).collect();
