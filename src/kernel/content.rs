@@ -11,6 +11,23 @@ use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{Piece, Placement, Receipt};
 use crate::object_store::ObjectStore;
+use crate::zone::Zone;
+
+/// Who may read content. A blob is handed to other nodes as a whole, so all that is in one has the same.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Audience {
+    /// This node alone.
+    Private,
+    /// The members of the zone with this id.
+    Zone([u8; 16]),
+}
+
+impl Audience {
+    /// That of a zone's files.
+    pub fn of(zone: &dyn Zone) -> Audience {
+        if zone.is_replicated() { Audience::Zone(zone.info().id) } else { Audience::Private }
+    }
+}
 
 /// Where a write goes, so that a store can lay files out well.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,8 +40,8 @@ pub struct WriteHint {
     pub size: u64,
     /// The store that the content goes to once it is sealed.
     pub store: StoreId,
-    /// Whether other nodes have the file, too, and are sent the bytes soon.
-    pub is_shared: bool,
+    /// Who has the file; other nodes are sent the bytes soon.
+    pub audience: Audience,
 }
 
 /// Content that is written but that no metadata points at yet. Until it is dropped, the
@@ -175,6 +192,17 @@ pub trait ContentStore: ContentSync {
 
     /// Whether a blob is nowhere but on this machine, though its store is elsewhere.
     fn is_only_here(&self, blob: BlobId) -> bool {
+        let _ = blob;
+        false
+    }
+
+    /// A number that those of all blobs made so far are below.
+    fn blobs_made(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Whether nothing is left here of a blob that this node has made.
+    fn is_gone(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }

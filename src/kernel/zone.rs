@@ -5,7 +5,7 @@ use crate::behind::WriteBehind;
 use crate::clock::Timestamp;
 use crate::command::{Command, Interest, Outcome};
 use crate::error::Result;
-use crate::ids::{Ino, Lsn};
+use crate::ids::{BlobId, Ino, Lsn};
 use crate::locks::LockSessions;
 use crate::metastore::MetaRead;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
@@ -118,6 +118,13 @@ pub trait Zone: Send + Sync {
     /// Whether other nodes have the zone, too, and change it.
     fn is_replicated(&self) -> bool {
         false
+    }
+
+    /// Whether these bytes of a blob are the zone's. That its extents say so is no proof, as other nodes make those, too:
+    /// nothing else may be copied for it.
+    fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
+        let _ = (blob, offset, len);
+        true
     }
 
     /// This node's sessions for locks that hold on all nodes of the zone; `None` where there is but

@@ -26,7 +26,7 @@ impl Reclaimer {
             if blobs.is_empty() {
                 return failed.map_or(Ok(copied), Err);
             }
-            let mut batch = Batch::new(StoreId(0));
+            let mut batch = Batch::new(StoreId(0), &**zone);
             for id in blobs.into_keys() {
                 let (bytes, unread) = self.empty_of_other(zone, id, &mut batch)?;
                 copied += bytes;
@@ -44,7 +44,7 @@ impl Reclaimer {
     /// answers how many bytes.
     pub fn take_over(&self, zone: &Arc<dyn Zone>, blobs: &[BlobId]) -> Result<u64> {
         let _alone = self.store.collecting().lock();
-        let mut batch = Batch::new(StoreId(0));
+        let mut batch = Batch::new(StoreId(0), &**zone);
         let mut copied = 0;
         for blob in blobs {
             let (bytes, unread) = self.empty_of_other(zone, *blob, &mut batch)?;

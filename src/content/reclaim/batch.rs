@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
-use nexus_kernel::content::Staged;
+use nexus_kernel::content::{Audience, Staged};
 use nexus_kernel::failpoint::reach;
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Command, Error, Result, StoreId, Zone};
@@ -27,21 +27,22 @@ struct Move {
     relocation: Relocation,
 }
 
-/// Moves to one store.
+/// Moves to one store, of one audience's content.
 pub(super) struct Batch {
     target: StoreId,
+    audience: Audience,
     moves: Vec<Move>,
     bytes: u64,
     staged: Vec<Staged>,
     carrier: Option<Carrier>,
 }
 
-/// Batches by the store that they are for.
-pub(super) type Batches = BTreeMap<StoreId, Batch>;
+/// Batches by the store and the audience that they are for.
+pub(super) type Batches = BTreeMap<(StoreId, Audience), Batch>;
 
 impl Batch {
-    pub(super) fn new(target: StoreId) -> Batch {
-        Batch { target, moves: Vec::new(), bytes: 0, staged: Vec::new(), carrier: None }
+    pub(super) fn new(target: StoreId, zone: &dyn Zone) -> Batch {
+        Batch { target, audience: Audience::of(zone), moves: Vec::new(), bytes: 0, staged: Vec::new(), carrier: None }
     }
 
     pub(super) fn target(&self) -> StoreId {
@@ -59,7 +60,7 @@ impl Reclaimer {
     /// Stores bytes for a batch, which keeps them until it ends; answers where.
     pub(super) fn store_copy(&self, batch: &mut Batch, data: &[u8], progress: &mut Progress) -> Result<Piece> {
         if !self.store.is_far_store(batch.target) {
-            let staged = self.store.write_copy(batch.target, data)?;
+            let staged = self.store.write_copy(batch.target, batch.audience, data)?;
             // No copy is longer than what a write keeps in one piece.
             let piece = match staged.pieces[..] {
                 [piece] => piece,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
+use nexus_kernel::content::Audience;
 use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
@@ -46,7 +47,7 @@ impl Reclaimer {
             return Ok(());
         }
         let now = self.now_ms();
-        let far: BTreeSet<_> = far.into_iter().chain(self.small(&known, memory)).collect();
+        let far: BTreeSet<_> = far.into_iter().chain(self.small(&known, memory)?).collect();
         let mut far: Vec<_> =
             far.into_iter().filter(|id| !memory.is_away(id.store()) && !memory.rests(id.store(), now)).collect();
         far.sort_unstable_by_key(|id| id.store());
@@ -103,7 +104,7 @@ impl Reclaimer {
         for id in blobs {
             let store = id.store();
             for zone in self.zones.all().iter().filter(|zone| !self.is_absent(&***zone)) {
-                let batch = batches.entry(store).or_insert_with(|| Batch::new(store));
+                let batch = batches.entry((store, Audience::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
                 match self.empty(zone, *id, batch, budget, memory, progress) {
                     // There will be room once what was emptied so far is dropped.
                     Err(Error::NoSpace) => return self.finish_all(batches, memory, progress),
@@ -124,7 +125,7 @@ impl Reclaimer {
 
     fn finish_all(&self, batches: Batches, memory: &mut Memory, progress: &mut Progress) -> Result<()> {
         let mut ended = Ok(());
-        for (store, mut batch) in batches {
+        for ((store, _), mut batch) in batches {
             if let Err(error) = self.finish(&mut batch, progress) {
                 memory.failed_store(store, &error, self.now_ms());
                 ended = Err(error);
@@ -175,6 +176,11 @@ impl Reclaimer {
             if *budget == 0 || self.store.wake().is_stopped() {
                 break;
             }
+            if !zone.is_entitled(blob, chunk.start, chunk.end - chunk.start) {
+                log::error!("a file of a zone claims bytes of blob {:016x} that were never the zone's", blob.0);
+                memory.wrong.insert(blob);
+                break;
+            }
             let mut data = vec![0; usize::try_from(chunk.end - chunk.start).map_err(|_| Error::Invalid)?];
             if let Err(error) = self.source.read_to_copy(blob, chunk.start, &mut data) {
                 self.finish_large(batch, true, progress)?;
@@ -186,8 +192,13 @@ impl Reclaimer {
                     progress.missed_bytes += chunk.end - chunk.start;
                     return Ok(());
                 }
-                log::error!("blob {:016x} can't be read, so its space can't be given back: {error}", blob.0);
-                memory.wrong.insert(blob);
+                if memory.wrong.insert(blob) && self.is_own(blob) {
+                    log::error!("blob {:016x} can't be read, so its space can't be given back: {error}", blob.0);
+                }
+                // Of another node's blob, some parts may have a copy and others none.
+                if error == Error::NotFound && !self.is_own(blob) {
+                    continue;
+                }
                 return if error == Error::NotFound { Ok(()) } else { memory.pass_over(error) };
             }
             let piece = match self.store_copy(batch, &data, progress) {

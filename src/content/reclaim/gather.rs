@@ -91,7 +91,7 @@ impl Reclaimer {
         let mut may = |blob, piece: &BlobExtent| self.may_gather(blob, memory) && !others.have(blob, piece);
         for place in places(&pieces, most, &mut may) {
             let (Some((first, start)), len) = (place.first(), total(place)) else { continue };
-            let batch = batch.get_or_insert_with(|| Batch::new(first.store()));
+            let batch = batch.get_or_insert_with(|| Batch::new(first.store(), &**zone));
             let is_far = self.store.is_far_store(batch.target());
             let mut allowed = || memory.allowance.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
             if batch.target() != first.store()

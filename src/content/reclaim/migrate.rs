@@ -64,7 +64,7 @@ impl Reclaimer {
             }
         }
         let (mut left, mut memory, mut progress) = (budget, Memory::default(), Progress::default());
-        let mut batch = Batch::new(target);
+        let mut batch = Batch::new(target, &**zone);
         let mut is_full = false;
         for (blob, extents) in by_blob {
             if left == 0 || is_full {

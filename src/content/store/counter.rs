@@ -72,6 +72,11 @@ impl BlobCounter {
         }
     }
 
+    /// The lowest number that is yet to be handed out.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
     /// A number that was never handed out before.
     pub fn allocate(&mut self, store: StoreId) -> Result<BlobId> {
         if self.next >= self.limit {

@@ -1,11 +1,12 @@
 //! Lanes: which segment a write goes to. Small writes of all files share a segment. A file
 //! that writes sequentially gets a lane of its own, in which bytes keep the distances that
 //! they have in the file, so that its extents merge. What the collector copies has a third
-//! kind of lane, so that long-lived content does not mix with new.
+//! kind of lane, so that long-lived content does not mix with new. Each [`Audience`] has lanes of its own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nexus_kernel::content::WriteHint;
+use nexus_kernel::content::{Audience, WriteHint};
 use nexus_kernel::{Error, Ino, Result};
 
 use super::runs::Runs;
@@ -43,18 +44,24 @@ pub enum Writer {
     /// A file.
     File(WriteHint),
     /// The collector.
-    Collector,
+    Collector(Audience),
 }
 
-/// The lanes.
+/// The lanes to a store.
 pub struct Lanes {
+    sizes: LaneSizes,
+    roads: BTreeMap<Audience, Road>,
+    shut: bool,
+}
+
+/// Those of one audience.
+struct Road {
     sizes: LaneSizes,
     shared: Option<Arc<Segment>>,
     copies: Option<Arc<Segment>>,
     streams: Vec<Stream>,
     runs: Runs,
     writes: u64,
-    shut: bool,
 }
 
 struct Stream {
@@ -70,7 +77,7 @@ struct Stream {
 impl Lanes {
     /// No lanes yet.
     pub fn new(sizes: LaneSizes) -> Lanes {
-        Lanes { sizes, shared: None, copies: None, streams: Vec::new(), runs: Runs::default(), writes: 0, shut: false }
+        Lanes { sizes, roads: BTreeMap::new(), shut: false }
     }
 
     /// Sizes in use.
@@ -78,8 +85,45 @@ impl Lanes {
         &self.sizes
     }
 
-    /// Goes on with a segment that an earlier process left open; false if no lane can use it.
+    /// Goes on with a segment that an earlier process left open, and no other node may read; false if no lane can use it.
     pub fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
+        self.road(Audience::Private).adopt(segment)
+    }
+
+    /// Reserves room for a write of `len` bytes.
+    pub fn reserve(&mut self, writer: Writer, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
+        if self.shut {
+            return Err(Error::NoStore);
+        }
+        let (Writer::File(WriteHint { audience, .. }) | Writer::Collector(audience)) = writer;
+        self.road(audience).reserve(writer, len, now_ms, make)
+    }
+
+    /// Closes all segments, and takes no more writes.
+    pub fn shut(&mut self) {
+        self.shut = true;
+        self.close_segments(|_| true);
+    }
+
+    /// The file has no writer any more; its lane goes on with the next one.
+    pub fn closed(&mut self, ino: Ino) {
+        self.roads.values_mut().for_each(|road| road.closed(ino));
+    }
+
+    /// Closes the segments that `choose` names; their lanes make new ones when they need to.
+    pub fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
+        self.roads.retain(|audience, road| road.close_segments(&mut choose) || *audience == Audience::Private);
+    }
+
+    fn road(&mut self, audience: Audience) -> &mut Road {
+        let sizes = self.sizes;
+        let new = || Road { sizes, shared: None, copies: None, streams: Vec::new(), runs: Runs::default(), writes: 0 };
+        self.roads.entry(audience).or_insert_with(new)
+    }
+}
+
+impl Road {
+    fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
         if self.shared.is_none() {
             self.shared = Some(Arc::clone(segment));
             return true;
@@ -91,14 +135,10 @@ impl Lanes {
         false
     }
 
-    /// Reserves room for a write of `len` bytes.
-    pub fn reserve(&mut self, writer: Writer, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
-        if self.shut {
-            return Err(Error::NoStore);
-        }
+    fn reserve(&mut self, writer: Writer, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
         self.writes += 1;
         let hint = match writer {
-            Writer::Collector => {
+            Writer::Collector(_) => {
                 return append(&mut self.copies, len, self.sizes.stream, self.sizes.step, now_ms, make);
             }
             Writer::File(hint) => hint,
@@ -175,30 +215,23 @@ impl Lanes {
         self.streams.get_mut(index)
     }
 
-    /// Closes all segments, and takes no more writes.
-    pub fn shut(&mut self) {
-        self.shut = true;
-        self.close_segments(|_| true);
-    }
-
-    /// The file has no writer any more; its lane goes on with the next one.
-    pub fn closed(&mut self, ino: Ino) {
+    fn closed(&mut self, ino: Ino) {
         self.runs.forget(ino);
         for lane in self.streams.iter_mut().filter(|lane| lane.owner == Some(ino)) {
             lane.owner = None;
         }
     }
 
-    /// Closes the segments that `choose` names; their lanes make new ones when they need to.
-    pub fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
-        let streams = self.streams.iter_mut().map(|lane| &mut lane.segment);
+    /// Answers whether any stay open.
+    fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) -> bool {
+        let (streams, mut is_any_open) = (self.streams.iter_mut().map(|lane| &mut lane.segment), false);
         for slot in [&mut self.shared, &mut self.copies].into_iter().chain(streams) {
-            if slot.as_ref().is_some_and(&mut choose)
-                && let Some(segment) = slot.take()
-            {
+            if let Some(segment) = slot.take_if(|segment| choose(segment)) {
                 segment.close();
             }
+            is_any_open |= slot.is_some();
         }
+        is_any_open
     }
 }
 

@@ -38,7 +38,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
+use nexus_kernel::content::{Audience, ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
 use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::model::Piece;
 use nexus_kernel::object_store::Traffic;
@@ -288,8 +288,8 @@ impl SegmentStore {
     }
 
     /// Stores what the collector copies, for a store. It may use most of the reserve.
-    pub(crate) fn write_copy(&self, store: StoreId, data: &[u8]) -> Result<Staged> {
-        self.stage(store, Writer::Collector, Asker::Collector, data)
+    pub(crate) fn write_copy(&self, store: StoreId, audience: Audience, data: &[u8]) -> Result<Staged> {
+        self.stage(store, Writer::Collector(audience), Asker::Collector, data)
     }
 
     fn stage(&self, store: StoreId, writer: Writer, asker: Asker, data: &[u8]) -> Result<Staged> {
@@ -298,7 +298,8 @@ impl SegmentStore {
         self.charge(data.len() as u64, asker)?;
         // Who reads a large file next has it from the pages of the mount; only what is sent elsewhere is read here soon.
         let is_far_in = |offset: u64| offset.saturating_add(data.len() as u64) >= self.config.stream_after_bytes;
-        let is_large = matches!(writer, Writer::File(hint) if !hint.is_shared && is_far_in(hint.offset));
+        let is_large =
+            matches!(writer, Writer::File(hint) if hint.audience == Audience::Private && is_far_in(hint.offset));
         let passes = mounted.is_here() && is_large;
         let mut pieces = SmallVec::new();
         let mut pins: SmallVec<[Pin; 2]> = SmallVec::new();
@@ -306,7 +307,7 @@ impl SegmentStore {
         for part in data.chunks(self.piece_bytes) {
             let part_writer = match writer {
                 Writer::File(hint) => Writer::File(WriteHint { offset: hint.offset.saturating_add(done), ..hint }),
-                Writer::Collector => Writer::Collector,
+                collector @ Writer::Collector(_) => collector,
             };
             let mut made = false;
             let reserved =

@@ -86,6 +86,16 @@ impl ContentStore for SegmentStore {
         self.segments.read().contains_key(&blob) && self.mounts.of(blob).is_ok_and(|store| !store.is_here())
     }
 
+    fn blobs_made(&self) -> u64 {
+        self.counter.lock().next()
+    }
+
+    fn is_gone(&self, blob: BlobId) -> bool {
+        // In this order: it has checksums before it stops to be a segment.
+        !self.segments.read().contains_key(&blob)
+            && matches!(self.disk.open(&self.layout.sum(blob)), Err(Error::NotFound))
+    }
+
     fn upload(&self, blobs: &[BlobId]) -> Result<()> {
         // It goes on if the caller is killed meanwhile: others may wait for the same, and what is begun in a
         // store has to be ended.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::content::WriteHint;
+use nexus_kernel::content::{Audience, WriteHint};
 use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
 use nexus_kernel::zone::{SETTLED_KEY, ZoneStats};
@@ -150,7 +150,7 @@ fn what_only_a_change_names_that_is_not_applied_yet_stays_until_the_others_are_b
     let (deleted, data) = (rig.create().unwrap(), vec![5; 3000]);
     rig.write(deleted, 0, &[7; 3000]).unwrap();
     let ino = Ino(deleted.0 + 1);
-    let hint = WriteHint { ino, offset: 0, size: 0, store: StoreId(0), is_shared: true };
+    let hint = WriteHint { ino, offset: 0, size: 0, store: StoreId(0), audience: Audience::Private };
     let staged = rig.store.write(hint, &data).unwrap();
     let blob = rig.extents(deleted).unwrap()[0].1.blob;
     assert_eq!(staged.pieces[0].blob, blob, "small files share a segment");

@@ -1,6 +1,6 @@
 //! Layout, reading back, sealing, starting again, limits on open files.
 
-use nexus_kernel::content::{ContentStore, ContentSync, WriteHint};
+use nexus_kernel::content::{Audience, ContentStore, ContentSync, WriteHint};
 use nexus_kernel::disk::Disk;
 use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::{Command, Error, Ino, StoreId};
@@ -8,12 +8,12 @@ use nexus_kernel::{Command, Error, Ino, StoreId};
 use nexus_drivers::disk::SimDisk;
 
 use super::rig::{Model, Rig, memory, small};
-use crate::ContentConfig;
 use crate::metadata::blob_extents;
 use crate::testing::Random;
+use crate::ContentConfig;
 
 fn hint(ino: u64, offset: u64) -> WriteHint {
-    WriteHint { ino: Ino(ino), offset, size: offset, store: StoreId(0), is_shared: false }
+    WriteHint { ino: Ino(ino), offset, size: offset, store: StoreId(0), audience: Audience::Private }
 }
 
 #[test]
@@ -81,8 +81,10 @@ fn what_is_staged_keeps_its_segment_open() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     rig.write(ino, 0, b"kept").unwrap();
-    let staged =
-        rig.store.write(WriteHint { ino, offset: 4, size: 4, store: StoreId(0), is_shared: false }, b"late").unwrap();
+    let staged = rig
+        .store
+        .write(WriteHint { ino, offset: 4, size: 4, store: StoreId(0), audience: Audience::Private }, b"late")
+        .unwrap();
     let blob = staged.pieces[0].blob;
     rig.collect().unwrap();
     assert_eq!(rig.blobs()[&blob].state, BlobState::Open);
@@ -327,5 +329,19 @@ fn damage_to_an_open_segment_is_found_once_it_is_sealed() {
         assert_eq!(rig.read(ino).is_ok_and(|read| read == data), damaged.is_none());
         rig.unlink(ino).unwrap();
         rig.assert_sound("no file has anything in it");
+    }
+}
+
+#[test]
+fn no_blob_has_content_of_two_audiences() {
+    let rig = Rig::new();
+    let audiences = [Audience::Private, Audience::Zone([1; 16]), Audience::Zone([2; 16])];
+    let mut seen = std::collections::BTreeMap::new();
+    for (round, (ino, audience)) in (0..40).flat_map(|round| (1..).zip(audiences).map(move |each| (round, each))) {
+        let written = rig.store.write(WriteHint { audience, ..hint(ino, round * 4096) }, &[1; 4096]).unwrap();
+        let copied = rig.store.write_copy(StoreId(0), audience, &[2; 100]).unwrap();
+        for piece in written.pieces.iter().chain(&copied.pieces) {
+            assert_eq!(*seen.entry(piece.blob).or_insert(audience), audience);
+        }
     }
 }

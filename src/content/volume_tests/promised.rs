@@ -9,7 +9,7 @@ use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
-use nexus_kernel::content::WriteHint;
+use nexus_kernel::content::{Audience, WriteHint};
 use nexus_kernel::disk::Disk;
 use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Ino, ObjectStore, Result, StoreId, block_on};
@@ -314,8 +314,10 @@ fn a_store_that_is_away_holds_up_no_other() {
     rig.write(waits, 0, &Random::new(2).bytes(9_000)).unwrap();
     let data = Random::new(3).bytes(9_000);
     let ino = rig.create().unwrap();
-    let staged =
-        rig.store.write(WriteHint { ino, offset: 0, size: 0, store: StoreId(1), is_shared: false }, &data).unwrap();
+    let staged = rig
+        .store
+        .write(WriteHint { ino, offset: 0, size: 0, store: StoreId(1), audience: Audience::Private }, &data)
+        .unwrap();
     let (pieces, store, now) = (staged.pieces.clone(), staged.store, rig.clock.now());
     rig.zone.propose(&Command::Write { ino, offset: 0, pieces, store, kill_privileges: false, now }).unwrap();
     drop(staged);

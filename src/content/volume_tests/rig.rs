@@ -10,7 +10,7 @@ use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::LocalDiskStore;
 use nexus_kernel::clock::Timestamp;
 use nexus_kernel::command::{AttrChange, NewKind};
-use nexus_kernel::content::{ContentStore, WriteHint};
+use nexus_kernel::content::{Audience, ContentStore, WriteHint};
 use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::disk::Disk;
 use nexus_kernel::model::{Blob, Extent};
@@ -156,7 +156,8 @@ impl Rig {
 
     pub fn write(&self, ino: Ino, offset: u64, data: &[u8]) -> Result<()> {
         let size = self.zone.inode(ino)?.ok_or(Error::Stale)?.size;
-        let staged = self.store.write(WriteHint { ino, offset, size, store: StoreId(0), is_shared: false }, data)?;
+        let staged =
+            self.store.write(WriteHint { ino, offset, size, store: StoreId(0), audience: Audience::Private }, data)?;
         let (pieces, store) = (staged.pieces.clone(), staged.store);
         self.zone.propose(&Command::Write {
             ino,

@@ -5,7 +5,7 @@ use super::locks::Fence;
 use super::{Consistency, NexusFs, regular, regular_inode};
 use crate::behind::{FileWrite, WriteBehind};
 use crate::command::{Command, Outcome};
-use crate::content::{Staged, WriteHint};
+use crate::content::{Audience, Staged, WriteHint};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, NodeId};
 use crate::model::{Inode, MAX_FILE_BYTES};
@@ -122,7 +122,7 @@ impl NexusFs {
         let mut written = 0;
         for chunk in data.chunks(WRITE_CHUNK) {
             let at = offset + written as u64;
-            let hint = WriteHint { ino, offset: at, size: inode.size, store, is_shared: zone.is_replicated() };
+            let hint = WriteHint { ino, offset: at, size: inode.size, store, audience: Audience::of(&*zone) };
             let fence = self.fence(node);
             let written_chunk = match self.behind(&*zone, fence).filter(|_| !takes_privileges) {
                 Some(behind) => self.put_off(&*zone, behind, (handle, hint), chunk, kill_privileges),
@@ -150,7 +150,7 @@ impl NexusFs {
         for chunk in data.chunks(WRITE_CHUNK) {
             // Where it will be is only known later; for placing the bytes this is near enough.
             let offset = inode.size + written as u64;
-            let hint = WriteHint { ino, offset, size: inode.size, store, is_shared: zone.is_replicated() };
+            let hint = WriteHint { ino, offset, size: inode.size, store, audience: Audience::of(&*zone) };
             let staged = self.content.write(hint, chunk)?;
             let (pieces, store) = (staged.pieces, staged.store);
             let command = Command::Append { ino, pieces, store, kill_privileges, now: zone.now() };

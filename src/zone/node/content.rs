@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
+use nexus_kernel::content::{Audience, ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
 use nexus_kernel::disk::DiskSpace;
 use nexus_kernel::interrupt::unless_given_up;
 use nexus_kernel::model::{Piece, Placement, Receipt};
@@ -300,7 +300,7 @@ impl ContentSync for SharedContent {
 impl ContentStore for SharedContent {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
         // Zones of older builds name stores that only the member has that shared them.
-        let is_known = !hint.is_shared || self.local.has_store(hint.store);
+        let is_known = hint.audience == Audience::Private || self.local.has_store(hint.store);
         let store = if is_known { hint.store } else { StoreId(0) };
         self.local.write(WriteHint { store, ..hint }, data)
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::command::{AttrChange, RangeOp, Relocation};
-use crate::content::{ContentStore, WriteHint};
+use crate::content::{Audience, ContentStore, WriteHint};
 use crate::error::Error;
 use crate::fs::Seek;
 use crate::fs::testing::Rng;
@@ -267,8 +267,9 @@ fn relocate(zone: &dyn Zone, content: &TestContent, ino: crate::Ino) {
     let (mut moves, mut pins) = (Vec::new(), Vec::new());
     for (offset, extent) in found.into_iter().filter(|(_, extent)| extent.blob == from) {
         let part = &bytes[extent.blob_offset as usize..][..extent.len as usize];
-        let staged =
-            content.write(WriteHint { ino, offset, size: 0, store: StoreId(0), is_shared: false }, part).unwrap();
+        let staged = content
+            .write(WriteHint { ino, offset, size: 0, store: StoreId(0), audience: Audience::Private }, part)
+            .unwrap();
         let mut done = 0;
         for to in &staged.pieces {
             let from_offset = extent.blob_offset + done;

@@ -1,6 +1,6 @@
 //! Content that several zones name.
 
-use nexus_kernel::content::{ContentSync, Staged, WriteHint};
+use nexus_kernel::content::{Audience, ContentSync, Staged, WriteHint};
 use nexus_kernel::disk::DiskSpace;
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
@@ -89,9 +89,9 @@ fn what_is_damaged_at_its_writer_comes_from_a_copy() {
 #[test]
 fn a_file_placed_in_a_store_of_another_member_can_be_written() {
     let content = SharedContent::new(Arc::new(Full(1, 7, false)), 1);
-    let hint = |is_shared| WriteHint { ino: Ino(2), offset: 0, size: 0, store: StoreId(3), is_shared };
-    assert_eq!(content.write(hint(true), b"x").map(|staged| staged.store), Ok(StoreId(0)));
-    assert_eq!(content.write(hint(false), b"x").map(|staged| staged.store), Err(Error::NoStore));
+    let hint = |audience| WriteHint { ino: Ino(2), offset: 0, size: 0, store: StoreId(3), audience };
+    assert_eq!(content.write(hint(Audience::Zone([1; 16])), b"x").map(|staged| staged.store), Ok(StoreId(0)));
+    assert_eq!(content.write(hint(Audience::Private), b"x").map(|staged| staged.store), Err(Error::NoStore));
 }
 
 #[test]
