@@ -37,16 +37,16 @@ pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob
     Ok(known)
 }
 
-/// The extents of a file in blobs that `choose` picks, with their blobs; about `limit` at most,
+/// The extents of a file that begin at `from` or later, in blobs that `choose` picks, with their blobs; about `limit` at most,
 /// and whether these are all.
 pub fn file_extents(
     zone: &dyn Zone,
-    ino: Ino,
+    (ino, from): (Ino, u64),
     choose: impl Fn(BlobId) -> bool,
     limit: usize,
 ) -> Result<(Vec<(BlobId, BlobExtent)>, bool)> {
     let mut found = Vec::new();
-    let (start, end) = (keys::extent(ino, 0), keys::extent(ino, u64::MAX));
+    let (start, end) = (keys::extent(ino, from), keys::extent(ino, u64::MAX));
     pages_between(zone, Table::Extent, start.to_vec(), &end, &mut |key, value| {
         let extent: Extent = model::decode("extent", value)?;
         if extent.blob.is_some() && choose(extent.blob) {

@@ -53,7 +53,8 @@ impl Reclaimer {
     ) -> Result<(Migrated, bool)> {
         let (mut by_blob, mut listed, mut more) = (BTreeMap::<BlobId, Vec<BlobExtent>>::new(), 0, false);
         for ino in inos {
-            let (extents, complete) = file_extents(&**zone, *ino, |blob| blob.store() != target, EXTENTS - listed)?;
+            let (extents, complete) =
+                file_extents(&**zone, (*ino, 0), |blob| blob.store() != target, EXTENTS - listed)?;
             listed += extents.len();
             for (blob, extent) in extents {
                 by_blob.entry(blob).or_default().push(extent);

@@ -12,6 +12,8 @@ use crate::metadata::{BlobExtent, file_extents};
 const PIECE: u64 = 2 << 20;
 /// Extents looked at together.
 const EXTENTS: usize = 1 << 16;
+/// Extents that are listed at a time.
+const PAGE: usize = 1 << 10;
 
 /// Where bytes of files are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -53,7 +55,8 @@ impl SegmentStore {
     pub fn residency(&self, zone: &dyn Zone, others: &mut dyn OthersContent, inos: &[Ino]) -> Result<Residency> {
         let mut found = Residency::default();
         for ino in inos {
-            for (blob, extent) in all_extents(zone, *ino)? {
+            for extent in extents_from(zone, *ino, 0) {
+                let (blob, extent) = extent?;
                 found.bytes += extent.len;
                 let range = extent.blob_offset..extent.blob_offset + extent.len;
                 if self.is_of_others(zone, blob) {
@@ -81,7 +84,7 @@ impl SegmentStore {
         for ino in inos {
             // If these are not all, the rest is counted once they are sent.
             let meant = |blob: BlobId| blob.origin().1 <= mark && self.is_only_here(blob);
-            let (extents, _) = file_extents(zone, *ino, meant, EXTENTS)?;
+            let (extents, _) = file_extents(zone, (*ino, 0), meant, EXTENTS)?;
             for (blob, extent) in extents {
                 *only_here.entry(blob).or_default() += extent.len;
             }
@@ -105,7 +108,8 @@ impl SegmentStore {
         let (mut done, mut theirs) = (0, Vec::new());
         for (file, ino) in inos.iter().enumerate().skip(from.file) {
             let start = if file == from.file { from.offset } else { 0 };
-            for (blob, extent) in all_extents(zone, *ino)?.into_iter().filter(|(_, extent)| extent.offset >= start) {
+            for extent in extents_from(zone, *ino, start) {
+                let (blob, extent) = extent?;
                 if done >= budget {
                     return others.keep(theirs).map(|()| (done, Some(Cursor { file, offset: extent.offset })));
                 }
@@ -145,8 +149,8 @@ impl SegmentStore {
     /// it what others have in them. What is only here stays. Answers the bytes.
     pub fn evict(&self, zone: &dyn Zone, inos: &[Ino]) -> Result<u64> {
         let mut blobs = BTreeSet::new();
-        for ino in inos {
-            blobs.extend(all_extents(zone, *ino)?.into_iter().map(|(blob, _)| blob));
+        for extent in inos.iter().flat_map(|ino| extents_from(zone, *ino, 0)) {
+            blobs.insert(extent?.0);
         }
         let mut bytes = 0;
         for blob in blobs {
@@ -158,10 +162,15 @@ impl SegmentStore {
     }
 }
 
-fn all_extents(zone: &dyn Zone, ino: Ino) -> Result<Vec<(BlobId, BlobExtent)>> {
-    let (extents, complete) = file_extents(zone, ino, |_| true, EXTENTS)?;
-    if !complete {
-        log::warn!("inode {ino} has more than {EXTENTS} extents; only those are looked at");
-    }
-    Ok(extents)
+/// All extents of a file that begin at `from` or later, or up to an error.
+fn extents_from(zone: &dyn Zone, ino: Ino, from: u64) -> impl Iterator<Item = Result<(BlobId, BlobExtent)>> {
+    let mut next = Some(from);
+    let page = move || match file_extents(zone, (ino, next.take()?), |_| true, PAGE) {
+        Ok((page, is_all)) => {
+            next = page.last().filter(|_| !is_all).map(|(_, last)| last.offset + last.len);
+            Some(page.into_iter().map(Ok).collect())
+        }
+        Err(error) => Some(vec![Err(error)]),
+    };
+    std::iter::from_fn(page).flatten()
 }

@@ -3,14 +3,14 @@
 use nexus_kernel::content::{Audience, ContentStore, ContentSync, WriteHint};
 use nexus_kernel::disk::Disk;
 use nexus_kernel::model::{BlobState, Piece};
-use nexus_kernel::{Command, Error, Ino, StoreId};
+use nexus_kernel::{BlobId, Command, Error, Ino, Result, StoreId};
 
 use nexus_drivers::disk::SimDisk;
 
 use super::rig::{Model, Rig, memory, small};
 use crate::metadata::blob_extents;
 use crate::testing::Random;
-use crate::ContentConfig;
+use crate::{ContentConfig, Cursor, OthersContent};
 
 fn hint(ino: u64, offset: u64) -> WriteHint {
     WriteHint { ino: Ino(ino), offset, size: offset, store: StoreId(0), audience: Audience::Private }
@@ -344,4 +344,29 @@ fn no_blob_has_content_of_two_audiences() {
             assert_eq!(*seen.entry(piece.blob).or_insert(audience), audience);
         }
     }
+}
+
+#[test]
+fn all_extents_of_a_file_are_counted_and_warmed_up() {
+    struct Nobody;
+    impl OthersContent for Nobody {
+        fn has(&mut self, _: BlobId, _: std::ops::Range<u64>) -> Result<u64> {
+            Ok(0)
+        }
+
+        fn keep(&self, _: Vec<(BlobId, std::ops::Range<u64>)>) -> Result<()> {
+            Ok(())
+        }
+    }
+    const EXTENTS: u64 = 1 << 17;
+    let rig = Rig::new();
+    let ino = rig.create().unwrap();
+    rig.write(ino, 1, b"x").unwrap();
+    for extents in (0..EXTENTS.ilog2()).map(|step| 1 << step) {
+        for from in (0..2 * extents).step_by(512) {
+            rig.clone_range(ino, from, ino, 2 * extents + from, (2 * extents).min(512)).unwrap();
+        }
+    }
+    assert_eq!(rig.store.residency(&*rig.zone, &mut Nobody, &[ino]).unwrap().bytes, EXTENTS);
+    assert_eq!(rig.store.warm(&*rig.zone, &Nobody, &[ino], Cursor::default(), u64::MAX), Ok((EXTENTS, None)));
 }
