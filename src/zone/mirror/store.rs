@@ -113,6 +113,14 @@ impl MirrorStore {
         self.find(blob, |file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?))
     }
 
+    /// The same for another member of a zone, out of what is kept for that zone.
+    pub fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
+        match self.file((zone, blob), false) {
+            Err(Error::NotFound) => Ok(false),
+            file => file.and_then(|file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?)),
+        }
+    }
+
     /// Whether the copy that any zone has of a blob has what `read` wants.
     fn find(&self, blob: BlobId, mut read: impl FnMut(&MirrorFile) -> Result<bool>) -> Result<bool> {
         let zones = self.state.lock().known.get(&blob).cloned().unwrap_or_default();

@@ -9,11 +9,12 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::model::Receipt;
 use nexus_kernel::scan::find_blob;
-use nexus_kernel::{BlobId, Error, ObjectStore, Result, Zone};
+use nexus_kernel::{BlobId, Error, ObjectStore, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::ZoneNode;
 use super::records::read;
+use crate::mirror::{MirrorStore, Ranges};
 use crate::net::{BlobRange, CallError, PeerClient, Refusal};
 
 /// How long a store may take for a chunk, or a member for a piece of one, before the next is asked. A member that gives
@@ -45,6 +46,8 @@ pub struct Sources {
     /// not: what was a directory of a zone and is one within it has its content in both for a while.
     writers: Vec<Peer>,
     others: Vec<Peer>,
+    /// This node's copies, and the zones that it may have a part of the blob for.
+    mirror: (Arc<MirrorStore>, Vec<ZoneIndex>),
     /// Its bucket, if this node uses the same.
     store: Option<(Arc<dyn ObjectStore>, Receipt)>,
     absences: Arc<Absences>,
@@ -59,10 +62,12 @@ struct Peer {
 impl Sources {
     /// As the zones of `node` tell.
     pub fn of(node: &ZoneNode, blob: BlobId, absences: Arc<Absences>) -> Result<Sources> {
-        let mut all = Sources { blob, len: 0, writers: Vec::new(), others: Vec::new(), store: None, absences };
+        let (writers, others, mirror) = (Vec::new(), Vec::new(), (node.mirror.clone(), Vec::new()));
+        let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, absences };
         for joined in node.zones() {
             let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
             all.len = all.len.max(known.len);
+            all.mirror.1.push(joined.index());
             let members = joined.zone().group().status().membership.members;
             for (id, member) in members.into_iter().filter(|(id, about)| *id != joined.member() && !about.witness) {
                 let peers = if member.writer == blob.origin().0 { &mut all.writers } else { &mut all.others };
@@ -107,16 +112,42 @@ impl Sources {
         stored.ok()
     }
 
-    /// Bytes from another member's copy, which may have nothing around them.
+    /// Bytes from members' copies, which may have nothing around them.
     pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();
         others.sort_by_key(|peer| !self.is_there(peer.holder));
+        let mut answering = Vec::new();
         for peer in others {
-            if let Ok(bytes) = self.ask(peer, range, true, LIMIT).await {
-                return Some(bytes);
+            match self.ask(peer, range, true, LIMIT).await {
+                Ok(bytes) => return Some(bytes),
+                Err(Error::NotFound) => answering.push(peer),
+                Err(_) => {}
             }
         }
-        None
+        self.pieced(range, &answering).await
+    }
+
+    /// The same where nobody has all of them: while the member that keeps a writer's copies is away, another one does.
+    async fn pieced(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
+        let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
+        let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
+        let (mirror, zones) = &self.mirror;
+        for zone in zones {
+            for part in common(&mirror.ranges(*zone, self.blob).unwrap_or_default(), &had, range) {
+                if mirror.read_for(*zone, self.blob, part.0, bytes.get_mut(place(part))?).unwrap_or(false) {
+                    had.add(part.0, part.1);
+                }
+            }
+        }
+        for peer in peers {
+            let kept = peer.client.kept_content(&[self.blob], LIMIT).await.unwrap_or_default();
+            for part in kept.first().map(|kept| common(kept, &had, range)).unwrap_or_default() {
+                let Ok(came) = self.ask(peer, &(part.0..part.1), true, LIMIT).await else { break };
+                bytes.get_mut(place(part))?.copy_from_slice(&came);
+                had.add(part.0, part.1);
+            }
+        }
+        had.missing(range.start, range.end).is_empty().then(|| bytes.into())
     }
 
     /// Bytes within one chunk from anybody, however slow, and whoever has failed before.
@@ -178,6 +209,11 @@ impl Sources {
     fn is_there(&self, holder: Holder) -> bool {
         self.absences.0.lock().get(&holder).is_none_or(|until| Instant::now() >= *until)
     }
+}
+
+/// The parts of a range that are `kept`, and not `had` yet.
+fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
+    kept.iter().flat_map(|(start, end)| had.missing(start.max(range.start), end.min(range.end))).collect()
 }
 
 /// All bytes of a range.
