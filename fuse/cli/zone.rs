@@ -172,7 +172,7 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
         ZoneCommand::RemoveMember(args) => {
             let (name, member) = (args.zone.clone(), args.member.clone());
             ask_on(&args.on, ZoneAsk::RemoveMember { name, member })?;
-            Ok(format!("{} is no member of {} any more", args.member, args.zone))
+            Ok(format!("{} is no member of {} any more; invitations from before are void", args.member, args.zone))
         }
         ZoneCommand::TransferLeader(args) => {
             let (name, member) = (args.zone.clone(), args.member.clone());
@@ -338,7 +338,11 @@ fn describe(zone: &ZoneView) -> String {
     let copies = if keepers < zone.replicas as usize {
         format!("{} wanted, more than there are members that keep files", zone.replicas)
     } else if zone.lacking_bytes > 0 {
-        format!("{} wanted; {} written here have too few yet", zone.replicas, ByteSize(zone.lacking_bytes))
+        format!(
+            "{} wanted; {} written here or by former members have too few yet",
+            zone.replicas,
+            ByteSize(zone.lacking_bytes)
+        )
     } else {
         format!("{} wanted", zone.replicas)
     };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Nodes, PATIENCE, expect};
+use super::{Node, Nodes, PATIENCE, expect};
 use crate::failure::{Check, ensure, fail};
 use crate::lab::Lab;
 use crate::tool::{Tool, wait_until};
@@ -80,5 +80,28 @@ pub fn made_up(lab: &Lab) -> Check {
     expect(&b.path("large"), &large)?;
     expect(&c.path("large"), &large)?;
     nodes.agree()?;
+    nodes.finish()
+}
+
+/// A writer is lost and removed while the member is away that has the copy of its file.
+pub fn inherited(lab: &Lab) -> Check {
+    let all = ["alice", "bob", "carol", "dave", "erin"].iter().map(|name| Node::new(lab, name));
+    let mut nodes = Nodes::of(all.collect::<Check<_>>()?, &[])?;
+    let content = bytes(3, 300_000);
+    let Some(mut writer) = nodes.0.pop() else { fail!("no nodes") };
+    fs::write(writer.path("file"), &content)?;
+    let lost = writer.member()?;
+    let Some(keeper) = nodes.0.iter().position(|node| mirrored(node.mount.data()) > 0) else { fail!("no copy") };
+    let mut keeper = nodes.0.remove(keeper);
+    writer.mount.kill()?;
+    keeper.stop()?;
+    nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
+    let lacks = |node: &Node| -> Check<bool> { Ok(node.zone(&["status", "zone"]).ok()?.contains("too few")) };
+    wait_until("status tells of it", PATIENCE, || lacks(nodes.at(0)?))?;
+    keeper.mount.start()?;
+    wait_until("another member has taken it over", PATIENCE, || Ok(!lacks(nodes.at(0)?)?))?;
+    keeper.zone(&["leave", "zone"]).ok()?;
+    keeper.stop()?;
+    nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &content))?;
     nodes.finish()
 }

@@ -22,6 +22,7 @@ mod nested;
 mod nodes;
 mod open;
 mod options;
+mod private;
 mod proof;
 mod recover;
 mod rest;
@@ -58,6 +59,7 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         // Those that wait longest, so that they end before the others.
         Case::new("certificates renew themselves", certificates::renewed),
+        Case::new("what a removed member wrote is taken over once a copy is back", copies::inherited),
         Case::new("a zone is left, and destroyed for all", life::destroyed),
         Case::new("slow lines take their time", slow::lines),
         Case::new("members far apart work together", far::apart),
@@ -78,6 +80,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("members leave, and are removed", leaving),
         Case::new("a lost disk loses nothing that was synced", copies::disk_lost),
         Case::new("copies are made up for and follow the zone's setting", copies::made_up),
+        Case::new("members are sent nothing of files outside their zone", private::stays),
         Case::new("members with one bucket read there", buckets::shared),
         Case::new("members with one bucket and one key read there", buckets::shared_coded),
         Case::new("another member's large file is fetched ahead", buckets::ahead),

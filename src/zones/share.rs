@@ -159,7 +159,7 @@ impl Sharing<'_> {
                 filled = self.fill(state);
                 Ok(())
             })?;
-            let shown = filled.and_then(|()| Ok(self.put_up()?));
+            let shown = filled.and_then(|()| Ok(self.put_up(&**root)?));
             match shown {
                 Ok(pause) => inner = Some(pause),
                 Err(error) => {
@@ -209,7 +209,7 @@ impl Sharing<'_> {
         self.wait_unused(outer)?;
         pause.check()?;
         let (parent, name, target) = self.place()?;
-        let inner = self.put_up()?;
+        let inner = self.put_up(&**around)?;
         let now = outer.zone().now();
         let placed = pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now });
         drop(inner);
@@ -234,7 +234,8 @@ impl Sharing<'_> {
 
     /// Has programs find the zone where the directory is. Its changes wait as long as what this
     /// answers is kept, so that none is made before it is known that the zone stays there.
-    fn put_up(&self) -> KernelResult<Pause> {
+    fn put_up(&self, around: &dyn Zone) -> KernelResult<Pause> {
+        self.joined.disclose_filled(around)?;
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
         self.volume.fs.attach_at(self.joined.index(), self.joined.zone().clone())?;
         (self.show)(&self.joined);

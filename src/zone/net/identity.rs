@@ -103,6 +103,38 @@ fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
     Ok(out)
 }
 
+/// Proofs in a certificate that its signer knew secrets of the zone, which former members do not; 0 stands for none.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
+pub struct Vouchers([u64; Vouchers::MOST]);
+
+impl Vouchers {
+    /// How many there can be.
+    pub const MOST: usize = 16;
+
+    /// Whether this is one of them.
+    pub fn has(&self, voucher: u64) -> bool {
+        voucher != 0 && self.0.contains(&voucher)
+    }
+
+    /// Reads what `Display` writes; what is no number is left out.
+    pub(super) fn parse(text: &str) -> Vouchers {
+        text.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok()).collect()
+    }
+}
+
+impl FromIterator<u64> for Vouchers {
+    fn from_iter<I: IntoIterator<Item = u64>>(vouchers: I) -> Vouchers {
+        let mut vouchers = vouchers.into_iter();
+        Vouchers(std::array::from_fn(|_| vouchers.next().unwrap_or(0)))
+    }
+}
+
+impl fmt::Display for Vouchers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().filter(|voucher| **voucher != 0).try_for_each(|voucher| write!(f, "{voucher:x} "))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,7 +24,7 @@ mod watching;
 pub use client::{CallError, PeerClient};
 pub use connect::Timing;
 pub use convert::{MAX_BATCH, MAX_CHUNK, MAX_ENTRIES, MAX_INODES, MAX_OPENINGS, MAX_RESTING, PROTOCOL_VERSION};
-pub use identity::{Fingerprint, ParseIdError, ZoneId};
+pub use identity::{Fingerprint, ParseIdError, Vouchers, ZoneId};
 pub use invite::{Invite, InviteError, MAX_ADDRESSES, Token, TokenHash, check_address, check_name};
 pub use join::JoinClient;
 pub use peer::{

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use nexus_kernel::{BlobId, Ino};
 
-use super::identity::{Fingerprint, ZoneId};
+use super::identity::{Fingerprint, Vouchers, ZoneId};
 use super::invite::{Invite, Token};
 use crate::mirror::{Part, Ranges};
 pub use crate::raft::{Append, TransferLeader, VoteReply, VoteRequest};
@@ -57,6 +57,8 @@ pub struct Caller {
     pub certificate: Fingerprint,
     /// SHA-256 of the public key in it.
     pub key: Fingerprint,
+    /// The vouchers in it.
+    pub vouchers: Vouchers,
 }
 
 /// The answer to one [`Append`].

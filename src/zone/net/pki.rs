@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use nexus_kernel::{Clock, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType,
+    SerialNumber,
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::pem::PemObject;
@@ -15,7 +16,7 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKey
 use time::{Duration, OffsetDateTime};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509CertificationRequest};
 
-use super::identity::{Fingerprint, ZoneId, parse_dns_name};
+use super::identity::{Fingerprint, Vouchers, ZoneId, parse_dns_name};
 use super::tls;
 use crate::raft::MemberId;
 
@@ -72,6 +73,8 @@ pub struct PeerCertificate {
     pub fingerprint: Fingerprint,
     /// SHA-256 of its public key.
     pub key: Fingerprint,
+    /// What its signer knew of the zone's secrets.
+    pub vouchers: Vouchers,
     /// First and last second that it is valid, from 1970 on.
     pub not_before_s: i64,
     /// See `not_before_s`.
@@ -139,8 +142,23 @@ impl ZoneCa {
     /// Of the request only the key is taken, and it must be Ed25519 and have signed it. The
     /// caller has checked that whoever sent it may be that member.
     pub fn sign(&self, csr: &[u8], member: MemberId, clock: &dyn Clock) -> Result<Vec<u8>, PkiError> {
+        self.sign_vouched(csr, member, |_| Vouchers::default(), clock)
+    }
+
+    /// The same, with the vouchers for that key as its subject's organizational unit.
+    pub fn sign_vouched(
+        &self,
+        csr: &[u8],
+        member: MemberId,
+        vouch: impl FnOnce(&Fingerprint) -> Vouchers,
+        clock: &dyn Clock,
+    ) -> Result<Vec<u8>, PkiError> {
         let request = parse_csr(csr)?;
         let mut params = params(&self.zone.member_dns_name(member), clock, node_validity())?;
+        let vouchers = vouch(&Fingerprint::of(request.public_key.der_bytes()));
+        if vouchers != Vouchers::default() {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, vouchers.to_string());
+        }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -240,12 +258,14 @@ impl PeerCertificate {
             Some([GeneralName::DNSName(name)]) => *name,
             _ => return Err(PkiError::Certificate("it does not have exactly one name".into())),
         };
+        let unit = parsed.subject().iter_organizational_unit().next().and_then(|unit| unit.as_str().ok());
         match parse_dns_name(name) {
             Some((zone, Some(member))) => Ok(PeerCertificate {
                 zone,
                 member,
                 fingerprint: Fingerprint::of(der),
                 key: Fingerprint::of(parsed.public_key().subject_public_key.data.as_ref()),
+                vouchers: Vouchers::parse(unit.unwrap_or_default()),
                 not_before_s: parsed.validity().not_before.timestamp(),
                 not_after_s: parsed.validity().not_after.timestamp(),
             }),
@@ -421,6 +441,7 @@ mod tests {
         let der = again.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
         let identity = key.identity(&der, ca.certificate(), &*clock).unwrap();
         let expected = PeerCertificate {
+            vouchers: Vouchers::default(),
             zone,
             member: MemberId(7),
             fingerprint: Fingerprint::of(&der),

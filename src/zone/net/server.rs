@@ -317,8 +317,8 @@ async fn handshake(
             if certificate.zone != zone {
                 return Err((Reason::BadCertificate, format!("it is of zone {}", certificate.zone)));
             }
-            let caller =
-                Caller { zone, member: certificate.member, certificate: certificate.fingerprint, key: certificate.key };
+            let PeerCertificate { member, fingerprint, key, vouchers, .. } = certificate;
+            let caller = Caller { zone, member, certificate: fingerprint, key, vouchers };
             Some((caller, certificate.not_after_s))
         }
     };

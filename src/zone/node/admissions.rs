@@ -86,6 +86,7 @@ mod tests {
             member: MemberId(2),
             certificate: Fingerprint([3; 32]),
             key: Fingerprint([4; 32]),
+            vouchers: Default::default(),
         };
         let admissions = Admissions::default();
         assert!(!admissions.admits(&replica, &caller, || Ok(false)));

@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use super::disclosed::Disclosed;
 use super::links::ClientLinks;
 use super::pace::Pace;
 use super::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
 use crate::mirror::Part;
-use crate::net::{CallError, PeerClient};
+use crate::net::PeerClient;
 use crate::raft::{Consensus, Copies, Copying, Member, MemberId, Patience, Replica, Span};
 
 /// Bytes that are copied together, for whoever writes at the same time.
@@ -44,8 +45,6 @@ const AWAY: Duration = Duration::from_secs(10);
 /// how long it then has to show that it lives.
 const FIRST_BESIDE_WITNESS: Duration = Duration::from_millis(1500);
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
-/// How often it is tried to reach one within that time.
-const LOOK: Duration = Duration::from_millis(100);
 /// How often those are asked for it that are taken to be lost.
 const PROBE: Duration = Duration::from_secs(1);
 
@@ -78,6 +77,8 @@ pub struct CopyParts {
     pub links: Arc<ClientLinks>,
     /// What is copied.
     pub content: Arc<dyn ContentStore>,
+    /// What of it the zone may have.
+    pub disclosed: Arc<Disclosed>,
     /// How long a writer waits for somebody to keep a copy.
     pub patience: Arc<Patience>,
 }
@@ -155,6 +156,9 @@ impl ZoneCopies {
 
 impl Copies for ZoneCopies {
     fn begin(&self, spans: Vec<Span>) -> Copying {
+        if let Err(error) = self.shared.parts.disclosed.note(&spans) {
+            return Box::new(|| Err(error));
+        }
         if self.shared.wanted() < 2 || self.shared.keepers().is_empty() {
             return Box::new(|| Ok(()));
         }
@@ -166,6 +170,10 @@ impl Copies for ZoneCopies {
             sent.map_err(|_| gone())?;
             runtime.block_on(copied).unwrap_or_else(|_| Err(gone()))
         })
+    }
+
+    fn is_disclosed(&self, span: &Span) -> bool {
+        self.shared.parts.disclosed.has(span)
     }
 }
 
@@ -328,20 +336,8 @@ impl Shared {
     async fn any_lives(&self, keepers: &[(MemberId, Member)]) -> bool {
         let until = Instant::now() + SIGN_OF_LIFE;
         let asked: FuturesUnordered<_> =
-            keepers.iter().map(|(id, member)| async move { self.lives(*id, member, until).await }).collect();
+            keepers.iter().map(|(id, member)| self.parts.links.lives(*id, member, until)).collect();
         asked.any(|lives| async move { lives }).await
-    }
-
-    async fn lives(&self, id: MemberId, member: &Member, until: Instant) -> bool {
-        let Ok(client) = self.parts.links.client(id, member) else { return false };
-        loop {
-            let left = until.saturating_duration_since(Instant::now());
-            match client.kept_content(&[], left).await {
-                // A connection may have broken that can be made anew.
-                Err(CallError::Unreachable(_)) if Instant::now() + LOOK < until => tokio::time::sleep(LOOK).await,
-                answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
-            }
-        }
     }
 
     /// From now on nobody is waited for, until one of the others is there again.

@@ -23,6 +23,8 @@ const MAKING: &str = "making";
 const TRASHED: &str = "trashed";
 /// A number for each time that the zone was opened, 8 bytes big-endian, the newest last.
 const OPENINGS: &str = "openings";
+/// What of this node's content the zone may have; see [`super::disclosed`].
+pub(super) const DISCLOSED: &str = "disclosed";
 /// The highest index that was ever given, beside the folders.
 const LAST: &str = "last";
 /// What the name of a folder ends with whose zone is being forgotten.
@@ -143,9 +145,7 @@ impl ZoneFolder {
         if next == u16::MAX {
             return Err(Error::NoSpace);
         }
-        write(&self.0.join("last.new"), format!("{next}\n").as_bytes())?;
-        fs::rename(self.0.join("last.new"), &path).map_err(failed("write", &path))?;
-        sync_dir(&self.0)?;
+        replace(&self.0, LAST, format!("{next}\n").as_bytes())?;
         Ok(ZoneIndex(next))
     }
 
@@ -158,6 +158,7 @@ impl ZoneFolder {
         write(&new.join(CA), &files.ca)?;
         write(&new.join(CERTIFICATE), &files.certificate)?;
         write(&new.join(KEY), files.key.as_bytes())?;
+        write(&new.join(DISCLOSED), &[])?;
         if let Some(outer) = making {
             write(&new.join(MAKING), &outer)?;
         }
@@ -168,11 +169,7 @@ impl ZoneFolder {
 
     /// Keeps a new certificate in place of the one that is there.
     pub fn renew(&self, index: ZoneIndex, certificate: &[u8]) -> Result<()> {
-        let dir = self.0.join(index.to_string());
-        let (path, new) = (dir.join(CERTIFICATE), dir.join("node.der.new"));
-        write(&new, certificate)?;
-        fs::rename(&new, &path).map_err(failed("write", &path))?;
-        sync_dir(&dir)
+        replace(&self.of(index), CERTIFICATE, certificate)
     }
 
     /// Notes by a random number that a zone is opened once more; all of them, as far as they are kept.
@@ -186,10 +183,7 @@ impl ZoneFolder {
         let numbers = kept.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         let mut numbers: Vec<u64> = numbers.chain([number]).collect();
         numbers.drain(..numbers.len().saturating_sub(MAX_OPENINGS));
-        let new = dir.join("openings.new");
-        write(&new, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
-        fs::rename(&new, &path).map_err(failed("write", &path))?;
-        sync_dir(&dir)?;
+        replace(&dir, OPENINGS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
         Ok(numbers)
     }
 
@@ -259,6 +253,14 @@ impl ZoneFolder {
         let gone = self.gone(index);
         fs::remove_dir_all(&gone).map_err(failed("remove", &gone))
     }
+}
+
+/// Gives a file other content, durably and in one step.
+pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
+    write(&new, bytes)?;
+    fs::rename(&new, &path).map_err(failed("write", &path))?;
+    sync_dir(dir)
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<()> {

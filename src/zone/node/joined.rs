@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::admissions::Admissions;
 use super::copies::{CopyParts, ZoneCopies, encode_replicas};
+use super::disclosed::Disclosed;
 use super::files::ZoneFiles;
 use super::leases::{self, LeaseParts, Leases};
 use super::links::ClientLinks;
@@ -36,6 +37,7 @@ pub struct JoinedZone {
     log: Arc<GroupLog>,
     links: Arc<ClientLinks>,
     copies: Arc<ZoneCopies>,
+    disclosed: Arc<Disclosed>,
     admissions: Admissions,
     leases: Arc<Leases>,
     openings: Vec<u64>,
@@ -104,7 +106,7 @@ pub struct ZoneReport {
     pub commands: u8,
     /// Whether members of the zones that it stands in may join without an invitation.
     pub open: bool,
-    /// Bytes that this node has written and of which there are too few copies, as of the last look.
+    /// Bytes that this node or a former member has written and of which there are too few copies, as of the last look.
     pub lacking_bytes: u64,
     /// Bytes of copies that this node keeps for others.
     pub mirror_bytes: u64,
@@ -148,6 +150,7 @@ impl JoinedZone {
         let membership = replica.mark().membership;
         let told = (&*openings, &*node.addresses());
         node.greeted.greet(&links, &membership, (record.member, &record.about), told).await?;
+        let disclosed = Arc::new(Disclosed::open(&node.folder.of(index), parts.writer, parts.content.blobs_made())?);
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),
@@ -161,6 +164,7 @@ impl JoinedZone {
             group: group.clone(),
             links: links.clone(),
             content: parts.content.clone(),
+            disclosed: disclosed.clone(),
             patience: parts.zone.patience.clone(),
         };
         let copies = Arc::new(ZoneCopies::start(copies, node.handle.clone()));
@@ -192,6 +196,7 @@ impl JoinedZone {
             log,
             links,
             copies,
+            disclosed,
             admissions: Admissions::default(),
             leases,
             openings,
@@ -217,7 +222,8 @@ impl JoinedZone {
             // It has neither files nor locks nor content to look after.
             return;
         }
-        let recopier = recopy::run(Arc::downgrade(self), node.mirror.clone(), node.parts.writer);
+        let recopier =
+            recopy::run(Arc::downgrade(self), node.mirror.clone(), node.parts.content.clone(), node.parts.writer);
         let leases = leases::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
@@ -236,6 +242,16 @@ impl JoinedZone {
     /// Copies of its content on other members.
     pub(super) fn copies(&self) -> &Arc<ZoneCopies> {
         &self.copies
+    }
+
+    /// What of this node's content its members may have.
+    pub(super) fn disclosed(&self) -> &Arc<Disclosed> {
+        &self.disclosed
+    }
+
+    /// Lets its members have what it was filled with, out of the zone `around` it.
+    pub fn disclose_filled(&self, around: &dyn Zone) -> Result<()> {
+        self.disclosed.note_filled(&*self.zone, around)
     }
 
     /// Numbers of the times that this node's folder has opened the zone, the newest last.

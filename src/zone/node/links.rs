@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -24,6 +24,8 @@ use crate::raft::{
 const QUESTION: Duration = Duration::from_secs(2);
 /// How long a proposal, which waits for a majority, may take before it is asked for once more.
 const PROPOSAL: Duration = Duration::from_secs(5);
+/// How often it is tried to reach a member that is to show that it lives.
+const LOOK: Duration = Duration::from_millis(100);
 /// How long a whole state may take.
 const SNAPSHOT: Duration = Duration::from_secs(6 * 60 * 60);
 
@@ -116,6 +118,19 @@ impl ClientLinks {
             if **addresses != *now {
                 client.set_addresses(now.to_vec());
                 *addresses = now.into_owned();
+            }
+        }
+    }
+
+    /// Whether a member answers at all by then.
+    pub async fn lives(&self, id: MemberId, member: &Member, until: Instant) -> bool {
+        let Ok(client) = self.client(id, member) else { return false };
+        loop {
+            let left = until.saturating_duration_since(Instant::now());
+            match client.kept_content(&[], left).await {
+                // A connection may have broken that can be made anew.
+                Err(CallError::Unreachable(_)) if Instant::now() + LOOK < until => tokio::time::sleep(LOOK).await,
+                answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
             }
         }
     }

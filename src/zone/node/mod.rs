@@ -5,6 +5,7 @@ mod admissions;
 mod closed;
 mod content;
 mod copies;
+mod disclosed;
 mod ending;
 mod files;
 mod joined;
@@ -15,6 +16,7 @@ mod open;
 mod openings;
 mod orphans;
 mod pace;
+mod parting;
 mod pulse;
 mod receipts;
 mod recopy;
@@ -27,6 +29,7 @@ mod sources;
 mod steward;
 mod stored;
 mod versions;
+mod vouchers;
 mod watch;
 mod whereabouts;
 mod witness;
@@ -486,9 +489,10 @@ impl ZoneNode {
         })
     }
 
-    /// Takes a member out of a zone: its certificate counts for nothing from then on.
+    /// Takes a member out of a zone: its certificate counts for nothing from then on, nor do invitations from before.
     pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
-        leaves_files(joined, member)?;
+        parting::leaves_files(joined, member)?;
+        joined.block_on(parting::leaves_majority(joined, member))?;
         steward::ask_to_remove(joined, member, steward::Parting::Removed)
     }
 
@@ -500,7 +504,9 @@ impl ZoneNode {
             return self.forget(joined);
         }
         if status.membership.members.len() > 1 {
-            leaves_files(joined, joined.member())?;
+            parting::leaves_files(joined, joined.member())?;
+            joined.block_on(parting::leaves_majority(joined, joined.member()))?;
+            parting::leaves_copies(joined, &self.mirror)?;
             if status.role == Role::Leader {
                 self.hand_on(joined)?;
             }
@@ -550,20 +556,6 @@ impl Drop for ZoneNode {
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-/// Refuses that a zone is left to witnesses alone.
-fn leaves_files(joined: &JoinedZone, member: MemberId) -> Result<()> {
-    let membership = joined.zone().group().status().membership;
-    let is_keeper = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
-    match !is_keeper(&member) || membership.members.keys().any(|id| *id != member && is_keeper(id)) {
-        true => Ok(()),
-        false => Err(Error::Unavailable(
-            "only witnesses would be left, which have none of the files: have another member join first, or remove the \
-             witnesses, or destroy the zone"
-                .into(),
-        )),
     }
 }
 

@@ -1,17 +1,21 @@
 //! Looks after copies of content: makes up for those that are too few, as after a member was away
-//! or left, or the zone asks for more than before; and deletes those that the zone has forgotten.
+//! or left, or the zone asks for more than before; has the leader take over what former members have left behind;
+//! and deletes those that the zone has forgotten.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use nexus_kernel::machine::FILLING_KEY;
+use nexus_kernel::model::{BlobState, keys};
 use nexus_kernel::scan::{blob_extents, find_blob, zone_blobs};
-use nexus_kernel::{BlobId, Error, Interest, Result, Zone, ZoneIndex};
+use nexus_kernel::{BlobId, Command, ContentStore, Error, Interest, Result, Table, Zone, ZoneIndex};
 
 use super::copies::ZoneCopies;
 use super::joined::JoinedZone;
 use super::pulse;
 use crate::mirror::{MirrorStore, Ranges};
-use crate::raft::{MemberId, Span};
+use crate::raft::{MemberId, Role, Span};
 
 /// How often it is asked whether something is to be done.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -33,7 +37,7 @@ const QUESTION: Duration = Duration::from_secs(10);
 const STEP: u64 = 4 << 20;
 
 /// Looks after a zone's copies until it is gone.
-pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, writer: u32) {
+pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<dyn ContentStore>, writer: u32) {
     let began = Instant::now();
     let (mut due, mut sweep, mut seen) = (began + SETTLE, began + SWEEP, None);
     loop {
@@ -54,7 +58,7 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, writer: u32) 
         }
         if now >= due {
             let at = joined.clone();
-            let looked = tokio::task::spawn_blocking(move || complete(&at, writer)).await;
+            let looked = tokio::task::spawn_blocking(move || Ok(inherit(&at)? + complete(&at, writer)?)).await;
             due = Instant::now() + CALM;
             match looked.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
                 Ok(lacking) => {
@@ -71,14 +75,47 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, writer: u32) 
         }
         if now >= sweep {
             sweep = now + SWEEP;
-            let (at, mirror) = (joined.clone(), mirror.clone());
-            let swept =
-                tokio::task::spawn_blocking(move || drop_forgotten(&**at.zone(), at.index(), &mirror, began)).await;
+            let (at, mirror, content) = (joined.clone(), mirror.clone(), content.clone());
+            let swept = tokio::task::spawn_blocking(move || {
+                let is_unknown = |blob| matches!(find_blob(&**at.zone(), blob), Ok(None));
+                at.disclosed().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
+                drop_forgotten(&**at.zone(), at.index(), &mirror, began)
+            });
+            let swept = swept.await;
             if let Ok(Err(error)) = swept {
                 log::warn!("copies that zone {} has forgotten can't be deleted: {error}", joined.name());
             }
         }
     }
+}
+
+/// Nobody looks after the blobs of who is no member any more: the leader takes over what files have in them, which a
+/// member may have a copy of that was away before, and has the zone forget the rest. Answers how many bytes are left.
+fn inherit(joined: &JoinedZone) -> Result<u64> {
+    let (zone, status) = (joined.zone(), joined.zone().group().status());
+    if zone.replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some() {
+        return Ok(0);
+    }
+    let left = || -> Result<Vec<_>> {
+        // In this order: who writes is a member before.
+        let (blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
+        Ok(blobs.into_iter().filter(|(id, _)| members.values().all(|about| about.writer != id.origin().0)).collect())
+    };
+    if status.role == Role::Leader {
+        let live = left()?.into_iter().filter(|(_, blob)| blob.live > 0);
+        for writer in live.map(|(id, _)| id.origin().0).collect::<BTreeSet<u32>>() {
+            if let Err(error) = joined.listeners().adopt(joined.index(), writer) {
+                log::debug!("content of a former member of zone {} is not taken over yet: {error}", joined.name());
+            }
+        }
+        for (id, blob) in left()?.into_iter().filter(|(_, blob)| blob.live == 0) {
+            if blob.state == BlobState::Open {
+                zone.propose(&Command::SealBlob { blob: id, len: blob.len })?;
+            }
+            zone.propose(&Command::DropBlob { blob: id })?;
+        }
+    }
+    Ok(left()?.iter().map(|(_, blob)| blob.live).sum())
 }
 
 /// Sends what is missing of this node's content to the members that are to have it. Answers of
@@ -156,11 +193,13 @@ fn send(
     Ok(())
 }
 
-/// What files of the zone have in a blob.
-fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
+/// What files of the zone have in a blob, and rightly so.
+pub fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
     let mut live = Ranges::default();
     for extent in blob_extents(zone, blob, EXTENTS)?.0 {
-        live.add(extent.blob_offset, extent.blob_offset + extent.len);
+        if zone.is_entitled(blob, extent.blob_offset, extent.len) {
+            live.add(extent.blob_offset, extent.blob_offset + extent.len);
+        }
     }
     Ok(live)
 }

@@ -15,6 +15,8 @@ pub const CA_KEY: &str = "zone/ca";
 pub const ENDED_KEY: &str = "zone/ended";
 /// There if members of zones that the zone stands in may join it without an invitation from its own.
 pub const OPEN_KEY: &str = "zone/open";
+/// What the names of invitations begin with.
+pub const INVITES: &str = "invite/";
 /// What people call the zone.
 pub const NAME_KEY: &str = "zone/name";
 
@@ -60,7 +62,7 @@ pub fn member_key(id: MemberId) -> String {
 /// Name of an invitation's record.
 pub fn invite_key(hash: &TokenHash) -> String {
     let digits: String = hash.0.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("invite/{digits}")
+    format!("{INVITES}{digits}")
 }
 
 /// Name of what says that an invitation is for a witness alone.

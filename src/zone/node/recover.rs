@@ -10,6 +10,8 @@ use nexus_kernel::{Error, Interest, Result, Zone};
 use super::ZoneNode;
 use super::joined::JoinedZone;
 use super::records::farewell;
+use super::steward::invitations_void;
+use super::vouchers::Secrets;
 use crate::raft::{Batch, Entry, MemberId, Membership, Payload, Position, Vote};
 
 /// How long those that are left may take to agree on a leader.
@@ -70,7 +72,7 @@ impl ZoneNode {
         let term = state.last.map_or(0, |last| last.term).max(state.vote.map_or(0, |vote| vote.term)) + TERMS;
         let first = state.last.map_or(0, |last| last.index + 1);
         // Those that are lost are revoked by the log itself, whenever the others come to agree.
-        let payloads = [Payload::Membership(plan.membership.clone()), self.farewells(joined.member(), plan)?];
+        let payloads = [Payload::Membership(plan.membership.clone()), self.farewells(joined, plan)?];
         let entry = |(index, payload)| Entry { position: Position { term, index }, payload };
         let entries = (first..).zip(payloads).map(entry).collect();
         // A vote of an older term than the last entry's is none.
@@ -79,13 +81,14 @@ impl ZoneNode {
         self.start_with(index, &files, log)
     }
 
-    fn farewells(&self, me: MemberId, plan: &RecoveryPlan) -> Result<Payload> {
-        let mut commands = Vec::new();
+    fn farewells(&self, joined: &JoinedZone, plan: &RecoveryPlan) -> Result<Payload> {
+        let mut all = vec![Secrets::here(joined.zone().replica())?.renewed()?];
+        all.extend(invitations_void(joined)?);
         for id in plan.lost.keys() {
-            for command in farewell(*id)? {
-                commands.push((commands.len() as u64, command.encode()?.into()));
-            }
+            all.extend(farewell(*id)?);
         }
+        let numbered = (0..).zip(&all).map(|(seq, command)| Ok((seq, command.encode()?.into())));
+        let (me, commands) = (joined.member(), numbered.collect::<Result<_>>()?);
         Ok(Payload::Proposals(Batch { member: me, session: self.session()?, floor: 0, commands }.encode()?))
     }
 }

@@ -13,6 +13,7 @@ use super::ZoneNode;
 use super::files::{ZoneFiles, ZoneFolder};
 use super::joined::JoinedZone;
 use super::records::{CA_KEY, is_pinned, pin_key, read};
+use super::vouchers::Secrets;
 use crate::net::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa, Zones};
 use crate::raft::Replica;
 
@@ -81,8 +82,9 @@ fn sign(
         Ok(())
     })?;
     let Some(ca) = ca.filter(|_| pinned) else { return Ok(None) };
+    let (member, secrets) = (files.record.member, Secrets::here(replica)?);
     let made = || {
-        let der = ZoneCa::from_pem(&ca)?.sign(&key.csr()?, files.record.member, clock)?;
+        let der = ZoneCa::from_pem(&ca)?.sign_vouched(&key.csr()?, member, |key| secrets.vouch(member, key), clock)?;
         Ok((key.identity(&der, &files.ca, clock)?, der))
     };
     made().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))

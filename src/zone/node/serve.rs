@@ -18,7 +18,8 @@ use super::orphans;
 use super::records::{
     CA_KEY, InviteRecord, MemberRecord, invite_key, is_known, is_member, member_key, pin_key, read, witness_invite_key,
 };
-use super::steward::{JOINING, Parting, ask_to_remove};
+use super::steward::{JOINING, Parting, ask_to_remove, is_revoked};
+use super::vouchers::Secrets;
 use crate::mirror::{Part, Ranges};
 use crate::net::{
     self, Admission, Answer, BlobRange, BoxStream, Caller, Fingerprint, Guard, Invite, JoinRequest, Joined, Peer,
@@ -42,6 +43,15 @@ impl ZoneNode {
         self.zone(zone).ok_or_else(|| net::Refusal::NotFound("this node takes no part in the zone".into()))
     }
 
+    /// For calls beyond those of consensus, which a member that is being removed takes part in to the end.
+    fn asked_by(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, net::Refusal> {
+        let joined = self.asked(caller.zone)?;
+        match is_revoked(&joined, caller.member).map_err(|error| refused(&error))? {
+            true => Err(net::Refusal::Denied("this member is being removed from the zone".into())),
+            false => Ok(joined),
+        }
+    }
+
     fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> net::Refusal {
         match refusal {
             raft::Refusal::NotLeader(leader) => {
@@ -59,7 +69,7 @@ impl Guard for ZoneNode {
     fn admission(&self, caller: &Caller) -> Admission {
         // It may be about to be opened.
         let Some(joined) = self.zone(caller.zone) else { return Admission::Unknown };
-        let mut is_told_of = false;
+        let (mut is_told_of, mut is_vouched) = (false, false);
         let admitted = joined.admissions().admits(joined.zone().replica(), caller, || {
             let (mut known, mut any) = (false, false);
             joined.zone().read(&mut |state| {
@@ -68,12 +78,13 @@ impl Guard for ZoneNode {
                     && read::<MemberRecord>(state, &own)?.is_some();
                 known = is_member(state, caller.member, &caller.certificate, &caller.key)?;
                 is_told_of = is_known(state, caller.member)?;
+                is_vouched = Secrets::of(state)?.admit(caller);
                 Ok(())
             })?;
             // Before the first state has come, the CA's word has to do: it signs members alone.
             Ok(known || !any)
         });
-        match admitted || !is_told_of && joined.listens_to_unknown(caller.member) {
+        match admitted || !is_told_of && is_vouched && joined.listens_to_unknown(caller.member) {
             true => Admission::Member,
             false if is_told_of => Admission::Revoked,
             false => Admission::Unknown,
@@ -179,7 +190,7 @@ impl Peer for ZoneNode {
 
     fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> Answer<'_, ()> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.asked_by(&caller)?;
             if joined.is_witness() {
                 return Err(net::Refusal::Denied("a witness keeps no content".into()));
             }
@@ -240,7 +251,7 @@ impl Peer for ZoneNode {
 
     fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> Answer<'_, Position> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.asked_by(&caller)?;
             let mut last = Position::default();
             for proposal in proposals {
                 let batch =
@@ -289,19 +300,20 @@ impl Peer for ZoneNode {
         range: BlobRange,
     ) -> Answer<'_, BoxStream<std::result::Result<Bytes, net::Refusal>>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.asked_by(&caller)?;
+            let (index, end) = (joined.index(), range.offset.saturating_add(range.len));
             // Of this zone's content, and no other's.
-            if find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?.is_none() {
+            let known = find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?;
+            let Some(hidden) = known.and_then(|_| joined.disclosed().hidden(range.blob, &(range.offset..end))) else {
                 return Err(net::Refusal::NotFound("the zone has no such blob".into()));
-            }
-            let (content, mirror) = (self.parts.content.clone(), self.mirror.clone());
-            let end = range.offset.saturating_add(range.len);
+            };
+            let (content, mirror, hidden) = (self.parts.content.clone(), self.mirror.clone(), Arc::new(hidden));
             let is_own = range.blob.origin().0 == self.parts.writer;
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
                 return Err(net::Refusal::NotFound("it is in its store alone".into()));
             }
             let chunks = stream::unfold(Some(range.offset), move |at| {
-                let (content, mirror) = (content.clone(), mirror.clone());
+                let (content, mirror, hidden) = (content.clone(), mirror.clone(), hidden.clone());
                 async move {
                     let at = at.filter(|at| *at < end)?;
                     let len = Receipt::CHUNK.min(end - at);
@@ -310,8 +322,12 @@ impl Peer for ZoneNode {
                         // Whoever asks may make a copy of it.
                         if is_own {
                             content.read_to_copy(range.blob, at, &mut bytes)?;
-                        } else if !mirror.read_to_copy(range.blob, at, &mut bytes)? {
+                        } else if !mirror.read_for(index, range.blob, at, &mut bytes)? {
                             return Err(Error::NotFound);
+                        }
+                        let within = |offset: u64| (offset.clamp(at, at + len) - at) as usize;
+                        for (from, to) in hidden.iter() {
+                            bytes.get_mut(within(*from)..within(*to)).ok_or(Error::Invalid)?.fill(0);
                         }
                         Ok(Bytes::from(bytes))
                     });
@@ -338,7 +354,7 @@ impl Peer for ZoneNode {
 
     fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> Answer<'_, Invite> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.asked_by(&caller)?;
             tokio::task::block_in_place(|| match child {
                 None => ZoneNode::invite(self, &joined, ttl).map_err(|error| refused(&error)),
                 Some(child) => self.invite_to_child(&joined, child, ttl),
@@ -348,7 +364,7 @@ impl Peer for ZoneNode {
 
     fn query(&self, caller: Caller, at_least: u64, query: net::Query) -> Answer<'_, net::QueryAnswer> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.asked_by(&caller)?;
             tokio::task::block_in_place(|| joined.query(at_least, &query))
         })
     }
@@ -359,7 +375,7 @@ impl Peer for ZoneNode {
         from: Option<u64>,
     ) -> Answer<'_, BoxStream<std::result::Result<net::WatchEvent, net::Refusal>>> {
         Box::pin(async move {
-            let events = self.asked(caller.zone)?.watch(from)?;
+            let events = self.asked_by(&caller)?.watch(from)?;
             Ok(Box::pin(events.map(Ok)) as BoxStream<_>)
         })
     }
@@ -426,8 +442,9 @@ impl ZoneNode {
         let ca = ca.ok_or_else(|| refused(&Error::NotFound))?;
         let ca = ZoneCa::from_pem(&ca).map_err(|error| net::Refusal::Unavailable(error.to_string()))?;
         let id = MemberId(u64::from_be_bytes(super::random().map_err(failed)?));
-        let certificate =
-            ca.sign(&request.csr, id, &*self.parts.clock).map_err(|error| net::Refusal::Invalid(error.to_string()))?;
+        let secrets = Secrets::here(zone.replica()).map_err(failed)?;
+        let certificate = ca.sign_vouched(&request.csr, id, |key| secrets.vouch(id, key), &*self.parts.clock);
+        let certificate = certificate.map_err(|error| net::Refusal::Invalid(error.to_string()))?;
         // Works once: of two that come with it at the same time, one is refused here.
         let used = Command::CompareSys { key, expect: Some(invite.to_vec()), value: None };
         zone.propose(&used).map_err(|error| match error {

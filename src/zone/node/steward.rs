@@ -6,14 +6,15 @@ use std::ops::ControlFlow;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::model::{self};
+use nexus_kernel::model::{self, keys};
 use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
 
 use super::joined::JoinedZone;
 use super::leadership::Leadership;
-use super::pulse;
-use super::records::farewell;
+use super::records::{INVITES, farewell};
+use super::vouchers::Secrets;
 use super::witness;
+use super::{parting, pulse};
 use crate::raft::{GroupStatus, Member, MemberId, PAUSE_LEASE, Role};
 
 /// How often it looks.
@@ -153,37 +154,11 @@ impl Watched {
 /// Changes the members as the state asks for; `false` if some are still to get a vote.
 async fn tend(joined: &JoinedZone) -> Result<bool> {
     let group = joined.zone().group().clone();
+    // One that can't go yet may be waiting for another to.
+    let mut parted = Ok(());
     for (id, value) in listed(joined, LEAVING)? {
-        if id == joined.member() {
-            // Somebody else leads it out.
-            if let Some(other) = group.status().membership.another_keeper(id) {
-                group.transfer(other).await?;
-            }
-            continue;
-        }
-        let leaves = value.as_ref() == [Parting::Leaving as u8];
-        let writer = group.status().membership.members.get(&id).map(|member| member.writer);
-        if let Some(writer) = writer {
-            let (listeners, index) = (joined.listeners().clone(), joined.index());
-            let adopted = tokio::task::spawn_blocking(move || listeners.adopt(index, writer)).await;
-            let adopted = adopted.map_err(|error| Error::Io(error.to_string()))?;
-            match adopted {
-                Err(error) if leaves => return Err(error),
-                // That it can't be kept here does not say that it is lost.
-                Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
-                // Who is removed may be gone for good, with what it had.
-                Err(error) => log::error!("content that was on member {id} alone is lost to the zone: {error}"),
-                Ok(()) => {}
-            }
-        }
-        group.remove(id).await?;
-        log::info!("member {id} is no member of zone {} any more", joined.name());
-        for command in farewell(id)? {
-            match propose(joined, command).await {
-                Ok(()) | Err(Error::Conflict) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        let how = if value.as_ref() == [Parting::Leaving as u8] { Parting::Leaving } else { Parting::Removed };
+        parted = parted.and(take_out(joined, id, how).await);
     }
     let mut all = true;
     for (id, value) in listed(joined, JOINING)? {
@@ -195,7 +170,60 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
         log::info!("{} is a member of zone {}, found at {}", member.name, joined.name(), member.addresses.join(", "));
         set(joined, format!("{JOINING}{id}"), None).await?;
     }
-    Ok(all)
+    parted.map(|()| all)
+}
+
+async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()> {
+    let group = joined.zone().group();
+    let membership = group.status().membership;
+    if id == joined.member() {
+        // Somebody else leads it out.
+        let Some(other) = membership.another_keeper(id) else { return Ok(()) };
+        return group.transfer(other).await;
+    }
+    if how == Parting::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {
+        propose_all(joined, invitations_void(joined)?).await?;
+    }
+    if let Some(writer) = membership.members.get(&id).map(|member| member.writer) {
+        let (listeners, index) = (joined.listeners().clone(), joined.index());
+        let adopted = tokio::task::spawn_blocking(move || listeners.adopt(index, writer)).await;
+        match adopted.map_err(|error| Error::Io(error.to_string()))? {
+            Err(error) if how == Parting::Leaving => return Err(error),
+            // That it can't be kept here does not say that it is lost.
+            Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
+            // Who is removed may be gone for good, with what it had.
+            Err(error) => log::error!("content of member {id} is lost, unless one with a copy comes back: {error}"),
+            Ok(()) => {}
+        }
+    }
+    parting::leaves_majority(joined, id).await?;
+    group.remove(id).await?;
+    log::info!("member {id} is no member of zone {} any more", joined.name());
+    propose(joined, Secrets::here(joined.zone().replica())?.renewed()?).await?;
+    propose_all(joined, farewell(id)?).await
+}
+
+/// What takes back all invitations that are not used yet: nothing tells which of them a member knows that is removed.
+pub(super) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
+    let void = |(name, _)| Command::SetSys { key: format!("{INVITES}{name}"), value: None };
+    Ok(records(joined, INVITES)?.into_iter().map(void).collect())
+}
+
+/// Whether a member is being removed by another.
+pub(super) fn is_revoked(joined: &JoinedZone, id: MemberId) -> Result<bool> {
+    let mark = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(&format!("{LEAVING}{id}")))?;
+    Ok(mark.is_some_and(|how| how.as_ref() == [Parting::Removed as u8]))
+}
+
+/// One after the other; a conflict is as good as done.
+async fn propose_all(joined: &JoinedZone, commands: Vec<Command>) -> Result<()> {
+    for command in commands {
+        match propose(joined, command).await {
+            Ok(()) | Err(Error::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn set(joined: &JoinedZone, key: String, value: Option<Vec<u8>>) -> Result<()> {
@@ -210,14 +238,19 @@ async fn propose(joined: &JoinedZone, command: Command) -> Result<()> {
 
 /// Members whose names stand behind a prefix.
 fn listed(joined: &JoinedZone, prefix: &str) -> Result<Vec<(MemberId, bytes::Bytes)>> {
+    let member = |(digits, value): (String, _)| Some((MemberId(u64::from_str_radix(&digits, 16).ok()?), value));
+    Ok(records(joined, prefix)?.into_iter().filter_map(member).collect())
+}
+
+/// Records whose names begin with a prefix, by the rest of them.
+fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Bytes)>> {
     let mut found = Vec::new();
     joined.zone().read(&mut |state: &dyn MetaRead| {
         found.clear();
         let end = prefix.replace('/', "0");
         state.scan(Table::Sys, prefix.as_bytes(), end.as_bytes(), &mut |key, value| {
-            let digits = key.get(prefix.len()..).and_then(|digits| std::str::from_utf8(digits).ok());
-            let id = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-            found.extend(id.map(|id| (MemberId(id), bytes::Bytes::copy_from_slice(value))));
+            let name = key.get(prefix.len()..).and_then(|name| std::str::from_utf8(name).ok());
+            found.extend(name.map(|name| (name.to_owned(), bytes::Bytes::copy_from_slice(value))));
             ControlFlow::Continue(())
         })
     })?;

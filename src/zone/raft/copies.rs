@@ -28,6 +28,12 @@ pub trait Copies: Send + Sync {
     /// Begins to copy; what it answers waits until as many members as the zone asks for have
     /// the bytes durably. None of the two is to be called by a task.
     fn begin(&self, spans: Vec<Span>) -> Copying;
+
+    /// As [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
+    fn is_disclosed(&self, span: &Span) -> bool {
+        let _ = span;
+        true
+    }
 }
 
 /// Nobody keeps copies.

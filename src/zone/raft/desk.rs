@@ -71,6 +71,11 @@ impl Desk {
         &self.proposer
     }
 
+    /// Who hands content to other members.
+    pub fn copies(&self) -> &dyn Copies {
+        &*self.copies
+    }
+
     /// Refuses commands from now on.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);

@@ -13,13 +13,15 @@ use nexus_kernel::content::ContentSync;
 use nexus_kernel::locks::LockSessions;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
 use nexus_kernel::zone::ZoneStats;
-use nexus_kernel::{Clock, Command, Error, Ino, Interest, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone};
+use nexus_kernel::{
+    BlobId, Clock, Command, Error, Ino, Interest, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone,
+};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 use super::behind::{Behind, DELAY, PARTING};
 use super::consensus::Consensus;
-use super::copies::Copies;
+use super::copies::{Copies, Span};
 use super::delegation::{Concern, Delegate};
 use super::desk::{Desk, unclear};
 use super::messages::{Links, Refusal};
@@ -388,6 +390,10 @@ impl Zone for RaftZone {
 
     fn is_replicated(&self) -> bool {
         true
+    }
+
+    fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
+        self.desk.copies().is_disclosed(&Span { blob, offset, len })
     }
 
     fn locks(&self) -> Option<&dyn LockSessions> {

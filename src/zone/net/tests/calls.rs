@@ -65,7 +65,7 @@ fn what_one_member_asks_another_comes_back() {
     let shown = world.identity.certificate();
     let (certificate, key) = (shown.fingerprint, shown.key);
     let callers: Vec<_> = world.fake.callers.lock().iter().copied().collect();
-    assert_eq!(callers, [Caller { zone: ZONE, member: CLIENT, certificate, key }]);
+    assert_eq!(callers, [Caller { zone: ZONE, member: CLIENT, certificate, key, vouchers: Default::default() }]);
 }
 
 #[test]

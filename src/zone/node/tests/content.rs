@@ -86,6 +86,62 @@ fn what_is_damaged_at_its_writer_comes_from_a_copy() {
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
+/// Members with content of their own, the first of which has founded the zone.
+fn members<const N: usize>() -> ([Machine; N], [Arc<ZoneNode>; N], [Arc<JoinedZone>; N]) {
+    let machine = |writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) };
+    let machines = std::array::from_fn(|n| machine(n as u32 + 1));
+    let nodes = machines.each_ref().map(Machine::started);
+    let first = nodes[0].found("project", ROOT).unwrap();
+    let join = |n: usize| nodes[n].join(&nodes[0].invite(&first, Duration::from_secs(60)).unwrap()).unwrap();
+    let joined = std::array::from_fn(|n| if n == 0 { first.clone() } else { join(n) });
+    (machines, nodes, joined)
+}
+
+#[test]
+fn copies_that_members_have_a_part_of_each_are_read_as_one() {
+    let (machines, nodes, joined) = members::<4>();
+    let blob = BlobId::new(4, 9);
+    refer(&joined[3], blob);
+    nodes[3].close().unwrap();
+    for (n, (offset, len)) in [(0, 30), (30, 30), (50, 50)].into_iter().enumerate() {
+        assert!(has(&**joined[n].zone(), "file"));
+        let part = Part { blob, offset, bytes: (offset as u8..).take(len).collect() };
+        nodes[n].mirror.put(joined[n].index(), &[part], &[blob]).unwrap();
+    }
+    let shared = SharedContent::new(machines[0].content.clone(), 1);
+    shared.connect(&nodes[0]);
+    let mut bytes = [0; 100];
+    shared.read(blob, 0, &mut bytes).unwrap();
+    assert_eq!(bytes, std::array::from_fn(|at| at as u8));
+    nodes[..3].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn who_may_have_the_last_copy_does_not_leave() {
+    let (_machines, nodes, joined) = members::<4>();
+    let blob = BlobId::new(4, 9);
+    refer(&joined[3], blob);
+    nodes[3].close().unwrap();
+    assert!(has(&**joined[1].zone(), "file"));
+    nodes[1].mirror.put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob]).unwrap();
+    let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
+    assert!(refused.contains("last copy of what node 4 has written"), "{refused}");
+    nodes[..3].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn a_member_gets_nothing_by_making_a_file_of_what_is_not_the_zones() {
+    let (machines, nodes, joined) = members::<2>();
+    let blob = BlobId::new(1, 9);
+    refer(&joined[1], blob);
+    assert!(has(&**joined[0].zone(), "file"));
+    let shared = SharedContent::new(machines[1].content.clone(), 2);
+    shared.connect(&nodes[1]);
+    assert!(shared.read(blob, 0, &mut [0; 100]).is_err());
+    assert!(!joined[0].zone().is_entitled(blob, 0, 100), "nor would the collector copy it");
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
 #[test]
 fn a_file_placed_in_a_store_of_another_member_can_be_written() {
     let content = SharedContent::new(Arc::new(Full(1, 7, false)), 1);

@@ -1,6 +1,8 @@
 //! Members that can't be reached, or are found elsewhere than before.
 
 use super::*;
+use crate::net::{Admission, Caller, Fingerprint, Guard, Vouchers};
+use crate::node::vouchers::Secrets;
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -122,4 +124,56 @@ fn who_was_away_while_others_were_replaced_goes_on_with_those_who_are_there() {
     assert!(has(&**b.zone(), "before") && has(&**b.zone(), "after"));
     assert!(!b.is_removed() && !c.is_removed());
     [&back, &nodes[3]].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn nobody_goes_without_whom_there_is_no_majority() {
+    let machines = [1, 2, 3].map(Machine::new);
+    let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
+    let a = nodes[0].found("project", ROOT).unwrap();
+    let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
+    nodes[2].close().unwrap();
+    for refused in [nodes[1].leave(&b), nodes[0].remove_member(&a, b.member())] {
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("no answer from node 3"), "{refused}");
+    }
+    create(&**b.zone(), "the zone goes on").unwrap();
+    nodes[0].remove_member(&a, c.member()).unwrap();
+    nodes[1].leave(&b).unwrap();
+    create(&**a.zone(), "by one").unwrap();
+    nodes[..2].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn who_was_removed_gets_back_in_neither_by_an_invitation_nor_by_the_key_of_the_ca() {
+    let machines = [1, 2, 3, 4].map(Machine::new);
+    let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
+    let a = nodes[0].found("project", ROOT).unwrap();
+    let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
+    let spare = nodes[2].invite(&c, TTL).unwrap();
+    nodes[0].remove_member(&a, c.member()).unwrap();
+    let refused = nodes[3].join(&spare).err().unwrap().to_string();
+    assert!(refused.contains("invitation"), "{refused}");
+
+    let (member, key) = (MemberId(77), Fingerprint([4; 32]));
+    let vouched_by = |joined: &JoinedZone| Secrets::here(joined.zone().replica()).unwrap().vouch(member, &key);
+    let wait_until = |what: &str, holds: &dyn Fn() -> bool| {
+        let until = Instant::now() + Duration::from_secs(20);
+        while !holds() {
+            assert!(Instant::now() < until, "{what}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    };
+    wait_until("the zone has a new secret", &|| vouched_by(&b) != Vouchers::default());
+    let (genuine, forged, zone) = (vouched_by(&b), vouched_by(&c), b.id());
+    drop((a, b, c));
+    nodes.iter().rev().for_each(|node| node.close().unwrap());
+    // A member that hears of no leader listens to those whom it does not know.
+    let alone = machines[1].started();
+    alone.open();
+    let admission =
+        |vouchers| alone.admission(&Caller { zone, member, certificate: Fingerprint([3; 32]), key, vouchers });
+    wait_until("who is vouched for is listened to", &|| admission(genuine) == Admission::Member);
+    assert_eq!(admission(forged), Admission::Unknown);
+    alone.close().unwrap();
 }
