@@ -12,6 +12,7 @@ mod failure;
 mod fence;
 mod folder;
 mod limits;
+mod moderation;
 mod probe;
 mod profile;
 mod renewal;
@@ -47,6 +48,7 @@ pub use url::{Provider, StoreUrl};
 use super::transfer::StoreMemory;
 use failure::explain;
 use limits::{Limited, Urgency};
+use moderation::{BULK, Moderation};
 use unfinished::Unfinished;
 
 /// How long a store may take to answer when it is opened. It may be tried once more, so that whoever waits
@@ -94,6 +96,8 @@ struct Remote {
     is_volatile: bool,
     deletes_at_once: usize,
     counters: Arc<Counters>,
+    /// Of the threads that its requests run on.
+    moderation: Arc<Moderation>,
 }
 
 #[derive(Default)]
@@ -148,7 +152,7 @@ impl CloudStore {
 
     /// The same, under limits.
     pub fn limited(url: &StoreUrl, options: &CloudOptions, limiter: Arc<Limiter>) -> Result<CloudStore> {
-        let counters = Arc::<Counters>::default();
+        let (counters, moderation) = (Arc::<Counters>::default(), Arc::<Moderation>::default());
         let remote = |options: &CloudOptions| -> Result<Remote> {
             let clients = connect::connect(url, options, &counters.failed_tries)?;
             let limited =
@@ -162,6 +166,7 @@ impl CloudStore {
                 is_volatile: url.is_volatile(),
                 deletes_at_once: url.deletes_at_once(),
                 counters: counters.clone(),
+                moderation: moderation.clone(),
             })
         };
         let mut store = CloudStore::over_remote(remote(options)?)?;
@@ -184,7 +189,9 @@ impl CloudStore {
     }
 
     fn over_remote(remote: Remote) -> Result<CloudStore> {
+        let moderation = remote.moderation.clone();
         let runtime = tokio::runtime::Builder::new_multi_thread()
+            .on_thread_park(move || moderation.nap())
             .worker_threads(THREADS)
             .thread_name("nexus-cloud")
             .enable_all()
@@ -280,10 +287,28 @@ impl CloudStore {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
+        let prompt = self.remote.moderation.prompt();
+        self.spawn_bulk(async move {
+            let _prompt = prompt;
+            request.await
+        })
+    }
+
+    /// For a request that a millisecond more or less makes no difference to.
+    fn spawn_bulk<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T>> {
         let task = self.handle.spawn(request);
         Box::pin(async move {
             task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was cut short: {error}"))))
         })
+    }
+
+    fn fetch(&self, id: BlobId, range: Range<u64>, urgency: Urgency) -> BoxFuture<'static, Result<Bytes>> {
+        let (remote, len) = (self.remote.clone(), range.end.saturating_sub(range.start));
+        let get = async move { remote.get(id, range, urgency).await };
+        if len > BULK { self.spawn_bulk(get) } else { self.spawn(get) }
     }
 
     /// Refuses unless this volume may change what is there.
@@ -296,7 +321,7 @@ impl CloudStore {
 }
 
 /// All of an answer. A large one begins at a page in memory, so that a disk takes it as it is.
-async fn collect(answer: GetResult, wanted: u64) -> object_store::Result<Bytes> {
+async fn collect(answer: GetResult, wanted: u64, moderation: &Moderation) -> object_store::Result<Bytes> {
     use futures_util::StreamExt;
     let room = usize::try_from(wanted).unwrap_or(usize::MAX).saturating_add(PAGE);
     if room < LARGE {
@@ -307,7 +332,9 @@ async fn collect(answer: GetResult, wanted: u64) -> object_store::Result<Bytes> 
     all.resize(skip, 0);
     let mut stream = answer.into_stream();
     while let Some(chunk) = stream.next().await {
-        all.extend_from_slice(&chunk?);
+        let chunk = chunk?;
+        all.extend_from_slice(&chunk);
+        moderation.came(chunk.len() as u64, wanted.saturating_sub((all.len() - skip) as u64));
     }
     Ok(Bytes::from(all).slice(skip..))
 }
@@ -315,7 +342,7 @@ async fn collect(answer: GetResult, wanted: u64) -> object_store::Result<Bytes> 
 impl Remote {
     /// With one client, and counters of its own.
     fn plain(objects: Arc<dyn object_store::ObjectStore>, name: String, prefix: String) -> Remote {
-        let (is_light_refused, counters) = Default::default();
+        let (is_light_refused, counters, moderation) = Default::default();
         Remote {
             objects,
             light: None,
@@ -325,6 +352,7 @@ impl Remote {
             is_volatile: false,
             deletes_at_once: 1,
             counters,
+            moderation,
         }
     }
 
@@ -380,7 +408,7 @@ impl Remote {
         let mut options = GetOptions::new().with_range(Some(range.clone()));
         options.extensions.insert(urgency);
         let got = match self.objects.get_opts(&self.blob(id), options).await {
-            Ok(answer) => collect(answer, wanted).await,
+            Ok(answer) => collect(answer, wanted, &self.moderation).await,
             Err(error) => Err(error),
         };
         match got {
@@ -464,13 +492,11 @@ impl ObjectStore for CloudStore {
     }
 
     fn get<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
-        let remote = self.remote.clone();
-        self.spawn(async move { remote.get(id, range, Urgency::Demand).await })
+        self.fetch(id, range, Urgency::Demand)
     }
 
     fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
-        let remote = self.remote.clone();
-        self.spawn(async move { remote.get(id, range, Urgency::Ahead).await })
+        self.fetch(id, range, Urgency::Ahead)
     }
 
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
@@ -532,7 +558,8 @@ impl ObjectStore for CloudStore {
             return None;
         }
         let remote = Remote::plain(self.remote.objects.clone(), other.to_string(), other.prefix);
-        let remote = Remote { counters: self.remote.counters.clone(), ..remote };
+        let remote =
+            Remote { counters: self.remote.counters.clone(), moderation: self.remote.moderation.clone(), ..remote };
         Some(Arc::new(CloudStore::on(self.handle.clone(), remote)))
     }
 
