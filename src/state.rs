@@ -101,7 +101,10 @@ impl Volume {
         let stores = others.iter().map(|other| (other.store.name.as_str(), other.traffic));
         let stores = stores.chain(self.traffic().map(|traffic| (DEFAULT_STORE, traffic)));
         state.problems.extend(stores.filter(|(_, traffic)| traffic.is_taken_over).map(|(name, _)| {
-            format!("store {name} was taken over by another copy of this volume: nothing more gets there from here")
+            format!(
+                "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
+                 Unmount it; if the other is gone for good, `nexus-fuse restore` brings back the newest backup"
+            )
         }));
         state
     }

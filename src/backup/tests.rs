@@ -34,8 +34,12 @@ impl Place {
     }
 
     fn config(&self, data: &str) -> Config {
+        self.settings(data).decide(&Surroundings::default()).unwrap()
+    }
+
+    fn settings(&self, data: &str) -> Settings {
         let store = format!("file://{}", self.dir.path().join("store").display());
-        let settings = Settings {
+        Settings {
             data: Some(self.dir.path().join(data)),
             store: Some(store.parse().unwrap()),
             store_key: self.key.clone(),
@@ -44,12 +48,11 @@ impl Place {
             store_backup: Some(BackupTimes::Every(Duration::from_secs(3600))),
             memory: Some(ByteSize(64 << 20)),
             ..Settings::default()
-        };
-        settings.decide(&Surroundings::default()).unwrap()
+        }
     }
 
     fn outdated(&self, data: &str) -> Config {
-        Config { accept_outdated: true, store_backup: BackupTimes::Never, ..self.config(data) }
+        Settings { accept_outdated: true, ..self.settings(data) }.decide(&Surroundings::default()).unwrap()
     }
 
     /// As somebody does who backs up disks, and never mounts: no claim tells the two apart.
@@ -60,6 +63,15 @@ impl Place {
 
     fn open(&self, data: &str) -> Volume {
         self.try_open(&self.config(data)).unwrap()
+    }
+
+    /// The store is back once the volume is open.
+    fn open_while_away(&self, data: &str) -> Volume {
+        let (store, away) = (self.dir.path().join("store"), self.dir.path().join("away"));
+        std::fs::rename(&store, &away).unwrap();
+        let volume = self.open(data);
+        std::fs::rename(&away, &store).unwrap();
+        volume
     }
 
     fn try_open(&self, config: &Config) -> crate::Result<Volume> {
@@ -340,11 +352,9 @@ fn an_old_copy_replaces_no_object_by_a_segment_that_was_open_when_it_was_made() 
     write(&volume, "late", &[2; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
-    let (store, away) = (place.dir.path().join("store"), place.dir.path().join("away"));
-    std::fs::rename(&store, &away).unwrap();
-    let copy = place.open("copy");
-    std::fs::rename(&away, &store).unwrap();
-    flush(&copy).unwrap_err();
+    let copy = place.open_while_away("copy");
+    assert!(flush(&copy).unwrap_err().to_string().contains("--accept-outdated"));
+    assert!(copy.state().problems.iter().any(|problem| problem.contains("restore")), "{:?}", copy.state());
     lose(copy);
     place.restore("second").unwrap();
     assert_eq!(read(&place.open("second"), "late"), Some(vec![2; 10_000]));
@@ -357,20 +367,18 @@ fn an_old_copy_makes_no_backup_once_a_store_is_back_that_was_away() {
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     place.copy("first", "copy");
-    write(&volume, "late", &[2; 10_000]);
+    // No content, so that nothing but a backup is newer than the copy.
+    write(&volume, "late", &[]);
     flush(&volume).unwrap();
     lose(volume);
-    let (store, away) = (place.dir.path().join("store"), place.dir.path().join("away"));
-    std::fs::rename(&store, &away).unwrap();
-    let copy = place.open("copy");
-    std::fs::rename(&away, &store).unwrap();
+    let copy = place.open_while_away("copy");
     write(&copy, "new", &[3; 10_000]);
     let refused = flush(&copy).unwrap_err().to_string();
     assert!(refused.contains("restore"), "{refused}");
-    assert!(copy.state().problems.iter().any(|problem| problem.contains("another copy")), "{:?}", copy.state());
+    assert!(copy.state().problems.iter().any(|problem| problem.contains("restore")), "{:?}", copy.state());
     lose(copy);
     place.restore("second").unwrap();
-    assert_eq!(read(&place.open("second"), "late"), Some(vec![2; 10_000]));
+    assert_eq!(read(&place.open("second"), "late"), Some(Vec::new()));
 }
 
 #[test]
