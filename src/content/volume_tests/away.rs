@@ -11,7 +11,8 @@ use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
 use nexus_kernel::zone::{SETTLED_KEY, ZoneStats};
 use nexus_kernel::{
-    Clock, Command, ContentStore, Error, Ino, Interest, MetaRead, Name, Outcome, Result, StoreId, Timestamp, Zone,
+    BlobId, Clock, Command, ContentStore, Error, Ino, Interest, MetaRead, Name, Outcome, Result, StoreId, Timestamp,
+    Zone,
 };
 
 use super::rig::{Metadata, ROOT, Rig, eager, small};
@@ -20,6 +21,8 @@ use crate::{Reclaimer, SegmentStore, ZoneSet};
 struct Shared {
     zone: DirectZone,
     is_away: AtomicBool,
+    /// Its files claim bytes that were never its own.
+    is_forged: bool,
 }
 
 impl Zone for Shared {
@@ -58,6 +61,10 @@ impl Zone for Shared {
         true
     }
 
+    fn is_entitled(&self, _blob: BlobId, _offset: u64, _len: u64) -> bool {
+        !self.is_forged
+    }
+
     fn checkpoint(&self) -> Result<()> {
         self.zone.checkpoint()
     }
@@ -88,7 +95,7 @@ fn what_is_deleted_beside_it_gives_its_space_back() {
     let rig = Rig::new();
     let zone =
         DirectZone::open_or_format(Arc::new(MemoryMetastore::new()), rig.store.clone(), rig.clock.clone(), (0, 0));
-    let shared = Arc::new(Shared { zone: zone.unwrap(), is_away: AtomicBool::new(false) });
+    let shared = Arc::new(Shared { zone: zone.unwrap(), is_away: AtomicBool::new(false), is_forged: false });
     let zones: Vec<Arc<dyn Zone>> = vec![shared.clone(), rig.zone.clone()];
     let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(zones), rig.clock.clone(), eager()));
     let over = |zone: Arc<dyn Zone>| Rig {
@@ -117,6 +124,22 @@ fn what_is_deleted_beside_it_gives_its_space_back() {
     assert!(freed >= 100_000 && beside.blobs().is_empty(), "{freed} bytes came back");
 }
 
+#[test]
+fn nothing_is_copied_for_a_zone_that_is_not_entitled_to_it() {
+    for (is_forged, copied) in [(false, 1000), (true, 0)] {
+        let rig = Rig::new();
+        let (metastore, clock) = (Arc::new(MemoryMetastore::new()), rig.clock.clone());
+        let zone = DirectZone::open_or_format(metastore, rig.store.clone(), clock.clone(), (0, 0)).unwrap();
+        let zone: Arc<dyn Zone> = Arc::new(Shared { zone, is_away: AtomicBool::new(false), is_forged });
+        let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(vec![zone.clone()]), clock, eager()));
+        let rig = Rig { zone, reclaimer, ..rig };
+        let ino = rig.create().unwrap();
+        rig.write(ino, 0, &[7; 8000]).unwrap();
+        rig.truncate(ino, 1000).unwrap();
+        assert_eq!(rig.collect().unwrap().copied_bytes, copied);
+    }
+}
+
 /// A start of `rig`'s volume after its power went, of which another zone has `metadata`; others of its members
 /// are away.
 fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc<Shared>) {
@@ -128,7 +151,7 @@ fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc
         DirectZone::open_or_format(Arc::new(metastore.clone()), store.clone(), clock.clone(), (0, 0)).unwrap()
     };
     let Metadata::Memory(local) = &rig.metadata else { panic!("it is in memory") };
-    let shared = Arc::new(Shared { zone: open(metadata), is_away: AtomicBool::new(true) });
+    let shared = Arc::new(Shared { zone: open(metadata), is_away: AtomicBool::new(true), is_forged: false });
     let zones: [Arc<dyn Zone>; 2] = [Arc::new(open(local)), shared.clone()];
     store.attach(&zones).unwrap();
     let reclaimer = Arc::new(Reclaimer::new(store.clone(), ZoneSet::new(zones.to_vec()), clock.clone(), eager()));
