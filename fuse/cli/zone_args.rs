@@ -206,6 +206,8 @@ pub enum ZoneCommand {
     #[command(after_help = INVITE_HELP)]
     Invite(InviteArgs),
     /// Remove a member, even if it is dead
+    ///
+    /// Invitations that are not used yet become void. Most of the members that are left must answer.
     #[command(after_help = MEMBER_HELP)]
     RemoveMember(MemberArgs),
     /// Make another member the leader; run it on the leader
@@ -245,6 +247,8 @@ pub enum ZoneCommand {
     #[command(after_help = AUDIT_HELP)]
     Audit(MountOnly),
     /// Leave a zone; the others go on without this node
+    ///
+    /// Most of the members that are left must answer, and all that this node keeps copies for.
     #[command(after_help = NAMED_HELP)]
     Leave(Named),
     /// Print a checksum of a zone's state

@@ -493,7 +493,7 @@ impl ZoneNode {
     pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
         parting::leaves_files(joined, member)?;
         joined.block_on(parting::leaves_majority(joined, member))?;
-        steward::ask_to_remove(joined, member, steward::Parting::Removed)
+        steward::remove(joined, member)
     }
 
     /// Leaves a zone: the others go on without this node, which forgets all of it.

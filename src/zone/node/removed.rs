@@ -42,8 +42,9 @@ impl JoinedZone {
         self.removed.load(Ordering::Acquire)
     }
 
-    /// Whether this member takes the word of a certificate and its vouchers for one that its state does not know. It may have been away while that was
-    /// taken in, and there may be nobody else left to hear it from; each leader is elected by who has its log.
+    /// Whether this member takes the word of a certificate and its vouchers for one that its state does not know. It
+    /// may have been away while that was taken in, and there may be nobody else left to hear it from; each leader is
+    /// elected by who has its log.
     pub(super) fn listens_to_unknown(&self, id: MemberId) -> bool {
         let status = self.zone().group().status();
         let is_alone = status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= ALONE);

@@ -209,6 +209,14 @@ pub(super) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
     Ok(records(joined, INVITES)?.into_iter().map(void).collect())
 }
 
+/// Has a member removed on somebody's word. The leader voids invitations for voters alone: it also removes who was cut
+/// off while joining, and comes again with one.
+pub fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
+    let votes = joined.zone().group().status().membership.voters.iter().any(|voters| voters.contains(&id));
+    ask_to_remove(joined, id, Parting::Removed)?;
+    if votes { Ok(()) } else { joined.block_on(propose_all(joined, invitations_void(joined)?)) }
+}
+
 /// Whether a member is being removed by another.
 pub(super) fn is_revoked(joined: &JoinedZone, id: MemberId) -> Result<bool> {
     let mark = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(&format!("{LEAVING}{id}")))?;

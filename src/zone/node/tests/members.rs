@@ -38,6 +38,21 @@ fn who_is_reached_by_nobody_does_not_join_and_holds_up_nobody() {
 }
 
 #[test]
+fn invitations_are_void_also_if_who_is_removed_had_no_vote() {
+    let machines = [1, 2, 3].map(Machine::new);
+    let nodes = [machines[0].started(), machines[1].node(), machines[2].started()];
+    nodes[1].listen("127.0.0.1:0".parse().unwrap(), vec!["127.0.0.1:1".into()]).unwrap();
+    let a = nodes[0].found("project", ROOT).unwrap();
+    let [first, spare] = [(); 2].map(|()| nodes[0].invite(&a, TTL).unwrap());
+    assert!(nodes[1].join(&first).is_err());
+    let learner = a.zone().group().status().membership.members.into_keys().find(|id| *id != a.member()).unwrap();
+    nodes[0].remove_member(&a, learner).unwrap();
+    let refused = nodes[2].join(&spare).err().unwrap().to_string();
+    assert!(refused.contains("taken back"), "{refused}");
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
 fn a_member_is_found_at_its_new_address() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let mut nodes: Vec<_> = machines.iter().map(Machine::started).collect();
