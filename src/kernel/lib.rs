@@ -32,6 +32,7 @@ pub mod readers;
 pub mod record_store;
 pub mod router;
 pub mod scan;
+pub mod text;
 pub mod zone;
 
 pub use block_on::block_on;

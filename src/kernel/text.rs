@@ -1,0 +1,58 @@
+//! Prints user-supplied text (file names, object keys, server replies) safely on one line.
+
+use std::ffi::OsStr;
+use std::fmt::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+
+/// Displays text with control characters, bidirectional overrides and invalid UTF-8 escaped, so that it
+/// cannot forge a line or drive a terminal. Backslashes are left alone, so escaping twice changes nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct Printable<'a>(pub &'a [u8]);
+
+/// Wraps a string, path or file name for display. See [`Printable`].
+pub fn printable<T: AsRef<OsStr> + ?Sized>(text: &T) -> Printable<'_> {
+    Printable(text.as_ref().as_bytes())
+}
+
+impl fmt::Display for Printable<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut escaped = String::with_capacity(self.0.len());
+        for chunk in self.0.utf8_chunks() {
+            for c in chunk.valid().chars() {
+                match c {
+                    '\n' => escaped.push_str("\\n"),
+                    '\r' => escaped.push_str("\\r"),
+                    '\t' => escaped.push_str("\\t"),
+                    c if c.is_ascii_control() => write!(escaped, "\\x{:02x}", u32::from(c))?,
+                    c if c.is_control() || changes_layout(c) => write!(escaped, "\\u{{{:x}}}", u32::from(c))?,
+                    c => escaped.push(c),
+                }
+            }
+            chunk.invalid().iter().try_for_each(|byte| write!(escaped, "\\x{byte:02x}"))?;
+        }
+        f.pad(&escaped)
+    }
+}
+
+/// Unicode's line and paragraph separators and its bidirectional embeddings, overrides and isolates.
+fn changes_layout(c: char) -> bool {
+    matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordinary_text_is_unchanged() {
+        assert_eq!(printable("Fotos März/a\\b 日本.txt").to_string(), "Fotos März/a\\b 日本.txt");
+        assert_eq!(format!("{:<4}|", printable("ab")), "ab  |");
+    }
+
+    #[test]
+    fn control_characters_and_invalid_utf8_are_escaped() {
+        assert_eq!(printable("a\nb\r\t\x1b[2J\x7f").to_string(), r"a\nb\r\t\x1b[2J\x7f");
+        assert_eq!(printable("\u{9b}\u{202e}\u{2028}").to_string(), r"\u{9b}\u{202e}\u{2028}");
+        assert_eq!(Printable(b"caf\xe9").to_string(), r"caf\xe9");
+    }
+}
