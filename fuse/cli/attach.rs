@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::args::AttachArgs;
+use super::attach_args::AttachArgs;
 use super::find;
 use crate::attach::{Spec, SpecLimits};
 use crate::control::{ControlError, Reply, Request, StoreLimitsText};

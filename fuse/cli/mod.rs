@@ -3,6 +3,7 @@
 
 mod args;
 mod attach;
+mod attach_args;
 mod cache;
 mod examples;
 mod find;
@@ -13,6 +14,7 @@ mod gc;
 mod helper;
 mod metrics;
 mod mount;
+mod mount_args;
 mod pages;
 mod place;
 mod progress;
@@ -20,6 +22,7 @@ mod restore;
 mod scrub;
 mod status;
 mod store;
+mod store_args;
 mod umount;
 mod zone;
 mod zone_args;
@@ -32,10 +35,11 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::mount::Unmount;
-use args::{Cli, Command, StoreCommand};
+use args::{Cli, Command};
 use helper::{MountCall, UmountCall};
+use store_args::StoreCommand;
 
-pub use args::MountArgs;
+pub use mount_args::MountArgs;
 
 /// Exit status of a mount that failed, as mount(8) documents it.
 const MOUNT_FAILED: u8 = 32;

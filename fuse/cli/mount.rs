@@ -8,9 +8,9 @@ use nexus::config::{ByteSize, DEFAULT_VOLUME, Surroundings};
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 
-use super::args::MountArgs;
 use super::find;
 use super::helper::MountCall;
+use super::mount_args::MountArgs;
 use crate::control::{Reply, Request};
 use crate::daemon::{self, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
@@ -51,7 +51,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if parsed.remount {
         return remount(&call.target, &options);
     }
-    let volume = super::args::VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
+    let volume = super::mount_args::VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
     let args = MountArgs {
         target: call.target.clone(),
         volume,

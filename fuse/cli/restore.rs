@@ -2,7 +2,7 @@
 
 use nexus::Config;
 
-use super::args::RestoreArgs;
+use super::mount_args::RestoreArgs;
 use crate::daemon::logger::rfc3339;
 
 /// Files that are named one by one, at the most.

@@ -10,8 +10,8 @@ use nexus::coding::{Coding, compression_name};
 use nexus::config::{ByteSize, CloudPlace};
 use nexus::stores::{DEFAULT_STORE, fsync_name};
 
-use super::args::{LimitArgs, StoreAddArgs, StoreRmArgs, StoreSetArgs, StoreTestArgs};
 use super::find;
+use super::store_args::{LimitArgs, StoreAddArgs, StoreRmArgs, StoreSetArgs, StoreTestArgs};
 use crate::attach::SpecLimits;
 use crate::control::{ControlError, Reply, Request, StoreLimitsText, StorePlace, StoreStatus};
 

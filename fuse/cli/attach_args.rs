@@ -1,0 +1,36 @@
+//! Arguments of `attach` and `detach`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::store_args::{LimitArgs, StoreTestArgs};
+
+/// Arguments of `attach`.
+#[derive(Args, Debug, Clone)]
+pub struct AttachArgs {
+    /// Where it is.
+    #[command(flatten)]
+    pub place: StoreTestArgs,
+    /// An empty directory of a mounted volume
+    pub target: PathBuf,
+    /// See changes made elsewhere within this many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    pub refresh: u64,
+    /// Refuse changes
+    #[arg(long)]
+    pub read_only: bool,
+    /// What the bucket may be asked for.
+    #[command(flatten)]
+    pub limits: LimitArgs,
+}
+
+/// Arguments of `detach`.
+#[derive(Args, Debug, Clone)]
+pub struct DetachArgs {
+    /// Where the bucket is attached
+    pub target: PathBuf,
+    /// Give up changes that the bucket has not taken yet
+    #[arg(long)]
+    pub discard: bool,
+}
