@@ -14,7 +14,7 @@ use crate::zone::Zone;
 const STEP_EXTENTS: usize = 2048;
 /// Extents that a seek looks at in one state.
 const SEEK_EXTENTS: usize = 1024;
-/// Collapse and insert work in these units.
+/// Collapse, insert and seek work in these units.
 const UNIT_BYTES: u64 = 4096;
 
 impl NexusFs {
@@ -57,34 +57,38 @@ impl NexusFs {
         Ok(())
     }
 
-    /// Next data or hole at or after `offset`; reserved zeros count as a hole.
+    /// Finds the next data or hole at or after `offset`. As on local file systems, a block that holds any data
+    /// counts as data in full; programs that use O_DIRECT rely on that. Reserved zeros count as a hole.
     pub fn seek(&self, node: NodeId, offset: u64, what: Seek) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         let size = regular_inode(&*zone, ino)?.size;
-        let mut at = offset;
-        while at < size {
+        if offset >= size {
+            return Err(Error::NoSuchOffset);
+        }
+        let block_start = |at: u64| at - at % UNIT_BYTES;
+        let mut scanned = block_start(offset);
+        // The first block in which no data has been found so far.
+        let mut hole = scanned;
+        while scanned < size && (what == Seek::Data || scanned < hole + UNIT_BYTES) {
             let mut seen = None;
             zone.read_written(&mut |state| {
-                seen = Some(plan(state, ino, at, size, SEEK_EXTENTS)?);
+                seen = Some(plan(state, ino, scanned, size, SEEK_EXTENTS)?);
                 Ok(())
             })?;
             let plan = seen.ok_or(Error::Stale)?;
             // What is lost counts as data, so that nobody takes it for zeros.
-            for (run_offset, extent) in plan.runs.iter().filter(|(_, extent)| extent.blob != BlobId::NONE) {
+            for (start, extent) in plan.runs.iter().filter(|(_, extent)| extent.blob != BlobId::NONE) {
                 match what {
-                    Seek::Data => return Ok((*run_offset).max(offset)),
-                    Seek::Hole if *run_offset > at => return Ok(at),
-                    Seek::Hole => at = run_offset + extent.len,
+                    Seek::Data => return Ok(block_start(*start).max(offset)),
+                    Seek::Hole if block_start(*start) > hole => return Ok(hole.max(offset)),
+                    Seek::Hole => hole = (start + extent.len).next_multiple_of(UNIT_BYTES),
                 }
             }
-            if what == Seek::Hole && at < plan.until {
-                return Ok(at);
-            }
-            at = plan.until;
+            scanned = plan.until;
         }
         match what {
-            Seek::Hole if offset < size => Ok(size),
-            Seek::Hole | Seek::Data => Err(Error::NoSuchOffset),
+            Seek::Hole => Ok(hole.clamp(offset, size)),
+            Seek::Data => Err(Error::NoSuchOffset),
         }
     }
 

@@ -48,6 +48,8 @@ impl Attr {
     pub fn blocks(&self) -> u64 {
         let bytes = match self.inode.kind {
             FileKind::Directory | FileKind::Mount => self.size(),
+            // `tar --sparse` stores a file without blocks as one hole, unread, but it may have dirty mapped pages.
+            FileKind::Regular => self.inode.allocated.max(self.inode.size.min(1)),
             _ => self.inode.allocated,
         };
         bytes.div_ceil(Self::BLOCK_BYTES) * (Self::BLOCK_BYTES / 512)

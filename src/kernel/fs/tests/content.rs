@@ -66,18 +66,29 @@ fn sparse_files_are_zeros_in_between() {
     assert_eq!(rig.read(file, far - 2, 10), b"\0\0end");
     assert_eq!(rig.fs.getattr(file).unwrap().inode.allocated, 8);
     let seek = |offset, what| rig.fs.seek(file, offset, what);
-    assert_eq!(seek(0, Seek::Data), Ok(100));
+    assert_eq!(seek(0, Seek::Data), Ok(0));
     assert_eq!(seek(102, Seek::Data), Ok(102));
-    assert_eq!(seek(105, Seek::Data), Ok(far));
-    assert_eq!(seek(0, Seek::Hole), Ok(0));
-    assert_eq!(seek(100, Seek::Hole), Ok(105));
+    assert_eq!(seek(105, Seek::Data), Ok(105));
+    assert_eq!(seek(PAGE, Seek::Data), Ok(far));
+    assert_eq!(seek(0, Seek::Hole), Ok(PAGE));
+    assert_eq!(seek(100, Seek::Hole), Ok(PAGE));
+    assert_eq!(seek(PAGE + 7, Seek::Hole), Ok(PAGE + 7));
     assert_eq!(seek(far, Seek::Hole), Ok(far + 3), "the end is a hole");
     assert_eq!(seek(far + 3, Seek::Hole), Err(Error::NoSuchOffset));
     assert_eq!(seek(far + 3, Seek::Data), Err(Error::NoSuchOffset));
-    let set = AttrChange { size: Some(far + 100), ..AttrChange::default() };
+    let set = AttrChange { size: Some(far + PAGE + 100), ..AttrChange::default() };
     rig.fs.setattr(&USER, file, &set).unwrap();
-    assert_eq!(seek(far + 3, Seek::Data), Err(Error::NoSuchOffset));
-    assert_eq!(seek(far + 50, Seek::Hole), Ok(far + 50));
+    assert_eq!(seek(far + PAGE, Seek::Data), Err(Error::NoSuchOffset));
+    assert_eq!(seek(far + 50, Seek::Hole), Ok(far + PAGE));
+}
+
+#[test]
+fn a_file_that_is_not_empty_reports_at_least_one_block() {
+    let rig = Rig::plain();
+    let file = rig.file(ROOT, "f");
+    assert_eq!(rig.fs.getattr(file).unwrap().blocks(), 0);
+    let grow = AttrChange { size: Some(1 << 30), ..AttrChange::default() };
+    assert_eq!(rig.fs.setattr(&USER, file, &grow).unwrap().blocks(), 8);
 }
 
 #[test]
@@ -365,25 +376,15 @@ fn random_content_calls_match_a_byte_array() {
     }
 }
 
-/// What seek tells agrees with the bytes: patterns are never zero, so zeros may be a hole,
-/// and anything else is data.
+/// Seek agrees with the bytes. Patterns are never zero, so a block is data exactly if it has a byte that is not.
 fn check_seek(rig: &Rig, file: NodeId, model: &[u8], at: u64) {
-    let rest = model.get(at as usize..).unwrap_or(&[]);
-    match rig.fs.seek(file, at, Seek::Data) {
-        Ok(data) => {
-            assert!(rest[..(data - at) as usize].iter().all(|byte| *byte == 0), "data was passed over");
-            assert!(data < model.len() as u64 && model[data as usize] != 0, "no data where it says");
-        }
-        Err(error) => {
-            assert_eq!(error, Error::NoSuchOffset);
-            assert!(rest.iter().all(|byte| *byte == 0), "data was not found");
-        }
-    }
-    match rig.fs.seek(file, at, Seek::Hole) {
-        Ok(hole) => {
-            assert!(rest[..(hole - at) as usize].iter().all(|byte| *byte != 0), "a hole was passed over");
-            assert!(hole == model.len() as u64 || model[hole as usize] == 0, "no hole where it says");
-        }
-        Err(error) => assert!(error == Error::NoSuchOffset && rest.is_empty()),
-    }
+    let size = model.len() as u64;
+    let next = |wanted: bool| {
+        let blocks = (0..).zip(model.chunks(PAGE as usize)).skip((at / PAGE) as usize);
+        let mut found = blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0) == wanted);
+        found.next().map(|(index, _)| at.max(index * PAGE))
+    };
+    let within = |found: Option<u64>| found.filter(|_| at < size).ok_or(Error::NoSuchOffset);
+    assert_eq!(rig.fs.seek(file, at, Seek::Data), within(next(true)), "data from {at}");
+    assert_eq!(rig.fs.seek(file, at, Seek::Hole), within(next(false).or(Some(size))), "hole from {at}");
 }
