@@ -14,7 +14,7 @@ use crate::tool::wait_until;
 /// What holds a daemon at the version before locks.
 const HELD: (&str, &str) = ("NEXUS_COMMAND_VERSION", "5");
 /// The newest version.
-const NEWEST: u8 = 10;
+const NEWEST: u8 = 11;
 
 fn lock(node: &Node) -> Result<(), rustix::io::Errno> {
     let file = File::open(node.path("before")).map_err(|_| rustix::io::Errno::NOENT)?;

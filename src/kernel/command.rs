@@ -12,13 +12,13 @@ use smallvec::SmallVec;
 use crate::clock::Timestamp;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{FileLock, Inode, InodeFlags, LockChange, LockSession, Piece, Placement, mode};
+use crate::model::{FileLock, Inode, InodeFlags, LockChange, LockSession, Piece, Placement, Protection, mode};
 
 /// Newest version of commands that this build knows. A command is written under the oldest
-/// version that has it, so that older builds read on as long as they can. No command came with the last three: who knows
+/// version that has it, so that older builds read on as long as they can. No command came with 8 to 10: who knows
 /// 8 knows that a zone may have witnesses, who knows 9 keeps pledges (`nexus-zone`, `raft/pledges.rs`), and who knows 10
 /// leaves a zone to a member that has it to itself (`raft/delegation`).
-pub const COMMAND_VERSION: u8 = 10;
+pub const COMMAND_VERSION: u8 = 11;
 /// Holds a process at an older version, for tests; only in builds with debug assertions.
 const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
 
@@ -97,13 +97,14 @@ pub struct AttrChange {
 }
 
 impl AttrChange {
-    /// Whether it leaves all of an inode as it is but `ctime`.
+    /// Whether it certainly succeeds, and leaves all of an inode as it is but `ctime`.
     pub fn spares(&self, inode: &Inode) -> bool {
         let kills = self.kill_privileges || ((self.uid.is_some() || self.gid.is_some()) && !inode.is_dir());
         let has_privileges =
             inode.mode & (mode::S_ISUID | mode::S_ISGID) != 0 || inode.flags.has(InodeFlags::CAPABILITY);
         let keeps_mode = self.mode.is_none_or(|bits| bits == inode.mode && !inode.flags.has(InodeFlags::ACL_ACCESS));
         self.size.is_none()
+            && !inode.protection().is_set()
             && keeps_mode
             && !(kills && has_privileges)
             && self.uid.is_none_or(|uid| uid == inode.uid)
@@ -257,6 +258,8 @@ pub enum Command {
     Fenced { session: LockSession, command: Box<Command> },
     /// As `Write`, several one after the other, each at its offset. Since version 7.
     WriteMany { ino: Ino, writes: Vec<FileRange>, store: StoreId, kill_privileges: bool, now: Timestamp },
+    /// Sets the immutable and append-only attributes of a file or directory. Since version 11.
+    SetProtection { ino: Ino, protection: Protection, now: Timestamp },
 }
 
 /// Content of a file from an offset on, as [`Command::WriteMany`] carries it.
@@ -310,6 +313,7 @@ impl Command {
             Command::SetLock { .. } | Command::EndLocks { .. } => 6,
             Command::Fenced { command, .. } => command.version().max(6),
             Command::WriteMany { .. } => 7,
+            Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
             _ => 1,
         }
     }
@@ -344,6 +348,7 @@ impl Command {
             | Command::RemoveXattr { .. } => true,
             Command::SetSys { value, .. } => value.is_none(),
             Command::SetAttr { change, .. } => change.size.is_some(),
+            Command::SetProtection { protection, .. } => !protection.is_set(),
             Command::Range { op, .. } => matches!(op, RangeOp::PunchHole | RangeOp::Collapse),
             Command::Format { .. }
             | Command::Create { .. }
@@ -412,6 +417,7 @@ impl Command {
             | Command::SetXattr { ino, .. }
             | Command::RemoveXattr { ino, .. }
             | Command::Place { ino, .. }
+            | Command::SetProtection { ino, .. }
             | Command::SetLock { ino, .. } => SmallVec::from_slice(&[*ino]),
             Command::Fenced { command, .. } => command.inodes(),
             Command::Reap { inos, .. } => SmallVec::from_slice(inos),

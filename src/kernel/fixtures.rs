@@ -315,6 +315,15 @@ fn commands_of_version_6_decode_to_the_same() {
 }
 
 #[test]
+fn commands_of_version_11_decode_to_the_same() {
+    let golden = include_str!("fixtures/commands-v11.hex").trim_end();
+    let protection = model::Protection { immutable: true, append_only: false };
+    let command = Command::SetProtection { ino: Ino(2), protection, now: NOW };
+    assert_eq!(hex(&command.encode().unwrap()), golden);
+    assert_eq!(Command::decode(&unhex(golden)).unwrap(), command);
+}
+
+#[test]
 fn records_of_version_1_are_written_the_same() {
     let written: String = records().iter().map(|(what, bytes)| format!("{what} {}\n", hex(bytes))).collect();
     assert_eq!(include_str!("fixtures/records-v1.hex"), written, "as written now:\n{written}\n");

@@ -111,6 +111,10 @@ impl NexusFs {
         if data.is_empty() {
             return Ok(0);
         }
+        // The state machine checks this too, but in a zone it sees the write only after it has returned.
+        if !inode.allows_write_at(offset) {
+            return Err(Error::NotPermitted);
+        }
         let room = MAX_FILE_BYTES.saturating_sub(offset);
         if room == 0 {
             return Err(Error::FileTooLarge);

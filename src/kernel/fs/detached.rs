@@ -6,7 +6,7 @@ use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::{Ino, NodeId, ZoneIndex};
 use crate::machine::DETACHED_PREFIX;
-use crate::model::FileKind;
+use crate::model::{FileKind, Protection};
 use crate::scan::detached;
 use crate::zone::Zone;
 
@@ -64,7 +64,9 @@ impl NexusFs {
             let dir = *dir;
             let page = entries(zone, dir, 0, PAGE)?;
             let mut below = None;
+            unprotect(zone, dir)?;
             for (_, dentry) in &page {
+                unprotect(zone, dentry.ino)?;
                 let name = SmallBytes::from_slice(&dentry.name);
                 match dentry.kind {
                     FileKind::Directory => {
@@ -120,5 +122,17 @@ impl NexusFs {
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+}
+
+/// Clears the protection of an inode that is about to be removed. Its copy in the new zone keeps it.
+fn unprotect(zone: &dyn Zone, ino: Ino) -> Result<()> {
+    if !zone.inode(ino)?.is_some_and(|inode| inode.protection().is_set()) {
+        return Ok(());
+    }
+    match zone.propose(&Command::SetProtection { ino, protection: Protection::default(), now: zone.now() }) {
+        // Stale: another member has removed it already.
+        Ok(_) | Err(Error::Stale) => Ok(()),
+        Err(error) => Err(error),
     }
 }

@@ -17,6 +17,7 @@ mod namespace;
 mod open;
 mod options;
 mod placement;
+mod protection;
 mod ranges;
 mod reaper;
 mod releases;

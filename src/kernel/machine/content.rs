@@ -64,6 +64,9 @@ impl Txn<'_> {
         now: Timestamp,
     ) -> Result<Outcome> {
         let mut inode = self.regular(ino)?;
+        if !inode.allows_write_at(offset) {
+            return Err(Error::NotPermitted);
+        }
         let len = pieces.iter().try_fold(0u64, |sum, piece| sum.checked_add(piece.len)).ok_or(Error::FileTooLarge)?;
         let end = end_of(offset, len)?;
         if pieces.iter().any(|piece| piece.len == 0 || !piece.blob.is_some()) {

@@ -9,6 +9,7 @@ mod lock_tests;
 mod locks;
 mod mounts;
 mod namespace;
+mod protection;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -27,6 +28,8 @@ pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;
 pub use locks::{lock_sessions, locks_ended, locks_of};
 pub use mounts::{DETACHED_PREFIX, FILLING_KEY, MOUNT_PREFIX, PAUSED_KEY};
+pub(crate) use protection::PROTECTION_VERSION;
+pub use protection::required_version;
 use txn::Txn;
 pub use txn::{find_dentry, find_dentry_in};
 

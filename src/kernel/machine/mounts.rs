@@ -64,7 +64,10 @@ impl Txn<'_> {
             match (table, <[u8; 8]>::try_from(key.as_slice())) {
                 // Told as inodes, too: a cache may have others at these numbers.
                 (Table::Inode, Ok(ino)) => {
-                    let inode = model::decode("inode", value).map_err(|_| Error::Invalid)?;
+                    let inode: model::Inode = model::decode("inode", value).map_err(|_| Error::Invalid)?;
+                    if inode.protection().is_set() {
+                        self.require_version(super::PROTECTION_VERSION)?;
+                    }
                     self.put_inode(Ino(u64::from_be_bytes(ino)), Some(inode));
                 }
                 (Table::Inode, Err(_)) => return Err(Error::Invalid),

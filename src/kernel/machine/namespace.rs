@@ -6,6 +6,7 @@ use crate::clock::Timestamp;
 use crate::command::{Command, NewKind, Outcome, Removed, RenameMode};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
+use crate::machine::protection::unprotected;
 use crate::machine::txn::Txn;
 use crate::metastore::{MetaRead, Table};
 use crate::model::{
@@ -281,6 +282,9 @@ impl Txn<'_> {
         if source.dentry.kind == FileKind::Mount || target.as_ref().is_some_and(|t| t.dentry.kind == FileKind::Mount) {
             return Err(Error::Busy);
         }
+        if target.is_some() && *mode != RenameMode::NoReplace {
+            unprotected(&new_dir)?;
+        }
         if source.dentry.kind == FileKind::Directory {
             self.check_not_below(source.dentry.ino, new_parent)?;
         }
@@ -385,6 +389,7 @@ impl Txn<'_> {
     /// What a move changes in the inode itself.
     fn moved(&mut self, ino: Ino, new_parent: Ino, now: Timestamp) -> Result<Inode> {
         let mut inode = self.inode(ino)?;
+        unprotected(&inode)?;
         inode.ctime = now;
         if inode.is_dir() {
             inode.parent = new_parent;
@@ -452,6 +457,7 @@ impl Txn<'_> {
     /// Takes one name from an inode; at the last one frees it or leaves it to be reaped.
     fn drop_name(&mut self, ino: Ino, keep: bool, now: Timestamp) -> Result<Removed> {
         let mut inode = self.inode(ino)?;
+        unprotected(&inode)?;
         inode.nlink = if inode.is_dir() { 0 } else { inode.nlink.saturating_sub(1) };
         inode.ctime = now;
         self.put_inode(ino, Some(inode));

@@ -46,6 +46,7 @@ impl<'a> Txn<'a> {
 
     /// Runs the command; what an error leaves behind must be thrown away.
     pub(super) fn run(&mut self, command: &Command) -> Result<Outcome> {
+        self.check_protection(command)?;
         match command {
             Command::Format { id, hash_seed, mode, uid, gid, now } => {
                 let info = ZoneInfo { id: *id, hash_seed: *hash_seed, created: *now };
@@ -85,6 +86,7 @@ impl<'a> Txn<'a> {
                 self.create_unnamed(*parent, *ino, (*mode, *umask), (*uid, *gid), *now)
             }
             Command::Place { ino, placement, now } => self.place(*ino, *placement, *now),
+            Command::SetProtection { ino, protection, now } => self.set_protection(*ino, *protection, *now),
             Command::ReserveInos { count } => self.reserve_inos(*count),
             Command::CompareSys { key, expect, value } => self.compare_sys(key, expect.as_deref(), value.as_deref()),
             Command::Import { pairs, done } => self.import(pairs, *done),

@@ -57,7 +57,8 @@ impl FileKind {
     }
 }
 
-/// Facts that spare a look-up in another table.
+/// Facts that spare a look-up in another table. Further bits hold the inode's
+/// [`Protection`](super::Protection) and [`Placement`](super::Placement).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct InodeFlags(pub u32);
 

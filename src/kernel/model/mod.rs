@@ -10,6 +10,7 @@ pub mod keys;
 mod lock;
 mod mount;
 mod placement;
+mod protection;
 mod receipt;
 mod usage;
 
@@ -22,5 +23,6 @@ pub use inode::{FileKind, Inode, InodeFlags, MAX_FILE_BYTES, MAX_LINKS, mode};
 pub use lock::{FileLock, FileLocks, LAST_BYTE, LockChange, LockOwner, LockSession, LockWait};
 pub use mount::MountTarget;
 pub use placement::{FsyncLevel, Placement};
+pub use protection::Protection;
 pub use receipt::Receipt;
 pub use usage::{Usage, ZoneInfo};

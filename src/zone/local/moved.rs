@@ -46,6 +46,7 @@ impl Moved {
         let passes = match command {
             // What is left here is cleared away by these, once it has moved.
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::UnmountZone { .. } => !has_waited,
+            Command::SetProtection { protection, .. } => !protection.is_set() && !has_waited,
             Command::Reap { .. } | Command::SetAtime { .. } => true,
             command => command.is_upkeep(),
         };

@@ -431,7 +431,12 @@ impl ZoneNode {
         if request.member.witness && zone.replica().commands() < WITNESS_VERSION {
             return Err(denied("members of the zone do not know witnesses yet: upgrade them first"));
         }
-        let used = zone.replica().commands().min(known_version());
+        let mut used = zone.replica().commands().min(known_version());
+        let lower_to_required = zone.read(&mut |state| {
+            used = used.min(nexus_kernel::machine::required_version(state)?);
+            Ok(())
+        });
+        lower_to_required.map_err(failed)?;
         if request.commands < used {
             return Err(denied(&format!(
                 "the zone uses commands of version {used}, and that node's build knows no newer than {}: it must be \

@@ -8,6 +8,7 @@ mod mounts;
 mod names;
 mod orphans;
 mod path;
+mod protection;
 mod threads;
 mod truncation;
 mod xattrs;

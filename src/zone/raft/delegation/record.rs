@@ -282,6 +282,7 @@ pub fn is_draftable(command: &Command) -> bool {
         | Command::UnmountZone { .. }
         | Command::Pause { .. }
         | Command::MountFilled { .. }
+        | Command::SetProtection { .. }
         | Command::SetLock { .. }
         | Command::EndLocks { .. }
         | Command::Fenced { .. } => false,

@@ -1,0 +1,30 @@
+//! Calls that set the immutable and append-only attributes, or exist because of them.
+
+use super::{Attr, NexusFs, answered, live};
+use crate::command::{AttrChange, Command, Interest};
+use crate::error::Result;
+use crate::ids::NodeId;
+use crate::model::Protection;
+
+impl NexusFs {
+    /// Sets the restrictions of a regular file or directory. The caller has checked the privilege to do so. Fails with
+    /// [`Error::NotSupported`](crate::Error::NotSupported) in a zone that has members of an older build.
+    pub fn set_protection(&self, node: NodeId, protection: Protection) -> Result<()> {
+        self.writable()?;
+        let (zone, ino) = self.router.resolve(node)?;
+        zone.be_current(Interest::Inode(ino))?;
+        if live(&*zone, ino)?.protection() == protection {
+            return Ok(());
+        }
+        zone.propose(&Command::SetProtection { ino, protection, now: zone.now() }).map(drop)
+    }
+
+    /// Sets atime and mtime to the current time: the only change of times that an append-only inode allows.
+    pub fn set_times_to_now(&self, node: NodeId) -> Result<Attr> {
+        self.writable()?;
+        let (zone, ino) = self.router.resolve(node)?;
+        let now = zone.now();
+        let change = AttrChange { atime: Some(now), mtime: Some(now), ..AttrChange::default() };
+        answered(node.zone(), &zone.propose(&Command::SetAttr { ino, change, now })?)
+    }
+}
