@@ -5,6 +5,8 @@ mod args;
 mod attach;
 mod attach_args;
 mod cache;
+#[cfg(test)]
+mod compat_tests;
 mod examples;
 mod find;
 mod flush;

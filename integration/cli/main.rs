@@ -9,6 +9,8 @@
     reason = "a test fails by panicking"
 )]
 
+#[path = "../compat/mod.rs"]
+mod compat;
 mod helpers;
 mod life;
 mod ordinary_user;

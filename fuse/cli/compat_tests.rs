@@ -1,0 +1,92 @@
+//! Every command line, mount option and setting of release de83ad5 is still accepted.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use clap::error::ErrorKind;
+use nexus::Settings;
+
+use super::args::{Cli, Command};
+use super::helper::{MountCall, UmountCall};
+use crate::control::{BackupStatus, MountStatus};
+use crate::mount::MountOptions;
+
+macro_rules! recorded {
+    ($name:literal) => {
+        include_str!(concat!("../../integration/compat/de83ad5/", $name))
+    };
+}
+
+fn words(line: &str) -> impl Iterator<Item = OsString> {
+    line.split(' ').map(OsString::from)
+}
+
+fn parse(line: &str) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(words("nexus-fuse").chain(words(line)))
+}
+
+#[test]
+fn every_command_and_flag_is_accepted() {
+    let refused: Vec<_> = recorded!("commands.txt")
+        .lines()
+        .filter_map(|line| parse(line).err().map(|error| format!("{line}: {error}")))
+        .collect();
+    assert!(refused.is_empty(), "{}", refused.join("\n"));
+    for line in ["help", "help zone status", "-h", "mount --help"] {
+        assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::DisplayHelp, "{line}");
+    }
+    for line in ["-V", "--version", "mount --version"] {
+        assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::DisplayVersion, "{line}");
+    }
+}
+
+#[test]
+fn every_flag_of_the_mount_helpers_is_accepted() {
+    let call = MountCall::parse(words("name /mnt/v -sfnvr -o noatime -t fuse.nexus -N /proc/1/ns/mnt")).unwrap();
+    assert_eq!((call.sloppy, call.fake, call.verbose, &*call.options), (true, true, true, "noatime,ro"));
+    let call = UmountCall::parse(words("/mnt/v -flnrv -t fuse.nexus -N /proc/1/ns/mnt")).unwrap();
+    assert!(call.lazy && call.read_only);
+}
+
+#[test]
+fn every_mount_option_is_accepted() {
+    for option in recorded!("mount-options.txt").split_whitespace() {
+        assert_eq!(MountOptions::parse(option).err(), None, "{option}");
+    }
+}
+
+#[test]
+fn every_variable_and_configuration_key_means_the_same_as_its_flag() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for line in recorded!("settings.txt").lines() {
+        let [variable, key, flag, value] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        let Command::Mount(args) = parse(&format!("mount /mnt/v {flag} {value}")).unwrap().command else {
+            panic!("{line}")
+        };
+        let expected = args.settings().unwrap();
+        assert_ne!(expected, Settings::default(), "{flag}");
+        let environment = Settings::from_environment(|name| (name == variable).then(|| value.into()));
+        assert_eq!(environment.unwrap(), expected, "{variable}");
+        std::fs::write(file.path(), format!("{key} = \"{value}\"\n")).unwrap();
+        assert_eq!(Settings::from_file(file.path()).unwrap(), expected, "{key}");
+    }
+}
+
+/// The other keys are checked on a real mount, in `integration/compat`.
+#[test]
+fn json_keys_that_appear_only_in_rare_states_are_kept() {
+    let backup: BackupStatus = serde_json::from_str(r#"{"late_store":"archive"}"#).unwrap();
+    assert_eq!(serde_json::to_value(backup).unwrap()["late_store"], "archive");
+    let mount =
+        r#"{"target":"/m","source":"v","options":"","read_only":false,"transport":"device","transport_note":"off"}"#;
+    let mount: MountStatus = serde_json::from_str(mount).unwrap();
+    assert_eq!(serde_json::to_value(mount).unwrap()["transport_note"], "off");
+}
+
+#[test]
+fn every_rpc_is_still_declared() {
+    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../proto/zone_transport.proto")];
+    for rpc in recorded!("rpcs.txt").lines() {
+        assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
+    }
+}

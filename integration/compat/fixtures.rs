@@ -1,0 +1,84 @@
+//! Data directories that the release wrote open with every byte and attribute, pass `fsck --deep`, and take changes.
+
+use super::DIRECTORY;
+use crate::sandbox::{Ended, PROGRAM, Sandbox};
+
+/// Shell functions for the scripts below.
+const FUNCTIONS: &str = r#"
+    nexus() { "$PROGRAM" "$@"; }
+    open() { name=$1; shift; nexus mount "./$name.mnt" --data "./$name" -o noatime "$@"; }
+    manifest() { python3 "$COMPAT/manifest.py" "$1"; }
+    compare() { manifest "$1" | diff -u "$COMPAT/de83ad5/$FIXTURE.manifest" -; }
+    check() {
+        nexus fsck --deep "./$1"
+        open "$1"
+        compare "$1.mnt"
+        echo appended >> "$1.mnt/size-4096"
+        mkdir "$1.mnt/new"
+        rm -r "$1.mnt/many"
+        manifest "$1.mnt" > changed
+        nexus gc "./$1.mnt"
+        nexus umount "./$1.mnt"
+        nexus fsck --deep "./$1"
+        open "$1"
+        manifest "$1.mnt" | diff -u changed -
+        nexus umount "./$1.mnt"
+    }
+    tar --extract --file "$COMPAT/de83ad5/$FIXTURE.tar.xz"
+"#;
+
+fn run(fixture: &str, script: &str) {
+    let sandbox = Sandbox::new();
+    let mut command = sandbox.command(format!("{DIRECTORY}/isolated"));
+    command.args(["timeout", "300", "sh", "-euxc", &format!("{FUNCTIONS}{script}")]);
+    command.env("PROGRAM", PROGRAM).env("COMPAT", DIRECTORY).env("FIXTURE", fixture);
+    let ended = Ended::of(command.output().unwrap());
+    assert_eq!(ended.status, 0, "{}\n{}", ended.out, ended.err);
+}
+
+#[test]
+fn a_local_volume_opens_whole() {
+    run("local", "check local");
+}
+
+#[test]
+fn a_killed_volume_replays_its_log() {
+    run("killed", "check killed");
+}
+
+#[test]
+fn a_compressed_and_encrypted_store_opens_whole() {
+    run("store", "check store");
+}
+
+#[test]
+fn a_backup_restores_whole() {
+    run(
+        "store",
+        "rm -r store
+        nexus restore file:///var/opt/store.first --data ./restored --store-key file:/var/opt/store.key
+        check restored",
+    );
+}
+
+#[test]
+fn zone_members_with_expired_certificates_open_whole_and_form_a_quorum() {
+    run(
+        "zone",
+        r#"
+        nexus fsck --deep ./alice
+        nexus fsck --deep ./bob
+        open alice --listen 127.0.0.1:7420
+        open bob --listen 127.0.0.1:7421
+        until [ -e alice.mnt/shared/noise ] && [ -e bob.mnt/shared/noise ]; do sleep 0.05; done
+        compare alice.mnt/shared
+        compare bob.mnt/shared
+        echo new > alice.mnt/shared/new
+        test "$(cat bob.mnt/shared/new)" = new
+        nexus umount ./bob.mnt
+        nexus umount ./alice.mnt
+        nexus fsck --deep ./alice
+        nexus fsck --deep ./bob
+        "#,
+    );
+}
