@@ -157,7 +157,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             source = self.headers.get("x-goog-copy-source")
             self.store(path, [content_of(os.path.join(FOLDER, urllib.parse.unquote(source)))[1] if source else body])
             head = [("ETag", etag(path)), ("x-goog-generation", os.stat(path).st_mtime_ns)]
-            self.answer(200, head=head)
+            result = f"<CopyObjectResult><ETag>{etag(path)}</ETag></CopyObjectResult>" if source else ""
+            self.answer(200, result.encode(), head=head)
         elif self.command == "POST" and "uploads" in query:
             word = os.urandom(12).hex()
             UPLOADS[word] = {"path": path, "parts": {}}

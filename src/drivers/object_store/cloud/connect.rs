@@ -3,28 +3,24 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ClientOptions, ObjectStore};
 
-use super::BoxFuture;
+use super::adapter::Adapter;
 use super::body::Vouched;
 use super::failure::explain;
 use super::folder::FolderStore;
 use super::profile::{self, CredentialsFile};
 use super::renewal::Renewed;
-use super::sender::Sender;
-use super::sieve::Sieve;
+use super::transport::Connector;
 use super::url::{Provider, StoreUrl};
 
 /// How long a connection may take to be made, and is kept without use.
@@ -44,6 +40,8 @@ pub struct CloudOptions {
     pub silence: Duration,
     /// How long after its first try a request is tried again.
     pub deadline: Duration,
+    /// The deadline while the service asks for fewer requests, if it differs.
+    pub throttled_deadline: Option<Duration>,
 }
 
 impl Default for CloudOptions {
@@ -54,6 +52,7 @@ impl Default for CloudOptions {
             credentials: None,
             silence: Duration::from_secs(20),
             deadline: Duration::from_secs(30),
+            throttled_deadline: None,
         }
     }
 }
@@ -78,7 +77,7 @@ pub struct Clients {
     pub light: Option<Arc<dyn ObjectStore>>,
 }
 
-/// How HTTP is spoken.
+/// How HTTP is spoken. Requests made without the client library pass this to a [`Connector`], too.
 pub fn client_options(options: &CloudOptions) -> ClientOptions {
     let endpoint = options.endpoint.clone().or_else(|| endpoint_of(&|name| std::env::var(name).ok()));
     let plain = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
@@ -111,23 +110,15 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
     // Fails where there is one already, which is as good.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = client_options(options);
-    let retry = RetryConfig {
-        backoff: BackoffConfig {
-            init_backoff: Duration::from_millis(50),
-            max_backoff: Duration::from_secs(5),
-            base: 2.0,
-        },
-        max_retries: 10,
-        retry_timeout: options.deadline,
-    };
-    let counting = CountingConnector { failed: failed.clone(), silence: options.silence };
+    let connector = Connector::new(options, failed);
+    let retry = connector.resume_config();
     match url.provider {
         Provider::S3 => {
             let (builder, profile) = match &options.credentials {
                 Some(file) => (from_regions(), Some(file.aws()?)),
                 None => (AmazonS3Builder::from_env(), profile::aws()?),
             };
-            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(counting);
+            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
             if let Some(profile) = profile {
                 builder = builder.with_credentials(Arc::new(Renewed::new(options.credentials.clone())));
                 if let Some(region) = profile.region {
@@ -144,9 +135,9 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
             let builder = builder.with_client_options(client).with_retry(retry);
             let light = light(&builder).map(|builder| builder.build().map_err(unusable(url))).transpose()?;
-            let light = light.map(|store| Arc::new(store) as Arc<dyn ObjectStore>);
+            let light = light.map(|store| Adapter::wrap(store, url.provider));
             let store = builder.build().map_err(unusable(url))?;
-            let (objects, pages) = (Arc::new(store.clone()), Arc::new(store.clone()));
+            let (objects, pages) = (Adapter::wrap(store.clone(), url.provider), Arc::new(store.clone()));
             Ok(Parts { objects, pages, s3: Some((store, region)), light })
         }
         Provider::Gcs => {
@@ -154,7 +145,7 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
                 Some(file) => GoogleCloudStorageBuilder::new().with_service_account_path(file.google()?),
                 None => GoogleCloudStorageBuilder::from_env(),
             };
-            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(counting);
+            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
             if let Some(endpoint) = &options.endpoint {
                 builder = builder.with_base_url(endpoint);
             }
@@ -169,12 +160,12 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
                 Some(file) => azure(file)?,
                 None => MicrosoftAzureBuilder::from_env(),
             };
-            let mut builder = builder.with_container_name(&url.bucket).with_http_connector(counting);
+            let mut builder = builder.with_container_name(&url.bucket).with_http_connector(connector);
             if let Some(endpoint) = &options.endpoint {
                 builder = builder.with_endpoint(endpoint.clone());
             }
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
-            Ok(Parts { objects: store.clone(), pages: store, s3: None, light: None })
+            Ok(Parts { objects: Adapter::wrap(store.clone(), url.provider), pages: store, s3: None, light: None })
         }
     }
 }
@@ -211,74 +202,6 @@ fn azure(file: &CredentialsFile) -> Result<MicrosoftAzureBuilder> {
         builder = builder.with_config(key, value);
     }
     Ok(builder)
-}
-
-/// Makes the usual clients, and has them count tries that failed.
-#[derive(Debug)]
-struct CountingConnector {
-    failed: Arc<AtomicU64>,
-    silence: Duration,
-}
-
-/// A client that counts.
-#[derive(Debug)]
-struct Counting {
-    inner: HttpClient,
-    sender: Sender,
-    failed: Arc<AtomicU64>,
-}
-
-impl HttpConnector for CountingConnector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let inner = ReqwestConnector::default().connect(options)?;
-        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|said| said == "true");
-        let sender = Sender::new(allows_http, self.silence);
-        Ok(HttpClient::new(Counting { inner, sender, failed: self.failed.clone() }))
-    }
-}
-
-impl HttpService for Counting {
-    fn call<'s, 'f>(&'s self, request: HttpRequest) -> BoxFuture<'f, std::result::Result<HttpResponse, HttpError>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let again = may_come_again(&request);
-            let sieve = request.extensions().get::<Sieve>().cloned();
-            let came = match Sender::takes(&request) {
-                true => self.sender.send(request).await,
-                false => self.inner.execute(request).await,
-            };
-            let came = match (came, sieve) {
-                (Ok(answer), Some(sieve)) => sieve.pass(answer).await,
-                (came, _) => came,
-            };
-            // A connection that was kept may be closed by the service just when it is used again, as MinIO does at times. The
-            // client library tries that again only where it knows that a request may come twice.
-            let came = came.map_err(|error| match error.kind() {
-                HttpErrorKind::Interrupted if again => HttpError::new(HttpErrorKind::Request, error),
-                _ => error,
-            });
-            // As the client library decides on trying again.
-            let is_good = came.as_ref().is_ok_and(|answer| {
-                let status = answer.status().as_u16();
-                status < 500 && status != 408 && status != 429
-            });
-            if !is_good {
-                self.failed.fetch_add(1, Ordering::Relaxed);
-            }
-            came
-        })
-    }
-}
-
-/// Whether it makes no difference if a request comes twice: deleting many, and storing, also what must not be there yet, as
-/// whoever stores content or a claim compares what is there then. (An exclusive create in an attached bucket can find its
-/// own object, as it can after an answer of 5xx, which the client library tries again in any case.)
-fn may_come_again(request: &HttpRequest) -> bool {
-    let deletes = || request.uri().query().is_some_and(|query| query.split('&').any(|part| part.starts_with("delete")));
-    request.method() == "PUT" || request.method() == "POST" && deletes()
 }
 
 fn unusable(url: &StoreUrl) -> impl Fn(object_store::Error) -> Error {

@@ -1,54 +1,38 @@
 //! What a cloud's error means, as one sentence that tells what to do.
 
+use std::error::Error as StdError;
+use std::io;
+
+use http::StatusCode;
 use nexus_kernel::error::Error;
+use nexus_kernel::text::printable;
 
-/// Longest part of a service's own words that is passed on.
-const MOST_WORDS: usize = 240;
+use super::transport::{Cause, Fault};
 
-/// Stands for what [`no_credentials`] says.
-const NO_CREDENTIALS: &str = "no credentials were found";
+/// The most characters of the client library's own message that are passed on.
+const MAX_CHARS: usize = 240;
 
-/// What is said where the credentials are good, but not for this.
+/// Ends the message if, and only if, the service has said that these credentials may not do this. That is the one
+/// final refusal: every other error (quota, expired or wrong keys, throttling, an unexplained 403) may pass.
 pub const DENIED: &str = "access is denied: the key must be allowed to list, read, write and delete below the prefix";
-const REFUSED: &str = "the credentials are refused: check them";
+/// The way out for a service without conditional writes, and its risk.
+pub const NO_FENCING_ADVICE: &str = "To use it anyway, give --no-fencing, and never mount or restore the volume on two \
+    machines at once: without fencing, they could overwrite each other's data";
 const NO_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS names a file that can't be used: it has to be the JSON file of \
                        a service account's key";
 
-/// Marks in a service's words, with what they mean. The first that is found counts.
-const MEANINGS: [(&str, &str); 29] = [
+/// How the client library's own errors begin, and what to do about them. Paths and keys only come later in the text.
+const LIBRARY_ERRORS: [(&str, &str); 7] = [
     ("Unable to canonicalize", "there is no such folder: mount the disk that it is on, or make it"),
     (
         "Unable to rename file: Operation not permitted",
         "the file system of that folder has no hard links, by which an object is there whole or not at all: use another",
     ),
-    ("No space left on device", "the disk that it is on is full: make room there"),
-    ("Read-only file system", "the disk that it is on is mounted read-only: mount it for writing"),
-    ("Missing AccessKeyId", NO_CREDENTIALS),
-    // Where a machine in the cloud would be told its credentials.
-    ("169.254.169.254", NO_CREDENTIALS),
-    ("NoSuchBucket", "there is no such bucket: check its name, or make it"),
-    ("ContainerNotFound", "there is no such container: check its name, or make it"),
-    ("InvalidAccessKeyId", "the access key is not known there: check AWS_ACCESS_KEY_ID or the profile"),
-    ("SignatureDoesNotMatch", "the secret key does not fit the access key: check it"),
-    ("ExpiredToken", "the credentials have expired: renew them"),
-    ("InvalidToken", "the session token is not valid: renew it"),
-    ("RequestTimeTooSkewed", "this machine's clock is wrong: set it"),
-    ("PermanentRedirect", "the bucket is in another region: name it with --region"),
-    ("AuthorizationHeaderMalformed", "the bucket is in another region: name it with --region"),
-    ("incorrectly configured region", "the bucket is in another region: name it with --region"),
-    ("AuthenticationFailed", REFUSED),
-    ("Server failed to authenticate", REFUSED),
-    ("AuthenticationRequired", REFUSED),
     ("Account must be specified", "whose storage is not known: set AZURE_STORAGE_ACCOUNT_NAME"),
     ("Invalid Access Key", "AZURE_STORAGE_ACCOUNT_KEY is no key: it has to be base64, as the portal shows it"),
     ("Unable to open service account", NO_FILE),
     ("Unable to decode service account", NO_FILE),
     ("No RSA key found", NO_FILE),
-    ("AccessDenied", DENIED),
-    ("SlowDown", "it asks for fewer requests; they will be tried again"),
-    ("InvalidBucketName", "that can't be a bucket's name"),
-    ("Connection refused", "nothing answers at its address: is the service running, and --endpoint right?"),
-    ("dns error", "its host is not found: check --endpoint, and this machine's network"),
 ];
 
 /// Where credentials are looked for, in that order, by how the store's name begins.
@@ -68,85 +52,127 @@ fn no_credentials(what: &str) -> String {
         }
     };
     format!(
-        "{NO_CREDENTIALS}. The process that uses the store (for a mounted volume, its daemon, as it was started) looks at: \
+        "no credentials were found. The process that uses the store (for a mounted volume, its daemon, as it was started) looks at: \
          {places}. `store add` and `store test` take --credentials-file instead"
     )
 }
 
 /// The kernel's error for one of the client library's. `what` names the store.
 pub fn explain(what: &str, error: &object_store::Error) -> Error {
-    let words = all_words(error);
-    let meant = MEANINGS.iter().find(|(mark, _)| words.contains(mark)).map(|(_, meaning)| *meaning);
-    match (error, meant) {
-        (object_store::Error::AlreadyExists { .. }, _) => Error::Exists,
-        (object_store::Error::Precondition { .. }, _) => Error::Conflict,
-        (object_store::Error::Generic { store: super::renewal::KEYS, source }, _) => {
-            Error::Unavailable(format!("{what}: {source}"))
-        }
-        (_, Some(NO_CREDENTIALS)) => Error::Unavailable(format!("{what}: {}", no_credentials(what))),
-        (_, Some(meaning)) => Error::Unavailable(format!("{what}: {meaning}")),
-        (object_store::Error::NotFound { .. }, None) => Error::NotFound,
-        (object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. }, None) => {
-            Error::Unavailable(format!("{what}: {DENIED}"))
-        }
-        _ => Error::Unavailable(format!("{what} does not answer as it should: {}", short(&words))),
+    let unavailable = |why: &str| Error::Unavailable(format!("{what}: {why}"));
+    if let object_store::Error::Generic { store: super::renewal::KEYS, source } = error {
+        return unavailable(&source.to_string());
     }
+    if let Some(advice) = causes(error).find_map(local_advice) {
+        return unavailable(advice);
+    }
+    match error {
+        object_store::Error::AlreadyExists { .. } => Error::Exists,
+        object_store::Error::Precondition { .. } => Error::Conflict,
+        object_store::Error::NotFound { .. } => Error::NotFound,
+        object_store::Error::PermissionDenied { .. } => unavailable(DENIED),
+        _ => explain_http(what, error),
+    }
+}
+
+/// The kernel's error for a failed request, also one that was sent without the client library.
+pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
+    let Some(fault) = Fault::behind(error) else {
+        let text = causes(error).next().unwrap_or(error).to_string();
+        let text: String = text.chars().take(MAX_CHARS).collect();
+        return Error::Unavailable(format!("{what} does not answer as it should: {}", printable(&text)));
+    };
+    let advice = match fault.cause {
+        // The object has become shorter since its size was read.
+        Cause::BadRange => return Error::Conflict,
+        Cause::Transient => {
+            let text = format!("{what} does not answer as it should ({fault}): check the service and the network");
+            return Error::Unavailable(text);
+        }
+        Cause::Throttled => "it asks for fewer requests: try again later, or lower the store's limit of requests",
+        Cause::ConnectionRefused => "nothing answers at its address: is the service running, and --endpoint right?",
+        Cause::UnknownHost => "its host is not found: check --endpoint, and this machine's network",
+        Cause::Certificate => &format!(
+            "its TLS certificate is not trusted ({fault}): check --endpoint, or name the file with your certificate \
+             authority in AWS_CA_BUNDLE (S3) or SSL_CERT_FILE"
+        ),
+        Cause::BadEndpoint => "its address can't be used: check --endpoint, and whether it takes http:// or https://",
+        Cause::NoBucket => "there is no such bucket: check its name, or make it",
+        Cause::NoContainer => "there is no such container: check its name, or make it",
+        Cause::BadBucketName => "that can't be a bucket's name",
+        Cause::NoObject => &format!("the bucket is not found ({fault}): check its name, and --endpoint"),
+        Cause::NoUpload => "the service no longer knows an upload that was in progress: try again",
+        Cause::NoConditions => &format!("the service does not support conditional writes. {NO_FENCING_ADVICE}"),
+        Cause::Quota => &format!("the storage quota is used up ({fault}): free some space or raise the quota"),
+        Cause::Denied => DENIED,
+        Cause::Disabled => &format!("the account, bucket or key is disabled ({fault}): check it with the provider"),
+        Cause::NoCredentials => &no_credentials(what),
+        Cause::BadCredentials => "the credentials are refused: check them, and this machine's clock",
+        Cause::UnknownKey => "the access key is not known there: check AWS_ACCESS_KEY_ID or the profile",
+        Cause::BadSignature => "the secret key does not fit the access key: check it",
+        Cause::Expired => "the credentials have expired: renew them",
+        Cause::BadToken => "the session token is not valid: renew it",
+        Cause::ClockSkew => "this machine's clock is wrong: set it",
+        Cause::WrongRegion => &format!(
+            "the bucket is in another region: name it with --region{}",
+            fault.region.as_ref().map(|region| format!(" {region}")).unwrap_or_default()
+        ),
+        Cause::Archived => "the object is archived: restore it with the provider's tools first",
+        Cause::Locked => &format!("the object is locked ({fault}): release its lease, hold or retention policy"),
+        Cause::ConditionFailed | Cause::Other => &format!(
+            "the service refuses the request ({fault}): check --endpoint and the bucket's settings; `nexus-fuse store \
+             test` shows which requests work"
+        ),
+    };
+    Error::Unavailable(format!("{what}: {advice}"))
 }
 
 /// Whether a service may have refused a request for its form, and not for what it asks.
 pub fn is_refusal_of_form(error: &object_store::Error) -> bool {
-    let words = all_words(error);
-    match error {
-        // A bucket's owner may demand signatures of bodies.
-        object_store::Error::PermissionDenied { .. } => true,
-        object_store::Error::Generic { .. } => {
-            // What was changed on its way is another matter.
-            ["400 Bad Request", "501 Not Implemented"].iter().any(|mark| words.contains(mark))
-                && !words.contains("BadDigest")
-        }
-        _ => false,
-    }
+    // A bucket's policy can demand signed bodies, hence 403.
+    let statuses = [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::NOT_IMPLEMENTED];
+    Fault::behind(error).is_some_and(|fault| {
+        matches!(fault.cause, Cause::Other | Cause::Denied | Cause::BadSignature | Cause::NoConditions)
+            && fault.status.is_some_and(|status| statuses.contains(&status))
+    })
 }
 
-/// What an error says, with all that is behind it.
-fn all_words(error: &object_store::Error) -> String {
-    let mut words = error.to_string();
-    let mut next = std::error::Error::source(error);
-    while let Some(source) = next {
-        let more = source.to_string();
-        if !words.contains(&more) {
-            words.push_str(": ");
-            words.push_str(&more);
-        }
-        next = source.source();
-    }
-    words
+fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(error.source(), |error| (*error).source())
 }
 
-fn short(words: &str) -> String {
-    let mut text: String = words.split_whitespace().collect::<Vec<_>>().join(" ");
-    if let Some((end, _)) = text.char_indices().nth(MOST_WORDS) {
-        text.truncate(end);
-        text.push('…');
+/// What to do about an error that arose on this machine.
+fn local_advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
+    match error.downcast_ref().map(io::Error::kind) {
+        Some(io::ErrorKind::StorageFull) => Some("the disk that it is on is full: make room there"),
+        Some(io::ErrorKind::ReadOnlyFilesystem) => {
+            Some("the disk that it is on is mounted read-only: mount it for writing")
+        }
+        _ => {
+            let text = error.to_string();
+            LIBRARY_ERRORS.iter().find(|(start, _)| text.starts_with(start)).map(|(_, advice)| *advice)
+        }
     }
-    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn not_found(words: &str) -> object_store::Error {
-        object_store::Error::NotFound { path: "x".into(), source: words.into() }
-    }
-
     #[test]
-    fn a_missing_bucket_is_no_missing_object() {
-        assert_eq!(explain("s3://b", &not_found("404: <Code>NoSuchKey</Code>")), Error::NotFound);
-        let Error::Unavailable(text) = explain("s3://b", &not_found("404: <Code>NoSuchBucket</Code>")) else {
-            panic!("taken for a missing object")
-        };
-        assert_eq!(text, "s3://b: there is no such bucket: check its name, or make it");
+    fn a_path_does_not_change_what_an_error_means() {
+        for path in ["No space left on device", "Unable to canonicalize", "NoSuchBucket", "169.254.169.254"] {
+            let source = io::Error::from(io::ErrorKind::NotFound).into();
+            assert_eq!(
+                explain("file:///a", &object_store::Error::NotFound { path: path.into(), source }),
+                Error::NotFound
+            );
+        }
+        let full = object_store::Error::Generic { store: "a folder", source: io::Error::from_raw_os_error(28).into() };
+        assert_eq!(
+            explain("file:///a", &full).to_string(),
+            "file:///a: the disk that it is on is full: make room there"
+        );
     }
 
     #[test]
@@ -156,9 +182,10 @@ mod tests {
             ("gs://b", "GOOGLE_APPLICATION_CREDENTIALS"),
             ("az://b", "AZURE_STORAGE_ACCOUNT_KEY"),
         ] {
-            let error = object_store::Error::Generic { store: "S3", source: "http://169.254.169.254/x".into() };
+            let error =
+                object_store::Error::Generic { store: "S3", source: Fault::plain(Cause::NoCredentials, "").into() };
             let Error::Unavailable(text) = explain(what, &error) else { panic!("{error:?}") };
-            assert!(text.contains(says) && text.contains("its daemon") && !text.contains("169.254"), "{text}");
+            assert!(text.contains(says) && text.contains("its daemon"), "{text}");
         }
     }
 
@@ -170,11 +197,6 @@ mod tests {
             ("Unable to decode service account file: expected value", "GOOGLE_APPLICATION_CREDENTIALS"),
             ("Account must be specified", "set AZURE_STORAGE_ACCOUNT_NAME"),
             ("Invalid Access Key: Invalid padding", "AZURE_STORAGE_ACCOUNT_KEY is no key"),
-            ("401: <Code>AuthenticationRequired</Code>", "the credentials are refused"),
-            ("403: <Message>Server failed to authenticate the request.", "the credentials are refused"),
-            ("client error (Connect): tcp connect error: Connection refused (os error 111)", "is the service running"),
-            ("client error (Connect): dns error: failed to lookup address information", "its host is not found"),
-            ("Unable to copy data to file: No space left on device (os error 28)", "make room there"),
         ] {
             let error = object_store::Error::Generic { store: "a cloud", source: words.into() };
             assert!(matches!(explain("az://b", &error), Error::Unavailable(text) if text.contains(says)), "{words}");

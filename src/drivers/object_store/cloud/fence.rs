@@ -6,6 +6,10 @@
 //!
 //! The data folder keeps what it last wrote, or was about to write, in a file of its own. An
 //! opening that was cut short between the two is taken up again.
+//!
+//! Without fencing, for services that lack conditional puts, the object is compared first and then replaced. A daemon
+//! still notices a takeover at its next check, but two that open at the same moment can both write until then. The
+//! object records this choice in an extra line, so it also holds for later mounts and for a restored volume.
 
 use std::fs;
 use std::io::Write;
@@ -17,10 +21,13 @@ use nexus_kernel::error::{Error, Result};
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, UpdateVersion};
 use parking_lot::Mutex;
 
-use super::Remote;
+use super::adapter::Fencing;
+use super::{CloudStore, Provider, Remote, StoreUrl};
 
 /// First line of the object and of the file.
 const TITLE: &str = "nexus volume in an object store, format 1";
+/// Last line of the object if fencing is off.
+const UNFENCED: &str = "fencing off";
 /// Epoch of a mark that stands for whichever the volume made last. Those that are made begin at 1.
 const ANY: u64 = 0;
 /// Longest object of that name that is looked at.
@@ -82,6 +89,45 @@ struct Memory {
     now: Option<Mark>,
 }
 
+/// The object as it was read.
+struct Claim {
+    mark: Mark,
+    version: UpdateVersion,
+    fencing: Fencing,
+}
+
+impl CloudStore {
+    /// Chooses whether the store relies on conditional writes, in place of what its claim records. Only services that
+    /// speak S3 can lack them, so the choice has no effect on other stores.
+    pub fn with_fencing(self, is_on: bool) -> CloudStore {
+        if self.remote.name.parse().is_ok_and(|url: StoreUrl| url.provider == Provider::S3) {
+            self.remote.counters.fencing.get_or_init(|| if is_on { Fencing::On } else { Fencing::Off });
+        }
+        self
+    }
+
+    /// Whether the store relies on conditional writes, as far as that is known yet.
+    pub fn is_fenced(&self) -> bool {
+        self.remote.fencing() == Fencing::On
+    }
+}
+
+impl Remote {
+    pub(super) fn fencing(&self) -> Fencing {
+        self.counters.fencing.get().copied().unwrap_or(Fencing::On)
+    }
+
+    /// Options for one conditional put. Counts the HEAD request that it takes without fencing.
+    pub(super) fn conditional(&self, mode: PutMode) -> PutOptions {
+        let (mut options, fencing) = (PutOptions::from(mode), self.fencing());
+        if fencing == Fencing::Off {
+            self.counters.heads.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        }
+        options.extensions.insert(fencing);
+        options
+    }
+}
+
 impl Fence {
     pub(super) fn new(claimant: Claimant, precondition: Option<Precondition>) -> Fence {
         let (unmet, claimed, claiming, passed) = Default::default();
@@ -92,14 +138,17 @@ impl Fence {
     pub(super) async fn claim(self, remote: Arc<Remote>) -> Result<()> {
         let there = read_version(&remote).await?;
         let memory = Memory::read(&self.claimant.file)?;
-        let next = decide(&remote.name, &self.claimant, there.as_ref().map(|(mark, _)| mark), &memory)?;
+        let next = decide(&remote.name, &self.claimant, there.as_ref().map(|claim| &claim.mark), &memory)?;
         self.meet_precondition(&remote).await?;
-        Memory { before: there.as_ref().map(|(mark, _)| mark.clone()), now: Some(next.clone()) }
+        Memory { before: there.as_ref().map(|claim| claim.mark.clone()), now: Some(next.clone()) }
             .write(&self.claimant.file)?;
         let is_first = there.is_none();
         let mode = match there {
             None => PutMode::Create,
-            Some((_, version)) => PutMode::Update(version),
+            Some(claim) => {
+                remote.counters.fencing.get_or_init(|| claim.fencing);
+                PutMode::Update(claim.version)
+            }
         };
         match put(&remote, &next, mode).await {
             Ok(()) => {}
@@ -206,7 +255,7 @@ fn taken(name: &str) -> Error {
 
 /// What the object says; `None` if it is not there.
 pub(super) async fn read(remote: &Remote) -> Result<Option<Mark>> {
-    Ok(read_version(remote).await?.map(|(mark, _)| mark))
+    Ok(read_version(remote).await?.map(|claim| claim.mark))
 }
 
 /// Removes the object: the prefix is nobody's any more.
@@ -219,7 +268,7 @@ pub(super) async fn remove(remote: &Remote) -> Result<()> {
     }
 }
 
-async fn read_version(remote: &Remote) -> Result<Option<(Mark, UpdateVersion)>> {
+async fn read_version(remote: &Remote) -> Result<Option<Claim>> {
     use std::sync::atomic::Ordering;
     remote.counters.gets.fetch_add(1, Ordering::Relaxed);
     let got = match remote.objects.get(&remote.key("NEXUS")).await {
@@ -242,24 +291,22 @@ async fn read_version(remote: &Remote) -> Result<Option<(Mark, UpdateVersion)>> 
     }
     let version = UpdateVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
     let bytes = got.bytes().await.map_err(|error| remote.failed(&error))?;
-    let mark = std::str::from_utf8(&bytes).ok().and_then(|text| Mark::parse(text.lines())).ok_or_else(foreign)?;
-    Ok(Some((mark, version)))
+    let mut lines = std::str::from_utf8(&bytes).map_err(|_| foreign())?.lines();
+    let mark = Mark::parse(&mut lines).ok_or_else(foreign)?;
+    let fencing = if lines.any(|line| line == UNFENCED) { Fencing::Off } else { Fencing::On };
+    Ok(Some(Claim { mark, version, fencing }))
 }
 
 async fn put(remote: &Remote, mark: &Mark, mode: PutMode) -> Result<()> {
     use std::sync::atomic::Ordering;
     remote.counters.puts.fetch_add(1, Ordering::Relaxed);
     let key = remote.key("NEXUS");
-    let put = remote.objects.put_opts(&key, mark.text().into(), PutOptions::from(mode)).await;
-    match put {
-        Ok(_) => Ok(()),
-        // A service without conditional puts: what was read just now has to do.
-        Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
-            let put = remote.objects.put(&key, mark.text().into()).await;
-            put.map(drop).map_err(|error| remote.failed(&error))
-        }
-        Err(error) => Err(remote.failed(&error)),
-    }
+    let text = match remote.fencing() {
+        Fencing::On => mark.text(),
+        Fencing::Off => format!("{}{UNFENCED}\n", mark.text()),
+    };
+    let put = remote.objects.put_opts(&key, text.into(), remote.conditional(mode)).await;
+    put.map(drop).map_err(|error| remote.failed(&error))
 }
 
 impl Mark {

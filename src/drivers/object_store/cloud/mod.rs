@@ -5,9 +5,11 @@
 //! <prefix>/blobs/<16 hex digits>  a blob, byte for byte
 //! ```
 
+mod adapter;
 mod body;
 mod bucket;
 mod connect;
+mod counters;
 mod failure;
 mod fence;
 mod folder;
@@ -18,6 +20,7 @@ mod profile;
 mod renewal;
 mod sender;
 mod sieve;
+mod transport;
 mod unfinished;
 mod upload;
 mod url;
@@ -25,7 +28,7 @@ mod url;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,9 +49,11 @@ pub use profile::CredentialsFile;
 pub use url::{Provider, StoreUrl};
 
 use super::transfer::StoreMemory;
+use counters::Counters;
 use failure::explain;
 use limits::{Limited, Urgency};
 use moderation::{BULK, Moderation};
+use transport::{Cause, Fault};
 use unfinished::Unfinished;
 
 /// How long a store may take to answer when it is opened. It may be tried once more, so that whoever waits
@@ -100,44 +105,6 @@ struct Remote {
     moderation: Arc<Moderation>,
 }
 
-#[derive(Default)]
-struct Counters {
-    puts: AtomicU64,
-    gets: AtomicU64,
-    heads: AtomicU64,
-    lists: AtomicU64,
-    deletes: AtomicU64,
-    failures: AtomicU64,
-    /// Tries of the client library's; see [`Traffic::failed_tries`].
-    failed_tries: Arc<AtomicU64>,
-    bytes_up: AtomicU64,
-    bytes_down: AtomicU64,
-    is_taken_over: AtomicBool,
-}
-
-impl Counters {
-    /// What they tell, with what waited for limits.
-    fn traffic(&self, limiter: Option<&Limiter>) -> Traffic {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let (throttled, throttled_ms) = limiter.map_or((0, 0), Limiter::waited);
-        Traffic {
-            puts: read(&self.puts),
-            gets: read(&self.gets),
-            heads: read(&self.heads),
-            lists: read(&self.lists),
-            deletes: read(&self.deletes),
-            failures: read(&self.failures),
-            failed_tries: read(&self.failed_tries),
-            throttled,
-            throttled_ms,
-            bytes_up: read(&self.bytes_up),
-            bytes_down: read(&self.bytes_down),
-            is_taken_over: self.is_taken_over.load(Ordering::Relaxed),
-            ..Traffic::default()
-        }
-    }
-}
-
 impl CloudStore {
     /// A store to read from. Asks nothing yet.
     pub fn open(url: &StoreUrl, options: &CloudOptions) -> Result<CloudStore> {
@@ -172,7 +139,9 @@ impl CloudStore {
         let mut store = CloudStore::over_remote(remote(options)?)?;
         if url.is_bucket() {
             let patience = OPENING.min(options.deadline);
-            let options = CloudOptions { silence: patience, deadline: patience, ..options.clone() };
+            // A service that throttles is reachable, and worth the full wait.
+            let throttled_deadline = options.throttled_deadline.or(Some(options.deadline));
+            let options = CloudOptions { silence: patience, deadline: patience, throttled_deadline, ..options.clone() };
             store.opening = Some(Arc::new(remote(&options)?));
             if let Some((s3, region)) = connect::connect_parts(url, &options, &counters.failed_tries)?.s3 {
                 store.unfinished = Some(Arc::new(Unfinished::new(s3, region, url, &options)?));
@@ -419,6 +388,10 @@ impl Remote {
             Err(object_store::Error::NotFound { path, source }) => {
                 let error = self.failed(&object_store::Error::NotFound { path, source });
                 Err(self.if_here(error).await)
+            }
+            // Its retries have used up the deadline; asking for the length would double the wait.
+            Err(error) if Fault::behind(&error).is_some_and(|fault| fault.cause != Cause::BadRange) => {
+                Err(self.failed(&error))
             }
             // A range that is not there whole, or an answer that is cut short: the length tells.
             other => match (self.len(id).await?, other) {

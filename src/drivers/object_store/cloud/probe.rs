@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 use nexus_kernel::error::{Error, Result};
 use object_store::path::Path as Key;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
+use super::adapter::Fencing;
+use super::failure::{NO_FENCING_ADVICE, is_refusal_of_form};
 use super::{CloudStore, Remote};
 
 /// Bytes of the small object.
@@ -32,49 +35,43 @@ pub struct ProbeStep {
 
 impl CloudStore {
     /// Tries, with one small object named after `word`, what a new volume can't do without: storing,
-    /// storing only what is not there, deleting.
+    /// both kinds of conditional write, deleting.
     pub fn try_changes(&self, word: &str) -> Result<()> {
         let probe = Probe::new(self.opening(), word);
         self.run(async move {
             probe.put().await?;
-            let conditional = probe.conditional().await;
-            probe.remove(&[&probe.small]).await.and(conditional).map(drop)
+            let conditional = match probe.create().await {
+                Ok(_) => probe.replace().await,
+                failed => failed,
+            };
+            conditional.and(probe.remove(&[&probe.small]).await)
         })
     }
 
-    /// Tries listing, storing, conditional storing, reading of ranges, uploads in parts and deleting, in
-    /// this order, and ends with the first that does not work, since the others build on it. What it
-    /// stores is named after `word`, which nobody else uses, and deleted in the end.
+    /// Tries every kind of request that a volume makes, and stops at the first that does not work, since the others
+    /// build on it. What it stores is named after `word`, which nobody else uses, and deleted in the end.
     pub fn probe(&self, word: &str) -> Vec<ProbeStep> {
-        let probe = Arc::new(Probe::new(self.remote.clone(), word));
-        let mut steps = Vec::new();
-        let mut go_on = true;
-        let mut step = |what, result: Result<String>| {
-            let outcome = result.map_err(|error| match error {
-                Error::Unavailable(text) | Error::Io(text) | Error::Corrupt(text) => text,
-                other => other.to_string(),
-            });
-            go_on = outcome.is_ok();
-            steps.push(ProbeStep { what, outcome });
-            go_on
-        };
-        let list = probe.clone();
-        let put = probe.clone();
-        let conditional = probe.clone();
-        let ranged = probe.clone();
-        let parts = probe.clone();
-        let whole = probe.clone();
-        let _ = step("list", self.run(async move { list.list().await }))
-            && step("store", self.run(async move { put.put().await }))
-            && step("store only what is not there", self.run(async move { conditional.conditional().await }))
-            && step("read a range", self.run(async move { ranged.ranges().await }))
-            && step("store in parts", self.run(async move { parts.parts().await }))
-            && step("read a large object", self.run(async move { whole.whole().await }));
-        let deleted = self.run(async move { probe.delete().await });
-        if steps.get(1).is_some_and(|stored| stored.outcome.is_ok()) {
-            steps.push(ProbeStep { what: "delete", outcome: deleted.map_err(|error| error.to_string()) });
-        }
-        steps
+        // A wrong address is reported as promptly as by a mount.
+        let (first, probe) = (Probe::new(self.opening(), word), Probe::new(self.remote.clone(), word));
+        let steps = self.run(async move {
+            let mut steps = Vec::new();
+            let mut step = |what, result: Result<String>| {
+                let is_ok = result.is_ok();
+                steps.push(ProbeStep { what, outcome: result.map_err(|error| error.to_string()) });
+                is_ok
+            };
+            if step("list", first.list().await) && step("store", probe.put().await) {
+                let _ = step("store only what is not there", probe.create().await)
+                    && step("replace only what is unchanged", probe.replace().await)
+                    && step("read a range", probe.ranges().await)
+                    && step("store in parts", probe.parts().await)
+                    && step("read a large object", probe.whole().await)
+                    && step("find what was stored", probe.find().await);
+                step("delete", probe.delete().await);
+            }
+            Ok(steps)
+        });
+        steps.unwrap_or_else(|error| vec![ProbeStep { what: "list", outcome: Err(error.to_string()) }])
     }
 }
 
@@ -82,6 +79,8 @@ struct Probe {
     remote: Arc<Remote>,
     small: Key,
     large: Key,
+    /// Never stored. It sorts before the other two.
+    absent: Key,
 }
 
 impl Probe {
@@ -90,14 +89,17 @@ impl Probe {
         Probe {
             small: remote.key(&format!("nexus-test-{word}-small")),
             large: remote.key(&format!("nexus-test-{word}-large")),
+            absent: remote.key(&format!("nexus-test-{word}-absent")),
             remote,
         }
     }
 
+    fn prefix(&self) -> Option<Key> {
+        (!self.remote.prefix.is_empty()).then(|| Key::from(self.remote.prefix.as_str()))
+    }
+
     async fn list(&self) -> Result<String> {
-        use futures_util::StreamExt;
-        let prefix = Some(Key::from(self.remote.prefix.as_str())).filter(|_| !self.remote.prefix.is_empty());
-        let (first, took) = timed(async { Ok(self.remote.objects.list(prefix.as_ref()).next().await) }).await?;
+        let (first, took) = timed(async { Ok(self.remote.objects.list(self.prefix().as_ref()).next().await) }).await?;
         match first {
             Some(Err(error)) => Err(self.failed(&error)),
             Some(Ok(_)) => Ok(format!("{}, and there is something", text(took))),
@@ -111,19 +113,111 @@ impl Probe {
         Ok(text(took))
     }
 
-    async fn conditional(&self) -> Result<String> {
-        let options = PutOptions::from(PutMode::Create);
+    /// Content is stored this way, so the put must succeed for a new key and fail for an existing one.
+    async fn create(&self) -> Result<String> {
+        self.remove(&[&self.small]).await?;
         let started = Instant::now();
-        match self.remote.objects.put_opts(&self.small, pattern(1).into(), options).await {
-            Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
-                Ok(text(started.elapsed()))
+        let create = || self.remote.put_new(&self.small, pattern(SMALL_BYTES).into());
+        match create().await {
+            // The object exists if the reply to the first attempt was lost.
+            Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => {}
+            Err(error) => return Err(self.condition_failed(&error)),
+        }
+        let took = started.elapsed();
+        match create().await {
+            Err(object_store::Error::AlreadyExists { .. }) if !self.exists(&self.small).await? => {
+                Err(self.unfenced("does not support conditional writes: it refuses If-None-Match for a new object"))
             }
-            Ok(_) => Err(Error::Unavailable(format!(
-                "{} overwrites what is there although it was told not to: two daemons could destroy each other's data",
-                self.remote.name
-            ))),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(self.conditional_outcome(took)),
+            Ok(()) => Err(self.unfenced("ignores conditional writes: it overwrote an object despite If-None-Match")),
+            Err(error) => Err(self.condition_failed(&error)),
+        }
+    }
+
+    /// Every mount after the first replaces the claim this way. The object ends up with its former content.
+    async fn replace(&self) -> Result<String> {
+        let replace = |version, len| {
+            self.remote.objects.put_opts(
+                &self.small,
+                pattern(len).into(),
+                self.remote.conditional(PutMode::Update(version)),
+            )
+        };
+        let (old, _) = self.read_small().await?;
+        let started = Instant::now();
+        match replace(old.clone(), 1).await {
+            Ok(_) | Err(object_store::Error::Precondition { .. }) => {}
+            Err(error) => return Err(self.condition_failed(&error)),
+        }
+        let took = started.elapsed();
+        if self.read_small().await?.1 != pattern(1) {
+            return Err(self.unfenced("does not support conditional writes: it refuses If-Match with the current ETag"));
+        }
+        match replace(old, 2).await {
+            Err(object_store::Error::Precondition { .. }) => self.put().await.map(|_| self.conditional_outcome(took)),
+            Ok(_) => Err(self.unfenced("ignores conditional writes: it overwrote an object despite If-Match")),
+            Err(error) => Err(self.condition_failed(&error)),
+        }
+    }
+
+    async fn read_small(&self) -> Result<(UpdateVersion, Bytes)> {
+        let got = self.remote.objects.get(&self.small).await.map_err(|error| self.failed(&error))?;
+        let version = UpdateVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
+        Ok((version, got.bytes().await.map_err(|error| self.failed(&error))?))
+    }
+
+    fn conditional_outcome(&self, took: Duration) -> String {
+        match self.remote.fencing() {
+            Fencing::On => text(took),
+            Fencing::Off => format!("{}, checked beforehand (no fencing)", text(took)),
+        }
+    }
+
+    /// The same put has just worked without a condition, so a refusal is due to the condition.
+    fn condition_failed(&self, error: &object_store::Error) -> Error {
+        match self.remote.fencing() == Fencing::On && is_refusal_of_form(error) {
+            true => self.unfenced("does not support conditional writes"),
+            false => self.failed(error),
+        }
+    }
+
+    fn unfenced(&self, problem: &str) -> Error {
+        match self.remote.fencing() {
+            Fencing::On => Error::Unavailable(format!("{} {problem}. {NO_FENCING_ADVICE}", self.remote.name)),
+            Fencing::Off => self.inconsistent("does not return what was just stored"),
+        }
+    }
+
+    /// Sizes, missing objects and listings that start after a key.
+    async fn find(&self) -> Result<String> {
+        let (objects, started) = (&self.remote.objects, Instant::now());
+        if objects.head(&self.small).await.map_err(|error| self.failed(&error))?.size != SMALL_BYTES as u64 {
+            return Err(self.inconsistent("reports a wrong size for an object"));
+        }
+        if self.exists(&self.absent).await? {
+            return Err(self.inconsistent("finds an object that was never stored"));
+        }
+        let mut listing = objects.list_with_offset(self.prefix().as_ref(), &self.absent);
+        let mut unseen = vec![&self.small, &self.large];
+        while !unseen.is_empty() {
+            match listing.try_next().await.map_err(|error| self.failed(&error))? {
+                Some(meta) => unseen.retain(|key| **key != meta.location),
+                None => return Err(self.inconsistent("does not list what was just stored")),
+            }
+        }
+        Ok(text(started.elapsed()))
+    }
+
+    async fn exists(&self, key: &Key) -> Result<bool> {
+        match self.remote.objects.head(key).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(error) => Err(self.failed(&error)),
         }
+    }
+
+    fn inconsistent(&self, problem: &str) -> Error {
+        Error::Unavailable(format!("{} {problem}: use a service with read-after-write consistency", self.remote.name))
     }
 
     async fn ranges(&self) -> Result<String> {
@@ -176,18 +270,24 @@ impl Probe {
 
     async fn delete(&self) -> Result<String> {
         let started = Instant::now();
-        self.remove(&[&self.small, &self.large]).await.map(|()| text(started.elapsed()))
+        self.remove(&[&self.small, &self.large]).await?;
+        let took = started.elapsed();
+        if self.exists(&self.small).await? {
+            Err(self.inconsistent("still has a deleted object"))
+        } else {
+            Ok(text(took))
+        }
     }
 
+    /// Deletes in one request where the service can, as the collector does.
     async fn remove(&self, keys: &[&Key]) -> Result<()> {
-        let mut result = Ok(());
-        for key in keys {
-            match self.remote.objects.delete(key).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => result = Err(self.failed(&error)),
-            }
-        }
-        result
+        let keys: Vec<_> = keys.iter().map(|key| Ok(Key::clone(key))).collect();
+        let results: Vec<_> =
+            self.remote.objects.delete_stream(futures_util::stream::iter(keys).boxed()).collect().await;
+        let mut errors = results.into_iter().filter_map(std::result::Result::err);
+        errors
+            .find(|error| !matches!(error, object_store::Error::NotFound { .. }))
+            .map_or(Ok(()), |error| Err(self.failed(&error)))
     }
 
     fn failed(&self, error: &object_store::Error) -> Error {

@@ -1,5 +1,7 @@
 //! The store over the client library's own memory, which answers as a bucket does.
 
+use std::sync::atomic::AtomicU64;
+
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::{Memory, run};
 use object_store::memory::InMemory;
@@ -164,8 +166,16 @@ fn a_probe_tries_everything_and_leaves_nothing() {
     let store = CloudStore::over(objects.clone(), "memory".into(), "some/prefix".into()).unwrap();
     let steps = store.probe("word");
     let what: Vec<_> = steps.iter().map(|step| (step.what, step.outcome.is_ok())).collect();
-    let all =
-        ["list", "store", "store only what is not there", "read a range", "store in parts", "read a large object"];
+    let all = [
+        "list",
+        "store",
+        "store only what is not there",
+        "replace only what is unchanged",
+        "read a range",
+        "store in parts",
+        "read a large object",
+        "find what was stored",
+    ];
     let expected: Vec<_> = all.into_iter().chain(["delete"]).map(|what| (what, true)).collect();
     assert_eq!(what, expected, "{steps:?}");
     use object_store::ObjectStore as _;

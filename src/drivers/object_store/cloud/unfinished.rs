@@ -2,12 +2,13 @@
 //! says that they are not wanted. The client library can't list them, so these requests are made here.
 
 use object_store::aws::{AmazonS3, AwsAuthorizer};
-use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
+use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody};
 use object_store::path::Path as Key;
 use object_store::signer::Signer;
 
 use super::connect::{CloudOptions, client_options};
-use super::failure::explain;
+use super::failure::{explain, explain_http};
+use super::transport::Connector;
 use super::url::StoreUrl;
 use nexus_kernel::error::{Error, Result};
 
@@ -37,7 +38,7 @@ impl Unfinished {
     /// For the blobs below `url`, through a client that signs for `region`.
     pub fn new(store: AmazonS3, region: String, url: &StoreUrl, options: &CloudOptions) -> Result<Unfinished> {
         let name = url.to_string();
-        let http = ReqwestConnector::default().connect(&client_options(options));
+        let http = Connector::new(options, &Default::default()).connect(&client_options(options));
         let http = http.map_err(|error| explain(&name, &error))?;
         let folder = if url.prefix.is_empty() { "blobs/".to_owned() } else { format!("{}/blobs/", url.prefix) };
         Ok(Unfinished { store, region, http, name, folder })
@@ -77,10 +78,7 @@ impl Unfinished {
             self.store.credentials().get_credential().await.map_err(|error| explain(&self.name, &error))?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
         authorizer.try_authorize(&mut request, None).map_err(|error| explain(&self.name, &error))?;
-        let response = self.http.execute(request).await.map_err(|error| bad(error.to_string()))?;
-        if !response.status().is_success() {
-            return Err(bad(format!("the answer is {}", response.status())));
-        }
+        let response = self.http.execute(request).await.map_err(|error| explain_http(&self.name, &error))?;
         let body = response.into_body().bytes().await.map_err(|error| bad(error.to_string()))?;
         let body = body.get(..body.len().min(MOST_BYTES)).unwrap_or_default();
         Ok(String::from_utf8_lossy(body).into_owned())
@@ -92,7 +90,7 @@ fn parse(listing: &str, folder: &str) -> Vec<Begun> {
     let within = |text: &str, tag: &str| {
         let (_, rest) = text.split_once(&format!("<{tag}>"))?;
         let (inner, _) = rest.split_once(&format!("</{tag}>"))?;
-        Some(inner.to_owned())
+        Some(quick_xml::escape::unescape(inner).ok()?.into_owned())
     };
     let is_blob = |name: &str| name.len() == 16 && name.bytes().all(|digit| digit.is_ascii_hexdigit());
     let mut found = Vec::new();
@@ -123,7 +121,8 @@ mod tests {
         <Upload><Key>p/blobs/00000abc00000001</Key><UploadId>one.two_3-4</UploadId></Upload>\
         <Upload><Key>p/blobs/notes.txt</Key><UploadId>theirs</UploadId></Upload>\
         <Upload><UploadId>no key</UploadId></Upload>\
-        <Upload><Key>p/blobs/00000abc00000002</Key><UploadId>5</UploadId></Upload><IsTruncated>false";
+        <Upload><Key>p/blobs/00000abc00000002</Key><UploadId>5</UploadId></Upload>\
+        <IsTruncated>false</IsTruncated></ListMultipartUploadsResult>";
 
     #[test]
     fn uploads_of_blobs_are_found_in_a_listing_and_nothing_else() {

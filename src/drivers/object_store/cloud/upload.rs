@@ -9,12 +9,12 @@ use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
 use nexus_kernel::object_store::{BlobSource, BoxFuture};
 use object_store::path::Path as Key;
-use object_store::{MultipartUpload, ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use object_store::{MultipartUpload, ObjectStoreExt, PutMode, PutPayload};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::super::transfer::PartMemory;
-use super::failure::is_refusal_of_form;
+use super::failure::{explain, is_refusal_of_form};
 use super::fence::Fence;
 use super::{CloudStore, Remote};
 
@@ -69,8 +69,8 @@ async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) 
 
 impl Remote {
     /// Stores an object that is not there yet, in one request.
-    async fn put_new(&self, key: &Key, body: PutPayload) -> object_store::Result<()> {
-        let options = || PutOptions::from(PutMode::Create);
+    pub(super) async fn put_new(&self, key: &Key, body: PutPayload) -> object_store::Result<()> {
+        let options = || self.conditional(PutMode::Create);
         let light = self.light.as_ref().filter(|_| !self.is_light_refused.load(Ordering::Relaxed));
         if let Some(light) = light {
             self.counters.puts.fetch_add(1, Ordering::Relaxed);
@@ -111,7 +111,7 @@ async fn put_begun(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource, 
         if done.is_err()
             && let Err(left) = upload.abort().await
         {
-            log::warn!("{}: parts of blob {:016x} stay behind: {left}", remote.name, id.0);
+            log::warn!("parts of blob {:016x} stay behind: {}", id.0, explain(&remote.name, &left));
         }
         done
     });
@@ -132,7 +132,7 @@ async fn begin(remote: Arc<Remote>, id: BlobId) -> Result<Upload> {
     if let Ok(mut upload) = begun
         && let Err(left) = upload.abort().await
     {
-        log::warn!("{}: an upload of blob {:016x} stays behind: {left}", remote.name, id.0);
+        log::warn!("an upload of blob {:016x} stays behind: {}", id.0, explain(&remote.name, &left));
     }
     Err(refused)
 }

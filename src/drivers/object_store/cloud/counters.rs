@@ -1,0 +1,50 @@
+//! What the requests to one store have counted and learned.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use nexus_kernel::object_store::Traffic;
+
+use super::adapter::Fencing;
+use super::limits::Limiter;
+
+/// Shared by all clients of one store.
+#[derive(Default)]
+pub(super) struct Counters {
+    pub(super) puts: AtomicU64,
+    pub(super) gets: AtomicU64,
+    pub(super) heads: AtomicU64,
+    pub(super) lists: AtomicU64,
+    pub(super) deletes: AtomicU64,
+    pub(super) failures: AtomicU64,
+    /// Tries of the client library's; see [`Traffic::failed_tries`].
+    pub(super) failed_tries: Arc<AtomicU64>,
+    pub(super) bytes_up: AtomicU64,
+    pub(super) bytes_down: AtomicU64,
+    pub(super) is_taken_over: AtomicBool,
+    /// Set by the user, or else from the claim when that is read.
+    pub(super) fencing: OnceLock<Fencing>,
+}
+
+impl Counters {
+    /// What they tell, with what waited for limits.
+    pub(super) fn traffic(&self, limiter: Option<&Limiter>) -> Traffic {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let (throttled, throttled_ms) = limiter.map_or((0, 0), Limiter::waited);
+        Traffic {
+            puts: read(&self.puts),
+            gets: read(&self.gets),
+            heads: read(&self.heads),
+            lists: read(&self.lists),
+            deletes: read(&self.deletes),
+            failures: read(&self.failures),
+            failed_tries: read(&self.failed_tries),
+            throttled,
+            throttled_ms,
+            bytes_up: read(&self.bytes_up),
+            bytes_down: read(&self.bytes_down),
+            is_taken_over: self.is_taken_over.load(Ordering::Relaxed),
+            ..Traffic::default()
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The HTTP client for every request to a bucket: it retries until the deadline, and accepts a reply as success only
+//! after checking its result.
+//!
+//! The client library sees successful replies, and the few statuses that answer a question (the object is missing, a
+//! condition does not hold). Everything else reaches it as an error that it does not retry and that wraps a [`Fault`].
+
+mod fault;
+mod listing;
+mod operation;
+mod reply;
+mod xml;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use http::Method;
+use http::header::CONTENT_LENGTH;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
+use tokio::time::Instant;
+
+pub use fault::{Cause, Fault};
+pub use reply::CopyStatus;
+
+use super::BoxFuture;
+use super::connect::CloudOptions;
+use super::sender::Sender;
+use operation::Operation;
+
+/// The pause before the first retry. It doubles up to [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// How long an unreachable instance metadata service is retried. Outside a cloud there is none to wait for.
+const METADATA_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Creates the HTTP clients of one bucket.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    failed_tries: Arc<AtomicU64>,
+    silence: Duration,
+    deadline: Duration,
+    throttled_deadline: Duration,
+}
+
+impl Connector {
+    /// A connector with the timeouts of `options` that counts failed attempts in `failed_tries`.
+    pub fn new(options: &CloudOptions, failed_tries: &Arc<AtomicU64>) -> Connector {
+        Connector {
+            failed_tries: failed_tries.clone(),
+            silence: options.silence,
+            deadline: options.deadline,
+            throttled_deadline: options.throttled_deadline.unwrap_or(options.deadline),
+        }
+    }
+
+    /// Settings for the one retry that is left to the client library: resuming a download that broke off.
+    pub fn resume_config(&self) -> RetryConfig {
+        RetryConfig {
+            backoff: BackoffConfig { init_backoff: FIRST_PAUSE, max_backoff: MAX_PAUSE, base: 2.0 },
+            max_retries: usize::MAX,
+            retry_timeout: self.deadline,
+        }
+    }
+
+    fn deadline_for(&self, fault: &Fault) -> Duration {
+        match fault.cause {
+            Cause::Throttled => self.throttled_deadline,
+            Cause::NoCredentials if fault.status.is_none() => self.deadline.min(METADATA_DEADLINE),
+            cause if cause.is_transient() => self.deadline,
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let inner = ReqwestConnector::default().connect(options)?;
+        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
+        let sender = Sender::new(allows_http, self.silence);
+        Ok(HttpClient::new(Transport { inner, sender, settings: self.clone() }))
+    }
+}
+
+#[derive(Debug)]
+struct Transport {
+    inner: HttpClient,
+    sender: Sender,
+    settings: Connector,
+}
+
+impl Transport {
+    /// Every request is safe to repeat. A conditional PUT whose reply was lost finds its own object, which is why
+    /// callers compare what is stored when a condition fails.
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, Fault> {
+        // Amazon S3 and Google answer 411 without this header, and the HTTP library omits it for an empty body.
+        if [Method::PUT, Method::POST].contains(request.method()) {
+            let length = request.body().content_length();
+            request.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+        let (operation, started) = (Operation::of(&request), Instant::now());
+        let mut pause = FIRST_PAUSE;
+        loop {
+            let fault = match self.attempt(operation, &request).await {
+                Ok(reply) => return Ok(reply),
+                Err(fault) => fault,
+            };
+            let deadline = self.settings.deadline_for(&fault);
+            if !deadline.is_zero() || fault.status.is_none_or(|status| status.is_server_error()) {
+                self.settings.failed_tries.fetch_add(1, Ordering::Relaxed);
+            }
+            let remaining = deadline.saturating_sub(started.elapsed());
+            if remaining.is_zero() {
+                return Err(fault);
+            }
+            // The last attempt is made at the deadline, so any shorter outage goes unnoticed.
+            tokio::time::sleep(jittered(pause).max(fault.retry_after).min(remaining)).await;
+            pause = MAX_PAUSE.min(pause * 2);
+        }
+    }
+
+    async fn attempt(&self, operation: Operation, request: &HttpRequest) -> Result<HttpResponse, Fault> {
+        let reply = match Sender::takes(request) {
+            true => self.sender.send(request.clone()).await,
+            false => self.inner.execute(request.clone()).await,
+        };
+        reply::check(operation, request, reply.map_err(|error| Fault::of_connection(operation, &error))?).await
+    }
+}
+
+impl HttpService for Transport {
+    fn call<'s, 'f>(&'s self, request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>>
+    where
+        's: 'f,
+        Self: 'f,
+    {
+        Box::pin(async move { self.send(request).await.map_err(|fault| HttpError::new(HttpErrorKind::Unknown, fault)) })
+    }
+}
+
+/// A random time between half of `pause` and all of it, so that parallel requests do not retry in step.
+fn jittered(pause: Duration) -> Duration {
+    let permille = 500 + (RandomState::new().hash_one(()) % 501) as u32;
+    pause * permille / 1000
+}
+
+#[cfg(test)]
+mod tests;
