@@ -5,6 +5,8 @@
 mod asks;
 mod audit;
 mod changes;
+mod nesting;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -15,14 +17,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus::Volume;
-use nexus::zones::{Alone, DEFAULT_PORT, JoinedZone, Role, Watcher, ZoneId};
+use nexus::zones::{DEFAULT_PORT, JoinedZone, Watcher, ZoneId};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{Ino, NodeId, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+pub(crate) use nesting::nesting_obstacle;
+
 use crate::adapter::Coherence;
-use crate::control::{ClosedView, ElsewhereView, ZoneMember, ZoneView};
+use crate::control::ElsewhereView;
 use crate::mount::{self, MountOptions, MountSpec, Mounted, Unmount, ZONE_TYPE};
 
 /// Zones within zones that are mounted at the most.
@@ -40,6 +44,12 @@ pub struct ZoneMounts {
     root: PathBuf,
     /// Whether the mount shows the volume's root.
     whole: bool,
+    /// Why zones can't be mounted in this mount at all, and the fix.
+    obstacle: Option<String>,
+    /// Why the last attempt to mount a zone failed, by directory.
+    failed: Mutex<BTreeMap<PathBuf, String>>,
+    /// Why this node does not listen for other members.
+    listen_error: Mutex<Option<String>>,
     source: String,
     options: Mutex<MountOptions>,
     mounted: Mutex<Standing>,
@@ -95,6 +105,12 @@ impl ZoneMounts {
             volume: volume.clone(),
             root: mounted.target().to_owned(),
             whole: options.subdir.is_none(),
+            obstacle: nesting_obstacle(mounted.target(), options).or_else(|| {
+                let fix = "zones can't be mounted in a mount with subdir=: mount the volume without that option";
+                options.subdir.is_some().then(|| fix.to_owned())
+            }),
+            failed: Mutex::default(),
+            listen_error: Mutex::default(),
             source: mounted.source().to_owned(),
             options: Mutex::new(kept),
             mounted: Mutex::default(),
@@ -113,14 +129,11 @@ impl ZoneMounts {
 
     /// Listens as the options say, or as it did last, and mounts what is to be there.
     pub fn begin(self: &Arc<ZoneMounts>, options: &MountOptions) -> Result<(), String> {
-        if let Some(address) = options.listen {
-            self.listen(address, options.advertise.clone())?;
-        } else if let Some((address, advertised)) = self.remembered() {
-            // Members must be found where the others know them.
-            if let Err(problem) = self.listen(address, advertised) {
-                log::error!("{problem}; other nodes can't reach this one");
-            }
-        }
+        // Members must be found where the others know them.
+        let address = options.listen.map(|address| (address, options.advertise.clone())).or_else(|| self.remembered());
+        // Zones are mounted even if this fails, so that their files can be read.
+        let listening = address.map_or(Ok(()), |(address, advertised)| self.listen(address, advertised));
+        *self.listen_error.lock() = listening.clone().err();
         self.volume.mend_shares();
         self.refresh();
         let mounts = Arc::downgrade(self);
@@ -150,7 +163,8 @@ impl ZoneMounts {
                 mounts.end_zones();
             }
         });
-        spawned.map(drop).map_err(|error| format!("cannot look after zones: {error}"))
+        spawned.map_err(|error| format!("cannot look after zones: {error}"))?;
+        listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
     }
 
     fn memory(&self) -> PathBuf {
@@ -235,7 +249,7 @@ impl ZoneMounts {
         let not_joined = places.iter().filter(|place| place.joined.is_none());
         let unknown = not_joined.filter(|place| !known.contains(&ZoneId(place.target.zone)));
         let view = |place: &Place| ElsewhereView {
-            path: place.path.clone(),
+            path: views::lossy(&place.path),
             name: place.target.name.clone(),
             id: ZoneId(place.target.zone).to_string(),
             addresses: place.target.addresses.clone(),
@@ -290,6 +304,7 @@ impl ZoneMounts {
         for path in gone.into_iter().rev() {
             lost.extend(mounted.remove(&path).map(|(index, _)| index));
         }
+        self.failed.lock().retain(|failed, _| wanted.iter().any(|(path, _)| path == failed));
         let placed: BTreeSet<ZoneIndex> = wanted.iter().map(|(_, index)| *index).collect();
         for (path, index) in wanted {
             lost.remove(&index);
@@ -335,13 +350,23 @@ impl ZoneMounts {
             coherence: Coherence::Shared,
             fs_type: ZONE_TYPE,
         };
-        match mount::serve(spec, self.volume.fs().clone(), NodeId::new(index, Ino::ROOT)) {
+        let serve = || mount::serve(spec, self.volume.fs().clone(), NodeId::new(index, Ino::ROOT));
+        match self.check_mountable().and_then(|()| serve().map_err(|error| error.to_string())) {
             Ok(mount) => {
                 log::info!("zone {index} is mounted at {}", path.display());
+                self.failed.lock().remove(&path);
                 mounted.insert(path, (index, mount));
             }
-            Err(error) => log::warn!("zone {index} can't be mounted: {error}"),
+            Err(why) => {
+                log::warn!("zone {index} can't be mounted: {why}");
+                self.failed.lock().insert(path, why);
+            }
         }
+    }
+
+    /// Fails if no zone can be mounted in this mount.
+    fn check_mountable(&self) -> Result<(), String> {
+        self.obstacle.clone().map_or(Ok(()), Err)
     }
 
     /// Mounts a zone over a directory that it is about to take the place of, so that there is no
@@ -422,75 +447,6 @@ impl ZoneMounts {
     fn places(&self, index: ZoneIndex) -> Vec<PathBuf> {
         let mounted = self.standing();
         mounted.iter().filter(|(_, (other, _))| *other == index).map(|(path, _)| path.clone()).collect()
-    }
-
-    fn trashed_since(&self, index: ZoneIndex) -> Option<i64> {
-        self.volume.trashed_since(&*self.joined_at(index)?)
-    }
-
-    fn closed(&self) -> Vec<ClosedView> {
-        let closed = self.volume.closed_zones().into_iter();
-        let view = |zone: nexus::zones::ClosedZone| ClosedView {
-            name: zone.title(),
-            id: zone.id.map(|id| id.to_string()),
-            why: zone.why,
-        };
-        closed.map(view).collect()
-    }
-
-    fn views(&self) -> Vec<ZoneView> {
-        let reports = self.volume.zone_reports();
-        let views = reports.into_iter().map(|report| {
-            let last = report.group.last;
-            let members = report.members.iter().map(|member| ZoneMember {
-                id: member.id.to_string(),
-                name: member.about.name.clone(),
-                addresses: member.about.addresses.clone(),
-                votes: member.votes,
-                witness: member.about.witness,
-                leads: member.leads,
-                here: member.id == report.member,
-                lag: last.zip(member.matched).map(|(last, matched)| last.saturating_sub(matched)),
-                alone: member.alone.map(|alone| if alone == Alone::InAll { "all" } else { "part" }.to_owned()),
-            });
-            ZoneView {
-                witness: report.members.iter().any(|member| member.id == report.member && member.about.witness),
-                name: report.name.clone(),
-                id: report.id.to_string(),
-                mounts: self.places(report.index),
-                role: role(report.group.role).to_owned(),
-                trashed_since: self.trashed_since(report.index),
-                has_quorum: report.has_quorum,
-                removed: report.removed,
-                resting: report.group.resting,
-                term: report.group.term,
-                last,
-                committed: report.group.committed.map(|at| at.index),
-                applied: report.group.applied.map(|at| at.index),
-                checkpoint: report.stats.checkpoint.0,
-                log_bytes: report.log_bytes,
-                replicas: report.replicas,
-                open: report.open,
-                commands: report.commands,
-                lacking_bytes: report.lacking_bytes,
-                mirror_bytes: report.mirror_bytes,
-                bucket_objects: report.bucket_objects,
-                lacks_room: report.lacks_room,
-                metastore_bytes: report.stats.metastore_bytes,
-                members: members.collect(),
-            }
-        });
-        views.collect()
-    }
-}
-
-fn role(role: Role) -> &'static str {
-    match role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Learner => "learner",
-        Role::Stopped => "stopped",
     }
 }
 

@@ -1,5 +1,7 @@
 //! How an open volume is: what `status` tells of its zones, its content and its disk.
 
+mod health;
+
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -13,6 +15,9 @@ use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 use crate::backup::Backups;
 use crate::boot::Volume;
 use crate::stores::DEFAULT_STORE;
+use crate::zones::ZoneReport;
+
+pub use health::{Condition, ConditionKind, Severity, problems};
 
 /// How long the next backup of the metadata waits for a store before that is told, and before it is a problem: much that
 /// is written in a hurry may take a while to get there.
@@ -28,8 +33,12 @@ pub struct VolumeState {
     pub content: ContentState,
     /// The disk below.
     pub space: DiskSpace,
-    /// What is wrong, a sentence each.
+    /// The messages of the conditions that are errors.
     pub problems: Vec<String>,
+    /// Everything that is wrong. Covers the members of zones only after [`Volume::probe_members`].
+    pub conditions: Vec<Condition>,
+    /// The replicated zones, as the conditions saw them.
+    pub zone_reports: Vec<ZoneReport>,
 }
 
 /// How a zone is.
@@ -63,50 +72,70 @@ pub struct ContentState {
 impl Volume {
     /// How it is, without waiting for anything slow.
     pub fn state(&self) -> VolumeState {
-        let mut state = VolumeState::default();
+        use ConditionKind::{ContentMissing, DiskError, DiskFull};
+        let (zone_reports, conditions) = self.zone_health();
+        let mut state = VolumeState { zone_reports, conditions, ..VolumeState::default() };
+        let mut errors = Vec::new();
         for (index, zone) in self.fs.router().zones() {
             match zone.usage().and_then(|usage| Ok((usage, zone.stats()?))) {
                 Ok((usage, stats)) => state.zones.push(ZoneState { index, info: zone.info(), usage, stats }),
-                Err(error) => state.problems.push(format!("zone {index}: {error}")),
+                Err(error) => errors.push(format!("zone {index}: {error}")),
             }
             if let Err(error) = count_content(&*zone, &mut state.content) {
-                state.problems.push(format!("content of zone {index}: {error}"));
+                errors.push(format!("content of zone {index}: {error}"));
             }
         }
-        state.problems.extend(self.closed_problems());
-        state.problems.extend(self.missing_problem());
-        state.problems.extend(self.never_sent_problem());
-        state.problems.extend(self.damage_problem());
         if let Err(error) = self.log.check() {
-            state.problems.push(format!("log: {error}"));
+            errors.push(format!("log: {error}"));
         }
         match self.content.space() {
             Ok(space) => state.space = space,
-            Err(error) => state.problems.push(format!("content: {error}")),
+            Err(error) => errors.push(format!("content: {error}")),
         }
-        state.problems.extend(self.backups().and_then(Backups::problem).map(str::to_owned));
-        state.problems.extend(self.late_store(LATE).map(|store| {
+        state.conditions.extend(errors.into_iter().map(|error| Condition::new(DiskError, error)));
+        let missing = [self.missing_problem(), self.never_sent_problem(), self.damage_problem()];
+        state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
+        if self.content.check_space(1).is_err() {
+            let problem = "the disk below is full, so writes are refused until there is space";
+            state.conditions.push(Condition::new(DiskFull, problem));
+        }
+        state.conditions.extend(self.store_conditions());
+        state.problems = problems(&state.conditions);
+        state
+    }
+
+    fn store_conditions(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        let backup = self.backups().and_then(Backups::problem).map(str::to_owned).or_else(|| {
+            let why = self.backups()?.failure()?;
+            Some(format!("the metadata could not be backed up, which is retried: {why}"))
+        });
+        conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(DEFAULT_STORE)));
+        if let Some(store) = self.late_store(LATE) {
             let meanwhile = match store == DEFAULT_STORE {
                 true => "the metadata is not backed up, and what was deleted takes up space in every store",
                 false => "that is lost if this disk is",
             };
-            format!(
+            let message = format!(
                 "store {store} has not taken all that was written for it since yesterday: until it has, {meanwhile}"
-            )
-        }));
-        if self.content.check_space(1).is_err() {
-            state.problems.push("the disk below is full, so writes are refused until there is space".to_owned());
+            );
+            conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store));
+        } else if let Some(store) = self.slow_store() {
+            let message = format!("content has waited more than a minute for store {store}, and is only on this disk");
+            conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store).warning());
         }
         let others = self.stores();
         let stores = others.iter().map(|other| (other.store.name.as_str(), other.traffic));
-        let stores = stores.chain(self.traffic().map(|traffic| (DEFAULT_STORE, traffic)));
-        state.problems.extend(stores.filter(|(_, traffic)| traffic.is_taken_over).map(|(name, _)| {
-            format!(
-                "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
-                 Unmount it; if the other is gone for good, `nexus-fuse restore` brings back the newest backup"
-            )
-        }));
-        state
+        for (name, traffic) in stores.chain(self.traffic().map(|traffic| (DEFAULT_STORE, traffic))) {
+            if traffic.is_taken_over {
+                let message = format!(
+                    "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
+                     Unmount it; if the other is gone for good, `nexus-fuse restore` brings back the newest backup"
+                );
+                conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
+            }
+        }
+        conditions
     }
 
     /// The store that backups of the metadata lack content of: the next one waits for the volume's own store, and is made

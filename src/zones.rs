@@ -2,6 +2,7 @@
 
 mod check;
 mod closed;
+mod health;
 mod hops;
 mod life;
 mod metastores;
@@ -20,7 +21,7 @@ use nexus_kernel::content::ContentSync;
 use nexus_kernel::disk::Disk;
 use nexus_kernel::fs::Notice;
 use nexus_kernel::{Command, Ino, NexusFs, NodeId, Result as KernelResult, Zone, ZoneIndex};
-use nexus_zone::node::{Listeners, NodeParts, ZoneNode, ZoneReport};
+use nexus_zone::node::{Listeners, NodeParts, ZoneNode};
 use nexus_zone::raft::{Change, GroupConfig, Listener, MemberId, Patience, RaftZoneConfig, ReplicaConfig};
 use parking_lot::RwLock;
 
@@ -28,12 +29,14 @@ use crate::boot::Volume;
 use crate::error::{Error, Result};
 
 pub(crate) use closed::hold_closed;
+pub use health::{quorum_advice, under_replicated_bytes};
 pub use life::Unmounted;
 pub use metastores::RedbZones;
 
-pub use nexus_zone::net::{Invite, ZoneId};
+pub use nexus_zone::net::{Invite, InviteError, ZoneId};
 pub use nexus_zone::node::{
-    Alone, ClosedZone, JoinedZone, MemberStatus, NamedChange, NoRecovery, RecoveryPlan, WatchEvent, plan_recovery,
+    Alone, ClosedZone, JoinedZone, MemberStatus, NamedChange, NoRecovery, PathChange, Probe, RecoveryPlan, WatchEvent,
+    ZoneReport, plan_recovery,
 };
 pub use nexus_zone::raft::{MemberId as ZoneMemberId, Role};
 

@@ -2,18 +2,18 @@
 //!
 //! docs/metrics.md tells of them for people; a test holds it against the table here.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
-use std::time::Duration;
+
+use nexus::state::Condition;
+use nexus_kernel::text::printable;
 
 use super::args::MetricsArgs;
-use super::find;
-use crate::control::{Reply, Request, Status, StoreStatus};
-
-/// A daemon answers this at once, or something is wrong with it.
-const PATIENCE: Duration = Duration::from_secs(10);
+use super::status::{Known, ask_all};
+use crate::control::{AttachmentStatus, Health, Status, StoreStatus, ZoneMember, ZoneView};
 
 /// Labels beside those that all have, and the value.
 type Sample = (&'static str, f64);
@@ -22,6 +22,13 @@ type Sample = (&'static str, f64);
 enum Of {
     Volume(fn(&Status) -> Vec<Sample>),
     Store(fn(&StoreStatus) -> Vec<Sample>),
+    /// Also reported for a mount whose daemon does not respond.
+    Health(fn(&Health) -> Vec<Sample>),
+    Conditions,
+    StoreHealth,
+    Attachment(fn(&AttachmentStatus) -> Vec<Sample>),
+    Zone(fn(&ZoneView) -> Vec<Sample>),
+    Member(fn(&ZoneMember) -> Vec<Sample>),
 }
 
 /// A figure: its name, with the unit in it, whether it only grows (`counter`), what it means.
@@ -32,12 +39,66 @@ struct Metric {
     of: Of,
 }
 
-const METRICS: [Metric; 19] = [
+const METRICS: &[Metric] = &[
     Metric {
         name: "nexus_healthy",
         kind: "gauge",
         help: "1 if all is well with the volume, else 0",
-        of: Of::Volume(|status| one(f64::from(u8::from(status.health.ok)))),
+        of: Of::Health(|health| flag(health.ok)),
+    },
+    Metric {
+        name: "nexus_condition",
+        kind: "gauge",
+        help: "1 for each current error or warning, by kind, severity and what it concerns",
+        of: Of::Conditions,
+    },
+    Metric {
+        name: "nexus_store_healthy",
+        kind: "gauge",
+        help: "1 if no error concerns the store or attached bucket, else 0",
+        of: Of::StoreHealth,
+    },
+    Metric {
+        name: "nexus_attachment_waiting_files",
+        kind: "gauge",
+        help: "Files of an attached bucket that could not be uploaded yet",
+        of: Of::Attachment(|attached| one(number(attached.waiting_files as u64))),
+    },
+    Metric {
+        name: "nexus_backup_age_seconds",
+        kind: "gauge",
+        help: "Age of the newest metadata backup, if there is one",
+        of: Of::Volume(|status| optional(status.backup.as_ref().and_then(|backup| backup.age_sec))),
+    },
+    Metric {
+        name: "nexus_zone_healthy",
+        kind: "gauge",
+        help: "1 if no error concerns the zone or its members, else 0",
+        of: Of::Zone(|zone| flag(!zone.conditions.iter().any(Condition::is_error))),
+    },
+    Metric {
+        name: "nexus_zone_has_quorum",
+        kind: "gauge",
+        help: "1 if the zone has a quorum, else 0",
+        of: Of::Zone(|zone| flag(zone.has_quorum)),
+    },
+    Metric {
+        name: "nexus_zone_under_replicated_bytes",
+        kind: "gauge",
+        help: "Content that has fewer copies than the zone requires",
+        of: Of::Zone(|zone| one(number(zone.under_replicated_bytes))),
+    },
+    Metric {
+        name: "nexus_zone_member_up",
+        kind: "gauge",
+        help: "1 if the member responds to this node, else 0",
+        of: Of::Member(|member| optional(member.reachable.map(u64::from))),
+    },
+    Metric {
+        name: "nexus_zone_member_lag_entries",
+        kind: "gauge",
+        help: "Log entries that the member is behind, where that is known",
+        of: Of::Member(|member| optional(member.lag)),
     },
     Metric {
         name: "nexus_uptime_seconds",
@@ -175,25 +236,25 @@ fn one(value: f64) -> Vec<Sample> {
     vec![("", value)]
 }
 
+fn flag(value: bool) -> Vec<Sample> {
+    one(f64::from(u8::from(value)))
+}
+
+fn optional(value: Option<u64>) -> Vec<Sample> {
+    value.map(|value| ("", number(value))).into_iter().collect()
+}
+
 fn hits(hits: u64, misses: u64) -> Vec<Sample> {
     vec![(r#"result="hit""#, number(hits)), (r#"result="miss""#, number(misses))]
 }
 
 /// Asks every daemon, or the one that is named; prints, or writes the file.
 pub fn run(args: &MetricsArgs) -> Result<(), String> {
-    let volumes = match &args.target {
-        Some(target) => vec![find::by_name(Some(target), None)?],
-        None => find::mounted()?,
-    };
-    let mut all = Vec::new();
-    for volume in volumes.iter().filter(|volume| volume.data.is_some()) {
-        match volume.ask(&Request::Status, PATIENCE) {
-            Ok(Reply::Status(status)) => all.push(*status),
-            Ok(other) => return Err(find::unexpected(&other)),
-            // One that is gone is missing in the figures, as it should be; one that is named is asked for.
-            Err(error) if args.target.is_some() => return Err(error.to_string()),
-            Err(error) => eprintln!("nexus-fuse: {} is left out: {error}", volume.name()),
-        }
+    let all = ask_all(args.target.as_deref())?;
+    match all.first().filter(|_| args.target.is_some()) {
+        Some(Known::NotMounted { name }) => return Err(format!("no daemon answers for {name}: it is not mounted")),
+        Some(Known::Foreign { name }) => return Err(format!("{name} belongs to another user, who alone can ask")),
+        _ => {}
     }
     let text = text(&all);
     match &args.out {
@@ -218,29 +279,72 @@ fn write(path: &Path, text: &str) -> std::io::Result<()> {
     })
 }
 
-fn text(all: &[Status]) -> String {
+fn text(all: &[Known]) -> String {
     let mut out = String::new();
-    for Metric { name, kind, help, of } in &METRICS {
+    for Metric { name, kind, help, of } in METRICS {
         let mut lines = String::new();
-        for status in all {
-            let mount = status.mounts.first().map(|mount| mount.target.display().to_string()).unwrap_or_default();
-            let own = format!("volume=\"{}\",mount=\"{}\"", status.volume, escape(&mount));
-            match of {
-                Of::Volume(of) => of(status).iter().for_each(|sample| line(&mut lines, name, &own, sample)),
-                Of::Store(of) => {
-                    let attached = status.attachments.iter().map(|attached| &attached.store);
-                    for store in status.store.iter().chain(&status.stores).chain(attached) {
-                        let own = format!("{own},store=\"{}\"", escape(&store.name));
-                        of(store).iter().for_each(|sample| line(&mut lines, name, &own, sample));
-                    }
-                }
-            }
+        for (own, samples) in all.iter().flat_map(|known| series(of, known)) {
+            samples.iter().for_each(|sample| line(&mut lines, name, &own, sample));
         }
         if !lines.is_empty() {
             let _ = write!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n{lines}");
         }
     }
     out
+}
+
+/// A metric's samples for one volume, grouped by the labels of what they describe.
+fn series(of: &Of, known: &Known) -> Vec<(String, Vec<Sample>)> {
+    let (own, health, status) = match known {
+        Known::Running(status) => {
+            let mount = status.mounts.first().map(|mount| mount.target.to_string_lossy()).unwrap_or_default();
+            (labels(&[("volume", &status.volume), ("mount", &mount)]), &status.health, Some(&**status))
+        }
+        Known::Silent { name, health, .. } => (labels(&[("volume", ""), ("mount", name)]), health, None),
+        Known::NotMounted { .. } | Known::Foreign { .. } => return Vec::new(),
+    };
+    let with = |more: &[(&str, &str)]| format!("{own},{}", labels(more));
+    let attachments = status.iter().flat_map(|status| &status.attachments);
+    let stores = status.iter().flat_map(|status| status.store.iter().chain(&status.stores));
+    let stores = stores.chain(attachments.clone().map(|attached| &attached.store));
+    let zones = status.iter().flat_map(|status| &status.shared_zones);
+    let zone_labels = |zone: &ZoneView| with(&[("zone", &zone.name), ("zone_id", &zone.id)]);
+    match of {
+        Of::Health(of) => vec![(own.clone(), of(health))],
+        Of::Conditions => {
+            let unique: BTreeSet<String> = health.conditions.iter().map(condition_labels).collect();
+            unique.into_iter().map(|more| (format!("{own},{more}"), one(1.0))).collect()
+        }
+        Of::Volume(of) => status.iter().map(|status| (own.clone(), of(status))).collect(),
+        Of::Store(of) => stores.map(|store| (with(&[("store", &store.name)]), of(store))).collect(),
+        Of::StoreHealth => {
+            let is_healthy = |name| !health.conditions.iter().any(|c| c.is_error() && c.store.as_ref() == Some(name));
+            stores.map(|store| (with(&[("store", &store.name)]), flag(is_healthy(&store.name)))).collect()
+        }
+        Of::Attachment(of) => attachments.map(|found| (with(&[("store", &found.store.name)]), of(found))).collect(),
+        Of::Zone(of) => zones.map(|zone| (zone_labels(zone), of(zone))).collect(),
+        Of::Member(of) => {
+            let members = zones.flat_map(|zone| zone.members.iter().map(move |member| (zone, member)));
+            let member_labels = |member: &ZoneMember| labels(&[("member", &member.name), ("member_id", &member.id)]);
+            members
+                .map(|(zone, member)| (format!("{},{}", zone_labels(zone), member_labels(member)), of(member)))
+                .collect()
+        }
+    }
+}
+
+fn condition_labels(condition: &Condition) -> String {
+    let Condition { store, zone, zone_id, member, member_id, .. } = condition;
+    let severity = if condition.is_error() { "error" } else { "warning" };
+    let mut all = vec![("kind", condition.kind.as_str()), ("severity", severity)];
+    let subjects =
+        [("store", store), ("zone", zone), ("zone_id", zone_id), ("member", member), ("member_id", member_id)];
+    all.extend(subjects.into_iter().filter_map(|(label, value)| Some((label, value.as_deref()?))));
+    labels(&all)
+}
+
+fn labels(pairs: &[(&str, &str)]) -> String {
+    pairs.iter().map(|(label, value)| format!("{label}=\"{}\"", escape(value))).collect::<Vec<_>>().join(",")
 }
 
 fn line(out: &mut String, name: &str, own: &str, (labels, value): &Sample) {
@@ -250,21 +354,42 @@ fn line(out: &mut String, name: &str, own: &str, (labels, value): &Sample) {
 
 /// A label's value as the format wants it.
 fn escape(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    // The format can escape a line feed, but no other control character.
+    let lines = text.split('\n').map(|line| printable(line).to_string().replace('\\', "\\\\").replace('"', "\\\""));
+    lines.collect::<Vec<_>>().join("\\n")
 }
 
 #[cfg(test)]
 mod tests {
+    use nexus::state::ConditionKind;
+
     use super::*;
 
     #[test]
     fn each_figure_is_told_of() {
         let told = include_str!("../../docs/metrics.md");
-        for metric in &METRICS {
+        for metric in METRICS {
             let row = format!("| `{}` | {} |", metric.name, metric.kind);
             assert!(told.contains(&row), "docs/metrics.md has no line {row}");
             assert!(metric.kind != "counter" || metric.name.ends_with("_total"), "{}", metric.name);
         }
+    }
+
+    #[test]
+    fn each_kind_of_condition_is_documented() {
+        for kind in ConditionKind::ALL {
+            assert!(include_str!("../../docs/metrics.md").contains(&format!("| `{}` |", kind.as_str())), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_mount_whose_daemon_is_dead_is_reported_as_not_healthy() {
+        let health = Health::from(vec![Condition::new(ConditionKind::DaemonUnreachable, "dead")]);
+        let text = text(&[Known::Silent { name: "/m\x1b".into(), data: None, problem: "dead".into(), health }]);
+        let samples: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let own = r#"volume="",mount="/m\\x1b""#;
+        let condition = format!(r#"nexus_condition{{{own},kind="daemon_unreachable",severity="error"}} 1"#);
+        assert_eq!(samples, [format!("nexus_healthy{{{own}}} 0"), condition]);
     }
 
     #[test]

@@ -1,25 +1,32 @@
 //! `nexus-fuse status`.
 
-use std::fmt::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use nexus::config::ByteSize;
+use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
+use nexus_kernel::text::printable;
 use serde::Serialize;
 
 use super::args::StatusArgs;
 use super::find;
-use crate::control::{ControlError, Reply, Request, Status, StoreStatus};
+use crate::control::{ControlError, Health, Reply, Request, Status, StoreStatus};
 
 /// A daemon answers this at once, or something is wrong with it.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// Appends a formatted line.
+macro_rules! push {
+    ($lines:expr, $($format:tt)*) => { $lines.push(format!($($format)*)) };
+}
+pub(super) use push;
+
 /// What is known of a volume.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Known {
+pub(super) enum Known {
     /// Its daemon said this.
     Running(Box<Status>),
     /// It is not mounted.
@@ -27,19 +34,15 @@ enum Known {
     /// It belongs to another user, who alone can ask its daemon.
     Foreign { name: String },
     /// It is mounted, but its daemon cannot be asked.
-    Silent { name: String, data: Option<PathBuf>, problem: String },
+    Silent { name: String, data: Option<PathBuf>, problem: String, health: Health },
 }
 
 /// Asks every daemon, or the one that is named; prints, and answers the exit status: 0 if
 /// all is well.
 pub fn run(args: &StatusArgs) -> Result<ExitCode, String> {
-    let volumes = match &args.target {
-        Some(target) => vec![find::by_name(Some(target), None)?],
-        None => find::mounted()?,
-    };
-    let known: Vec<Known> = volumes.iter().map(ask).collect();
+    let known = ask_all(args.target.as_deref())?;
     if args.json {
-        let text = serde_json::to_string_pretty(&known).map_err(|error| error.to_string())?;
+        let text = serde_json::to_string_pretty(&known).map(json_text).map_err(|error| error.to_string())?;
         println!("{text}");
     } else if known.is_empty() {
         println!("nothing is mounted (nexus-fuse mount DIR mounts the default volume)");
@@ -53,6 +56,16 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode, String> {
         Known::Silent { .. } => false,
     });
     Ok(if well { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Asks the volume that `target` names or lies in, or else all that are mounted.
+pub(super) fn ask_all(target: Option<&Path>) -> Result<Vec<Known>, String> {
+    let containing = |path| find::containing_zones(path).map(|(volume, _)| volume);
+    let volumes = match target {
+        Some(path) => vec![find::by_name(target, None).or_else(|error| containing(path).map_err(|_| error))?],
+        None => find::mounted()?,
+    };
+    Ok(volumes.iter().map(ask).collect())
 }
 
 fn ask(volume: &find::Volume) -> Known {
@@ -71,23 +84,41 @@ fn ask(volume: &find::Volume) -> Known {
         }
         Err(error) => error.to_string(),
     };
-    Known::Silent { name: volume.name(), data: volume.data.clone(), problem }
+    let health = Health::from(vec![Condition::new(ConditionKind::DaemonUnreachable, &problem)]);
+    Known::Silent { name: volume.name(), data: volume.data.clone(), problem, health }
 }
 
 fn describe(known: &Known) -> String {
-    match known {
+    let lines = match known {
         Known::Running(status) => describe_running(status),
-        Known::Foreign { name } => format!("{name}: belongs to another user, who alone can ask its daemon\n"),
-        Known::NotMounted { name } => format!("{name}: not mounted\n"),
-        Known::Silent { name, data, problem } => {
-            let data = data.as_ref().map(|data| format!("  data       {}\n", data.display())).unwrap_or_default();
-            format!("{name}: NOT WELL: {problem}\n{data}")
+        Known::Foreign { name } => vec![format!("{name}: belongs to another user, who alone can ask its daemon")],
+        Known::NotMounted { name } => vec![format!("{name}: not mounted")],
+        Known::Silent { name, data, problem, .. } => {
+            let data = data.as_ref().map(|data| format!("  data       {}", data.display()));
+            std::iter::once(format!("{name}: NOT WELL: {problem}")).chain(data).collect()
         }
-    }
+    };
+    text_lines(&lines) + "\n"
 }
 
-fn describe_running(status: &Status) -> String {
-    let mut out = String::new();
+/// Joins lines for printing. Each is escaped, so that no name in it can forge a line or drive the terminal.
+pub(super) fn text_lines(lines: &[String]) -> String {
+    lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes the control characters that JSON allows raw in strings. The values stay the same.
+pub(super) fn json_text(json: String) -> String {
+    let is_unsafe = |c: char| c >= '\x7f' && printable(c.encode_utf8(&mut [0; 4])).to_string().starts_with('\\');
+    json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
+}
+
+/// A condition as a line of `status` or `zone status`.
+pub(super) fn condition_line(condition: &Condition) -> String {
+    format!("  {:<10} {}", if condition.is_error() { "PROBLEM" } else { "warning" }, condition.message)
+}
+
+fn describe_running(status: &Status) -> Vec<String> {
+    let mut out = Vec::new();
     let health = if status.health.ok {
         "healthy".to_owned()
     } else {
@@ -95,37 +126,33 @@ fn describe_running(status: &Status) -> String {
     };
     for mount in &status.mounts {
         let read_only = if mount.read_only { ", read-only" } else { "" };
-        let _ = writeln!(out, "{}: {health}{read_only}", mount.target.display());
+        push!(out, "{}: {health}{read_only}", mount.target.display());
         let options = if mount.options.is_empty() { "none" } else { &mount.options };
-        let _ = writeln!(out, "  source     {} (options: {options})", mount.source);
+        push!(out, "  source     {} (options: {options})", mount.source);
     }
+    // The errors are in the first line.
+    out.extend(status.health.conditions.iter().filter(|condition| !condition.is_error()).map(condition_line));
     for mount in &status.mounts {
         let note = mount.transport_note.as_ref().map(|why| format!("; not io_uring: {why}")).unwrap_or_default();
-        let _ = writeln!(out, "  transport  {}{note}", mount.transport);
+        push!(out, "  transport  {}{note}", mount.transport);
     }
-    let _ = writeln!(out, "  data       {}", status.data.display());
-    let _ = writeln!(out, "  volume     {} ({}, {})", status.volume, status.metastore, status.object_store);
-    let _ = writeln!(
-        out,
-        "  daemon     process {}, version {}, up {}",
-        status.pid,
-        status.version,
-        duration(status.uptime_sec)
-    );
-    let _ = writeln!(
+    push!(out, "  data       {}", status.data.display());
+    push!(out, "  volume     {} ({}, {})", status.volume, status.metastore, status.object_store);
+    push!(out, "  daemon     process {}, version {}, up {}", status.pid, status.version, duration(status.uptime_sec));
+    push!(
         out,
         "  memory     {} in use, limit {}",
         ByteSize(status.memory_used_bytes),
         ByteSize(status.memory_limit_bytes)
     );
-    let _ = writeln!(
+    push!(
         out,
         "  disk       {} available of {}",
         ByteSize(status.space.available_bytes),
         ByteSize(status.space.total_bytes)
     );
     let content = &status.content;
-    let _ = writeln!(
+    push!(
         out,
         "  content    {} in {} segments, {} in {} blobs; {} of it live",
         ByteSize(content.segment_bytes),
@@ -136,7 +163,7 @@ fn describe_running(status: &Status) -> String {
     );
     for store in status.store.iter().chain(&status.stores) {
         let name = if store.name == DEFAULT_STORE { String::new() } else { format!("{} ", store.name) };
-        let _ = writeln!(
+        push!(
             out,
             "  store      {name}{}{}: {} not there yet, {} cached here",
             store.url,
@@ -145,14 +172,13 @@ fn describe_running(status: &Status) -> String {
             ByteSize(store.cached_bytes)
         );
         if let Some(limits) = super::store::limits(store) {
-            let _ = writeln!(out, "    limits   {limits}");
+            push!(out, "    limits   {limits}");
         }
         requests(&mut out, store);
         let (hits, misses) = (store.cache_hits, store.cache_misses);
         if hits + misses > 0 {
             let (here, there) = (ByteSize(store.cache_hit_bytes), ByteSize(store.cache_miss_bytes));
-            let _ =
-                writeln!(out, "    reads    {hits} from this disk ({here}), {misses} waited for the store ({there})");
+            push!(out, "    reads    {hits} from this disk ({here}), {misses} waited for the store ({there})");
         }
         tries(&mut out, store);
     }
@@ -163,29 +189,28 @@ fn describe_running(status: &Status) -> String {
             Some(store) => format!("; without what store {store} has not taken yet"),
             None => String::new(),
         };
-        let _ = writeln!(out, "  backup     of the metadata in the store: {age}{late}");
+        push!(out, "  backup     of the metadata in the store: {age}{late}");
     }
     for attached in &status.attachments {
         let read_only = if attached.read_only { ", read-only" } else { "" };
         let missing = if attached.mounted { "" } else { ", NOT MOUNTED (see the log)" };
-        let _ = writeln!(out, "  attached   {} at {}{read_only}{missing}", attached.url, attached.target.display());
+        push!(out, "  attached   {} at {}{read_only}{missing}", attached.url, attached.target.display());
         if attached.waiting_files > 0 {
-            let _ = writeln!(
+            push!(
                 out,
                 "  waiting    {} of its files, on this disk until the bucket takes them",
                 attached.waiting_files
             );
         }
         if let Some(limits) = super::store::limits_of(attached.limits) {
-            let _ = writeln!(out, "    limits   {limits}");
+            push!(out, "    limits   {limits}");
         }
         requests(&mut out, &attached.store);
         tries(&mut out, &attached.store);
     }
     for zone in &status.zones {
-        let _ =
-            writeln!(out, "  zone {:<5} {} inodes, {} of files", zone.index, zone.inodes, ByteSize(zone.content_bytes));
-        let _ = writeln!(
+        push!(out, "  zone {:<5} {} inodes, {} of files", zone.index, zone.inodes, ByteSize(zone.content_bytes));
+        push!(
             out,
             "    log      at {}, durable to {}, checkpoint at {}; {} on disk",
             zone.log_last,
@@ -193,18 +218,23 @@ fn describe_running(status: &Status) -> String {
             zone.log_checkpoint,
             ByteSize(zone.log_bytes)
         );
-        let _ = writeln!(
+        push!(
             out,
             "    metadata {} on disk, {} waiting in memory",
             ByteSize(zone.metastore_bytes),
             ByteSize(zone.pending_bytes)
         );
     }
+    for zone in &status.shared_zones {
+        let up = zone.members.iter().filter(|member| member.reachable != Some(false)).count();
+        let quorum = if zone.has_quorum { "" } else { ", NO QUORUM" };
+        push!(out, "  shared     {}: {up} of {} members reachable{quorum}", zone.name, zone.members.len());
+    }
     for zone in &status.elsewhere {
-        let _ = writeln!(out, "  elsewhere  {}", zone.advice());
+        push!(out, "  elsewhere  {}", zone.advice());
     }
     if !status.services.is_empty() {
-        let _ = writeln!(out, "  services   {}", status.services.join(", "));
+        push!(out, "  services   {}", status.services.join(", "));
     }
     out
 }
@@ -219,8 +249,8 @@ fn duration(sec: u64) -> String {
 }
 
 /// What a store was asked for.
-fn requests(out: &mut String, store: &StoreStatus) {
-    let _ = writeln!(
+fn requests(out: &mut Vec<String>, store: &StoreStatus) {
+    push!(
         out,
         "    requests {} to put ({}), {} to get ({}), {} heads, {} lists, {} deletes; {} failed",
         store.puts,
@@ -235,17 +265,27 @@ fn requests(out: &mut String, store: &StoreStatus) {
 }
 
 /// What had to wait, or to be tried again.
-fn tries(out: &mut String, store: &StoreStatus) {
+fn tries(out: &mut Vec<String>, store: &StoreStatus) {
     if store.throttled + store.failed_tries > 0 {
         let waited = duration(store.throttled_ms / 1000);
         let (throttled, failed) = (store.throttled, store.failed_tries);
-        let _ = writeln!(out, "    tries    {failed} failed; {throttled} requests waited {waited} for the limits");
+        push!(out, "    tries    {failed} failed; {throttled} requests waited {waited} for the limits");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_cannot_forge_lines_or_drive_the_terminal() {
+        let name = "a\n  member b\x1b[2J\x7f\u{9b}\u{202e}é";
+        let lines = [name.to_owned(), "next".to_owned()];
+        assert_eq!(text_lines(&lines), "a\\n  member b\\x1b[2J\\x7f\\u{9b}\\u{202e}é\nnext");
+        let json = json_text(serde_json::to_string(name).unwrap());
+        assert_eq!(json, r#""a\n  member b\u001b[2J\u007f\u009b\u202eé""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), name);
+    }
 
     #[test]
     fn durations_are_told_in_two_units() {

@@ -1,406 +1,326 @@
 //! `nexus-fuse share`, `join` and `zone`: directories that several nodes have.
 
-use std::fmt::Write;
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+mod display;
+mod share;
+pub(super) mod target;
+
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nexus::config::ByteSize;
-use nexus_kernel::Timestamp;
+use nexus_kernel::text::printable;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::find;
-use super::zone_args::{JoinArgs, MountOnly, ShareArgs, ZoneCommand};
+use super::status::{json_text, text_lines};
+use super::zone_args::{
+    DestroyArgs, JoinArgs, LsArgs, MOST_REPLICAS, MemberArgs, MountOnly, Named, PlaceArgs, ShareArgs, ZoneCommand,
+};
 use crate::control::{ClosedView, ControlError, ElsewhereView, Reply, Request, ZoneAsk, ZoneView};
-use crate::daemon::logger::rfc3339;
+use target::Target;
 
 /// A zone of some size takes a while to be made, or to arrive.
 const PATIENCE: Duration = Duration::from_secs(3600);
-/// Makes a directory a zone.
-pub fn share(args: &ShareArgs) -> Result<String, String> {
-    let (volume, path) = find::containing_zones(&args.path)?;
-    let metadata = path.symlink_metadata().map_err(|error| format!("{}: {error}", path.display()))?;
-    if !metadata.is_dir() {
-        return Err(format!("{} is no directory", path.display()));
-    }
-    let own = path.file_name().map(|name| name.to_string_lossy().into_owned());
-    let name = args.name.clone().or(own).ok_or("the root of a volume can't be shared: share a directory below it")?;
-    let mounts = crate::mount::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
-    if let Some(inner) =
-        mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(&path))
-    {
-        let (what, at) = (&inner.source, inner.target.display());
-        return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
-    }
-    let users = open_below(&path);
-    if let Some(user) = users.first() {
-        return Err(format!(
-            "{} is in use by {user}{}: end it first, or what it writes from now on would fail",
-            path.display(),
-            if users.len() > 1 { format!(" and {} more", users.len() - 1) } else { String::new() }
-        ));
-    }
-    // What programs wrote through mmap is a part of it.
-    let synced = std::fs::File::open(&path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-    synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
-    let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
-    let ask = ZoneAsk::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
-    let invite = text_of(ask_volume(&volume, ask)?)?;
-    eprintln!("{} is zone {name} from now on. To join it, elsewhere:", path.display());
-    eprintln!("  nexus-fuse join INVITE DIRECTORY        with this invitation, which works once:");
-    Ok(invite)
+
+/// A command's result, in both formats.
+struct Output {
+    lines: Vec<String>,
+    json: Value,
 }
 
-/// Processes with open files or their working directory at or below a path, as far as this
-/// user can tell.
-fn open_below(path: &std::path::Path) -> Vec<String> {
-    let own = std::process::id().to_string();
-    let mut found = Vec::new();
-    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let pid = process.file_name().to_string_lossy().into_owned();
-        if pid == own || !pid.bytes().all(|byte| byte.is_ascii_digit()) {
-            continue;
-        }
-        let links = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let links = links.map(|entry| entry.path()).chain([process.path().join("cwd")]);
-        if links.filter_map(|link| std::fs::read_link(link).ok()).any(|target| target.starts_with(path)) {
-            let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            found.push(format!("{} (process {pid})", name.trim()));
-        }
+impl Output {
+    fn message(zone: &str, message: String) -> Output {
+        Output { json: json!({ "zone": zone, "message": message }), lines: vec![message] }
     }
-    found
+
+    fn mounted(zone: &str, path: &Path) -> Output {
+        Output::message(zone, format!("zone {zone} is at {}", path.display())).with("path", path.to_string_lossy())
+    }
+
+    /// Adds a key to the JSON object.
+    fn with(mut self, key: &str, value: impl Into<Value>) -> Output {
+        if let Some(object) = self.json.as_object_mut() {
+            object.insert(key.to_owned(), value.into());
+        }
+        self
+    }
+}
+
+/// The text to print. Names in it come from other nodes, so it is escaped here, errors included.
+fn render(result: Result<Output, String>, json: bool) -> Result<String, String> {
+    match result {
+        Ok(output) if json => serde_json::to_string_pretty(&output.json).map(json_text).map_err(|e| e.to_string()),
+        Ok(output) => Ok(text_lines(&output.lines)),
+        Err(error) => Err(printable(&error).to_string()),
+    }
+}
+
+/// Makes a directory a zone.
+pub fn share(args: &ShareArgs) -> Result<String, String> {
+    render(share::share(args), args.json)
 }
 
 /// Joins a zone.
 pub fn join(args: &JoinArgs) -> Result<String, String> {
-    if args.witness {
-        let [invite] = args.places.as_slice() else {
-            return Err("a witness is mounted nowhere: give the invitation alone, and --mount to say which node".into());
-        };
-        let ask = ZoneAsk::Witness { invite: invite.to_string_lossy().into_owned() };
-        let name = text_of(ask_on(&MountOnly { mount: args.mount.clone() }, ask)?)?;
-        return Ok(format!("this node is a witness of zone {name}"));
-    }
-    let (invite, path) = match args.places.as_slice() {
-        [path] => (None, path),
-        [invite, path] => (Some(invite.to_string_lossy().into_owned()), path),
-        _ => return Err("give an invitation and a directory, or the directory of a zone".to_owned()),
-    };
-    if let Some((address, names)) = invite.as_deref().and_then(path_from_node) {
-        let (volume, path, inode) = empty_directory(path)?;
-        let name = text_of(ask_volume(&volume, ZoneAsk::JoinByPath { address, names, inode })?)?;
-        return Ok(format!("zone {name} is at {}", path.display()));
-    }
-    if invite.is_none() && !path.exists() {
-        return Err(format!("{} is not there: give an invitation and a directory", path.display()));
-    }
-    let (volume, path, inode) = empty_directory(path)?;
-    let ask = ZoneAsk::Join { invite, inode };
-    let name = text_of(ask_volume(&volume, ask)?)?;
-    Ok(format!("zone {name} is at {}", path.display()))
-}
-
-/// The node and the names of `nexus://HOST:PORT/PATH`, where that is no invitation.
-fn path_from_node(text: &str) -> Option<(String, Vec<String>)> {
-    let (address, path) = text.strip_prefix("nexus://")?.split_once('/')?;
-    let names: Vec<String> = path.split('/').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-    let is_invitation = names.first().is_some_and(|name| name == "join");
-    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let address = if has_port { address.to_owned() } else { format!("{address}:{}", nexus::zones::DEFAULT_PORT) };
-    (!is_invitation && !names.is_empty()).then_some((address, names))
-}
-
-/// An empty directory on a mount, or one that a zone stands at which was not joined; made if it is
-/// missing. The mount, its path, and its inode number.
-fn empty_directory(wanted: &std::path::Path) -> Result<(find::Volume, PathBuf, u64), String> {
-    if !wanted.exists() {
-        // Nothing is made where nothing can be joined.
-        let around = wanted.parent().filter(|parent| !parent.as_os_str().is_empty());
-        find::containing_zones(around.unwrap_or(std::path::Path::new(".")))?;
-        std::fs::create_dir(wanted).map_err(|error| format!("cannot make {}: {error}", wanted.display()))?;
-    }
-    let (volume, path) = find::containing_zones(wanted)?;
-    if volume.mount.as_ref().is_some_and(|mount| mount.is_zone() && mount.target == path) {
-        return Err(format!("a zone is mounted at {} already: see `nexus-fuse zone ls`", path.display()));
-    }
-    let failed = |error| format!("{}: {error}", path.display());
-    let metadata = path.symlink_metadata().map_err(failed)?;
-    let first = std::fs::read_dir(&path).and_then(|mut entries| entries.next().transpose());
-    let is_empty = match first {
-        Ok(first) => first.is_none(),
-        // Where the zone stands already, it is only to be joined.
-        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::REMOTE.raw_os_error()) => true,
-        Err(error) => return Err(failed(error)),
-    };
-    if !metadata.is_dir() || !is_empty {
-        return Err(format!("{} is not an empty directory", path.display()));
-    }
-    Ok((volume, path, metadata.ino()))
+    render(share::join(args), args.json)
 }
 
 /// Runs a command about zones.
 pub fn run(command: &ZoneCommand) -> Result<String, String> {
+    let user = rustix::process::getuid().as_raw();
     match command {
-        ZoneCommand::Ls(args) if args.trash => {
-            let (zones, ..) = list_all(args.mount.as_ref())?;
-            let lines: Vec<String> = zones.iter().filter_map(trash_line).collect();
-            Ok(if lines.is_empty() { "nothing is in the trash".to_owned() } else { lines.join("\n") })
-        }
-        ZoneCommand::Ls(args) => {
-            let (zones, closed, elsewhere) = list_all(args.mount.as_ref())?;
-            let lines = zones.iter().filter(|zone| zone.trashed_since.is_none()).map(line);
-            let lines = lines.chain(closed.iter().map(closed_line));
-            let lines: Vec<String> = lines.chain(elsewhere.iter().map(elsewhere_line)).collect();
-            Ok(if lines.is_empty() { "no zones".to_owned() } else { lines.join("\n") })
-        }
-        ZoneCommand::Status(named) => {
-            let (zones, closed, _) = list(&named.on)?;
-            if let Some(zone) = closed.iter().find(|zone| zone.name == named.zone) {
-                return Err(closed_line(zone));
-            }
-            let matches = |zone: &&ZoneView| zone.name == named.zone || zone.id.starts_with(&named.zone);
-            let found: Vec<_> = zones.iter().filter(matches).collect();
-            match found.as_slice() {
-                [] => Err(format!("this node takes part in no zone {}: see `nexus-fuse zone ls`", named.zone)),
-                zones => Ok(zones.iter().map(|zone| describe(zone)).collect::<Vec<_>>().join("\n")),
-            }
-        }
-        ZoneCommand::Invite(args) => {
-            let (name, ttl_sec) = (args.named.zone.clone(), args.ttl.as_secs());
-            let ask = ZoneAsk::Invite { name, ttl_sec, witness: args.witness };
-            text_of(ask_on(&args.named.on, ask)?)
-        }
-        ZoneCommand::RemoveMember(args) => {
-            let (name, member) = (args.zone.clone(), args.member.clone());
-            ask_on(&args.on, ZoneAsk::RemoveMember { name, member })?;
-            Ok(format!("{} is no member of {} any more; invitations from before are void", args.member, args.zone))
-        }
-        ZoneCommand::TransferLeader(args) => {
-            let (name, member) = (args.zone.clone(), args.member.clone());
-            ask_on(&args.on, ZoneAsk::TransferLeader { name, member })?;
-            Ok(format!("{} leads {}", args.member, args.zone))
-        }
+        ZoneCommand::Ls(args) => render(ls(args), args.json),
+        ZoneCommand::Status(args) => render(status(args), args.on.json),
+        ZoneCommand::Invite(args) => on_zone(args.named.zone.as_deref(), &args.named.on, |target, zone| {
+            let (ttl_sec, witness) = (args.ttl.as_secs(), args.witness);
+            let invite = text_of(target.ask(|name| ZoneAsk::Invite { name, ttl_sec, witness })?)?;
+            Ok(Output { json: json!({ "zone": zone, "invitation": invite }), lines: vec![invite] })
+        }),
+        ZoneCommand::RemoveMember(args) => on_member(args, |target, zone, member| {
+            target.ask(|name| ZoneAsk::RemoveMember { name, member: member.to_owned() })?;
+            Ok(format!("{member} is no member of {zone} any more; invitations from before are void"))
+        }),
+        ZoneCommand::TransferLeader(args) => on_member(args, |target, zone, member| {
+            target.ask(|name| ZoneAsk::TransferLeader { name, member: member.to_owned() })?;
+            Ok(format!("{member} leads {zone}"))
+        }),
         ZoneCommand::Locate(args) => {
-            let (name, member, address) = (args.of.zone.clone(), args.of.member.clone(), args.address.clone());
-            ask_on(&args.of.on, ZoneAsk::Locate { name, member, address })?;
-            Ok(format!(
-                "{} answers at {}, and the members of {} tell each other",
-                args.of.member, args.address, args.of.zone
-            ))
-        }
-        ZoneCommand::Replicas(args) => {
-            ask_on(&args.on, ZoneAsk::SetReplicas { name: args.zone.clone(), replicas: args.count })?;
-            Ok(format!("content of {} is kept on {} nodes from now on", args.zone, args.count))
-        }
-        ZoneCommand::Open(args) => {
-            ask_on(&args.on, ZoneAsk::Open { name: args.zone.clone(), open: !args.no })?;
-            Ok(match args.no {
-                true => format!("zone {} is joined by invitation alone", args.zone),
-                false => format!("members of the zones that it stands in may join zone {}", args.zone),
+            let (word, member, address) = match &args.third {
+                Some(address) => (Some(&*args.first), args.second.clone(), address),
+                None => (None, args.first.to_string_lossy().into_owned(), &args.second),
+            };
+            on_zone(word, &args.on, |target, zone| {
+                target.ask(|name| ZoneAsk::Locate { name, member: member.clone(), address: address.clone() })?;
+                let message = format!("{member} answers at {address}, and the members of {zone} tell each other");
+                Ok(Output::message(zone, message))
             })
         }
-        ZoneCommand::Create(args) => {
-            let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-            let id = text_of(ask_on(&args.on, ZoneAsk::Create { name: args.name.clone(), owner })?)?;
-            Ok(format!("zone {} ({id}) is there, and stands nowhere yet: `nexus-fuse zone mount`", args.name))
-        }
-        ZoneCommand::Mount(args) | ZoneCommand::Restore(args) => {
-            let (volume, path, inode) = empty_directory(&args.path)?;
-            ask_volume(&volume, ZoneAsk::Mount { name: args.zone.clone(), inode })?;
-            Ok(format!("zone {} is at {}", args.zone, path.display()))
-        }
-        ZoneCommand::Unmount(args) => {
-            let (volume, path) = find::containing_zones(&args.path)?;
-            let what = text_of(ask_volume(&volume, ZoneAsk::Unmount { path: path.clone() })?)?;
-            Ok(format!("no zone is at {} any more; {what}", path.display()))
-        }
-        ZoneCommand::Destroy(args) => {
-            if !args.yes {
-                return Err(format!(
-                    "all files of zone {} would be gone {}, and nothing brings them back: say --yes if that is meant",
-                    args.zone,
-                    if args.here { "here" } else { "for all its members" }
-                ));
+        ZoneCommand::Replicas(args) => on_zone(args.second.map(|_| &*args.first), &args.on, |target, zone| {
+            let count = args.second.or_else(|| args.first.to_str()?.trim().parse().ok());
+            let replicas = count.filter(|count| (1..=MOST_REPLICAS).contains(&i64::from(*count))).ok_or_else(|| {
+                format!("give a number of copies from 1 to {MOST_REPLICAS}: `nexus-fuse zone replicas [ZONE] COUNT`")
+            })?;
+            target.ask(|name| ZoneAsk::SetReplicas { name, replicas })?;
+            let message = format!("content of {zone} is kept on {replicas} nodes from now on");
+            Ok(Output::message(zone, message).with("replicas", replicas))
+        }),
+        ZoneCommand::Open(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
+            target.ask(|name| ZoneAsk::Open { name, open: !args.no })?;
+            let message = match args.no {
+                true => format!("zone {zone} is joined by invitation alone"),
+                false => format!("members of the zones that it stands in may join zone {zone}"),
+            };
+            Ok(Output::message(zone, message).with("open", !args.no))
+        }),
+        ZoneCommand::Create(args) => render(create(&args.name, &args.on), args.on.json),
+        ZoneCommand::Mount(args) => render(mount(args, false), args.json),
+        ZoneCommand::Restore(args) => render(mount(args, true), args.json),
+        ZoneCommand::Unmount(args) => render(unmount(args), args.on.json),
+        ZoneCommand::Destroy(args) => on_zone(args.zone.as_deref(), &args.on, |target, _| destroy(target, args, user)),
+        ZoneCommand::Recover(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
+            if args.yes && args.zone.is_none() {
+                return Err(format!("this can't be undone, so name the zone: `nexus-fuse zone recover {zone} --yes`"));
             }
-            let user = rustix::process::getuid().as_raw();
-            let ask = ZoneAsk::Destroy { name: args.zone.clone(), here: args.here, user };
-            Ok(format!("zone {}: {}", args.zone, text_of(ask_on(&args.on, ask)?)?))
-        }
-        ZoneCommand::Recover(args) => {
-            let (user, name) = (rustix::process::getuid().as_raw(), args.zone.clone());
-            let ask = ZoneAsk::Recover { name, keep: args.keep.clone(), yes: args.yes, user };
-            Ok(format!("zone {}: {}", args.zone, text_of(ask_on(&args.on, ask)?)?))
-        }
-        ZoneCommand::Watch(args) => super::zone_watch::watch(args),
-        ZoneCommand::Audit(on) => text_of(ask_on(on, ZoneAsk::Audit)?).map(|text| text.trim_end().to_owned()),
-        ZoneCommand::Leave(named) => {
-            ask_on(&named.on, ZoneAsk::Leave { name: named.zone.clone() })?;
-            Ok(format!("this node has left zone {}", named.zone))
-        }
-        ZoneCommand::Digest(named) => text_of(ask_on(&named.on, ZoneAsk::Digest { name: named.zone.clone() })?),
+            let (keep, yes) = (args.keep.clone(), args.yes);
+            let done = text_of(target.ask(|name| ZoneAsk::Recover { name, keep, yes, user })?)?;
+            Ok(Output::message(zone, format!("zone {zone}: {done}")))
+        }),
+        ZoneCommand::Watch(args) => super::zone_watch::watch(args).map_err(|error| printable(&error).to_string()),
+        ZoneCommand::Audit(on) => render(audit(on), on.json),
+        ZoneCommand::Leave(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
+            target.ask(|name| ZoneAsk::Leave { name })?;
+            Ok(Output::message(zone, format!("this node has left zone {zone}")))
+        }),
+        ZoneCommand::Digest(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
+            let text = text_of(target.ask(|name| ZoneAsk::Digest { name })?)?;
+            let (digest, index) = text.split_once(" at ").unwrap_or((&text, ""));
+            let json = json!({ "zone": zone, "digest": digest, "index": index.parse::<u64>().ok() });
+            Ok(Output { lines: vec![text], json })
+        }),
     }
 }
 
-pub(super) type Listed = (Vec<ZoneView>, Vec<ClosedView>, Vec<ElsewhereView>);
-
-pub(super) fn list(on: &MountOnly) -> Result<Listed, String> {
-    listed(ask_on(on, ZoneAsk::List)?)
+/// Runs `command` with the zone that is meant and its name.
+fn on_zone(
+    word: Option<&Path>,
+    on: &MountOnly,
+    command: impl FnOnce(&Target, &str) -> Result<Output, String>,
+) -> Result<String, String> {
+    let target = Target::find(word, on.mount.as_deref());
+    render(target.and_then(|target| Ok(command(&target, &target.zone.name)?.with("id", target.zone.id))), on.json)
 }
 
-/// The zones of the mount that is meant, or of all.
-fn list_all(mount: Option<&PathBuf>) -> Result<Listed, String> {
-    let mounted = find::mounted()?;
-    if mount.is_some() || mounted.len() < 2 {
-        return list(&MountOnly { mount: mount.cloned() });
-    }
+/// Runs `command` with the zone that is meant, its name, and the member.
+fn on_member(
+    args: &MemberArgs,
+    command: impl FnOnce(&Target, &str, &str) -> Result<String, String>,
+) -> Result<String, String> {
+    let word = args.second.as_ref().map(|_| &*args.first);
+    let member = args.second.as_ref().unwrap_or(&args.first).to_string_lossy();
+    on_zone(word, &args.on, |target, zone| {
+        // The member may have been forgotten, and one may have the zone's name.
+        if word.is_none() && member == zone {
+            return Err(format!("{zone} is the zone: give the member after it (see `nexus-fuse zone status`)"));
+        }
+        Ok(Output::message(zone, command(target, zone, &member)?).with("member", &*member))
+    })
+}
+
+fn ls(args: &LsArgs) -> Result<Output, String> {
+    let volumes = match (&args.path, &args.mount) {
+        (Some(path), _) => vec![find::containing_zones(path)?.0],
+        (None, None) if find::mounted()?.len() > 1 => find::mounted()?,
+        (None, mount) => vec![volume_of(mount.as_deref())?],
+    };
     let mut all = Listed::default();
-    for volume in &mounted {
-        let (zones, closed, elsewhere) = listed(ask_volume(volume, ZoneAsk::List)?)?;
-        all.0.extend(zones);
-        all.1.extend(closed);
-        all.2.extend(elsewhere);
+    for volume in &volumes {
+        let listed = probe(volume)?;
+        all.zones.extend(listed.zones.into_iter().filter(|zone| zone.trashed_since.is_some() == args.trash));
+        if !args.trash {
+            all.closed.extend(listed.closed);
+            all.elsewhere.extend(listed.elsewhere);
+        }
     }
-    Ok(all)
+    let zones = all.zones.iter().map(|zone| display::trash_line(zone).unwrap_or_else(|| display::line(zone)));
+    let lines = zones.chain(all.closed.iter().map(display::closed_line));
+    let mut lines: Vec<String> = lines.chain(all.elsewhere.iter().map(display::elsewhere_line)).collect();
+    if lines.is_empty() {
+        lines.push(if args.trash { "nothing is in the trash" } else { "no zones" }.to_owned());
+    }
+    Ok(Output { lines, json: to_json(&all)? })
 }
 
-fn listed(reply: Reply) -> Result<Listed, String> {
-    match reply {
-        Reply::Zones { zones, closed, elsewhere } => Ok((zones, closed, elsewhere)),
+/// Shows the zone that is meant. Where several fit, it shows them all.
+fn status(args: &Named) -> Result<Output, String> {
+    let (word, mount) = (args.zone.as_deref(), args.on.mount.as_deref());
+    let (listed, wanted, error) = match Target::find(word, mount) {
+        Ok(target) => (probe(&target.volume)?, Some(target.key), None),
+        Err(error) => {
+            let listed = volume_of(mount).and_then(|volume| probe(&volume)).map_err(|_| error.clone())?;
+            (listed, word.map(|word| word.to_string_lossy().into_owned()), Some(error))
+        }
+    };
+    let fits = |name: &str, id: &str| wanted.as_ref().is_none_or(|wanted| name == wanted || id.starts_with(wanted));
+    let mut zones: Vec<&ZoneView> = listed.zones.iter().filter(|zone| fits(&zone.name, &zone.id)).collect();
+    if error.is_none() && zones.len() > 1 {
+        // A short name can also be the beginning of another zone's id.
+        zones.retain(|zone| [&zone.name, &zone.id].into_iter().any(|key| Some(key) == wanted.as_ref()));
+    }
+    let closed = listed.closed.iter().filter(|zone| fits(&zone.name, zone.id.as_deref().unwrap_or_default()));
+    let mut lines: Vec<String> = closed.map(display::closed_line).collect();
+    if zones.is_empty() {
+        return Err(lines.pop().or(error).unwrap_or_else(|| "the zone is gone: see `nexus-fuse zone ls`".to_owned()));
+    }
+    lines.extend(zones.iter().flat_map(|zone| display::describe(zone)));
+    Ok(Output { lines, json: to_json(&zones)? })
+}
+
+fn create(name: &str, on: &MountOnly) -> Result<Output, String> {
+    let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let id = text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneAsk::Create { name: name.to_owned(), owner })?)?;
+    let message = format!("zone {name} ({id}) is there, and stands nowhere yet: `nexus-fuse zone mount`");
+    Ok(Output::message(name, message).with("id", id))
+}
+
+fn mount(args: &PlaceArgs, from_trash: bool) -> Result<Output, String> {
+    let directory = args.second.as_ref().unwrap_or(&args.first);
+    share::on_empty_directory(directory, |volume, path, inode| {
+        let target = match args.second {
+            Some(_) => Target::find(Some(&args.first), volume.data.as_deref())?,
+            None => Target::only(volume.clone(), |in_trash| in_trash || !from_trash)?,
+        };
+        ask_volume(volume, ZoneAsk::Mount { name: target.key, inode })?;
+        Ok(Output::mounted(&target.zone.name, path).with("id", target.zone.id))
+    })
+}
+
+fn unmount(args: &Named) -> Result<Output, String> {
+    // A directory comes first: it may hold a zone that this node has not joined.
+    let by_path = args.zone.as_deref().and_then(|path| find::containing_zones(path).ok());
+    let (volume, path) = match by_path {
+        Some((volume, path)) if list(&volume, ZoneAsk::List)?.has_zone_at(&path) => (volume, path),
+        _ => {
+            let Target { volume, zone, place, .. } = Target::find(args.zone.as_deref(), args.on.mount.as_deref())?;
+            match (place, zone.places.as_slice()) {
+                (Some(place), _) => (volume, place),
+                (None, [only]) => (volume, only.clone()),
+                (None, []) => return Err(format!("zone {} is mounted nowhere", zone.name)),
+                (None, _) => return Err(format!("zone {} is mounted in several places: give the path", zone.name)),
+            }
+        }
+    };
+    let what = text_of(ask_volume(&volume, ZoneAsk::Unmount { path: path.clone() })?)?;
+    let message = format!("no zone is at {} any more; {what}", path.display());
+    Ok(Output { json: json!({ "path": path.to_string_lossy(), "message": message }), lines: vec![message] })
+}
+
+fn destroy(target: &Target, args: &DestroyArgs, user: u32) -> Result<Output, String> {
+    let zone = &target.zone.name;
+    // A path below the zone's root looks like a request to delete only that, and a missing name may be an empty
+    // shell variable.
+    let is_root = |word: &Path, place: &PathBuf| word.canonicalize().is_ok_and(|path| path == *place);
+    let is_explicit = args.zone.as_ref().is_some_and(|word| target.place.as_ref().is_none_or(|at| is_root(word, at)));
+    if !args.yes || !is_explicit {
+        return Err(format!(
+            "all files of zone {zone} would be gone {}, and nothing brings them back: {}say --yes if that is meant",
+            if args.here { "here" } else { "for all its members" },
+            if is_explicit { "" } else { "give the zone's name and " }
+        ));
+    }
+    let done = text_of(target.ask(|name| ZoneAsk::Destroy { name, here: args.here, user })?)?;
+    Ok(Output::message(zone, format!("zone {zone}: {done}")))
+}
+
+fn audit(on: &MountOnly) -> Result<Output, String> {
+    let text = text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneAsk::Audit)?)?;
+    let entries = text.lines().filter_map(|line| line.split_once(' '));
+    let json = entries.map(|(time, message)| json!({ "time": time, "message": message })).collect();
+    Ok(Output { lines: text.lines().map(str::to_owned).collect(), json })
+}
+
+/// The zones of a volume.
+#[derive(Default, Serialize)]
+struct Listed {
+    zones: Vec<ZoneView>,
+    closed: Vec<ClosedView>,
+    elsewhere: Vec<ElsewhereView>,
+}
+
+impl Listed {
+    fn has_zone_at(&self, path: &Path) -> bool {
+        let open = self.zones.iter().flat_map(|zone| zone.places.iter().chain(&zone.mounts));
+        let closed = self.closed.iter().flat_map(|zone| &zone.places);
+        open.chain(closed).chain(self.elsewhere.iter().map(|zone| &zone.path)).any(|place| place == path)
+    }
+}
+
+fn list(volume: &find::Volume, ask: ZoneAsk) -> Result<Listed, String> {
+    match ask_volume(volume, ask)? {
+        Reply::Zones { zones, closed, elsewhere } => Ok(Listed { zones, closed, elsewhere }),
         other => Err(find::unexpected(&other)),
     }
 }
 
-fn closed_line(zone: &ClosedView) -> String {
-    format!("{}  CAN'T BE OPENED: {}", zone.name, zone.why)
+/// Lists the zones with the state of their members. Older daemons can only list them.
+fn probe(volume: &find::Volume) -> Result<Listed, String> {
+    list(volume, ZoneAsk::Probe).or_else(|_| list(volume, ZoneAsk::List))
 }
 
-fn elsewhere_line(zone: &ElsewhereView) -> String {
-    format!("{}  not joined: `nexus-fuse status` tells how  {}", zone.name, zone.path.display())
+fn to_json(value: &impl Serialize) -> Result<Value, String> {
+    serde_json::to_value(value).map_err(|error| error.to_string())
 }
 
-fn trash_line(zone: &ZoneView) -> Option<String> {
-    let since = Timestamp { sec: zone.trashed_since?, nsec: 0 };
-    Some(format!("{}  {}  since {}", zone.name, zone.id, rfc3339(since)))
-}
-
-fn line(zone: &ZoneView) -> String {
-    let quorum = match (zone.removed, zone.has_quorum) {
-        (true, _) => ", REMOVED by another member",
-        (false, true) if zone.lacks_room => ", DISK FULL",
-        (false, true) => "",
-        (false, false) => ", NO QUORUM",
-    };
-    let places: Vec<String> = zone.mounts.iter().map(|path| path.display().to_string()).collect();
-    let places = if zone.witness {
-        "witness, mounted nowhere".to_owned()
-    } else if places.is_empty() {
-        "not mounted".to_owned()
-    } else {
-        places.join(", ")
-    };
-    format!("{}  {} members, {}{quorum}  {places}", zone.name, zone.members.len(), zone.role)
-}
-
-fn describe(zone: &ZoneView) -> String {
-    let mut out = String::new();
-    let number = |at: Option<u64>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
-    let quorum = match (zone.removed, zone.has_quorum) {
-        (true, _) => "REMOVED by another member: `nexus-fuse zone leave` deletes what is left here",
-        (false, true) => "a majority is there",
-        (false, false) => "NO MAJORITY: changes wait",
-    };
-    let quorum = if zone.witness { format!("witness, {quorum}") } else { quorum.to_owned() };
-    let rests = if zone.resting { ", at rest" } else { "" };
-    let _ = writeln!(out, "{} ({}): {}, term {}, {quorum}{rests}", zone.name, zone.id, zone.role, zone.term);
-    if zone.lacks_room {
-        let _ = writeln!(
-            out,
-            "  DISK FULL  what others change waits, and nothing can be changed here, until there is space"
-        );
+/// The volume that `--mount` names, or else the only mount.
+fn volume_of(mount: Option<&Path>) -> Result<find::Volume, String> {
+    if mount.is_some() {
+        return find::by_name(mount, None);
     }
-    for path in &zone.mounts {
-        let _ = writeln!(out, "  mounted    {}", path.display());
+    let mut mounted = find::mounted()?;
+    match (mounted.pop(), mounted.is_empty()) {
+        (Some(only), true) => Ok(only),
+        (Some(_), false) => Err("several volumes are mounted: say which with --mount".to_owned()),
+        (None, _) => Err("no volume is mounted".to_owned()),
     }
-    if let Some(sec) = zone.trashed_since {
-        let since = rfc3339(Timestamp { sec, nsec: 0 });
-        let _ = writeln!(out, "  trash      since {since}; `nexus-fuse zone restore` brings it back");
-    }
-    let _ = writeln!(
-        out,
-        "  log        last {}, committed {}, applied {}, checkpoint {}; {} kept for others",
-        number(zone.last),
-        number(zone.committed),
-        number(zone.applied),
-        zone.checkpoint,
-        ByteSize(zone.log_bytes)
-    );
-    let _ = writeln!(out, "  metadata   {}", ByteSize(zone.metastore_bytes));
-    let keepers = zone.members.iter().filter(|member| !member.witness).count();
-    let copies = if keepers < zone.replicas as usize {
-        format!("{} wanted, more than there are members that keep files", zone.replicas)
-    } else if zone.lacking_bytes > 0 {
-        format!(
-            "{} wanted; {} written here or by former members have too few yet",
-            zone.replicas,
-            ByteSize(zone.lacking_bytes)
-        )
-    } else {
-        format!("{} wanted", zone.replicas)
-    };
-    let _ = writeln!(out, "  copies     {copies}; {} kept here for others", ByteSize(zone.mirror_bytes));
-    if zone.bucket_objects > 0 {
-        let _ = writeln!(
-            out,
-            "  in buckets {} objects, which members with the same bucket read there",
-            zone.bucket_objects
-        );
-    }
-    let _ = writeln!(out, "  commands   up to version {}, which all members know", zone.commands);
-    let joined =
-        if zone.open { "by members of the zones that it stands in, and by invitation" } else { "by invitation" };
-    let _ = writeln!(out, "  joined     {joined}");
-    for member in &zone.members {
-        let mut words = vec![
-            if member.leads {
-                "leads"
-            } else if member.votes {
-                "votes"
-            } else {
-                "learns"
-            }
-            .to_owned(),
-        ];
-        words.extend(member.witness.then(|| "witness".to_owned()));
-        words.extend(member.here.then(|| "this node".to_owned()));
-        words.extend(member.lag.map(|lag| format!("{lag} behind")));
-        words.extend(member.alone.as_deref().map(|alone| match alone {
-            "all" => "has the zone to itself for now".to_owned(),
-            _ => "has a part of the zone to itself for now".to_owned(),
-        }));
-        let _ = writeln!(
-            out,
-            "  member     {} {} ({}) at {}",
-            member.id,
-            member.name,
-            words.join(", "),
-            member.addresses.join(", ")
-        );
-    }
-    out.trim_end().to_owned()
-}
-
-pub(super) fn ask_on(on: &MountOnly, ask: ZoneAsk) -> Result<Reply, String> {
-    let volume = match &on.mount {
-        Some(path) => find::by_name(Some(path), None)?,
-        None => {
-            let mut mounted = find::mounted()?;
-            match (mounted.pop(), mounted.is_empty()) {
-                (Some(only), true) => only,
-                (Some(_), false) => return Err("several volumes are mounted: say which with --mount".to_owned()),
-                (None, _) => return Err("no volume is mounted".to_owned()),
-            }
-        }
-    };
-    ask_volume(&volume, ask)
 }
 
 fn ask_volume(volume: &find::Volume, ask: ZoneAsk) -> Result<Reply, String> {
@@ -414,21 +334,5 @@ fn text_of(reply: Reply) -> Result<String, String> {
     match reply {
         Reply::Text { text } => Ok(text),
         other => Err(find::unexpected(&other)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_from_a_node_is_no_invitation() {
-        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        assert_eq!(path_from_node("nexus://a:1/x/y/"), Some(("a:1".into(), names(&["x", "y"]))));
-        assert_eq!(path_from_node("nexus://a/x"), Some(("a:7420".into(), names(&["x"]))));
-        assert_eq!(path_from_node("nexus://[::1]:9//x"), Some(("[::1]:9".into(), names(&["x"]))));
-        for other in ["nexus://a:1/join/AAAA", "nexus://a:1/", "nexus://a:1", "/x/y"] {
-            assert_eq!(path_from_node(other), None, "{other}");
-        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 /// Most nodes that content is kept on.
-const MOST_REPLICAS: i64 = 16;
+pub(super) const MOST_REPLICAS: i64 = 16;
 
 pub(in crate::cli) const SHARE_HELP: &str = "\
 Examples:
@@ -49,7 +49,10 @@ Examples:
   nexus-fuse zone transfer-leader project bob
   nexus-fuse zone replicas project 3           keep content on three nodes
   nexus-fuse zone digest project               a checksum that is the same on all current members
-  nexus-fuse zone leave project                the others go on without this node";
+  nexus-fuse zone leave project                the others go on without this node
+
+A zone is given by its name, the beginning of its id, or a path in it. If it is left out, the zone
+of the current directory is meant, or else the only zone. All commands take --json.";
 
 const MEMBER_HELP: &str = "\
 Examples:
@@ -66,6 +69,7 @@ another: say at one of them where each of the others is.";
 const NAMED_HELP: &str = "\
 Examples:
   nexus-fuse zone status project
+  nexus-fuse zone status /mnt/nexus/project/docs --json
   nexus-fuse zone leave project
   nexus-fuse zone digest 4f2a --mount /mnt/nexus";
 
@@ -148,8 +152,9 @@ Examples:
   nexus-fuse zone watch project --from 1042    from there on; each line begins with such a number
   nexus-fuse zone watch project --member bob --json --count 10
 
-Prints a line for each name that was `made` or `removed`, and for each inode that was `changed` in
-another way. The number in front is what --from takes to go on after that line. `missed` means
+Prints a line for each name that was `made` or `removed`, and for each file that was `changed` in
+another way, with its path in the zone.
+The number in front is what --from takes to go on after that line. `missed` means
 that changes were left out, because the watcher was too slow or --from is too long ago: look at
 the whole zone again. A slow watcher delays nobody.";
 
@@ -175,6 +180,9 @@ pub struct ShareArgs {
     /// Let members of the zone around it join without an invitation
     #[arg(long)]
     pub open: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `join`.
@@ -183,7 +191,7 @@ pub struct JoinArgs {
     /// The invitation that `share` or `zone invite` printed (or nexus://HOST:PORT/PATH, see below), and an
     /// empty directory in a mounted volume, created if missing. For an open zone that stands in another
     /// one, its directory is enough
-    #[arg(value_names = ["INVITATION", "DIRECTORY"], num_args = 1..=2, required = true)]
+    #[arg(value_names = ["INVITATION", "DIRECTORY"], num_args = 1.., required = true)]
     pub places: Vec<PathBuf>,
     /// Be a witness, which votes but keeps no files; takes only an invitation
     #[arg(long)]
@@ -191,6 +199,9 @@ pub struct JoinArgs {
     /// With --witness: the mount that is to be the witness [default: the only one]
     #[arg(long, value_name = "MOUNT", requires = "witness")]
     pub mount: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Commands about zones.
@@ -208,16 +219,16 @@ pub enum ZoneCommand {
     /// Remove a member, even if it is dead
     ///
     /// Invitations that are not used yet become void. Most of the members that are left must answer.
-    #[command(after_help = MEMBER_HELP)]
+    #[command(after_help = MEMBER_HELP, override_usage = "nexus-fuse zone remove-member [OPTIONS] [ZONE] <MEMBER>")]
     RemoveMember(MemberArgs),
     /// Make another member the leader; run it on the leader
-    #[command(after_help = MEMBER_HELP)]
+    #[command(after_help = MEMBER_HELP, override_usage = "nexus-fuse zone transfer-leader [OPTIONS] [ZONE] <MEMBER>")]
     TransferLeader(MemberArgs),
     /// Say where a member is found now, if all have moved
-    #[command(after_help = LOCATE_HELP)]
+    #[command(after_help = LOCATE_HELP, override_usage = "nexus-fuse zone locate [OPTIONS] [ZONE] <MEMBER> <ADDRESS>")]
     Locate(LocateArgs),
     /// Set how many nodes keep a copy of the content
-    #[command(after_help = REPLICAS_HELP)]
+    #[command(after_help = REPLICAS_HELP, override_usage = "nexus-fuse zone replicas [OPTIONS] [ZONE] <COUNT>")]
     Replicas(ReplicasArgs),
     /// Let members of the zones around a zone join it without an invitation
     #[command(after_help = OPEN_HELP)]
@@ -226,13 +237,13 @@ pub enum ZoneCommand {
     #[command(after_help = CREATE_HELP)]
     Create(CreateArgs),
     /// Mount a zone on an empty directory
-    #[command(after_help = MOUNT_HELP)]
+    #[command(after_help = MOUNT_HELP, override_usage = "nexus-fuse zone mount [OPTIONS] [ZONE] <PATH>")]
     Mount(PlaceArgs),
     /// Unmount a zone from a directory
     #[command(after_help = UNMOUNT_HELP)]
-    Unmount(UnmountArgs),
+    Unmount(Named),
     /// Mount a zone from the trash on an empty directory
-    #[command(after_help = RESTORE_HELP)]
+    #[command(after_help = RESTORE_HELP, override_usage = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>")]
     Restore(PlaceArgs),
     /// Delete a zone, for all its members or only here
     #[command(after_help = DESTROY_HELP)]
@@ -256,23 +267,32 @@ pub enum ZoneCommand {
     Digest(Named),
 }
 
-/// Which mount is meant.
+/// Options that all zone commands have.
 #[derive(Args, Debug, Clone)]
 pub struct MountOnly {
     /// The mount whose zones are meant [default: the only one]
     #[arg(long, value_name = "MOUNT")]
     pub mount: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `zone ls`.
 #[derive(Args, Debug, Clone)]
 pub struct LsArgs {
+    /// A path on the mount whose zones are meant
+    #[arg(conflicts_with = "mount")]
+    pub path: Option<PathBuf>,
     /// Only those in the trash
     #[arg(long)]
     pub trash: bool,
     /// The mount whose zones are meant [default: all]
     #[arg(long, value_name = "MOUNT")]
     pub mount: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `zone create`.
@@ -288,24 +308,22 @@ pub struct CreateArgs {
 /// A zone, and where it is to stand.
 #[derive(Args, Debug, Clone)]
 pub struct PlaceArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it. Can be left out if there is only one
+    #[arg(value_name = "ZONE")]
+    pub first: PathBuf,
     /// An empty directory on a mount of Nexus; made if missing
-    pub path: PathBuf,
-}
-
-/// Arguments of `zone unmount`.
-#[derive(Args, Debug, Clone)]
-pub struct UnmountArgs {
-    /// Where the zone is mounted
-    pub path: PathBuf,
+    #[arg(value_name = "PATH")]
+    pub second: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `zone destroy`.
 #[derive(Args, Debug, Clone)]
 pub struct DestroyArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or the directory that it is mounted on. Required with --yes
+    pub zone: Option<PathBuf>,
     /// Delete only what this node has of it
     #[arg(long)]
     pub here: bool,
@@ -320,8 +338,8 @@ pub struct DestroyArgs {
 /// Arguments of `zone recover`.
 #[derive(Args, Debug, Clone)]
 pub struct RecoverArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it. Required with --yes
+    pub zone: Option<PathBuf>,
     /// Another member that is left: its name, or the beginning of its id; may be given several times
     #[arg(long, value_name = "MEMBER")]
     pub keep: Vec<String>,
@@ -336,8 +354,9 @@ pub struct RecoverArgs {
 /// A zone.
 #[derive(Args, Debug, Clone)]
 pub struct Named {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it [default: the zone of the current directory, or
+    /// the only zone]
+    pub zone: Option<PathBuf>,
     /// Which mount.
     #[command(flatten)]
     pub on: MountOnly,
@@ -360,8 +379,9 @@ pub struct InviteArgs {
 /// Arguments of `zone watch`.
 #[derive(Args, Debug, Clone)]
 pub struct WatchArgs {
-    /// Where the zone is mounted, its name, or the beginning of its id
-    pub zone: PathBuf,
+    /// The zone: its name, the beginning of its id, or a path in it [default: the zone of the current directory, or
+    /// the only zone]
+    pub zone: Option<PathBuf>,
     /// Go on after the line that began with this number [default: from now on]
     #[arg(long, value_name = "NEXT")]
     pub from: Option<u64>,
@@ -371,9 +391,6 @@ pub struct WatchArgs {
     /// End after so many lines
     #[arg(long, value_name = "N")]
     pub count: Option<u64>,
-    /// Print a JSON object a line
-    #[arg(long)]
-    pub json: bool,
     /// Which mount.
     #[command(flatten)]
     pub on: MountOnly,
@@ -382,8 +399,9 @@ pub struct WatchArgs {
 /// Arguments of `zone open`.
 #[derive(Args, Debug, Clone)]
 pub struct OpenArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it [default: the zone of the current directory, or
+    /// the only zone]
+    pub zone: Option<PathBuf>,
     /// Require an invitation again
     #[arg(long)]
     pub no: bool,
@@ -395,11 +413,12 @@ pub struct OpenArgs {
 /// Arguments of `zone replicas`.
 #[derive(Args, Debug, Clone)]
 pub struct ReplicasArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it. Can be left out if there is only one
+    #[arg(value_name = "ZONE")]
+    pub first: PathBuf,
     /// How many nodes keep a copy of the content, the writer included
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=MOST_REPLICAS))]
-    pub count: u32,
+    #[arg(value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=MOST_REPLICAS))]
+    pub second: Option<u32>,
     /// Which mount.
     #[command(flatten)]
     pub on: MountOnly,
@@ -408,10 +427,12 @@ pub struct ReplicasArgs {
 /// A zone's member.
 #[derive(Args, Debug, Clone)]
 pub struct MemberArgs {
-    /// The zone's name, or the beginning of its id
-    pub zone: String,
+    /// The zone: its name, the beginning of its id, or a path in it. Can be left out if there is only one
+    #[arg(value_name = "ZONE")]
+    pub first: PathBuf,
     /// The member's name, or the beginning of its id
-    pub member: String,
+    #[arg(value_name = "MEMBER")]
+    pub second: Option<PathBuf>,
     /// Which mount.
     #[command(flatten)]
     pub on: MountOnly,
@@ -420,11 +441,18 @@ pub struct MemberArgs {
 /// Arguments of `zone locate`.
 #[derive(Args, Debug, Clone)]
 pub struct LocateArgs {
-    /// Who.
-    #[command(flatten)]
-    pub of: MemberArgs,
+    /// The zone: its name, the beginning of its id, or a path in it. Can be left out if there is only one
+    #[arg(value_name = "ZONE")]
+    pub first: PathBuf,
+    /// The member's name, or the beginning of its id
+    #[arg(value_name = "MEMBER")]
+    pub second: String,
     /// Where it listens now, as HOST:PORT
-    pub address: String,
+    #[arg(value_name = "ADDRESS")]
+    pub third: Option<String>,
+    /// Which mount.
+    #[command(flatten)]
+    pub on: MountOnly,
 }
 
 /// A time as people write it.

@@ -2,15 +2,17 @@
 //! folder's owner only, and a line of JSON each way. What the daemon does is not here.
 
 mod client;
+mod health;
 mod protocol;
 mod server;
 mod socket;
 mod zones;
 
 pub use client::{Client, ControlError};
+pub use health::Health;
 pub use protocol::{
-    AttachmentStatus, BackupStatus, ContentStatus, Health, MountStatus, Reply, Request, SpaceStatus, Status,
-    StoreLimitsText, StorePlace, StoreStatus, VERSION, ZoneStatus,
+    AttachmentStatus, BackupStatus, ContentStatus, MountStatus, Reply, Request, SpaceStatus, Status, StoreLimitsText,
+    StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
 pub use server::{Handler, Server};
 pub use zones::{ClosedView, ElsewhereView, ZoneAsk, ZoneChange, ZoneMember, ZoneView};

@@ -362,7 +362,7 @@ pub struct Status {
     /// Driver of sealed content.
     pub object_store: String,
     /// Whether all is well.
-    pub health: Health,
+    pub health: super::Health,
     /// Where the volume is mounted.
     pub mounts: Vec<MountStatus>,
     /// Buckets that are attached to it.
@@ -392,15 +392,9 @@ pub struct Status {
     pub memory_used_bytes: u64,
     /// Services that are loaded.
     pub services: Vec<String>,
-}
-
-/// Whether all is well.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Health {
-    /// Nothing is wrong.
-    pub ok: bool,
-    /// What is wrong, a sentence each.
-    pub problems: Vec<String>,
+    /// The zones that it shares with other nodes, with their members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_zones: Vec<super::zones::ZoneView>,
 }
 
 /// A mount.

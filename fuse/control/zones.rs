@@ -1,5 +1,6 @@
 //! Messages about zones.
 
+use nexus::state::Condition;
 use serde::{Deserialize, Serialize};
 
 /// What can be asked of a daemon about zones.
@@ -151,6 +152,8 @@ pub enum ZoneAsk {
         /// The zone.
         name: String,
     },
+    /// Like [`ZoneAsk::List`], after asking the members how they are.
+    Probe,
 }
 
 /// How a zone is, from this node.
@@ -208,6 +211,15 @@ pub struct ZoneView {
     pub open: bool,
     /// Its members.
     pub members: Vec<ZoneMember>,
+    /// The directories that it belongs on, whether or not it could be mounted there.
+    #[serde(default)]
+    pub places: Vec<std::path::PathBuf>,
+    /// Bytes with too few copies, as reported by all members that responded.
+    #[serde(default)]
+    pub under_replicated_bytes: u64,
+    /// What is wrong with it or its members.
+    #[serde(default)]
+    pub conditions: Vec<Condition>,
 }
 
 /// A zone that can't be opened.
@@ -219,6 +231,9 @@ pub struct ClosedView {
     pub id: Option<String>,
     /// Why it can't be opened, and what to do about it.
     pub why: String,
+    /// The directories that it belongs on.
+    #[serde(default)]
+    pub places: Vec<std::path::PathBuf>,
 }
 
 /// A zone that stands in the mount, and that this node takes no part in.
@@ -283,9 +298,12 @@ pub struct ZoneMember {
     pub leads: bool,
     /// Whether it is this node.
     pub here: bool,
-    /// Entries that it lags behind the leader; only the leader knows.
+    /// Entries that it lags behind, if this node leads or has just probed it.
     pub lag: Option<u64>,
     /// What it has to itself for now (`zone_commit=async`): `all`, `part` or nothing.
     #[serde(default)]
     pub alone: Option<String>,
+    /// Whether it responded to a probe just now; absent if there was none.
+    #[serde(default)]
+    pub reachable: Option<bool>,
 }

@@ -9,11 +9,14 @@ use nexus::folder::id_text;
 use nexus::limits::{LimitsChange, StoreLimits};
 use nexus::place::{Garbage, StoreState};
 use nexus::residency::{Cursor, Residency};
+use nexus::state::ConditionKind;
 use nexus::stores::{DEFAULT_STORE, parse_fsync};
 use nexus::{Config, Volume};
 use nexus_kernel::object_store::Traffic;
+use nexus_kernel::text::printable;
 use nexus_kernel::{BlobId, Clock, NodeId, StoreId, SystemClock, Timestamp};
 
+use super::health::attachment_conditions;
 use super::run::check_outside;
 use crate::attach::Attachments;
 use crate::control::{
@@ -21,7 +24,7 @@ use crate::control::{
     StoreLimitsText, StorePlace, StoreStatus, ZoneStatus,
 };
 use crate::mount::{MountOptions, Mounted, Unmount};
-use crate::zones::ZoneMounts;
+use crate::zones::{ZoneMounts, nesting_obstacle};
 
 /// Answers control requests.
 pub struct DaemonHandler {
@@ -47,7 +50,11 @@ impl DaemonHandler {
 
     fn status(&self) -> Status {
         let identity = self.volume.identity();
-        let state = self.volume.state();
+        self.volume.probe_members();
+        let (state, attachments) = (self.volume.state(), self.attachments.list());
+        let mut conditions = state.conditions;
+        conditions.extend(self.zones.conditions());
+        conditions.extend(attachment_conditions(&attachments, self.nesting_obstacle().as_deref()));
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
@@ -56,7 +63,8 @@ impl DaemonHandler {
             volume: id_text(&identity.id),
             metastore: identity.drivers.metastore.to_string(),
             object_store: identity.drivers.object_store.to_string(),
-            health: Health { ok: state.problems.is_empty(), problems: state.problems },
+            shared_zones: self.zones.views(&state.zone_reports, &conditions),
+            health: Health::from(conditions),
             mounts: vec![MountStatus {
                 target: self.mounted.target().to_owned(),
                 source: self.mounted.source().to_owned(),
@@ -65,7 +73,7 @@ impl DaemonHandler {
                 transport: self.mounted.transport().to_string(),
                 transport_note: self.mounted.why_not_ring().map(str::to_owned),
             }],
-            attachments: self.attachments(),
+            attachments: attachments.into_iter().map(attachment_status).collect(),
             zones: state
                 .zones
                 .iter()
@@ -100,17 +108,16 @@ impl DaemonHandler {
         }
     }
 
-    fn attachments(&self) -> Vec<AttachmentStatus> {
-        let told = |found: crate::attach::Listed| AttachmentStatus {
-            store: requests(&found.target.to_string_lossy(), &found.spec.url, found.spec.limits.into(), &found.traffic),
-            target: found.target,
-            url: found.spec.url,
-            read_only: found.spec.read_only,
-            mounted: found.is_served,
-            waiting_files: found.waiting_files,
-            limits: found.spec.limits,
-        };
-        self.attachments.list().into_iter().map(told).collect()
+    /// A sentence for each zone and attached bucket that could not be mounted.
+    pub(super) fn unmounted(&self) -> Vec<String> {
+        let buckets = attachment_conditions(&self.attachments.list(), self.nesting_obstacle().as_deref());
+        let kinds = [ConditionKind::ZoneNotMounted, ConditionKind::AttachmentNotMounted];
+        let all = self.zones.conditions().into_iter().chain(buckets);
+        all.filter(|found| kinds.contains(&found.kind)).map(|found| printable(&found.message).to_string()).collect()
+    }
+
+    fn nesting_obstacle(&self) -> Option<String> {
+        nesting_obstacle(self.mounted.target(), &MountOptions::parse(&self.config.options).ok()?)
     }
 
     fn store(&self) -> Option<StoreStatus> {
@@ -258,7 +265,10 @@ impl Handler for DaemonHandler {
                 let migrated = self.volume.migrate(&self.nodes(&inodes), &store).map_err(text)?;
                 Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
             }
-            Request::Attach { target, spec } => self.attachments.attach(&target, spec).map(|()| Reply::Done),
+            Request::Attach { target, spec } => match self.nesting_obstacle() {
+                Some(why) => Err(format!("{why}. Nothing was changed")),
+                None => self.attachments.attach(&target, spec).map(|()| Reply::Done),
+            },
             Request::AttachmentSet { target, limits } => {
                 let limits = self.attachments.set_limits(&target, limits_change(&limits)?)?;
                 Ok(Reply::Limits { limits })
@@ -282,6 +292,18 @@ impl Handler for DaemonHandler {
                 })
             }
         }
+    }
+}
+
+fn attachment_status(found: crate::attach::Listed) -> AttachmentStatus {
+    AttachmentStatus {
+        store: requests(&found.target.to_string_lossy(), &found.spec.url, found.spec.limits.into(), &found.traffic),
+        target: found.target,
+        url: found.spec.url,
+        read_only: found.spec.read_only,
+        mounted: found.is_served,
+        waiting_files: found.waiting_files,
+        limits: found.spec.limits,
     }
 }
 

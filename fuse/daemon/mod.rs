@@ -2,6 +2,7 @@
 //! a request means is the adapter's, where data goes is the volume's.
 
 mod handler;
+mod health;
 mod launch;
 pub mod logger;
 mod panics;

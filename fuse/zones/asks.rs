@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus::zones::{Invite, JoinedZone, NoRecovery, Role, Unmounted, plan_recovery};
+use nexus::zones::{Invite, JoinedZone, NoRecovery, Role, Unmounted, plan_recovery, quorum_advice};
 use nexus_kernel::{Clock, NodeId, SystemClock, ZoneIndex};
 
 use super::{ZoneMounts, audit};
@@ -21,6 +21,47 @@ fn text(error: nexus::Error) -> String {
 impl ZoneMounts {
     /// Does what is asked; `node` is the directory that an inode number of the outer mount means.
     pub fn handle(&self, ask: ZoneAsk, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
+        if matches!(
+            ask,
+            ZoneAsk::Share { .. } | ZoneAsk::Join { .. } | ZoneAsk::JoinByPath { .. } | ZoneAsk::Mount { .. }
+        ) {
+            self.check_mountable().map_err(|why| format!("{why}. Nothing was changed"))?;
+        }
+        let changed = self.zone_changed_by(&ask, &node);
+        self.execute(ask, node).map_err(|error| match changed.and_then(|joined| self.quorum_advice(&joined)) {
+            Some(advice) => format!("{error}; {advice}"),
+            None => error,
+        })
+    }
+
+    /// The existing zone whose quorum a request needs.
+    fn zone_changed_by(&self, ask: &ZoneAsk, node: &impl Fn(u64) -> NodeId) -> Option<Arc<JoinedZone>> {
+        match ask {
+            ZoneAsk::Share { inode, .. }
+            | ZoneAsk::Join { inode, .. }
+            | ZoneAsk::JoinByPath { inode, .. }
+            | ZoneAsk::Mount { inode, .. } => self.joined_at(node(*inode).zone()),
+            ZoneAsk::Invite { name, .. }
+            | ZoneAsk::RemoveMember { name, .. }
+            | ZoneAsk::TransferLeader { name, .. }
+            | ZoneAsk::SetReplicas { name, .. }
+            | ZoneAsk::Open { name, .. }
+            | ZoneAsk::Destroy { name, here: false, .. }
+            | ZoneAsk::Leave { name } => self.named(name).ok(),
+            ZoneAsk::Unmount { path } => {
+                let place = self.survey().into_iter().find(|place| place.path == *path)?;
+                self.joined_at(place.node.zone()).or_else(|| self.joined_at(place.joined?))
+            }
+            _ => None,
+        }
+    }
+
+    fn quorum_advice(&self, joined: &JoinedZone) -> Option<String> {
+        self.volume.probe_members();
+        quorum_advice(&joined.report().ok()?)
+    }
+
+    fn execute(&self, ask: ZoneAsk, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
         match ask {
             ZoneAsk::Share { inode, name, ttl_sec, replicas, open } => {
                 self.ensure_listening()?;
@@ -62,9 +103,10 @@ impl ZoneMounts {
                 let joined = self.volume.join_as_witness(&invite).map_err(text)?;
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
-            ZoneAsk::List => {
-                let (zones, closed, elsewhere) = (self.views(), self.closed(), self.elsewhere());
-                Ok(Reply::Zones { zones, closed, elsewhere })
+            ZoneAsk::List => Ok(self.list()),
+            ZoneAsk::Probe => {
+                self.volume.probe_members();
+                Ok(self.list())
             }
             ZoneAsk::Invite { name, ttl_sec, witness: true } => {
                 let invite = self.volume.invite_witness(&*self.member_of(&name)?, Duration::from_secs(ttl_sec));
@@ -154,7 +196,10 @@ impl ZoneMounts {
     }
 
     fn named(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
-        self.volume.zone_named(name).map_err(text)
+        self.volume.zone_named(name).map_err(|error| match self.volume.closed_zone_named(name) {
+            Some(closed) => format!("zone {name} can't be opened: {}", closed.why),
+            None => text(error),
+        })
     }
 
     /// The same, where the zone is to be changed.

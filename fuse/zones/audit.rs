@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::Path;
 
+use nexus_kernel::text::printable;
 use nexus_kernel::{Clock, SystemClock};
 
 use crate::daemon::logger::rfc3339;
@@ -15,7 +16,7 @@ const SHOWN: usize = 64 << 10;
 pub fn note(data: &Path, what: &str) -> Result<(), String> {
     let folder = data.join("zones");
     let path = folder.join("audit.log");
-    let what = what.replace('\n', " ");
+    let what = printable(&what.replace('\n', " ")).to_string();
     log::warn!("{what}");
     let written = std::fs::create_dir_all(&folder).and_then(|()| {
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;

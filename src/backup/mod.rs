@@ -85,6 +85,8 @@ pub struct Backups {
     urgent: AtomicUsize,
     /// Stores that do not have all of the content yet.
     late: Mutex<BTreeMap<StoreId, Late>>,
+    /// Why the latest backup failed, if it did.
+    failure: Mutex<Option<String>>,
 }
 
 /// A store that does not have all of the content yet.
@@ -108,8 +110,8 @@ impl Backups {
         let (chain, newest) = (parts.chain, parts.chain.newest.map(|(_, taken)| taken));
         let is_newest = AtomicBool::new(parts.is_newest);
         let (chain, newest, is_old) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
-        let (taken, stored, urgent, late) = Default::default();
-        Backups { parts, root, content, chain, newest, is_newest, is_old, taken, stored, urgent, late }
+        let (taken, stored, urgent, late, failure) = Default::default();
+        Backups { parts, root, content, chain, newest, is_newest, is_old, taken, stored, urgent, late, failure }
     }
 
     /// When the state was taken that would be restored now.
@@ -120,6 +122,11 @@ impl Backups {
     /// What keeps any from being made until somebody decides.
     pub fn problem(&self) -> Option<&'static str> {
         self.is_old.load(Ordering::Relaxed).then_some(USED_SINCE)
+    }
+
+    /// Why the latest backup failed, if it did.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// Stores that have lacked content for longer than that. The next one waits for the volume's own store, and is made
@@ -159,6 +166,7 @@ impl Backups {
             self.root.checkpoint()?;
             if self.make_of_drained(chain, stop, state == MOST_STATES)? {
                 self.stored.store(number, Ordering::SeqCst);
+                *self.failure.lock() = None;
                 self.content.let_go(free);
                 return Ok(());
             }

@@ -67,21 +67,20 @@ impl Worker {
 }
 
 fn run(backups: &Backups, every: Duration, stop: &Stop) {
-    let (mut seen, mut is_failing) = ((None, None), false);
+    let mut seen = (None, None);
     while !stop.wait(every) {
         let now = (backups.root.stats().map(|stats| stats.last).ok(), backups.files().ok());
         if now == seen && backups.content.retained().is_empty() {
             continue;
         }
         match backups.make(stop) {
-            Ok(()) => (seen, is_failing) = (now, false),
+            Ok(()) => seen = now,
             Err(Error::Interrupted) => return,
             Err(error) => {
                 // Once, as the store may be away for long.
-                if !is_failing {
+                if backups.failure.lock().replace(error.to_string()).is_none() {
                     log::warn!("the metadata could not be backed up, which is tried again: {error}");
                 }
-                is_failing = true;
             }
         }
     }

@@ -27,27 +27,6 @@ impl Volume {
         self.node_if_any().map(|node| node.closed()).unwrap_or_default()
     }
 
-    pub(crate) fn closed_problems(&self) -> Vec<String> {
-        let closed = self.closed_zones();
-        let zones = self.node_if_any().map(|node| node.zones()).unwrap_or_default();
-        let removed = zones.iter().filter(|joined| joined.is_removed()).map(|joined| {
-            format!(
-                "this node was removed from zone {0} by another member: what it has is as of then, and can only be read; \
-                 `nexus-fuse zone leave {0}` deletes it",
-                joined.name()
-            )
-        });
-        let shut = closed.iter().map(|zone| format!("zone {} can't be opened: {}", zone.title(), zone.why));
-        let mut problems: Vec<String> = removed.chain(shut).collect();
-        if !closed.is_empty() {
-            problems.push(
-                "no content is deleted while a zone is not open, since it may be that zone's; space is not given back"
-                    .to_owned(),
-            );
-        }
-        problems
-    }
-
     /// Ends what shares that were cut short have left: a zone that stands in its place stays, one
     /// that does not goes, as the directory is still there. `false` if that can't be told yet of some.
     /// What zones were put in place of is removed, by whoever leads.

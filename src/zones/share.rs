@@ -44,7 +44,7 @@ impl From<ExportError> for Refused {
     fn from(error: ExportError) -> Refused {
         match error {
             ExportError::Failed(error) => Refused::Failed(error),
-            ExportError::Linked { name, .. } => Refused::Linked(String::from_utf8_lossy(&name).into_owned()),
+            ExportError::Linked { name, .. } => Refused::Linked(nexus_kernel::text::Printable(&name).to_string()),
         }
     }
 }
@@ -105,7 +105,7 @@ impl Volume {
             }
             return Err(match why {
                 Refused::Linked(file) => refused(format!(
-                    "{file:?} has another name outside of the directory (a hard link), which a zone can't have: \
+                    "\"{file}\" has another name outside of the directory (a hard link), which a zone can't have: \
                      remove one of the two first"
                 )),
                 Refused::InUse(whom) => refused(format!(

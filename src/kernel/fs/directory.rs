@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use super::namespace::child;
 use super::{Attr, DirEntry, NexusFs, directory_inode};
+use crate::command::Interest;
 use crate::error::Result;
 use crate::ids::{Ino, NodeId};
 use crate::metastore::Table;
@@ -36,6 +37,10 @@ impl NexusFs {
         sink: &mut dyn FnMut(DirEntry) -> ControlFlow<()>,
     ) -> Result<()> {
         let (zone, dir) = self.router.resolve(node)?;
+        if cookie == 0 {
+            // Like an open, a new or rewound listing sees what other nodes did before.
+            self.freshen(&*zone, Interest::Inode(dir))?;
+        }
         let inode = directory_inode(&self.router, &*zone, dir)?;
         let broke = self.hand_out(node, &*zone, cookie, with_attr, sink);
         self.touch(&*zone, dir, &inode);

@@ -300,7 +300,7 @@ impl NexusFs {
         zone.catch_up(Interest::Anything)?;
         let (wanted, mut found) = (ask.of(session), None);
         zone.read(&mut |state| {
-            found = locks_of(state, ino)?.blockers(&wanted).next().copied();
+            found = locks_of(state, ino)?.first_blocker(&wanted);
             Ok(())
         })?;
         Ok(found.map(|lock| LockFound { lock, is_here: lock.owner.session == session }))

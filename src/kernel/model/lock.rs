@@ -92,6 +92,13 @@ impl FileLocks {
         self.held.iter().filter(move |held| held.conflicts(wanted))
     }
 
+    /// The conflicting lock that F_GETLK reports. Linux searches owner by owner, oldest first, and each owner's
+    /// locks by offset. `held` is replicated state, so it is searched in that order instead of being kept in it.
+    pub fn first_blocker(&self, wanted: &FileLock) -> Option<FileLock> {
+        let age = |lock: &FileLock| self.held.iter().position(|held| held.owner == lock.owner);
+        self.blockers(wanted).min_by_key(|lock| (age(lock), lock.start)).copied()
+    }
+
     /// Puts a lock in place of what its owner has there; neighbours of one kind become one.
     pub fn set(&mut self, mut lock: FileLock) {
         self.clear(&lock);
@@ -210,6 +217,20 @@ mod tests {
         locks.clear(&lock(4, true, 0, 9));
         assert_eq!(locks.grant().len(), 1);
         assert_eq!(ranges(&locks), [(3, true, 0, 9)]);
+    }
+
+    #[test]
+    fn getlk_reports_the_oldest_owners_lowest_conflicting_lock() {
+        let mut locks = FileLocks::default();
+        for held in [lock(1, true, 40, 43), lock(2, true, 10, 13), lock(2, true, 30, 33), lock(1, false, 20, 23)] {
+            locks.set(held);
+        }
+        let first = |wanted| locks.first_blocker(&wanted).map(|found| found.start);
+        assert_eq!(first(lock(3, true, 0, LAST_BYTE)), Some(20));
+        assert_eq!(first(lock(3, true, 0, 35)), Some(20));
+        assert_eq!(first(lock(3, false, 0, LAST_BYTE)), Some(40));
+        assert_eq!(first(lock(1, true, 0, LAST_BYTE)), Some(10));
+        assert_eq!(first(lock(3, true, 44, LAST_BYTE)), None);
     }
 
     /// Against a byte a cell.

@@ -16,12 +16,12 @@ use tokio::runtime::Handle;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use super::connect::{Connector, Target, Timing};
+use super::connect::{Connector, Target, Timing, explain};
 use super::convert::{self, Malformed, Step};
 use super::identity::ZoneId;
 use super::invite::Invite;
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, BoxStream, Proposal, Query, QueryAnswer, Refusal, SnapshotHead,
+    Alive, Append, AppendReply, BlobRange, BoxStream, PeerHealth, Proposal, Query, QueryAnswer, Refusal, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
 use super::service::{MAX_LARGE, MAX_SMALL, split};
@@ -60,12 +60,11 @@ impl From<Status> for CallError {
         let text = status.message().to_owned();
         // Only what happened on this side has a source.
         if let Some(mut error) = status.source() {
-            let mut text = error.to_string();
+            // The outer errors only name the layers of the HTTP stack.
             while let Some(source) = error.source() {
-                text = format!("{text}: {source}");
                 error = source;
             }
-            return CallError::Unreachable(text);
+            return CallError::Unreachable(explain(error));
         }
         match status.code() {
             Code::Unavailable | Code::ResourceExhausted => Refusal::Unavailable(text).into(),
@@ -217,6 +216,7 @@ impl PeerClient {
         let request = proto::KeptContentRequest {
             header: convert::to_header(self.zone),
             blobs: blobs.iter().map(|blob| blob.0).collect(),
+            want_health: false,
         };
         let reply = within(limit, self.transport.clone().kept_content(request)).await?;
         let kept = convert::kept(reply.blobs)?;
@@ -224,6 +224,19 @@ impl PeerClient {
             true => Ok(kept),
             false => Err(CallError::Protocol("the reply is of other blobs than were asked for".into())),
         }
+    }
+
+    /// The member's own report of its health. `None` from builds that answer but do not report it.
+    pub async fn health(&self, limit: Duration) -> Result<Option<PeerHealth>, CallError> {
+        let header = convert::to_header(self.zone);
+        let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
+        let reply = within(limit, self.transport.clone().kept_content(request)).await?;
+        Ok(reply.health.map(|proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }| PeerHealth {
+            applied,
+            disk_full,
+            stopped,
+            under_replicated_bytes,
+        }))
     }
 
     /// Asks the member to await no heartbeats; its process, if it does.

@@ -153,7 +153,10 @@ impl Connector {
                 None => {}
             }
             if let Some(pause) = state.not_before.and_then(|at| at.checked_duration_since(now)) {
-                return Err(io::Error::other(format!("it failed before; the next attempt is in {pause:?}")));
+                return Err(io::Error::other(format!(
+                    "the last connection failed; retrying in {} ms",
+                    pause.as_millis()
+                )));
             }
             (state.addresses.clone(), Arc::clone(&state.tls))
         };
@@ -164,8 +167,8 @@ impl Connector {
                     self.target.state.lock().connected = Some(Instant::now());
                     return Ok(TokioIo::new(Corked::new(stream)));
                 }
-                Ok(Err(error)) => failures.push(format!("{address}: {error}")),
-                Err(_) => failures.push(format!("{address}: no answer in {:?}", self.timing.connect)),
+                Ok(Err(error)) => failures.push(format!("{address}: {}", explain(&error))),
+                Err(_) => failures.push(format!("{address}: no answer in {} s", self.timing.connect.as_secs_f32())),
             }
         }
         self.failed(&mut self.target.state.lock());
@@ -189,6 +192,23 @@ impl Connector {
         let name = tls::server_name(&self.target.name).map_err(io::Error::other)?;
         TlsConnector::from(Arc::clone(config)).connect(name, line).await
     }
+}
+
+/// Describes a connection error. rustls prints its errors as Rust values, so those are reworded.
+pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+    let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    let Some(tls) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) else { return error.to_string() };
+    log::debug!("TLS with another node failed: {tls}");
+    let reason = match tls {
+        rustls::Error::InvalidCertificate(_) => {
+            "its certificate is not valid for this zone and member: check the address, and both machines' clocks"
+        }
+        rustls::Error::AlertReceived(_) => {
+            "it rejected the connection: check that the zone is open there (`nexus-fuse zone ls`), and both machines' clocks"
+        }
+        _ => "what listens there is not a Nexus node: check the address and the port",
+    };
+    reason.to_owned()
 }
 
 impl Service<Uri> for Connector {

@@ -126,8 +126,8 @@ impl Invite {
         Ok(text)
     }
 
-    /// Reads what [`Invite::to_text`] wrote, white space around it allowed. What has expired
-    /// by `now` is refused.
+    /// Reads what [`Invite::to_text`] wrote, also after copy and paste: quotes, brackets, punctuation and words around
+    /// it are ignored, and so are line wraps within it. What has expired by `now` is refused.
     pub fn parse(text: &str, now: Timestamp) -> Result<Invite, InviteError> {
         let invite = Invite::parse_any_age(text)?;
         if u64::try_from(now.sec).unwrap_or(0) >= invite.expires_s {
@@ -138,7 +138,23 @@ impl Invite {
 
     /// As [`Invite::parse`], whether it has expired or not.
     pub fn parse_any_age(text: &str) -> Result<Invite, InviteError> {
-        let text = text.trim();
+        let start = text.to_ascii_lowercase().find(SCHEME).filter(|_| text.len() <= 4 * MAX_TEXT);
+        let Some(rest) = start.and_then(|start| text.get(start + SCHEME.len()..)) else {
+            return Invite::parse_exact(text.trim());
+        };
+        // Only the checksum tells where a wrapped invitation ends and the next word begins.
+        let (mut joined, mut result) = (SCHEME.to_owned(), Err(InviteError::Cut));
+        for piece in rest.split(is_paste_artifact).filter(|piece| !piece.is_empty()) {
+            joined.push_str(piece);
+            result = Invite::parse_exact(joined.trim_end_matches(|c| !is_base64url(c)));
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    fn parse_exact(text: &str) -> Result<Invite, InviteError> {
         if text.len() > MAX_TEXT {
             return Err(InviteError::NotAnInvite);
         }
@@ -151,8 +167,7 @@ impl Invite {
             let cut = !rest.contains('/') || PATH.starts_with(rest.trim_start_matches(|c| c != '/'));
             return Err(if cut { InviteError::Cut } else { InviteError::NotAnInvite });
         };
-        let alphabet = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !encoded.bytes().all(alphabet) {
+        if !encoded.chars().all(is_base64url) {
             return Err(InviteError::Mistyped);
         }
         // What is cut in the middle of a group may not be whole bytes: some are, before it.
@@ -199,6 +214,20 @@ impl Invite {
         }
         Ok(Invite { addresses, zone, zone_name, ca, token, expires_s })
     }
+}
+
+fn is_base64url(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '-' || c == '_'
+}
+
+/// Characters that terminals, mail and chat programs put into or around a long word: white space, quoting marks,
+/// line continuations, soft hyphens and zero-width characters.
+fn is_paste_artifact(c: char) -> bool {
+    c.is_whitespace()
+        || matches!(
+            c,
+            '<' | '>' | '|' | '"' | '\'' | '`' | '\\' | '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'
+        )
 }
 
 /// How long a payload says that it is.
@@ -267,6 +296,33 @@ mod tests {
         assert_eq!(Invite::parse_any_age(&text), Ok(invite()));
         assert!(!format!("{:?}", invite()).contains("7, 7"), "a log does not give the token away");
         assert_ne!(Token([7; 32]).hash().0, [7; 32]);
+    }
+
+    #[test]
+    fn a_pasted_invitation_is_accepted() {
+        let text = invite().to_text().unwrap();
+        let wrapped = |gap: &str| {
+            let lines: Vec<_> = text.as_bytes().chunks(27).map(String::from_utf8_lossy).collect();
+            lines.join(gap)
+        };
+        for pasted in [
+            format!("\"{text}\""),
+            format!("'{text}',"),
+            format!("`{text}`"),
+            format!("<{text}>."),
+            format!("({text})!"),
+            format!("\u{201c}{text}\u{201d}"),
+            format!("\u{feff}{text}\u{a0}\r\n"),
+            format!("Join with {text}. Thanks"),
+            text.replacen('n', "N", 1),
+            wrapped("\n"),
+            wrapped("\r\n> "),
+            wrapped(" \\\n  "),
+            wrapped("\u{200b}"),
+        ] {
+            assert_eq!(Invite::parse(&pasted, at(0)), Ok(invite()), "{pasted}");
+        }
+        assert_eq!(Invite::parse(&format!("<{}>", &text[..text.len() - 8]), at(0)), Err(InviteError::Cut));
     }
 
     #[test]

@@ -29,8 +29,8 @@ pub use invite::{Invite, InviteError, MAX_ADDRESSES, Token, TokenHash, check_add
 pub use join::JoinClient;
 pub use peer::{
     Admission, Alive, Answer, Append, AppendReply, BlobRange, BoxStream, Caller, Guard, JoinRequest, Joined,
-    NamedChange, Peer, Proposal, Query, QueryAnswer, Refusal, Resolved, SnapshotHead, TransferLeader, VoteReply,
-    VoteRequest, WatchEvent, ZoneAddress,
+    NamedChange, Peer, PeerHealth, Proposal, Query, QueryAnswer, Refusal, Resolved, SnapshotHead, TransferLeader,
+    VoteReply, VoteRequest, WatchEvent, ZoneAddress,
 };
 pub use pki::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
 pub use refusals::{Reason, Refusals};

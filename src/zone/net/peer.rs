@@ -223,6 +223,19 @@ pub struct Alive {
     pub zones: Vec<(ZoneId, u64)>,
 }
 
+/// A member's own report of its health.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PeerHealth {
+    /// Number of log entries that it has applied.
+    pub applied: u64,
+    /// Whether its disk has no space for log entries or copies.
+    pub disk_full: bool,
+    /// Whether its replication has stopped after an error.
+    pub stopped: bool,
+    /// Bytes that it wrote and that have fewer copies than the zone requires.
+    pub under_replicated_bytes: u64,
+}
+
 /// What a node knows of whoever shows a certificate of a zone's CA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Admission {
@@ -279,6 +292,11 @@ pub trait Peer: Send + Sync + 'static {
 
     /// What is kept durably of these blobs, at most 4,096, one for each.
     fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> Answer<'_, Vec<Ranges>>;
+
+    /// This member's health in the caller's zone, if it reports any.
+    fn health(&self, _caller: Caller) -> Answer<'_, Option<PeerHealth>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
 
     /// Awaits no heartbeats from now on, if it knows of nothing that happens; this process, if so.
     fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>>;

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::convert::{self, MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
 use super::identity::ZoneId;
-use super::peer::{Admission, Answer, Append, BoxStream, Caller, Refusal, SnapshotHead};
+use super::peer::{Admission, Answer, Append, BoxStream, Caller, PeerHealth, Refusal, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
 use super::watching;
@@ -277,7 +277,12 @@ impl ZoneTransportService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let blobs = convert::blobs(&request.blobs).map_err(|error| self.0.malformed(error))?;
         let kept = self.0.plain(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
-        Ok(Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept) }))
+        let health =
+            if request.want_health { self.0.plain(self.0.shared.parts.peer.health(caller)).await? } else { None };
+        let health = health.map(|PeerHealth { applied, disk_full, stopped, under_replicated_bytes }| {
+            proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }
+        });
+        Ok(Response::new(proto::KeptContentReply { blobs: convert::to_kept(&kept), health }))
     }
 
     async fn rest(&self, request: Request<proto::RestRequest>) -> Reply<proto::RestReply> {

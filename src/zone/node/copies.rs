@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::FuturesUnordered;
@@ -19,6 +19,7 @@ use super::disclosed::Disclosed;
 use super::links::ClientLinks;
 use super::pace::Pace;
 use super::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
+use super::shortfall::{Shortfall, Target};
 use crate::mirror::Part;
 use crate::net::PeerClient;
 use crate::raft::{Consensus, Copies, Copying, Member, MemberId, Patience, Replica, Span};
@@ -93,8 +94,7 @@ struct Shared {
     alone: AtomicBool,
     /// Less was copied than the zone asks for, since this was looked at.
     behind: AtomicBool,
-    /// Bytes of which there are too few copies, as far as is known.
-    lacking: AtomicU64,
+    shortfall: Arc<Shortfall>,
 }
 
 impl ZoneCopies {
@@ -108,7 +108,7 @@ impl ZoneCopies {
             away: Mutex::default(),
             alone: AtomicBool::new(false),
             behind: AtomicBool::new(true),
-            lacking: AtomicU64::new(0),
+            shortfall: Arc::default(),
         });
         // Ends with the last sender.
         runtime.spawn(run(shared.clone(), receiver));
@@ -130,14 +130,15 @@ impl ZoneCopies {
         self.shared.behind.swap(false, Ordering::AcqRel)
     }
 
-    /// Bytes of which too few copies were found when that was looked at last.
-    pub fn lacking(&self) -> u64 {
-        self.shared.lacking.load(Ordering::Relaxed)
+    /// Where copies can go now, and how many are required.
+    pub fn target(&self) -> Target {
+        let keepers = self.keepers().into_iter().map(|(id, _)| id).collect();
+        Target { keepers, copies: self.wanted().saturating_sub(1) }
     }
 
-    /// Notes how many bytes have too few copies.
-    pub fn set_lacking(&self, bytes: u64) {
-        self.shared.lacking.store(bytes, Ordering::Relaxed);
+    /// The count of bytes that have too few copies.
+    pub fn shortfall(&self) -> &Arc<Shortfall> {
+        &self.shared.shortfall
     }
 
     /// A way to a member.
@@ -291,7 +292,7 @@ impl Shared {
         let until = Instant::now() + self.parts.patience.get();
         let may_be_alone = self.may_be_alone();
         if may_be_alone && self.alone.load(Ordering::Acquire) {
-            self.behind.store(true, Ordering::Release);
+            self.note_too_few(spans);
             return Ok(());
         }
         let mut limit =
@@ -305,11 +306,12 @@ impl Shared {
             let (kept, failure) = self.round(&keepers, needed, spans, limit).await?;
             if kept > 0 {
                 if kept < needed {
-                    self.behind.store(true, Ordering::Release);
+                    self.note_too_few(spans);
                 }
                 return Ok(());
             }
             if may_be_alone && !self.any_lives(&keepers).await {
+                self.note_too_few(spans);
                 self.go_on_alone();
                 return Ok(());
             }
@@ -322,6 +324,12 @@ impl Shared {
             limit = AGAIN;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    /// Records that these bytes got fewer copies than required, and schedules a repair pass.
+    fn note_too_few(&self, spans: &[Span]) {
+        self.shortfall.add(bytes(spans));
+        self.behind.store(true, Ordering::Release);
     }
 
     /// Whether a majority can be there without any other member that keeps content.
@@ -342,7 +350,6 @@ impl Shared {
 
     /// From now on nobody is waited for, until one of the others is there again.
     fn go_on_alone(self: &Arc<Self>) {
-        self.behind.store(true, Ordering::Release);
         if self.alone.swap(true, Ordering::AcqRel) {
             return;
         }

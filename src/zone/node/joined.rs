@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use nexus_kernel::scan::zone_blobs;
 use nexus_kernel::zone::ZoneStats;
 use nexus_kernel::{Command, Error, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ use super::disclosed::Disclosed;
 use super::files::ZoneFiles;
 use super::leases::{self, LeaseParts, Leases};
 use super::links::ClientLinks;
+use super::paths::NameCache;
+use super::probe::{Probe, Probes};
 use super::records::REPLICAS_KEY;
 use super::watch::{Hub, Overheard};
 use super::{Listeners, ZoneNode};
@@ -45,6 +48,9 @@ pub struct JoinedZone {
     mirror: Arc<MirrorStore>,
     runtime: Handle,
     listeners: Arc<dyn Listeners>,
+    writer: u32,
+    pub(super) probes: Probes,
+    pub(super) names: NameCache,
     /// The others have taken this node out.
     pub(super) removed: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -74,6 +80,10 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// Whether it has all of the zone to itself for now, or a part of it.
     pub alone: Option<Alone>,
+    /// The result of a recent [`ZoneNode::probe_members`]. `None` for this node, or without a recent probe.
+    pub probe: Option<Probe>,
+    /// Log entries that it has yet to apply, according to that probe.
+    pub unapplied: Option<u64>,
 }
 
 /// How a zone is, from one of its members.
@@ -106,7 +116,7 @@ pub struct ZoneReport {
     pub commands: u8,
     /// Whether members of the zones that it stands in may join without an invitation.
     pub open: bool,
-    /// Bytes that this node or a former member has written and of which there are too few copies, as of the last look.
+    /// Bytes that this node or a former member has written and of which there are too few copies.
     pub lacking_bytes: u64,
     /// Bytes of copies that this node keeps for others.
     pub mirror_bytes: u64,
@@ -168,6 +178,9 @@ impl JoinedZone {
             patience: parts.zone.patience.clone(),
         };
         let copies = Arc::new(ZoneCopies::start(copies, node.handle.clone()));
+        if membership.members.contains_key(&record.member) {
+            copies.shortfall().assume(copies.target());
+        }
         let leases = Arc::new(Leases::new(LeaseParts {
             replica: replica.clone(),
             group: group.clone(),
@@ -204,6 +217,9 @@ impl JoinedZone {
             mirror: node.mirror.clone(),
             runtime: node.handle.clone(),
             listeners: parts.listeners.clone(),
+            writer: parts.writer,
+            probes: Probes::default(),
+            names: NameCache::default(),
             removed: AtomicBool::new(false),
             tasks: Mutex::default(),
         })
@@ -346,9 +362,27 @@ impl JoinedZone {
         membership.voters.iter().any(|voters| voters.contains(&self.member))
     }
 
+    /// Bytes that this node wrote and that have fewer copies than the zone requires.
+    pub(super) fn under_replicated_bytes(&self) -> Result<u64> {
+        if let Some(bytes) = self.copies.shortfall().own_bytes(&self.copies.target()) {
+            return Ok(bytes);
+        }
+        let own = zone_blobs(&*self.zone)?.into_iter().filter(|(id, _)| id.origin().0 == self.writer);
+        Ok(own.map(|(_, blob)| blob.live).sum())
+    }
+
     /// How it is.
     pub fn report(&self) -> Result<ZoneReport> {
         let (group, held) = (self.zone.group().status(), &self.zone.replica().held);
+        let round = self.probes.latest();
+        let applied = |id: &MemberId| match round.members.get(id) {
+            Some(Probe::Reachable(Some(health))) => Some(health.applied),
+            _ => None,
+        };
+        let unapplied = |id: &MemberId| match *id == self.member {
+            true => Some(round.members.keys().filter_map(applied).max()?.saturating_sub(self.zone.replica().applied())),
+            false => Some(round.applied.saturating_sub(applied(id)?)),
+        };
         let members = group.membership.members.iter().map(|(id, about)| MemberStatus {
             id: *id,
             about: about.clone(),
@@ -356,6 +390,8 @@ impl JoinedZone {
             leads: group.leader == Some(*id),
             matched: group.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| at.map(|at| at.index)),
             alone: held.by(*id).map(|held| if held.cover.everything { Alone::InAll } else { Alone::InPart }),
+            probe: round.members.get(id).cloned(),
+            unapplied: unapplied(id),
         });
         let silent = group.quorum_silent.is_some_and(|time| time > Duration::from_secs(3));
         Ok(ZoneReport {
@@ -371,7 +407,7 @@ impl JoinedZone {
             replicas: self.replicas(),
             open: self.is_open()?,
             commands: self.zone.replica().commands(),
-            lacking_bytes: self.copies.lacking(),
+            lacking_bytes: self.under_replicated_bytes()? + self.copies.shortfall().inherited_bytes(),
             lacks_room: self.zone.replica().room.is_short(),
             mirror_bytes: self.mirror.bytes(self.index),
             bucket_objects: nexus_kernel::scan::receipts(&*self.zone)?.len() as u64,

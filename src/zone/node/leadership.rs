@@ -71,7 +71,10 @@ impl ZoneNode {
             return Ok(());
         }
         if leader != Some(joined.member()) {
-            return Err(Error::Unavailable("another node leads the zone: ask there".into()));
+            return Err(Error::Unavailable(
+                "this node is not the leader: run the command on the member that leads in `nexus-fuse zone status`"
+                    .into(),
+            ));
         }
         self.handle.block_on(async {
             group.transfer(to).await?;

@@ -15,11 +15,11 @@ use super::copies::ZoneCopies;
 use super::joined::JoinedZone;
 use super::pulse;
 use crate::mirror::{MirrorStore, Ranges};
-use crate::raft::{MemberId, Role, Span};
+use crate::raft::{Role, Span};
 
 /// How often it is asked whether something is to be done.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long after a change, or a pass that failed, copies are looked at.
+/// Delay of a pass after a write with too few copies. The delay after an incomplete pass doubles from this to `RETRY`.
 const SETTLE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(20);
 /// How often copies are looked at if nothing calls for it, and what is forgotten is deleted.
@@ -39,39 +39,44 @@ const STEP: u64 = 4 << 20;
 /// Looks after a zone's copies until it is gone.
 pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<dyn ContentStore>, writer: u32) {
     let began = Instant::now();
-    let (mut due, mut sweep, mut seen) = (began + SETTLE, began + SWEEP, None);
+    let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
+    let Some((shortfall, mut seen)) = start else { return };
+    let (mut due, mut sweep, mut retry) = (began + SETTLE, began + SWEEP, SETTLE);
     loop {
-        tokio::time::sleep(PAUSE).await;
-        pulse::rested(&zone).await;
-        let Some(joined) = zone.upgrade() else { return };
-        let copies = joined.copies().clone();
-        let ids: Vec<MemberId> = {
-            let mut ids: Vec<_> = copies.keepers().into_iter().map(|(id, _)| id).collect();
-            ids.sort_unstable();
-            ids
+        let pause = async {
+            tokio::time::sleep(PAUSE).await;
+            // A pending pass does not wait for an idle zone to wake.
+            if due > Instant::now() + RETRY {
+                pulse::rested(&zone).await;
+            }
         };
-        let now = Instant::now();
-        let shape = Some((ids, copies.wanted()));
-        if seen != shape || copies.take_behind() {
-            seen = shape;
+        tokio::select! {
+            () = pause => {}
+            () = shortfall.recheck.notified() => {}
+        }
+        let Some(joined) = zone.upgrade() else { return };
+        let (now, target) = (Instant::now(), joined.copies().target());
+        if seen != target {
+            (seen, due, retry) = (target.clone(), now, SETTLE);
+        }
+        if joined.copies().take_behind() {
             due = due.min(now + SETTLE);
         }
         if now >= due {
-            let at = joined.clone();
-            let looked = tokio::task::spawn_blocking(move || Ok(inherit(&at)? + complete(&at, writer)?)).await;
-            due = Instant::now() + CALM;
-            match looked.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
-                Ok(lacking) => {
-                    copies.set_lacking(lacking);
-                    if lacking > 0 {
-                        due = Instant::now() + RETRY;
-                    }
+            let (at, pass) = (joined.clone(), shortfall.begin_pass());
+            let looked = tokio::task::spawn_blocking(move || Ok((inherit(&at)?, complete(&at, writer)?))).await;
+            let is_done = match looked.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
+                Ok((inherited, left)) => {
+                    shortfall.finish_pass(pass, target, left, inherited);
+                    inherited + left == 0
                 }
                 Err(error) => {
                     log::warn!("copies of zone {}'s content can't be looked at now: {error}", joined.name());
-                    due = Instant::now() + RETRY;
+                    false
                 }
-            }
+            };
+            due = Instant::now() + if is_done { CALM } else { retry };
+            retry = if is_done { SETTLE } else { RETRY.min(2 * retry) };
         }
         if now >= sweep {
             sweep = now + SWEEP;

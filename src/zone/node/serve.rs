@@ -224,6 +224,13 @@ impl Peer for ZoneNode {
         })
     }
 
+    fn health(&self, caller: Caller) -> Answer<'_, Option<net::PeerHealth>> {
+        Box::pin(async move {
+            let joined = self.asked(caller.zone)?;
+            tokio::task::block_in_place(|| self.own_health(&joined)).map(Some).map_err(|error| refused(&error))
+        })
+    }
+
     fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;

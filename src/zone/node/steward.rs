@@ -168,6 +168,7 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
             continue;
         }
         log::info!("{} is a member of zone {}, found at {}", member.name, joined.name(), member.addresses.join(", "));
+        joined.copies().shortfall().recheck.notify_one();
         set(joined, format!("{JOINING}{id}"), None).await?;
     }
     parted.map(|()| all)

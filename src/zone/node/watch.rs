@@ -150,6 +150,16 @@ impl Hub {
         self.next.send_replace(Some(next));
     }
 
+    /// The names that were removed from entry `from` on, oldest first, each with its event's `next`.
+    pub fn removed_names(&self, from: u64) -> Vec<(u64, NamedChange)> {
+        let ring = self.ring.lock();
+        let done = ring.events.iter().filter(|event| event.next > from).map(|event| (event.next, event));
+        let names = done.chain([(u64::MAX, &ring.building)]).flat_map(|(next, event)| {
+            event.names.iter().filter(|named| named.removed).map(move |named| (next, named.clone()))
+        });
+        names.collect()
+    }
+
     /// Ends all watches.
     pub fn close(&self) {
         self.next.send_replace(None);

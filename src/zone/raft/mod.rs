@@ -13,6 +13,7 @@ mod group_log;
 mod intake;
 mod listener;
 mod messages;
+mod outage;
 mod patience;
 mod pause;
 mod pending;

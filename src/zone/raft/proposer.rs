@@ -108,6 +108,30 @@ impl Proposer {
         self.questions.ask(|| self.runtime.block_on(self.courier.read_index(until)))
     }
 
+    /// Calls `done` once the leader confirms an index that this replica has applied. Keeps trying in the background
+    /// until then, or until the proposer stops.
+    pub fn when_current(&self, done: impl FnOnce() + Send + 'static) {
+        let (courier, queue) = (self.courier.clone(), self.sender.clone());
+        let probe = async move {
+            loop {
+                let index = courier.read_index(Instant::now() + 2 * LOST).await;
+                let has_applied = |index| courier.replica.applied() >= index;
+                if !index.as_ref().is_ok_and(|index| has_applied(*index)) {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                if index.is_ok_and(has_applied) {
+                    return done();
+                }
+            }
+        };
+        self.runtime.spawn(async move {
+            tokio::select! {
+                () = probe => {}
+                () = queue.closed() => {}
+            }
+        });
+    }
+
     /// Who leads after the one that does.
     pub fn succession(&self) -> &Arc<Succession> {
         &self.courier.succession

@@ -25,6 +25,7 @@ use super::copies::{Copies, Span};
 use super::delegation::{Concern, Delegate};
 use super::desk::{Desk, unclear};
 use super::messages::{Links, Refusal};
+use super::outage::Outage;
 use super::patience::Patience;
 use super::pause::below_detached;
 use super::proposer::Proposer;
@@ -40,8 +41,6 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(500);
 const CALM: Duration = Duration::from_secs(60);
 /// How long a reader waits for an entry that is on its way before it asks.
 const SOON: Duration = Duration::from_micros(500);
-/// How long nobody is asked whether what is here is current, after nobody answered.
-const ALONE: Duration = Duration::from_secs(1);
 
 /// Settings of a replicated zone.
 #[derive(Clone, Debug)]
@@ -96,8 +95,7 @@ pub struct RaftZone {
     behind: Behind,
     clock: Arc<dyn Clock>,
     time: SteadyTime,
-    /// Until then, the others are taken to be out of reach.
-    alone_until: Mutex<Option<Instant>>,
+    outage: Outage,
     /// Inode numbers that are this member's to give.
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
@@ -142,7 +140,7 @@ impl RaftZone {
             behind,
             clock,
             time: SteadyTime::default(),
-            alone_until: Mutex::new(None),
+            outage: Outage::default(),
             inos,
             config,
             locks: OnceLock::new(),
@@ -349,15 +347,19 @@ impl Zone for RaftZone {
     fn catch_up(&self, interest: Interest<'_>) -> Result<bool> {
         // Where nobody leads, what is here has to do: files can be read whatever becomes of the
         // others. It is not asked for each time then.
-        if self.alone_until.lock().is_some_and(|until| Instant::now() < until) {
+        if self.outage.is_active(|| self.group().status()) {
             return Ok(true);
         }
         if self.delegate.knows(interest) {
             return Ok(false);
         }
-        if let Err(error) = self.be_current(interest) {
-            log::warn!("zone {:02x?}: {error}; what is here is read", self.info().id);
-            *self.alone_until.lock() = Some(Instant::now() + ALONE);
+        if let Err(error) = self.be_current(interest)
+            && self.outage.begin(&self.group().status())
+        {
+            let id = u128::from_be_bytes(self.info().id);
+            log::warn!("zone {id:032x}: {error}; reads use the local replica until the leader responds");
+            let outage = self.outage.clone();
+            self.desk.proposer().when_current(move || outage.end());
         }
         Ok(true)
     }

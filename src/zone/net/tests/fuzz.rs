@@ -80,9 +80,9 @@ fn messages() {
         proto::HeldRequest, proto::HeldRequest { header: None, inodes: vec![1, 2, 300], as_of: Some(9) },
             |request: proto::HeldRequest| convert::inodes(request.inodes);
         proto::KeepContentRequest, convert::to_content(ZONE, vec![content], &[BlobId(1)]).unwrap(), convert::content;
-        proto::KeptContentRequest, proto::KeptContentRequest { header: None, blobs: vec![1, 2] },
+        proto::KeptContentRequest, proto::KeptContentRequest { header: None, blobs: vec![1, 2], want_health: true },
             |request: proto::KeptContentRequest| convert::blobs(&request.blobs);
-        proto::KeptContentReply, proto::KeptContentReply { blobs: convert::to_kept(&[kept]) },
+        proto::KeptContentReply, proto::KeptContentReply { blobs: convert::to_kept(&[kept]), health: None },
             |reply: proto::KeptContentReply| convert::kept(reply.blobs);
         proto::RestRequest, convert::to_rest(ZONE, &offer), convert::rest;
         proto::GreetRequest,

@@ -11,13 +11,14 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::{Error, Metastore, Result};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::errors::{Fatal, LinearizableReadError, RaftError};
 use openraft::raft::{self, AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
 use openraft::storage::RaftLogStorage;
 use openraft::{
     ChangeMembers, Config, Instant, Raft, ReadPolicy, ServerState, Snapshot, SnapshotPolicy, StepDownPolicy,
 };
 
+use super::errors::{NO_QUORUM, changed, fatal_reason, logged, stopped, unconfirmed};
 use super::machine::{Machine, SnapshotBody, snapshot_meta};
 use super::members::take_in;
 use super::network::Network;
@@ -116,10 +117,10 @@ impl Group {
         let (pledges, tail) = (Arc::<Pledges>::default(), Arc::new(Tail::of(me)));
         let network = Network { links, me, is_witness, pledges: pledges.clone() };
         let log = Tailed::new(log, tail.clone(), replica.clone()).await;
-        let log = log.map_err(|error| Error::Io(format!("the zone's log can't be read: {error}")))?;
+        let log = log.map_err(|error| Error::Io(logged("the zone's log can't be read", &error)))?;
         let raft = Raft::new(me.0, Arc::new(config), network, log, Machine(replica.clone()))
             .await
-            .map_err(|error| Error::Unavailable(format!("the zone's group can't be started: {error}")))?;
+            .map_err(|error| Error::Unavailable(logged("the zone's group can't be started", &error)))?;
         {
             let metrics = raft.metrics();
             pledges.know(Box::new(move || {
@@ -171,30 +172,8 @@ pub(super) async fn confirm(raft: &Inner) -> std::result::Result<u64, Refusal> {
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
             Err(Refusal::NotLeader(to.leader_id.map(MemberId)))
         }
-        Err(error) => Err(Refusal::Unclear(error.to_string())),
-    }
-}
-
-fn stopped(error: impl std::fmt::Display) -> Error {
-    Error::Unavailable(format!("the zone's group takes no part here any more: {error}"))
-}
-
-pub(super) fn changed(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Error {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
-            Error::Unavailable("this member of the zone does not lead it (any more); ask the leader".into())
-        }
-        RaftError::APIError(error) => Error::Unavailable(format!("the zone's members can't be changed now: {error}")),
-        RaftError::Fatal(error) => stopped(error),
-    }
-}
-
-pub(super) fn unconfirmed(refusal: Refusal) -> Error {
-    match refusal {
-        Refusal::NotLeader(_) => {
-            Error::Unavailable("this member of the zone does not lead it (any more); ask the leader".into())
-        }
-        Refusal::Unclear(why) => Error::Unavailable(format!("the zone's members can't be changed now: {why}")),
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(Refusal::Unclear(NO_QUORUM.into())),
+        Err(RaftError::Fatal(error)) => Err(Refusal::Unclear(fatal_reason(&error).into())),
     }
 }
 
@@ -219,7 +198,7 @@ impl Consensus for Group {
             let members = std::collections::BTreeMap::from([(me.0, member)]);
             raft.initialize(members)
                 .await
-                .map_err(|error| Error::Unavailable(format!("the zone can't be founded: {error}")))
+                .map_err(|error| Error::Unavailable(logged("the zone can't be founded", &error)))
         }
         .boxed()
     }
@@ -408,7 +387,9 @@ impl Consensus for Group {
             let mut theirs = raft::VoteRequest::new(raft_vote(request.vote), request.last.map(log_id));
             theirs.leadership_transfer = request.transfer;
             let reply = if request.pre { raft.pre_vote(theirs).await } else { raft.vote(theirs).await };
-            reply.map(|reply| our_vote_reply(&reply)).map_err(stopped)
+            reply
+                .map(|reply| our_vote_reply(&reply))
+                .map_err(|error| stopped(error.into_fatal().unwrap_or(Fatal::Stopped)))
         }
         .boxed()
     }

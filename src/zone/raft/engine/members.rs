@@ -7,7 +7,8 @@ use nexus_kernel::{Error, Result};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
-use super::group::{Inner, changed, confirm, unconfirmed};
+use super::errors::{changed, unconfirmed};
+use super::group::{Inner, confirm};
 use super::types::TypeConfig;
 use crate::raft::entry::{Member, MemberId};
 

@@ -1,6 +1,7 @@
 //! The consensus library behind [`super::Consensus`]: the only folder that names it.
 
 mod courses;
+mod errors;
 mod group;
 mod log_store;
 mod machine;

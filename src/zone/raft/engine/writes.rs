@@ -6,6 +6,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::WriteResult;
 use tokio::sync::oneshot;
 
+use super::errors::write_reason;
 use super::group::{Inner, confirm};
 use super::types::{Proposals, TypeConfig, position};
 use crate::raft::entry::{MemberId, Position};
@@ -46,7 +47,7 @@ impl Writes {
                 Err(ClientWriteError::ForwardToLeader(to)) => {
                     return Err(Refusal::NotLeader(to.leader_id.map(MemberId)));
                 }
-                Err(error) => return Err(Refusal::Unclear(error.to_string())),
+                Err(error) => return Err(Refusal::Unclear(write_reason(&error))),
             }
         }
     }

@@ -1,0 +1,131 @@
+//! Describes the zones of a mount, and their health, for the command line.
+
+use std::path::{Path, PathBuf};
+
+use nexus::state::{Condition, ConditionKind};
+use nexus::zones::{Alone, ClosedZone, MemberStatus, Probe, Role, ZoneId, ZoneReport, under_replicated_bytes};
+
+use super::{Place, ZoneMounts};
+use crate::control::{ClosedView, Reply, ZoneMember, ZoneView};
+
+impl ZoneMounts {
+    /// The conditions that only the daemon knows: zones that are not mounted, and a listener that failed.
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        let (failed, node) = (self.failed.lock().clone(), self.volume.node_if_any());
+        let zones = node.iter().flat_map(|node| node.zones()).collect::<Vec<_>>();
+        let mut conditions = Vec::new();
+        for place in if failed.is_empty() { Vec::new() } else { self.survey() } {
+            let Some(why) = failed.get(&place.path) else { continue };
+            let (name, id) = (&place.target.name, ZoneId(place.target.zone));
+            let message = format!("zone {name} is not mounted at {}: {why}", place.path.display());
+            conditions.push(Condition::new(ConditionKind::ZoneNotMounted, message).of_zone(name, Some(id)));
+        }
+        if node.is_some_and(|node| node.listening().is_none())
+            && let Some(why) = self.listen_error.lock().as_ref()
+        {
+            conditions.extend(zones.iter().map(|zone| {
+                let message = format!(
+                    "the members of zone {} can't reach this node: {why}; free that address or choose another with \
+                     --listen, and mount again",
+                    zone.name()
+                );
+                Condition::new(ConditionKind::NotListening, message).of_zone(zone.name(), Some(zone.id()))
+            }));
+        }
+        conditions
+    }
+
+    /// The reply to a request for all zones.
+    pub(super) fn list(&self) -> Reply {
+        let (reports, mut conditions) = self.volume.zone_health();
+        conditions.extend(self.conditions());
+        let places = self.survey();
+        let closed = self.volume.closed_zones().into_iter().map(|zone: ClosedZone| ClosedView {
+            name: zone.title(),
+            id: zone.id.map(|id| id.to_string()),
+            places: zone.id.map(|id| places_of(&places, id)).unwrap_or_default(),
+            why: zone.why,
+        });
+        let (zones, elsewhere) = (self.views(&reports, &conditions), self.not_joined(&places));
+        Reply::Zones { zones, closed: closed.collect(), elsewhere }
+    }
+
+    /// The zones of these reports, each with its share of the conditions.
+    pub(crate) fn views(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<ZoneView> {
+        let places = if reports.is_empty() { Vec::new() } else { self.survey() };
+        reports.iter().map(|report| self.view(report, &places, conditions)).collect()
+    }
+
+    fn view(&self, report: &ZoneReport, places: &[Place], conditions: &[Condition]) -> ZoneView {
+        let id = report.id.to_string();
+        let conditions: Vec<_> =
+            conditions.iter().filter(|found| found.zone_id.as_ref() == Some(&id)).cloned().collect();
+        let lacks_quorum =
+            |found: &Condition| matches!(found.kind, ConditionKind::ZoneNoQuorum | ConditionKind::ZoneRemoved);
+        ZoneView {
+            witness: report.members.iter().any(|member| member.id == report.member && member.about.witness),
+            name: report.name.clone(),
+            id,
+            mounts: self.places(report.index).iter().map(|path| lossy(path)).collect(),
+            role: role(report.group.role).to_owned(),
+            trashed_since: self.joined_at(report.index).and_then(|joined| self.volume.trashed_since(&joined)),
+            has_quorum: !conditions.iter().any(lacks_quorum),
+            removed: report.removed,
+            resting: report.group.resting,
+            term: report.group.term,
+            last: report.group.last,
+            committed: report.group.committed.map(|at| at.index),
+            applied: report.group.applied.map(|at| at.index),
+            checkpoint: report.stats.checkpoint.0,
+            log_bytes: report.log_bytes,
+            replicas: report.replicas,
+            open: report.open,
+            commands: report.commands,
+            lacking_bytes: report.lacking_bytes,
+            mirror_bytes: report.mirror_bytes,
+            bucket_objects: report.bucket_objects,
+            lacks_room: report.lacks_room,
+            metastore_bytes: report.stats.metastore_bytes,
+            members: report.members.iter().map(|member| member_view(report, member)).collect(),
+            places: places_of(places, report.id),
+            under_replicated_bytes: under_replicated_bytes(report),
+            conditions,
+        }
+    }
+}
+
+fn member_view(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
+    let here = member.id == report.member;
+    let unreplicated = report.group.last.zip(member.matched).map(|(last, matched)| last.saturating_sub(matched));
+    ZoneMember {
+        id: member.id.to_string(),
+        name: member.about.name.clone(),
+        addresses: member.about.addresses.clone(),
+        votes: member.votes,
+        witness: member.about.witness,
+        leads: member.leads,
+        here,
+        lag: unreplicated.or(member.unapplied),
+        alone: member.alone.map(|alone| if alone == Alone::InAll { "all" } else { "part" }.to_owned()),
+        reachable: member.probe.as_ref().map(|probe| matches!(probe, Probe::Reachable(_))).or(here.then_some(true)),
+    }
+}
+
+fn places_of(places: &[Place], id: ZoneId) -> Vec<PathBuf> {
+    places.iter().filter(|place| place.target.zone == id.0).map(|place| lossy(&place.path)).collect()
+}
+
+/// JSON can't carry a path that is not UTF-8, and any member can give a directory such a name.
+pub(super) fn lossy(path: &Path) -> PathBuf {
+    path.to_string_lossy().into_owned().into()
+}
+
+fn role(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Learner => "learner",
+        Role::Stopped => "stopped",
+    }
+}

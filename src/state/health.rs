@@ -1,0 +1,151 @@
+//! The health model. `status`, its JSON, `zone status` and the metrics all report the same list of conditions.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Declares the kinds, each with its name in JSON and metrics.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
+        /// What a [`Condition`] is about.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        #[non_exhaustive]
+        pub enum ConditionKind {
+            $($(#[$doc])* #[serde(rename = $name)] $kind,)*
+            /// A kind from a newer daemon.
+            #[serde(other, rename = "other")]
+            Other,
+        }
+
+        impl ConditionKind {
+            /// Every kind that this build reports.
+            pub const ALL: &[ConditionKind] = &[$(ConditionKind::$kind),*];
+
+            /// The name in JSON and in metric labels.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(ConditionKind::$kind => $name,)*
+                    ConditionKind::Other => "other",
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The volume is mounted, but its daemon does not respond.
+    DaemonUnreachable = "daemon_unreachable",
+    /// The log, the metadata or the data directory returned an error.
+    DiskError = "disk_error",
+    /// The disk of the data directory is full.
+    DiskFull = "disk_full",
+    /// Content that files refer to is missing or damaged.
+    ContentMissing = "content_missing",
+    /// The latest request to a store or an attached bucket failed.
+    StoreUnreachable = "store_unreachable",
+    /// Another copy of the volume has claimed the store.
+    StoreFenced = "store_fenced",
+    /// Content has waited a long time for its store.
+    StoreBehind = "store_behind",
+    /// Metadata backups fail.
+    BackupFailing = "backup_failing",
+    /// An attached bucket is not mounted.
+    AttachmentNotMounted = "attachment_not_mounted",
+    /// An attached bucket has files that could not be uploaded.
+    AttachmentUploadsPending = "attachment_uploads_pending",
+    /// A zone failed to open.
+    ZoneNotOpen = "zone_not_open",
+    /// A zone failed to mount.
+    ZoneNotMounted = "zone_not_mounted",
+    /// Another member has removed this node from a zone.
+    ZoneRemoved = "zone_removed",
+    /// A zone has no quorum, so it accepts no changes.
+    ZoneNoQuorum = "zone_no_quorum",
+    /// Content is on fewer disks than the zone requires.
+    ZoneUnderReplicated = "zone_under_replicated",
+    /// This node has zones, but does not listen for their members.
+    NotListening = "not_listening",
+    /// A member does not respond.
+    MemberUnreachable = "member_unreachable",
+    /// A member is far behind, or has not finished joining.
+    MemberLagging = "member_lagging",
+    /// A member's disk is full.
+    MemberDiskFull = "member_disk_full",
+    /// A member's replication has stopped after an error.
+    MemberStopped = "member_stopped",
+}
+
+/// Whether a condition makes the volume unhealthy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// The volume is not healthy.
+    Error,
+    /// Reported, but also part of normal operation.
+    Warning,
+}
+
+/// One thing that is wrong with a volume, or with one of its stores, zones or zone members.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Condition {
+    /// What it is about.
+    pub kind: ConditionKind,
+    /// Whether it makes the volume unhealthy.
+    pub severity: Severity,
+    /// The store's name, or the attached bucket's directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
+    /// The zone's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// The zone's id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone_id: Option<String>,
+    /// The member's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+    /// The member's id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_id: Option<String>,
+    /// What is wrong, and what to do about it.
+    pub message: String,
+}
+
+impl Condition {
+    /// An error that concerns the whole volume.
+    pub fn new(kind: ConditionKind, message: impl Into<String>) -> Condition {
+        let (store, zone, zone_id, member, member_id) = Default::default();
+        Condition { kind, severity: Severity::Error, store, zone, zone_id, member, member_id, message: message.into() }
+    }
+
+    /// Lowers the severity to a warning.
+    pub fn warning(self) -> Condition {
+        Condition { severity: Severity::Warning, ..self }
+    }
+
+    /// Names the store or attached bucket that it concerns.
+    pub fn of_store(self, name: &str) -> Condition {
+        Condition { store: Some(name.to_owned()), ..self }
+    }
+
+    /// Names the zone that it concerns.
+    pub fn of_zone(self, name: &str, id: Option<impl fmt::Display>) -> Condition {
+        Condition { zone: Some(name.to_owned()), zone_id: id.map(|id| id.to_string()), ..self }
+    }
+
+    /// Names the zone member that it concerns.
+    pub fn of_member(self, name: &str, id: impl fmt::Display) -> Condition {
+        Condition { member: Some(name.to_owned()), member_id: Some(id.to_string()), ..self }
+    }
+
+    /// Whether it makes the volume unhealthy.
+    pub fn is_error(&self) -> bool {
+        self.severity == Severity::Error
+    }
+}
+
+/// The messages of the conditions that are errors. A volume is healthy if there are none.
+pub fn problems(conditions: &[Condition]) -> Vec<String> {
+    conditions.iter().filter(|condition| condition.is_error()).map(|condition| condition.message.clone()).collect()
+}

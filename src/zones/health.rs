@@ -1,0 +1,224 @@
+//! The health conditions of zones and their members.
+
+use nexus_zone::net::PeerHealth;
+
+use super::{MemberStatus, Probe, Role, ZoneReport};
+use crate::boot::Volume;
+use crate::config::ByteSize;
+use crate::state::{Condition, ConditionKind};
+
+/// Unapplied log entries from which a member counts as lagging. A busy member is often a few hundred behind.
+const MAX_LAG: u64 = 1024;
+
+impl Volume {
+    /// Asks the members of all zones how they are, for at most two seconds. [`Volume::state`] and
+    /// [`Volume::zone_health`] include the results for the next five.
+    pub fn probe_members(&self) {
+        if let Some(node) = self.node_if_any() {
+            node.probe_members();
+        }
+    }
+
+    /// The reports of the open zones, and the conditions of all zones.
+    pub fn zone_health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
+        let (mut reports, mut conditions) = (Vec::new(), Vec::new());
+        let Some(node) = self.node_if_any() else { return (reports, conditions) };
+        for joined in node.zones() {
+            match joined.report() {
+                Ok(report) => reports.push(report),
+                Err(error) => {
+                    let message = format!("the state of zone {} can't be read: {error}", joined.name());
+                    let condition = Condition::new(ConditionKind::DiskError, message);
+                    conditions.push(condition.of_zone(joined.name(), Some(joined.id())));
+                }
+            }
+        }
+        conditions.extend(reports.iter().flat_map(zone_conditions));
+        for zone in node.closed() {
+            let message = format!(
+                "zone {} can't be opened: {}. Until then no content is deleted, since it may be that zone's; space is \
+                 not given back",
+                zone.title(),
+                zone.why
+            );
+            conditions.push(Condition::new(ConditionKind::ZoneNotOpen, message).of_zone(&zone.title(), zone.id));
+        }
+        (reports, conditions)
+    }
+}
+
+/// Bytes of the zone with too few copies: this node's, and those that the probed members reported.
+pub fn under_replicated_bytes(report: &ZoneReport) -> u64 {
+    let others = report.members.iter().filter_map(health_of).map(|health| health.under_replicated_bytes);
+    others.fold(report.lacking_bytes, u64::saturating_add)
+}
+
+/// Why the zone has no quorum and what to do, if it has none.
+pub fn quorum_advice(report: &ZoneReport) -> Option<String> {
+    let is_down = |member: &&MemberStatus| member.votes && matches!(member.probe, Some(Probe::Unreachable(_)));
+    let down: Vec<_> = report.members.iter().filter(is_down).collect();
+    let voters = report.members.iter().filter(|member| member.votes).count();
+    // A sole voter elects itself at once. Raft notices a lost quorum only after seconds, a probe at once; but a
+    // follower needs to reach no one except the leader.
+    let is_sole_voter = voters == 1 && report.members.iter().any(|member| member.votes && member.id == report.member);
+    let needs_majority = report.group.role == Role::Leader || down.iter().any(|member| member.leads);
+    let has_quorum = is_sole_voter || report.has_quorum && !(needs_majority && 2 * down.len() >= voters);
+    if has_quorum || report.removed {
+        return None;
+    }
+    let names: Vec<_> = down.iter().map(|member| title(member)).collect();
+    let cause = match names.is_empty() {
+        true => "no leader is elected. Check that its members are up and can reach each other".to_owned(),
+        false => format!("no response from {}. Bring them back", names.join(", ")),
+    };
+    let name = &report.name;
+    Some(format!(
+        "zone {name} has no quorum, so it accepts no changes: {cause}; if they are gone for good or have lost their \
+         data, run `nexus-fuse zone recover {name}`"
+    ))
+}
+
+fn zone_conditions(report: &ZoneReport) -> Vec<Condition> {
+    let name = &report.name;
+    let mut conditions = Vec::new();
+    if report.removed {
+        let message = format!(
+            "this node was removed from zone {name} by another member: what it has is as of then, and can only be read; \
+             `nexus-fuse zone leave {name}` deletes it"
+        );
+        conditions.push(Condition::new(ConditionKind::ZoneRemoved, message));
+    } else {
+        conditions.extend(quorum_advice(report).map(|advice| Condition::new(ConditionKind::ZoneNoQuorum, advice)));
+        conditions.extend(report.members.iter().filter_map(|member| member_condition(report, member)));
+        conditions.extend(copies_condition(report));
+    }
+    conditions.into_iter().map(|condition| condition.of_zone(name, Some(report.id))).collect()
+}
+
+fn member_condition(report: &ZoneReport, member: &MemberStatus) -> Option<Condition> {
+    let is_here = member.id == report.member;
+    let health = match is_here {
+        true => PeerHealth {
+            disk_full: report.lacks_room,
+            stopped: report.group.role == Role::Stopped,
+            ..PeerHealth::default()
+        },
+        false => health_of(member).unwrap_or_default(),
+    };
+    let lag = member.unapplied.or_else(|| Some(report.group.last?.saturating_sub(member.matched?))).unwrap_or(0);
+    let (kind, problem) = if let Some(Probe::Unreachable(why)) = &member.probe {
+        (ConditionKind::MemberUnreachable, format!("is unreachable ({why})"))
+    } else if health.stopped {
+        (ConditionKind::MemberStopped, "has stopped replicating: see its log, then mount its volume again".to_owned())
+    } else if health.disk_full {
+        (ConditionKind::MemberDiskFull, "is out of disk space: free some there".to_owned())
+    } else if lag >= MAX_LAG {
+        (ConditionKind::MemberLagging, format!("is {lag} log entries behind"))
+    } else if !member.votes {
+        (ConditionKind::MemberLagging, "has not finished joining".to_owned())
+    } else {
+        return None;
+    };
+    let message = format!("zone {}: {} {problem}", report.name, title(member));
+    Some(Condition::new(kind, message).of_member(&member.about.name, member.id))
+}
+
+fn copies_condition(report: &ZoneReport) -> Option<Condition> {
+    let (name, wanted) = (&report.name, report.replicas);
+    let bytes = ByteSize(Some(under_replicated_bytes(report)).filter(|bytes| *bytes > 0)?);
+    let keepers = report.members.iter().filter(|member| !member.about.witness).count();
+    let remedy = match keepers < wanted as usize {
+        true => format!(
+            "add a member (`nexus-fuse zone invite {name}`), or require fewer (`nexus-fuse zone replicas {name} {keepers}`)"
+        ),
+        false => "the rest are made in the background".to_owned(),
+    };
+    let message = format!("zone {name}: {bytes} of content has too few copies ({wanted} wanted): {remedy}");
+    let condition = Condition::new(ConditionKind::ZoneUnderReplicated, message);
+    // Every zone starts with one member, and is then as safe as the directory was before.
+    Some(if report.members.len() == 1 { condition.warning() } else { condition })
+}
+
+fn health_of(member: &MemberStatus) -> Option<PeerHealth> {
+    match member.probe {
+        Some(Probe::Reachable(health)) => health,
+        _ => None,
+    }
+}
+
+/// Members on one machine share a name, so the id is part of the title.
+fn title(member: &MemberStatus) -> String {
+    format!("member {} ({})", member.about.name, member.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use nexus_kernel::ZoneIndex;
+    use nexus_zone::raft::{GroupStatus, Member, MemberId};
+
+    use super::*;
+    use crate::zones::ZoneId;
+
+    /// The leader's report of a zone whose other members answered like this.
+    fn report(others: &[Probe]) -> ZoneReport {
+        let probes = std::iter::once(None).chain(others.iter().cloned().map(Some));
+        let members = probes.zip(1..).map(|(probe, id)| MemberStatus {
+            id: MemberId(id),
+            about: Member { name: format!("m{id}"), addresses: Vec::new(), writer: 0, witness: false },
+            votes: true,
+            leads: id == 1,
+            matched: None,
+            alone: None,
+            probe,
+            unapplied: None,
+        });
+        ZoneReport {
+            index: ZoneIndex(1),
+            id: ZoneId([1; 16]),
+            name: "p".to_owned(),
+            member: MemberId(1),
+            group: GroupStatus { role: Role::Leader, ..GroupStatus::default() },
+            members: members.collect(),
+            has_quorum: true,
+            removed: false,
+            stats: Default::default(),
+            log_bytes: 0,
+            replicas: 2,
+            commands: 0,
+            open: false,
+            lacking_bytes: 0,
+            mirror_bytes: 0,
+            bucket_objects: 0,
+            lacks_room: false,
+        }
+    }
+
+    fn errors(report: &ZoneReport) -> Vec<&'static str> {
+        zone_conditions(report).iter().filter(|found| found.is_error()).map(|found| found.kind.as_str()).collect()
+    }
+
+    #[test]
+    fn each_degraded_state_has_its_condition() {
+        let (up, down) = (PeerHealth::default(), Probe::Unreachable("refused".to_owned()));
+        let says = |health| Probe::Reachable(Some(health));
+        assert_eq!(errors(&report(&[says(up), Probe::Reachable(None)])), [""; 0]);
+        assert_eq!(errors(&report(&[says(up), down.clone()])), ["member_unreachable"]);
+        assert_eq!(errors(&report(&[down])), ["zone_no_quorum", "member_unreachable"]);
+        assert_eq!(errors(&ZoneReport { has_quorum: false, ..report(&[says(up)]) }), ["zone_no_quorum"]);
+        assert_eq!(errors(&ZoneReport { removed: true, has_quorum: false, ..report(&[says(up)]) }), ["zone_removed"]);
+        assert_eq!(errors(&report(&[says(PeerHealth { disk_full: true, ..up })])), ["member_disk_full"]);
+        assert_eq!(errors(&ZoneReport { lacks_room: true, ..report(&[]) }), ["member_disk_full"]);
+        assert_eq!(errors(&report(&[says(PeerHealth { stopped: true, ..up })])), ["member_stopped"]);
+        assert_eq!(errors(&report(&[says(PeerHealth { under_replicated_bytes: 1, ..up })])), ["zone_under_replicated"]);
+        let mut lagging = report(&[says(up)]);
+        lagging.members[1].unapplied = Some(MAX_LAG);
+        assert_eq!(errors(&lagging), ["member_lagging"]);
+    }
+
+    #[test]
+    fn content_of_a_zone_that_nobody_has_joined_is_a_warning() {
+        let conditions = zone_conditions(&ZoneReport { lacking_bytes: 1 << 20, has_quorum: false, ..report(&[]) });
+        let [only] = conditions.as_slice() else { panic!("{conditions:?}") };
+        assert!(!only.is_error() && only.message.contains("1 MiB of content has too few copies"), "{only:?}");
+    }
+}
