@@ -39,6 +39,8 @@ pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    // Neither the settings in ~/.aws/config nor the identity of a machine in the cloud.
+    command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_EC2_METADATA_DISABLED", "true");
     command
 }
 

@@ -11,6 +11,7 @@
 
 #[path = "../compat/mod.rs"]
 mod compat;
+mod credentials;
 mod helpers;
 mod life;
 mod ordinary_user;

@@ -8,18 +8,16 @@ use std::time::Duration;
 
 use nexus_kernel::error::{Error, Result};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
 use object_store::{ClientOptions, ObjectStore};
 
 use super::adapter::Adapter;
 use super::body::Vouched;
+use super::credentials::{self, Environment, HttpSettings};
 use super::failure::explain;
 use super::folder::FolderStore;
-use super::profile::{self, CredentialsFile};
-use super::renewal::Renewed;
+use super::profile::CredentialsFile;
 use super::transport::Connector;
 use super::url::{Provider, StoreUrl};
 
@@ -77,21 +75,15 @@ pub struct Clients {
     pub light: Option<Arc<dyn ObjectStore>>,
 }
 
-/// How HTTP is spoken. Requests made without the client library pass this to a [`Connector`], too.
+/// How HTTP is spoken to S3, for requests made without the client library. They pass this to a [`Connector`], too.
 pub fn client_options(options: &CloudOptions) -> ClientOptions {
-    let endpoint = options.endpoint.clone().or_else(|| endpoint_of(&|name| std::env::var(name).ok()));
-    let plain = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
-    ClientOptions::new()
-        .with_timeout_disabled()
-        .with_read_timeout(options.silence)
-        .with_connect_timeout(CONNECT)
-        .with_pool_idle_timeout(IDLE)
-        .with_allow_http(plain)
+    // `connect_parts` has already reported any mistake in these settings.
+    http_options(options, &credentials::s3_http(options, &Environment::of_process()).unwrap_or_default())
 }
 
-/// The address of S3 that the environment names, as the client library looks for it.
-fn endpoint_of(variable: &dyn Fn(&str) -> Option<String>) -> Option<String> {
-    ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].into_iter().find_map(variable)
+fn http_options(options: &CloudOptions, http: &HttpSettings) -> ClientOptions {
+    let client = ClientOptions::new().with_timeout_disabled().with_read_timeout(options.silence);
+    http.apply(client.with_connect_timeout(CONNECT).with_pool_idle_timeout(IDLE))
 }
 
 /// Clients for the store. Nothing is asked of it yet.
@@ -109,29 +101,14 @@ pub fn connect(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) 
 pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) -> Result<Parts> {
     // Fails where there is one already, which is as good.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = client_options(options);
+    let environment = Environment::of_process();
     let connector = Connector::new(options, failed);
     let retry = connector.resume_config();
     match url.provider {
         Provider::S3 => {
-            let (builder, profile) = match &options.credentials {
-                Some(file) => (from_regions(), Some(file.aws()?)),
-                None => (AmazonS3Builder::from_env(), profile::aws()?),
-            };
-            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
-            if let Some(profile) = profile {
-                builder = builder.with_credentials(Arc::new(Renewed::new(options.credentials.clone())));
-                if let Some(region) = profile.region {
-                    builder = builder.with_region(region);
-                }
-            }
-            if let Some(region) = &options.region {
-                builder = builder.with_region(region);
-            }
-            if let Some(endpoint) = &options.endpoint {
-                // One that the environment has for S3 alone would go before it.
-                builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
-            }
+            let (builder, http) = credentials::s3(&url.bucket, options, &environment).map_err(Error::Unavailable)?;
+            let client = http_options(options, &http);
+            let builder = builder.with_http_connector(connector.with_settings(http));
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
             let builder = builder.with_client_options(client).with_retry(retry);
             let light = light(&builder).map(|builder| builder.build().map_err(unusable(url))).transpose()?;
@@ -141,14 +118,9 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             Ok(Parts { objects, pages, s3: Some((store, region)), light })
         }
         Provider::Gcs => {
-            let builder = match &options.credentials {
-                Some(file) => GoogleCloudStorageBuilder::new().with_service_account_path(file.google()?),
-                None => GoogleCloudStorageBuilder::from_env(),
-            };
-            let mut builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
-            if let Some(endpoint) = &options.endpoint {
-                builder = builder.with_base_url(endpoint);
-            }
+            let (builder, http) = credentials::google(options, &environment).map_err(Error::Unavailable)?;
+            let client = http_options(options, &http);
+            let builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
             Ok(Parts { objects: store.clone(), pages: store, s3: None, light: None })
         }
@@ -156,14 +128,9 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             "{url} is no bucket: give s3://, gs:// or az:// (a folder is shown elsewhere by mount --bind)"
         ))),
         Provider::Azure => {
-            let builder = match &options.credentials {
-                Some(file) => azure(file)?,
-                None => MicrosoftAzureBuilder::from_env(),
-            };
-            let mut builder = builder.with_container_name(&url.bucket).with_http_connector(connector);
-            if let Some(endpoint) = &options.endpoint {
-                builder = builder.with_endpoint(endpoint.clone());
-            }
+            let (builder, http) = credentials::azure(options, &environment).map_err(Error::Unavailable)?;
+            let client = http_options(options, &http);
+            let builder = builder.with_container_name(&url.bucket).with_http_connector(connector);
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
             Ok(Parts { objects: Adapter::wrap(store.clone(), url.provider), pages: store, s3: None, light: None })
         }
@@ -183,27 +150,6 @@ fn light(builder: &AmazonS3Builder) -> Option<AmazonS3Builder> {
     }
 }
 
-/// A client without any credentials, which takes the region from where it is usually said.
-fn from_regions() -> AmazonS3Builder {
-    let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(|name| std::env::var(name).ok());
-    named.into_iter().fold(AmazonS3Builder::new(), |builder, region| builder.with_region(region))
-}
-
-/// A client with the settings of a file, which has them as the environment would.
-fn azure(file: &CredentialsFile) -> Result<MicrosoftAzureBuilder> {
-    let mut builder = MicrosoftAzureBuilder::new();
-    for (name, value) in file.settings()? {
-        let key = name.to_ascii_lowercase().parse().map_err(|_| {
-            let file = file.file.display();
-            Error::Unavailable(format!(
-                "{name:?} in {file} is no setting of Azure: use AZURE_STORAGE_ACCOUNT_NAME and so on"
-            ))
-        })?;
-        builder = builder.with_config(key, value);
-    }
-    Ok(builder)
-}
-
 fn unusable(url: &StoreUrl) -> impl Fn(object_store::Error) -> Error {
     let url = url.to_string();
     move |error| explain(&url, &error)
@@ -212,17 +158,6 @@ fn unusable(url: &StoreUrl) -> impl Fn(object_store::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_environment_may_name_the_address() {
-        let both = |name: &str| match name {
-            "AWS_ENDPOINT_URL_S3" => Some("http://s3".to_owned()),
-            "AWS_ENDPOINT_URL" => Some("https://all".to_owned()),
-            _ => None,
-        };
-        assert_eq!(endpoint_of(&both).as_deref(), Some("http://s3"));
-        assert_eq!(endpoint_of(&|_| None), None);
-    }
 
     /// Where the requests really go decides.
     #[test]

@@ -36,7 +36,7 @@ const LIBRARY_ERRORS: [(&str, &str); 7] = [
 ];
 
 /// Where credentials are looked for, in that order, by how the store's name begins.
-fn no_credentials(what: &str) -> String {
+pub fn no_credentials(what: &str) -> String {
     let places = match what.split_once("://").map_or("", |(scheme, _)| scheme) {
         "gs" => {
             "GOOGLE_APPLICATION_CREDENTIALS or GOOGLE_SERVICE_ACCOUNT (files) in its environment, \
@@ -48,7 +48,7 @@ fn no_credentials(what: &str) -> String {
         }
         _ => {
             "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in its environment, the profile AWS_PROFILE (or default) in \
-             ~/.aws/credentials (or AWS_SHARED_CREDENTIALS_FILE), the machine's own identity"
+             ~/.aws/credentials (or AWS_SHARED_CREDENTIALS_FILE) and ~/.aws/config, the machine's own identity"
         }
     };
     format!(

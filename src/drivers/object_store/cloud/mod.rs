@@ -10,6 +10,7 @@ mod body;
 mod bucket;
 mod connect;
 mod counters;
+mod credentials;
 mod failure;
 mod fence;
 mod folder;

@@ -1,108 +1,136 @@
-//! [`Renewed`]: the keys of an AWS profile, which last an hour where they are temporary, and a mount for months. Their
-//! file is read again and again, and a `credential_process` is run anew before its keys expire:
-//! <https://docs.aws.amazon.com/sdkref/latest/guide/feature-process-credentials.html>.
+//! [`Renewed`]: keeps the keys for S3 current. Temporary keys last an hour, and a mount lasts for months.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use nexus_kernel::error::{Error, Result};
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
-use serde::Deserialize;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
-use tokio::sync::Mutex;
+use parking_lot::Mutex;
 
 use super::BoxFuture;
-use super::profile::{self, CredentialsFile, Keys};
 
-/// Keys are looked for no more often.
+/// The shortest time between two lookups.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A command's keys are used for half of the time that they have left, and for this at the most.
+/// The time until the next lookup after one has failed, while the previous keys remain in use.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Keys are renewed after half of their remaining lifetime, and after this time at the latest.
 const LONGEST: Duration = Duration::from_secs(3600);
-/// How long a command may take, and bytes that it may print.
-const COMMAND: (Duration, u64) = (Duration::from_secs(30), 1 << 20);
+/// Requests do not wait for a renewal while the current keys last longer than this.
+const MARGIN: Duration = Duration::from_secs(60);
+
+/// Marks errors of the client library's that are from here.
+pub const KEYS: &str = "credentials";
+
+/// The result of a lookup.
+#[derive(Clone)]
+pub struct Keys {
+    /// What requests are signed with.
+    pub credential: Arc<AwsCredential>,
+    /// How long it can be used.
+    pub validity: Validity,
+}
+
+/// How long keys can be used. Times are by the wall clock, which keeps running while the machine sleeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Validity {
+    /// They come from a file that may be edited at any time.
+    UntilEdited,
+    /// They were issued without an expiry time.
+    Unlimited,
+    /// They expire at this time.
+    Until(SystemTime),
+}
+
+impl Validity {
+    fn renew_at(self, now: SystemTime) -> SystemTime {
+        match self {
+            Validity::UntilEdited => SystemTime::UNIX_EPOCH,
+            Validity::Unlimited => now + LONGEST,
+            Validity::Until(end) => now + LONGEST.min(end.duration_since(now).unwrap_or_default() / 2),
+        }
+    }
+}
+
+/// Finds the current keys. May block.
+type Lookup = dyn Fn() -> Result<Keys, String> + Send + Sync;
 
 /// Gives the client library the keys for each request.
 pub struct Renewed {
-    /// `None` for the files that AWS's own tools use.
-    file: Option<CredentialsFile>,
-    last: Arc<Mutex<Option<Looked>>>,
+    lookup: Arc<Lookup>,
+    last: Arc<Mutex<Option<Cached>>>,
+    /// Held during a lookup, so that only one runs at a time.
+    renewing: Arc<tokio::sync::Mutex<()>>,
 }
 
-struct Looked {
-    keys: Result<Arc<AwsCredential>>,
+#[derive(Clone)]
+struct Cached {
+    keys: Result<Keys, String>,
     at: Instant,
-    /// By the wall clock, which goes on while a machine sleeps.
-    due: SystemTime,
+    renew_at: SystemTime,
 }
 
-/// What a command prints.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Printed {
-    access_key_id: String,
-    secret_access_key: String,
-    session_token: Option<String>,
-    expiration: Option<String>,
+impl Cached {
+    /// The state after a lookup.
+    fn after(found: Result<Keys, String>, previous: Option<Keys>, now: SystemTime) -> Cached {
+        let previous = previous.filter(|keys| !matches!(keys.validity, Validity::Until(end) if end <= now));
+        let (renew_at, keys) = match (found, previous) {
+            (Ok(keys), _) => (keys.validity.renew_at(now), Ok(keys)),
+            // A file may be half written, or a service briefly down.
+            (Err(error), Some(previous)) => {
+                log::warn!("cannot renew the credentials, using the previous ones: {error}");
+                (now + RETRY_PAUSE, Ok(previous))
+            }
+            (Err(error), None) => (SystemTime::UNIX_EPOCH, Err(error)),
+        };
+        Cached { keys, at: Instant::now(), renew_at }
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.at.elapsed() < PAUSE || SystemTime::now() < self.renew_at
+    }
+
+    fn outlasts_a_renewal(&self) -> bool {
+        matches!(self.keys, Ok(Keys { validity: Validity::Until(end), .. }) if end > SystemTime::now() + MARGIN)
+    }
 }
 
 impl Renewed {
-    /// Those in this file, or in the usual ones.
-    pub fn new(file: Option<CredentialsFile>) -> Renewed {
-        Renewed { file, last: Arc::default() }
+    /// Keys from `lookup`, which is first called when a request needs them.
+    pub fn new(lookup: impl Fn() -> Result<Keys, String> + Send + Sync + 'static) -> Renewed {
+        Renewed { lookup: Arc::new(lookup), last: Arc::default(), renewing: Arc::default() }
     }
 
-    async fn keys(&self) -> Result<Arc<AwsCredential>> {
-        let mut last = self.last.clone().lock_owned().await;
-        if let Some(last) = last.as_ref().filter(|last| last.at.elapsed() < PAUSE || SystemTime::now() < last.due) {
-            return last.keys.clone();
-        }
-        let file = self.file.clone();
-        // What it finds is noted also if this request is given up meanwhile.
-        let renewed = tokio::task::spawn_blocking(move || {
-            let (keys, due) = match (look(file.as_ref()), last.take().and_then(|last| last.keys.ok())) {
-                (Ok((keys, due)), _) => (Ok(Arc::new(keys)), due),
-                // A file may be half written just now, and the old keys good still.
-                (Err(error), Some(old)) => {
-                    log::warn!("the keys from before are used: {error}");
-                    (Ok(old), SystemTime::now() + 10 * PAUSE)
+    async fn keys(&self) -> Result<Keys, String> {
+        let last = self.last.lock().clone();
+        match last {
+            Some(last) if last.is_fresh() => last.keys,
+            Some(last) if last.outlasts_a_renewal() => {
+                if let Ok(turn) = self.renewing.clone().try_lock_owned() {
+                    drop(self.renew(turn));
                 }
-                (Err(error), None) => (Err(error), SystemTime::UNIX_EPOCH),
-            };
-            last.insert(Looked { keys, at: Instant::now(), due }).keys.clone()
-        });
-        renewed.await.unwrap_or_else(|error| Err(Error::Unavailable(error.to_string())))
-    }
-}
-
-/// The keys, and when to look again.
-fn look(file: Option<&CredentialsFile>) -> Result<(AwsCredential, SystemTime)> {
-    let profile = file.map_or_else(profile::aws, |file| file.aws().map(Some))?;
-    match profile.ok_or_else(|| Error::Unavailable("the default profile has no keys any more".into()))?.keys {
-        Keys::Given { key, secret, token } => {
-            Ok((AwsCredential { key_id: key, secret_key: secret, token }, SystemTime::UNIX_EPOCH))
+                last.keys
+            }
+            _ => {
+                let turn = self.renewing.clone().lock_owned().await;
+                self.renew(turn).await.unwrap_or_else(|error| Err(error.to_string()))
+            }
         }
-        Keys::Printed(line) => run(&line, SystemTime::now())
-            .map_err(|why| Error::Unavailable(format!("the profile's credential_process gives no keys: {why}"))),
     }
-}
 
-/// Errors repeat nothing of what was printed.
-fn run(line: &str, now: SystemTime) -> std::result::Result<(AwsCredential, SystemTime), String> {
-    let text = crate::command::output(line, COMMAND.0, COMMAND.1)?.ok_or("it takes too long: it can ask nobody")?;
-    let printed: Printed =
-        serde_json::from_slice(&text).or(Err("it prints no JSON with AccessKeyId and SecretAccessKey"))?;
-    let ends = printed.expiration.map(|text| OffsetDateTime::parse(&text, &Rfc3339)).transpose();
-    let ends = ends.or(Err("its Expiration is no time as RFC 3339 has it"))?.map(SystemTime::from);
-    let lasts = ends.map_or(LONGEST, |ends| LONGEST.min(ends.duration_since(now).unwrap_or_default() / 2));
-    let keys = AwsCredential {
-        key_id: printed.access_key_id,
-        secret_key: printed.secret_access_key,
-        token: printed.session_token,
-    };
-    Ok((keys, now + lasts))
+    /// Runs on its own thread, so the result is kept even if the request that asked for it is cancelled.
+    fn renew(&self, turn: tokio::sync::OwnedMutexGuard<()>) -> tokio::task::JoinHandle<Result<Keys, String>> {
+        let (lookup, last) = (self.lookup.clone(), self.last.clone());
+        tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            let previous = match last.lock().clone() {
+                Some(previous) if previous.is_fresh() => return previous.keys,
+                previous => previous.and_then(|previous| previous.keys.ok()),
+            };
+            let cached = Cached::after(lookup(), previous, SystemTime::now());
+            last.lock().insert(cached).keys.clone()
+        })
+    }
 }
 
 impl CredentialProvider for Renewed {
@@ -113,17 +141,14 @@ impl CredentialProvider for Renewed {
         's: 'f,
         Self: 'f,
     {
-        let failed = |error: Error| object_store::Error::Generic { store: KEYS, source: error.into() };
-        Box::pin(async move { self.keys().await.map_err(failed) })
+        let failed = |error: String| object_store::Error::Generic { store: KEYS, source: error.into() };
+        Box::pin(async move { self.keys().await.map(|keys| keys.credential).map_err(failed) })
     }
 }
 
-/// Marks errors of the client library's that are from here.
-pub const KEYS: &str = "credentials";
-
 impl fmt::Debug for Renewed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Renewed").field("file", &self.file).finish_non_exhaustive()
+        f.debug_struct("Renewed").finish_non_exhaustive()
     }
 }
 
@@ -131,15 +156,42 @@ impl fmt::Debug for Renewed {
 mod tests {
     use super::*;
 
+    fn keys(id: &str, validity: Validity) -> Keys {
+        let credential = AwsCredential { key_id: id.into(), secret_key: "secret".into(), token: None };
+        Keys { credential: Arc::new(credential), validity }
+    }
+
     #[test]
-    fn printed_keys_are_due_before_they_expire() {
-        let then = SystemTime::UNIX_EPOCH;
-        let due = |more: &str| {
-            run(&format!(r#"echo '{{"Version":1,"AccessKeyId":"a","SecretAccessKey":"hush"{more}}}'"#), then)
-                .map(|(_, due)| due)
-        };
-        assert_eq!(due(""), Ok(then + LONGEST));
-        assert_eq!(due(r#","Expiration":"1970-01-01T01:10:00+01:00""#), Ok(then + Duration::from_secs(300)));
-        assert!(!due(r#","Expiration":"hush""#).unwrap_err().contains("hush"));
+    fn keys_are_renewed_after_half_of_their_lifetime() {
+        let now = SystemTime::now();
+        assert_eq!(Validity::Until(now + Duration::from_secs(600)).renew_at(now), now + Duration::from_secs(300));
+        assert_eq!(Validity::Until(now + 12 * LONGEST).renew_at(now), now + LONGEST);
+        assert_eq!(Validity::Unlimited.renew_at(now), now + LONGEST);
+        assert!(Validity::UntilEdited.renew_at(now) < now);
+    }
+
+    #[test]
+    fn a_failed_renewal_keeps_the_previous_keys_until_they_expire() {
+        let now = SystemTime::now();
+        let after = |validity| Cached::after(Err("down".into()), Some(keys("old", validity)), now).keys;
+        assert_eq!(after(Validity::UntilEdited).unwrap().credential.key_id, "old");
+        assert_eq!(after(Validity::Until(now + PAUSE)).unwrap().credential.key_id, "old");
+        assert_eq!(after(Validity::Until(now)).err().unwrap(), "down");
+    }
+
+    #[test]
+    fn requests_do_not_wait_for_a_renewal_while_their_keys_last() {
+        let (answer, answers) = std::sync::mpsc::channel();
+        let answers = Mutex::new(answers);
+        let renewed = Renewed::new(move || answers.lock().recv().map_err(|error| error.to_string()));
+        let (now, at) = (SystemTime::now(), Instant::now() - PAUSE);
+        *renewed.last.lock() =
+            Some(Cached { keys: Ok(keys("old", Validity::Until(now + LONGEST))), at, renew_at: now });
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let current = || runtime.block_on(renewed.get_credential()).unwrap().key_id.clone();
+        assert_eq!([current(), current()], ["old", "old"]);
+        answer.send(keys("new", Validity::Unlimited)).unwrap();
+        drop(runtime.block_on(renewed.renewing.lock()));
+        assert_eq!(current(), "new");
     }
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::{CONNECT, IDLE};
+use super::credentials::HttpSettings;
 
 /// Bytes that are handed to a connection at a time.
 const PIECE: usize = 128 << 10;
@@ -24,12 +25,13 @@ pub struct Sender {
     client: OnceLock<reqwest::Client>,
     allows_http: bool,
     silence: Duration,
+    http: HttpSettings,
 }
 
 impl Sender {
     /// One that gives a request up of which nothing has moved for `silence`.
-    pub fn new(allows_http: bool, silence: Duration) -> Sender {
-        Sender { client: OnceLock::new(), allows_http, silence }
+    pub fn new(allows_http: bool, silence: Duration, http: HttpSettings) -> Sender {
+        Sender { client: OnceLock::new(), allows_http, silence, http }
     }
 
     /// Whether a request is one for this.
@@ -67,7 +69,7 @@ impl Sender {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let builder = reqwest::Client::builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
+        let builder = self.http.client_builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
         let builder = builder.http1_only().https_only(!self.allows_http);
         let client = builder.connect_timeout(CONNECT).pool_idle_timeout(IDLE).build().map_err(failed)?;
         Ok(self.client.get_or_init(|| client))
@@ -109,7 +111,7 @@ mod tests {
         *request.uri_mut() = format!("http://{}/a", silent.local_addr().unwrap()).parse().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let send = |allows_http| {
-            let sender = Sender::new(allows_http, Duration::from_millis(50));
+            let sender = Sender::new(allows_http, Duration::from_millis(50), HttpSettings::default());
             runtime.block_on(sender.send(request.clone())).unwrap_err().kind()
         };
         assert_eq!(send(true), HttpErrorKind::Timeout);

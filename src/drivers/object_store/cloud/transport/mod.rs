@@ -28,6 +28,7 @@ pub use reply::CopyStatus;
 
 use super::BoxFuture;
 use super::connect::CloudOptions;
+use super::credentials::HttpSettings;
 use super::sender::Sender;
 use operation::Operation;
 
@@ -44,6 +45,7 @@ pub struct Connector {
     silence: Duration,
     deadline: Duration,
     throttled_deadline: Duration,
+    http: HttpSettings,
 }
 
 impl Connector {
@@ -54,7 +56,13 @@ impl Connector {
             silence: options.silence,
             deadline: options.deadline,
             throttled_deadline: options.throttled_deadline.unwrap_or(options.deadline),
+            http: HttpSettings::default(),
         }
+    }
+
+    /// Makes large uploads trust the certificate authorities in `http`, which [`ClientOptions`] does not reveal.
+    pub fn with_settings(self, http: HttpSettings) -> Connector {
+        Connector { http, ..self }
     }
 
     /// Settings for the one retry that is left to the client library: resuming a download that broke off.
@@ -80,7 +88,7 @@ impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let inner = ReqwestConnector::default().connect(options)?;
         let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
-        let sender = Sender::new(allows_http, self.silence);
+        let sender = Sender::new(allows_http, self.silence, self.http.clone());
         Ok(HttpClient::new(Transport { inner, sender, settings: self.clone() }))
     }
 }

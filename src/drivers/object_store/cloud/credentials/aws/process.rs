@@ -1,0 +1,62 @@
+//! Runs a profile's `credential_process`. aws-config's own provider has no time limit, and puts what the command
+//! printed into its errors.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::super::super::renewal::{Keys, Validity};
+use super::fetch::checked;
+
+/// How long the command may run.
+const TIME_LIMIT: Duration = Duration::from_secs(30);
+/// How much of its output is read.
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Output {
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: Option<String>,
+    expiration: Option<String>,
+}
+
+/// The keys that `command` prints.
+pub fn keys(command: &str) -> Result<Keys, String> {
+    run(command).map_err(|why| format!("the profile's credential_process gives no keys: {why}"))
+}
+
+fn run(command: &str) -> Result<Keys, String> {
+    let output = crate::command::output(command, TIME_LIMIT, MAX_OUTPUT_BYTES)?;
+    let output = output.ok_or("it timed out; it cannot prompt for input")?;
+    let output: Output =
+        serde_json::from_slice(&output).or(Err("expected JSON with AccessKeyId and SecretAccessKey"))?;
+    let expiry = output.expiration.map(|text| OffsetDateTime::parse(&text, &Rfc3339)).transpose();
+    let expiry = expiry.or(Err("its Expiration is not an RFC 3339 time"))?;
+    let validity = expiry.map_or(Validity::Unlimited, |end| Validity::Until(end.into()));
+    checked("its output", &output.access_key_id, &output.secret_access_key, output.session_token.as_deref(), validity)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn the_expiry_is_read_and_errors_repeat_no_output() {
+        let validity = |more: &str| {
+            let command = format!(r#"echo '{{"Version":1,"AccessKeyId":"a","SecretAccessKey":"hush"{more}}}'"#);
+            keys(&command).map(|keys| keys.validity)
+        };
+        assert_eq!(validity(""), Ok(Validity::Unlimited));
+        let end = SystemTime::UNIX_EPOCH + Duration::from_secs(600);
+        assert_eq!(validity(r#","Expiration":"1970-01-01T01:10:00+01:00""#), Ok(Validity::Until(end)));
+        for bad in [r#","Expiration":"hush""#, "hush", r#","SessionToken":"hu\nsh hush""#] {
+            assert!(!validity(bad).unwrap_err().contains("hush"), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! [`HttpSettings`]: whether a bucket may be reached without TLS, and which certificate authorities are trusted.
+
+use std::fmt;
+use std::path::Path;
+
+use nexus_kernel::text::printable;
+use object_store::{Certificate, ClientOptions};
+use reqwest::Url;
+
+use super::text;
+
+/// Settings that every HTTP client of one bucket must have.
+#[derive(Clone, Default)]
+pub struct HttpSettings {
+    allows_http: bool,
+    /// Trusted in addition to the system's. The two libraries each have a type of their own for them.
+    authorities: Vec<(Certificate, reqwest::Certificate)>,
+}
+
+impl HttpSettings {
+    /// For a service at `endpoint`, or at its provider's usual address.
+    pub fn at(endpoint: Option<&str>) -> HttpSettings {
+        HttpSettings { allows_http: endpoint.is_some_and(|url| url.starts_with("http://")), authorities: Vec::new() }
+    }
+
+    /// Also trusts the certificates in a PEM file. Without TLS, the file is not read.
+    pub(super) fn trusting(self, bundle: Option<&Path>) -> Result<HttpSettings, String> {
+        let Some(path) = bundle.filter(|_| !self.allows_http) else { return Ok(self) };
+        let failed = |why: &dyn fmt::Display| {
+            format!("cannot use the CA bundle {}: {why}; check AWS_CA_BUNDLE or ca_bundle", printable(path))
+        };
+        let pem = text::read(path).map_err(|error| failed(&error))?;
+        match (Certificate::from_pem_bundle(pem.as_bytes()), reqwest::Certificate::from_pem_bundle(pem.as_bytes())) {
+            (Ok(one), Ok(other)) if !one.is_empty() => {
+                Ok(HttpSettings { authorities: one.into_iter().zip(other).collect(), ..self })
+            }
+            _ => Err(failed(&"expected certificates in PEM format")),
+        }
+    }
+
+    /// Applies them to a client of the client library.
+    pub fn apply(&self, options: ClientOptions) -> ClientOptions {
+        let authorities = self.authorities.iter().map(|(certificate, _)| certificate.clone());
+        authorities.fold(options.with_allow_http(self.allows_http), ClientOptions::with_root_certificate)
+    }
+
+    /// Starts a plain HTTP client that has them.
+    pub fn client_builder(&self) -> reqwest::ClientBuilder {
+        let authorities = self.authorities.iter().map(|(_, certificate)| certificate.clone());
+        reqwest::Client::builder().https_only(!self.allows_http).tls_certs_merge(authorities)
+    }
+}
+
+impl fmt::Debug for HttpSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpSettings").field("allows_http", &self.allows_http).finish_non_exhaustive()
+    }
+}
+
+/// Checks the address that the setting `name` gives, and returns it without a trailing slash. The error does not
+/// repeat the address, which may hold a password.
+pub(super) fn endpoint(name: &str, text: &str) -> Result<String, String> {
+    let url = Url::parse(text).ok().filter(|url| {
+        let is_plain = url.username().is_empty() && url.password().is_none() && url.query().is_none();
+        is_plain && matches!(url.scheme(), "http" | "https") && url.as_str().parse::<http::Uri>().is_ok()
+    });
+    let url = url.ok_or_else(|| format!("invalid {name}: expected https://HOST[:PORT], without a user or password"))?;
+    Ok(url.as_str().trim_end_matches('/').to_owned())
+}

@@ -1,0 +1,19 @@
+//! Where a bucket's credentials and connection settings come from. docs/credentials.md states the rules.
+//!
+//! Errors here are sentences for the user. They name a variable, a setting or a line, and never repeat a secret.
+
+mod aws;
+mod azure;
+mod environment;
+mod google;
+mod http;
+mod text;
+
+pub use aws::{s3, s3_http};
+pub use azure::azure;
+pub use environment::Environment;
+pub use google::google;
+pub use http::HttpSettings;
+
+#[cfg(test)]
+mod tests;

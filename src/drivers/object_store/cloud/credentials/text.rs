@@ -1,0 +1,45 @@
+//! Reads files of credentials as editors save them and as people paste into them.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use nexus_kernel::text::printable;
+
+/// The longest file that is read.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// The text of a file in UTF-8 or UTF-16, without a byte order mark and with `\n` at the end of lines.
+pub fn read(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let text = match bytes.as_slice() {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        bytes => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    Ok(text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// The text of a file that was given with `--credentials-file`.
+pub fn read_credentials(path: &Path) -> Result<String, String> {
+    read(path).map_err(|error| format!("the credentials file {} can't be read: {error}", printable(path)))
+}
+
+/// Removes surrounding whitespace and invisible characters.
+pub fn unpadded(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'))
+}
+
+/// Removes padding and one pair of surrounding quotes, which no key, address or name contains.
+pub fn unquoted(text: &str) -> &str {
+    let text = unpadded(text);
+    let pairs = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+    pairs.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close)).map_or(text, unpadded)
+}
