@@ -16,7 +16,7 @@ use nexus_kernel::object_store::Traffic;
 use nexus_kernel::text::printable;
 use nexus_kernel::{BlobId, Clock, NodeId, StoreId, SystemClock, Timestamp};
 
-use super::health::attachment_conditions;
+use super::health::{StoreMonitor, attachment_conditions};
 use super::run::check_outside;
 use crate::attach::Attachments;
 use crate::control::{
@@ -33,6 +33,7 @@ pub struct DaemonHandler {
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
+    stores: Arc<StoreMonitor>,
     started: Instant,
 }
 
@@ -45,7 +46,8 @@ impl DaemonHandler {
         zones: Arc<ZoneMounts>,
         config: Config,
     ) -> DaemonHandler {
-        DaemonHandler { volume, mounted, attachments, zones, config, started: Instant::now() }
+        let stores = StoreMonitor::start(&volume, &attachments);
+        DaemonHandler { volume, mounted, attachments, zones, config, stores, started: Instant::now() }
     }
 
     fn status(&self) -> Status {
@@ -53,6 +55,7 @@ impl DaemonHandler {
         self.volume.probe_members();
         let (state, attachments) = (self.volume.state(), self.attachments.list());
         let mut conditions = state.conditions;
+        conditions.extend(self.stores.sample(&self.volume, &attachments));
         conditions.extend(self.zones.conditions());
         conditions.extend(attachment_conditions(&attachments, self.nesting_obstacle().as_deref()));
         Status {

@@ -1,8 +1,98 @@
-//! The health conditions of attached buckets.
+//! The health conditions of attached buckets, and of stores whose requests fail.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
+use nexus::stores::DEFAULT_STORE;
+use nexus_kernel::object_store::Traffic;
+use parking_lot::Mutex;
 
-use crate::attach::Listed;
+use crate::attach::{Attachments, Listed};
+
+/// How often the stores' counters are sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Failed attempts without progress from which a store counts as unreachable. Single ones are normal.
+const MIN_FAILED_TRIES: u64 = 3;
+/// How long a store counts as unreachable after its last failure, unless content moves before.
+const FAILURE_AGE: Duration = Duration::from_secs(60);
+
+/// Finds failing stores from their request counters, so that health reports cost no requests.
+#[derive(Default)]
+pub(super) struct StoreMonitor(Mutex<BTreeMap<String, Trend>>);
+
+/// A store's counters at the last sample, and its failures since content last moved.
+#[derive(Default)]
+struct Trend {
+    seen: Traffic,
+    failed_tries: u64,
+    failed_at: Option<Instant>,
+}
+
+impl Trend {
+    fn update(&mut self, traffic: Traffic, now: Instant) {
+        let seen = std::mem::replace(&mut self.seen, traffic);
+        let has_moved = (traffic.bytes_up, traffic.bytes_down) != (seen.bytes_up, seen.bytes_down);
+        if has_moved || self.failed_at.is_some_and(|at| now.duration_since(at) > FAILURE_AGE) {
+            (self.failed_tries, self.failed_at) = (0, None);
+        }
+        // A request that failed for good counts even beside progress: a store may serve reads and refuse writes.
+        let given_up = traffic.failures.saturating_sub(seen.failures).saturating_mul(MIN_FAILED_TRIES);
+        let retried = if has_moved { 0 } else { traffic.failed_tries.saturating_sub(seen.failed_tries) };
+        if given_up + retried > 0 {
+            (self.failed_tries, self.failed_at) = (self.failed_tries + given_up + retried, Some(now));
+        }
+    }
+
+    fn is_failing(&self) -> bool {
+        self.failed_tries >= MIN_FAILED_TRIES
+    }
+}
+
+impl StoreMonitor {
+    /// A monitor that samples in the background until it is dropped.
+    pub fn start(volume: &Arc<Volume>, attachments: &Arc<Attachments>) -> Arc<StoreMonitor> {
+        let monitor = Arc::<StoreMonitor>::default();
+        let weak = (Arc::downgrade(&monitor), Arc::downgrade(volume), Arc::downgrade(attachments));
+        let sample = move || {
+            let (monitor, volume, attachments) = (weak.0.upgrade()?, weak.1.upgrade()?, weak.2.upgrade()?);
+            Some(monitor.sample(&volume, &attachments.list()))
+        };
+        let spawned = std::thread::Builder::new().name("store-monitor".into()).spawn(move || {
+            while sample().is_some() {
+                std::thread::sleep(SAMPLE_INTERVAL);
+            }
+        });
+        if let Err(error) = spawned {
+            log::warn!("cannot start the store monitor, so status may report outages late: {error}");
+        }
+        monitor
+    }
+
+    /// Samples the counters, and returns a condition for each failing store or attached bucket.
+    pub fn sample(&self, volume: &Volume, attachments: &[Listed]) -> Vec<Condition> {
+        let mut trends = self.0.lock();
+        let own = volume.traffic().map(|traffic| (DEFAULT_STORE.to_owned(), traffic));
+        let added = volume.stores().into_iter().map(|state| (state.store.name, state.traffic));
+        let attached = attachments.iter().map(|found| (found.target.to_string_lossy().into_owned(), found.traffic));
+        let mut previous = std::mem::take(&mut *trends);
+        for (name, traffic) in own.into_iter().chain(added).chain(attached) {
+            let mut trend = previous.remove(&name).unwrap_or_default();
+            trend.update(traffic, Instant::now());
+            trends.insert(name, trend);
+        }
+        let condition = |name: &String| {
+            let message = format!(
+                "requests to store {name} fail: check the service, the network and the credentials; the daemon's log \
+                 has the reason"
+            );
+            Condition::new(ConditionKind::StoreUnreachable, message).of_store(name)
+        };
+        trends.iter().filter(|(_, trend)| trend.is_failing()).map(|(name, _)| condition(name)).collect()
+    }
+}
 
 /// The conditions of these attachments. `obstacle` says why none can be mounted, if that is so.
 pub(super) fn attachment_conditions(attachments: &[Listed], obstacle: Option<&str>) -> Vec<Condition> {
@@ -24,4 +114,25 @@ pub(super) fn attachment_conditions(attachments: &[Listed], obstacle: Option<&st
         }
     }
     conditions
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_fails_until_content_moves_or_the_failures_are_old() {
+        let (mut trend, start) = (Trend::default(), Instant::now());
+        let mut is_failing = |second, failed_tries, failures, bytes_up| {
+            let traffic = Traffic { failed_tries, failures, bytes_up, ..Traffic::default() };
+            trend.update(traffic, start + Duration::from_secs(second));
+            trend.is_failing()
+        };
+        assert!(!is_failing(1, 1, 0, 0), "one retry is normal");
+        assert!(is_failing(2, 4, 0, 0));
+        assert!(!is_failing(3, 9, 0, 100), "content moves again");
+        assert!(is_failing(4, 9, 1, 100), "a request was refused");
+        assert!(is_failing(64, 9, 1, 100));
+        assert!(!is_failing(65, 9, 1, 100));
+    }
 }

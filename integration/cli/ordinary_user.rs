@@ -90,3 +90,24 @@ fn they_are_not_let_in_where_root_did_not_allow_it() {
     );
     ended.failed(1, &["user_allow_other", "/etc/fuse.conf"]);
 }
+
+#[test]
+fn without_allow_other_nested_mounts_are_refused_before_anything_changes() {
+    let sandbox = Sandbox::new();
+    let ended = as_nobody(
+        &sandbox,
+        "true",
+        r#"
+        nexus-fuse mount m --listen 127.0.0.1:0
+        trap 'fusermount3 -uz m' EXIT
+        mkdir m/p m/empty; echo content > m/p/file
+        nexus-fuse zone create z
+        for words in "share m/p" "join m/empty" "zone mount z m/new" "attach s3://bucket/x m/empty --endpoint http://127.0.0.1:1"; do
+            nexus-fuse $words 2>&1 | grep -- "-o allow_other.*user_allow_other"
+        done
+        test "$(cat m/p/file)" = content
+        test ! -e m/new
+        "#,
+    );
+    assert_eq!(ended.status, 0, "{ended:?}");
+}

@@ -119,7 +119,7 @@ impl Far {
 
     /// A counter from `status`.
     fn counter(&self, lab: &Lab, name: &str) -> Check<u64> {
-        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).ok()?;
+        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).run()?.out;
         let found = said.split_once(&format!("\"{name}\": ")).and_then(|(_, rest)| rest.split([',', '\n']).next());
         match found.and_then(|number| number.trim().parse().ok()) {
             Some(number) => Ok(number),

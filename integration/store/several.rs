@@ -106,7 +106,7 @@ impl Near {
 
     /// Requests to the store, from `status`.
     fn requests(&self, lab: &Lab, name: &str) -> Check<u64> {
-        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).ok()?;
+        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).run()?.out;
         let found = said.split_once(&format!("\"{name}\": ")).and_then(|(_, rest)| rest.split([',', '\n']).next());
         match found.and_then(|number| number.trim().parse().ok()) {
             Some(number) => Ok(number),

@@ -25,6 +25,7 @@ mod options;
 mod private;
 mod proof;
 mod recover;
+mod reports;
 mod rest;
 mod slow;
 mod upgrade;
@@ -126,6 +127,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("a zone is made, mounted, put in the trash and destroyed", life::alone),
         Case::new("a zone that can't be opened is given up", life::given_up),
         Case::new("a zone goes on after its majority was lost for good", recover::majority_lost),
+        Case::new("reports name paths, and listings are current", reports::paths),
+        Case::new("reports show a lost quorum", reports::quorum_lost),
         Case::new("fsck looks at zones", proof::proven),
     ];
     cases.extend(hard::cases());
