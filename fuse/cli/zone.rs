@@ -237,10 +237,11 @@ fn mount(args: &PlaceArgs, from_trash: bool) -> Result<Output, String> {
 fn unmount(args: &Named) -> Result<Output, String> {
     // A directory comes first: it may hold a zone that this node has not joined.
     let by_path = args.zone.as_deref().and_then(|path| find::containing_zones(path).ok());
-    let (volume, path) = match by_path {
-        Some((volume, path)) if list(&volume, ZoneAsk::List)?.has_zone_at(&path) => (volume, path),
-        _ => {
-            let Target { volume, zone, place, .. } = Target::find(args.zone.as_deref(), args.on.mount.as_deref())?;
+    let (volume, path) = match (by_path, Target::find(args.zone.as_deref(), args.on.mount.as_deref())) {
+        (Some(directory), Err(_)) => directory,
+        (Some((volume, path)), _) if list(&volume, ZoneAsk::List)?.has_zone_at(&path) => (volume, path),
+        (_, target) => {
+            let Target { volume, zone, place, .. } = target?;
             match (place, zone.places.as_slice()) {
                 (Some(place), _) => (volume, place),
                 (None, [only]) => (volume, only.clone()),

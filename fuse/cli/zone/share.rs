@@ -97,6 +97,7 @@ pub(super) fn join(args: &JoinArgs) -> Result<Output, String> {
             Err(_) => format!("{} is not there: give an invitation and a directory", directory.display()),
         });
     }
+    check_on_mount(directory)?;
     let text = joined(words);
     let source = match invitation(&text) {
         _ if words.is_empty() => Source::Invitation(None),
@@ -137,6 +138,12 @@ fn path_from_node(text: &str) -> Option<(String, Vec<String>)> {
     (!is_invitation && !names.is_empty()).then_some((address, names))
 }
 
+/// Fails unless the directory, or its parent if it is missing, is on a mount of Nexus.
+fn check_on_mount(directory: &Path) -> Result<(), String> {
+    let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    find::containing_zones(if directory.exists() { directory } else { parent }).map(drop)
+}
+
 /// Calls `mount` with the volume, the path and the inode number of an empty directory. A missing directory is
 /// created, and removed again if that fails.
 pub(super) fn on_empty_directory(
@@ -146,8 +153,7 @@ pub(super) fn on_empty_directory(
     let is_new = !wanted.exists();
     if is_new {
         // Nothing is made where nothing can be joined.
-        let around = wanted.parent().filter(|parent| !parent.as_os_str().is_empty());
-        find::containing_zones(around.unwrap_or(Path::new(".")))?;
+        check_on_mount(wanted)?;
         std::fs::create_dir(wanted).map_err(|error| format!("cannot make {}: {error}", wanted.display()))?;
     }
     let result = empty_directory(wanted).and_then(|(volume, path, inode)| mount(&volume, &path, inode));
