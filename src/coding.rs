@@ -2,6 +2,7 @@
 //! that comes from a file, the environment or a command, and is never written down here.
 
 use std::fmt;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -11,6 +12,8 @@ use nexus_drivers::object_store::{CodedStore, KeyRing};
 use nexus_kernel::ObjectStore;
 
 pub use nexus_drivers::object_store::Compression;
+
+use crate::input;
 
 /// Longest keys that are read.
 const MOST_KEY_BYTES: usize = 64 << 10;
@@ -62,33 +65,7 @@ impl FromStr for KeySource {
     type Err = String;
 
     fn from_str(text: &str) -> Result<KeySource, String> {
-        let bad = || {
-            format!(
-                "{text:?} is no source of keys: use file:/PATH, env:NAME, command:COMMAND, or command+60s:COMMAND for \
-                 one that may take longer than {COMMAND_SECONDS} seconds"
-            )
-        };
-        if text.contains(['\n', '\r']) {
-            return Err(bad());
-        }
-        match text.split_once(':') {
-            Some(("file", path)) if path.starts_with('/') => Ok(KeySource::File(path.into())),
-            Some(("file", path)) if !path.is_empty() => {
-                std::path::absolute(path).map(KeySource::File).map_err(|error| format!("cannot reach {path}: {error}"))
-            }
-            Some(("env", name)) if !name.is_empty() && !name.contains('=') => {
-                Ok(KeySource::Environment(name.to_owned()))
-            }
-            Some((how, line)) if !line.is_empty() => {
-                let seconds = match how.strip_prefix("command").ok_or_else(bad)? {
-                    "" => Some(COMMAND_SECONDS),
-                    limit => limit.strip_prefix('+').and_then(|limit| limit.strip_suffix('s')?.parse().ok()),
-                };
-                let seconds = seconds.filter(|seconds| (1..=MOST_COMMAND_SECONDS).contains(seconds)).ok_or_else(bad)?;
-                Ok(KeySource::Command(KeyCommand { line: line.to_owned(), seconds }))
-            }
-            _ => Err(bad()),
-        }
+        KeySource::parse_from(text, None)
     }
 }
 
@@ -104,20 +81,76 @@ impl fmt::Display for KeySource {
 }
 
 impl KeySource {
+    /// Parses a source whose relative path starts at `base`, or else at the current directory.
+    pub(crate) fn parse_from(text: &str, base: Option<&Path>) -> Result<KeySource, String> {
+        let bad = || {
+            // A key that was given in place of its source must not end up in a log.
+            let what = if KeyRing::parse(text).is_ok() { "the key itself".to_owned() } else { format!("{text:?}") };
+            format!(
+                "{what} is no source of keys: use file:/PATH, env:NAME, command:COMMAND, or command+60s:COMMAND for \
+                 one that may take longer than {COMMAND_SECONDS} seconds"
+            )
+        };
+        let file = |path: &str| input::path_from(Path::new(path), base).map(KeySource::File);
+        let cleaned = input::clean(text);
+        if cleaned.contains(['\n', '\r']) {
+            return Err(bad());
+        }
+        // One base64 key in 64 starts with a slash.
+        if (cleaned.starts_with(['/', '~']) || cleaned.starts_with("./")) && KeyRing::parse(cleaned).is_err() {
+            return file(cleaned);
+        }
+        let (kind, rest) = cleaned.split_once(':').filter(|(_, rest)| !rest.is_empty()).ok_or_else(bad)?;
+        match kind.to_ascii_lowercase().as_str() {
+            "file" => match text.strip_prefix("file:") {
+                // The name of a file may end in a space.
+                Some(path) if path.ends_with(' ') && Path::new(path).exists() => file(path),
+                _ => {
+                    let path = input::clean(rest);
+                    file(path.strip_prefix("//").filter(|path| path.starts_with(['/', '~'])).unwrap_or(path))
+                }
+            },
+            "env" => match input::clean(rest) {
+                name if name.is_empty() || name.contains('=') => Err(bad()),
+                name => Ok(KeySource::Environment(name.to_owned())),
+            },
+            kind => {
+                let seconds = match kind.strip_prefix("command").ok_or_else(bad)? {
+                    "" => COMMAND_SECONDS.into(),
+                    limit => {
+                        let limit = limit.strip_prefix('+').ok_or_else(bad)?;
+                        input::whole_seconds(limit, input::duration_with_unit(limit)?)?
+                    }
+                };
+                let seconds =
+                    u32::try_from(seconds).ok().filter(|seconds| (1..=MOST_COMMAND_SECONDS).contains(seconds));
+                Ok(KeySource::Command(KeyCommand { line: rest.to_owned(), seconds: seconds.ok_or_else(bad)? }))
+            }
+        }
+    }
+
     /// Reads the keys.
     pub fn load(&self) -> Result<KeyRing, String> {
         let text = match self {
-            KeySource::File(path) => std::fs::read(path).map_err(|error| error.to_string()),
+            KeySource::File(path) => read_bounded(path).map_err(|error| error.to_string()),
             KeySource::Environment(name) => std::env::var_os(name)
                 .map(|value| value.into_encoded_bytes())
                 .ok_or_else(|| "it is not set for the daemon".to_owned()),
             KeySource::Command(command) => run(command),
         };
         let text = text.map_err(|problem| format!("the key from {self} can't be read: {problem}"))?;
-        let text = String::from_utf8(text).ok().filter(|text| text.len() <= MOST_KEY_BYTES);
-        let text = text.ok_or_else(|| format!("the key from {self} is not text"))?;
+        let text = input::decode(&text).ok().filter(|_| text.len() <= MOST_KEY_BYTES);
+        let text =
+            text.ok_or_else(|| format!("the key from {self} is not text: write it as 64 hex digits or in base64"))?;
         KeyRing::parse(&text).map_err(|problem| format!("the key from {self}: {problem}"))
     }
+}
+
+/// Reads one byte more than keys may have, so that a source such as /dev/urandom is refused.
+fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(MOST_KEY_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn run(command: &KeyCommand) -> Result<Vec<u8>, String> {
@@ -179,12 +212,14 @@ fn mark(ring: &KeyRing) -> String {
 /// A compression by its name: none, lz4, zstd, zstd:LEVEL.
 pub fn parse_compression(text: &str) -> Result<Compression, String> {
     let bad = || format!("{text:?} is no compression: use none, lz4, zstd or zstd:LEVEL, with a level of 1 to 19");
-    match text.split_once(':').unwrap_or((text, "")) {
-        ("none", "") => Ok(Compression::None),
-        ("lz4", "") => Ok(Compression::Lz4),
-        ("zstd", "") => Ok(Compression::Zstd(ZSTD_LEVEL)),
-        ("zstd", level) => {
-            let level = level.parse().ok().filter(|level| (1..=19).contains(level));
+    let name = input::keyword(text);
+    match (name.as_str(), name.strip_prefix("zstd")) {
+        _ if input::is_none(text) || name == "none:" => Ok(Compression::None),
+        ("lz4" | "lz4:", _) => Ok(Compression::Lz4),
+        (_, Some("" | ":")) => Ok(Compression::Zstd(ZSTD_LEVEL)),
+        // zstd:-3 is one of zstd's fast levels, not level 3.
+        (_, Some(level)) if !text.contains(":-") => {
+            let level = level.trim_start_matches([':', '_', '=']).parse().ok().filter(|level| (1..=19).contains(level));
             level.map(Compression::Zstd).ok_or_else(bad)
         }
         _ => Err(bad()),
@@ -220,6 +255,57 @@ mod tests {
         {
             assert!(text.parse::<KeySource>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn sources_and_compressions_are_read_as_typed() {
+        for (text, meant) in [
+            (" FILE:///etc/key\n", "file:/etc/key"),
+            ("'/etc/key'", "file:/etc/key"),
+            ("file:key", "file:/etc/nexus/key"),
+            ("Env: NAME", "env:NAME"),
+            ("command+2min:echo 'A'", "command+120s:echo 'A'"),
+        ] {
+            assert_eq!(KeySource::parse_from(text, Some(Path::new("/etc/nexus"))).unwrap().to_string(), meant);
+        }
+        let home = std::env::home_dir().unwrap();
+        assert_eq!("file:~/key".parse(), Ok(KeySource::File(home.join("key"))));
+        assert!(!"0f".repeat(32).parse::<KeySource>().unwrap_err().contains("0f0f"));
+        for (text, meant) in [("LZ4 ", "lz4"), ("off", "none"), ("zstd-9", "zstd:9"), ("Zstd: 9", "zstd:9")] {
+            assert_eq!(compression_name(parse_compression(text).unwrap()), meant);
+        }
+        assert!(parse_compression("zstd:-3").is_err());
+    }
+
+    #[test]
+    fn a_key_is_the_same_in_every_notation() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("key");
+        let load = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            KeySource::File(path.clone()).load().map(|ring| mark(&ring))
+        };
+        let (hex, base64) = ("fb".repeat(32), format!("{}+/s=", "+/v7".repeat(10)));
+        let expected = load(format!("k:{hex}").as_bytes()).unwrap();
+        for text in [
+            format!("{hex}\n"),
+            format!("\u{feff}# comment\r\nk: 0x{}\r\n", hex.to_uppercase()),
+            format!("# comment\r\"k:{hex}\"\r"),
+            format!("k:{hex}  # since May"),
+            ["fb"; 32].join(":"),
+            format!("k:{}", ["fb"; 32].join(" ")),
+            format!("{base64}\n"),
+            format!("k:{}", base64.replace('+', "-").replace('/', "_").replace('=', "")),
+        ] {
+            assert_eq!(load(text.as_bytes()).as_ref(), Ok(&expected), "{text:?}");
+        }
+        let utf16: Vec<u8> = format!("\u{feff}{hex}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(load(&utf16), Ok(expected));
+        for text in ["fb".repeat(16), "0".repeat(43), format!("k:{hex}00"), format!("a:{hex} b:{hex}")] {
+            let problem = load(text.as_bytes()).unwrap_err();
+            assert!(problem.contains("line 1") && !problem.contains("fbfb"), "{problem}");
+        }
+        assert!(KeySource::File("/dev/urandom".into()).load().err().unwrap().contains("not text"));
     }
 
     fn command(line: &str, seconds: u32) -> KeySource {

@@ -14,7 +14,7 @@
 //! store_key = "file:/k"       # NEXUS_STORE_KEY  --store-key      encrypts: file:/PATH, env:NAME, command:CMD
 //! store_backup = "1m"        # NEXUS_STORE_BACKUP  --store-backup   how often the metadata is backed up there, or fsync, or none
 //! store_fsync = "remote"    # NEXUS_STORE_FSYNC   --store-fsync    what fsync waits for: remote, local
-//! store_max_requests = "8"   # NEXUS_STORE_MAX_REQUESTS   --store-max-requests   at once; none for no limit
+//! store_max_requests = 8     # NEXUS_STORE_MAX_REQUESTS   --store-max-requests   at once; none for no limit
 //! store_upload_limit = "10M" # NEXUS_STORE_UPLOAD_LIMIT   --store-upload-limit   bytes a second
 //! store_download_limit = "none" # NEXUS_STORE_DOWNLOAD_LIMIT --store-download-limit
 //! memory = "512M"            # NEXUS_MEMORY        --memory
@@ -22,6 +22,8 @@
 //! log = "info"               # NEXUS_LOG           --log
 //! options = "noatime"        # NEXUS_OPTIONS       -o
 //! ```
+//!
+//! Values are read by [`crate::input`]. A relative path in the file starts at the file's directory.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -32,16 +34,21 @@ use std::str::FromStr;
 
 pub use nexus_drivers::object_store::{CredentialsFile, StoreUrl};
 use nexus_kernel::model::FsyncLevel;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
 use crate::coding::{Coding, Compression, KeySource, KeyUse, parse_compression};
 use crate::error::{Error, Result};
 use crate::folder::Drivers;
+use crate::input::{self, DataPath};
 use crate::limits::{Count, LimitsChange, Rate};
 use crate::memory::{self, MemoryPlan};
 use crate::stores::parse_fsync;
 pub use crate::surroundings::Surroundings;
 pub use crate::units::{BackupTimes, ByteSize};
+use values::{compression, fsync_level, level, list, parsed, store_url};
+
+#[path = "config_values.rs"]
+mod values;
 
 /// Longest configuration file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -134,6 +141,9 @@ pub struct Settings {
     /// See [`Config::data`].
     #[serde(default)]
     pub data: Option<PathBuf>,
+    /// Where a relative `data` starts: the directory of the configuration file, or `None` for the current one.
+    #[serde(skip)]
+    pub data_base: Option<PathBuf>,
     /// See [`Drivers::metastore`].
     #[serde(default, deserialize_with = "parsed")]
     pub metastore: Option<MetastoreKind>,
@@ -141,7 +151,7 @@ pub struct Settings {
     #[serde(default, deserialize_with = "parsed")]
     pub object_store: Option<ObjectStoreKind>,
     /// See [`Config::cloud`].
-    #[serde(default, deserialize_with = "parsed")]
+    #[serde(default, deserialize_with = "store_url")]
     pub store: Option<StoreUrl>,
     /// See [`Config::endpoint`].
     #[serde(default)]
@@ -156,7 +166,7 @@ pub struct Settings {
     #[serde(skip)]
     pub accept_outdated: bool,
     /// See [`Config::store_cache`].
-    #[serde(default, deserialize_with = "byte_size")]
+    #[serde(default, deserialize_with = "parsed")]
     pub store_cache: Option<ByteSize>,
     /// See [`Config::store_fsync`].
     #[serde(default, deserialize_with = "fsync_level")]
@@ -180,34 +190,38 @@ pub struct Settings {
     #[serde(default, deserialize_with = "parsed")]
     pub store_key: Option<KeySource>,
     /// See [`Config::memory`].
-    #[serde(default, deserialize_with = "byte_size")]
+    #[serde(default, deserialize_with = "parsed")]
     pub memory: Option<ByteSize>,
     /// See [`Config::cache`].
-    #[serde(default, deserialize_with = "byte_size")]
+    #[serde(default, deserialize_with = "parsed")]
     pub cache: Option<ByteSize>,
     /// See [`Config::log`].
     #[serde(default, deserialize_with = "level")]
     pub log: Option<log::LevelFilter>,
     /// See [`Config::options`].
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     pub options: Option<String>,
 }
 
 impl Settings {
-    /// Settings from environment variables, through `get`. Empty ones count as unset.
+    /// Settings from environment variables, through `get`. Blank ones count as unset.
     pub fn from_environment(get: impl Fn(&str) -> Option<OsString>) -> Result<Settings> {
+        let get = |name: &str| get(name).filter(|value| !value.to_str().is_some_and(|v| input::clean(v).is_empty()));
         let text = |name: &str| -> Result<Option<String>> {
-            match get(name).filter(|value| !value.is_empty()).map(OsString::into_string) {
+            match get(name).map(OsString::into_string) {
                 None => Ok(None),
                 Some(Ok(value)) => Ok(Some(value)),
                 Some(Err(value)) => Err(setting(name, format!("{} is not UTF-8", value.to_string_lossy()))),
             }
         };
         Ok(Settings {
-            data: get("NEXUS_DATA").filter(|value| !value.is_empty()).map(PathBuf::from),
+            data: get("NEXUS_DATA").map(PathBuf::from),
+            data_base: None,
             metastore: parse_variable("NEXUS_METASTORE", text("NEXUS_METASTORE")?)?,
             object_store: parse_variable("NEXUS_OBJECT_STORE", text("NEXUS_OBJECT_STORE")?)?,
-            store: parse_variable("NEXUS_STORE", text("NEXUS_STORE")?)?,
+            store: text("NEXUS_STORE")?
+                .map(|url| input::store_url(&url).map_err(|problem| setting("NEXUS_STORE", problem)))
+                .transpose()?,
             endpoint: text("NEXUS_ENDPOINT")?,
             region: text("NEXUS_REGION")?,
             volatile: false,
@@ -243,14 +257,19 @@ impl Settings {
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(setting(path.display(), "a configuration file is never longer than 1 MiB".to_owned()));
         }
-        let text = String::from_utf8(bytes).map_err(|error| {
-            let before = error.as_bytes().get(..error.utf8_error().valid_up_to()).unwrap_or_default();
-            setting(place(line_at(before, before.len())), "this is not UTF-8 text".to_owned())
-        })?;
-        toml::from_str(&text).map_err(|error| {
+        let text = input::decode(&bytes).map_err(|line| setting(place(line), "this is not UTF-8 text".to_owned()))?;
+        let refused = |error: toml::de::Error| {
             let line = error.span().map_or(1, |span| line_at(text.as_bytes(), span.start));
             setting(place(line), error.message().replace('\n', ", "))
-        })
+        };
+        let mut settings: Settings = toml::from_str(&text).map_err(refused)?;
+        // A pipe has no directory.
+        settings.data_base = path.canonicalize().ok().and_then(|file| file.parent().map(Path::to_owned));
+        if let Some(key) = text.parse::<toml::Table>().map_err(refused)?.get("store_key").and_then(|key| key.as_str()) {
+            let source = KeySource::parse_from(key, settings.data_base.as_deref());
+            settings.store_key = Some(source.map_err(|problem| setting(path.display(), problem))?);
+        }
+        Ok(settings)
     }
 
     /// The configuration file where it is looked for; no settings if there is none.
@@ -269,17 +288,24 @@ impl Settings {
     /// `flags` over the file (`file`, or the one where it is looked for) over the environment
     /// of this process.
     pub fn layered(file: Option<&Path>, flags: Settings) -> Result<Settings> {
+        let (environment, from_file) = Settings::sources(file)?;
+        Ok(environment.under(from_file).under(flags))
+    }
+
+    /// The settings from the environment of this process, and those from `file` or the default file.
+    pub fn sources(file: Option<&Path>) -> Result<(Settings, Settings)> {
         let environment = Settings::from_environment(|name| std::env::var_os(name))?;
         let from_file = match file {
             Some(path) => Settings::from_file(path)?,
             None => Settings::from_default_file(&Surroundings::of_process())?,
         };
-        Ok(environment.under(from_file).under(flags))
+        Ok((environment, from_file))
     }
 
     /// These settings, where `stronger` leaves them open. Mount options add up.
     pub fn under(self, stronger: Settings) -> Settings {
         Settings {
+            data_base: if stronger.data.is_some() { stronger.data_base } else { self.data_base },
             data: stronger.data.or(self.data),
             metastore: stronger.metastore.or(self.metastore),
             object_store: stronger.object_store.or(self.object_store),
@@ -306,17 +332,18 @@ impl Settings {
         }
     }
 
+    /// The data folder that these settings name, or that of the default volume.
+    pub fn data_path(&self, surroundings: &Surroundings) -> Result<DataPath> {
+        match &self.data {
+            Some(data) => input::data_path(data, self.data_base.as_deref(), surroundings)
+                .map_err(|problem| setting("data", problem)),
+            None => Ok(DataPath { path: surroundings.volume(Path::new(DEFAULT_VOLUME))?, warning: None }),
+        }
+    }
+
     /// Decides what is still open, and checks the whole.
     pub fn decide(self, surroundings: &Surroundings) -> Result<Config> {
-        let data = match self.data {
-            Some(data) if data.as_os_str().is_empty() => {
-                return Err(setting("data", "the data folder has no name".to_owned()));
-            }
-            Some(data) => {
-                std::path::absolute(&data).map_err(|error| Error::io(format!("reach {}", data.display()), error))?
-            }
-            None => surroundings.volume(Path::new(DEFAULT_VOLUME))?,
-        };
+        let data = self.data_path(surroundings)?.path;
         let memory = self.memory.map_or(memory::DEFAULT_BYTES, |size| size.0);
         if memory < memory::MIN_BYTES {
             return Err(setting(
@@ -360,14 +387,10 @@ impl Settings {
                 .to_owned();
             return Err(setting("store", problem));
         }
-        if let Some(endpoint) = &self.endpoint {
-            check_endpoint(endpoint).map_err(|problem| setting("endpoint", problem))?;
-        }
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        if let Some(region) = self.region.as_ref().filter(|region| region.is_empty() || !region.bytes().all(plain)) {
-            return Err(setting("region", format!("{region:?} is no region: write it like eu-west-1")));
-        }
-        let (endpoint, region) = (self.endpoint, self.region);
+        let endpoint = self.endpoint.as_deref().map(input::endpoint).transpose();
+        let endpoint = endpoint.map_err(|problem| setting("endpoint", problem))?;
+        let region = self.region.as_deref().map(input::region).transpose();
+        let region = region.map_err(|problem| setting("region", problem))?;
         let coding = Coding {
             compression: self.store_compression.unwrap_or_default(),
             key: self.store_key.clone().map(|source| KeyUse { source, mark: String::new() }),
@@ -446,60 +469,19 @@ fn parse_variable<T: FromStr<Err = String>>(name: &str, value: Option<String>) -
 
 /// A level by its name: off, error, warn, info, debug, trace.
 pub fn parse_level(text: &str) -> std::result::Result<log::LevelFilter, String> {
-    text.parse().map_err(|_| format!("{text:?} is no log level: use off, error, warn, info, debug or trace"))
-}
-
-fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(
-    deserializer: D,
-) -> std::result::Result<Option<T>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    text.parse().map(Some).map_err(serde::de::Error::custom)
-}
-
-fn level<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Option<log::LevelFilter>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    parse_level(&text).map(Some).map_err(serde::de::Error::custom)
-}
-
-fn compression<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Option<Compression>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    parse_compression(&text).map(Some).map_err(serde::de::Error::custom)
-}
-
-fn fsync_level<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Option<FsyncLevel>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    parse_fsync(&text).map(Some).map_err(serde::de::Error::custom)
-}
-
-fn byte_size<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Option<ByteSize>, D::Error> {
-    struct Visitor;
-    impl serde::de::Visitor<'_> for Visitor {
-        type Value = ByteSize;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a size like \"256M\"")
-        }
-
-        fn visit_i64<E: serde::de::Error>(self, bytes: i64) -> std::result::Result<ByteSize, E> {
-            u64::try_from(bytes).map(ByteSize).map_err(|_| E::custom("a size is never negative"))
-        }
-
-        fn visit_u64<E: serde::de::Error>(self, bytes: u64) -> std::result::Result<ByteSize, E> {
-            Ok(ByteSize(bytes))
-        }
-
-        fn visit_str<E: serde::de::Error>(self, text: &str) -> std::result::Result<ByteSize, E> {
-            text.parse().map_err(E::custom)
-        }
-    }
-    deserializer.deserialize_any(Visitor).map(Some)
+    let level = match input::keyword(text).as_str() {
+        _ if input::is_none(text) => Ok(log::LevelFilter::Off),
+        "warning" => Ok(log::LevelFilter::Warn),
+        name => name.parse(),
+    };
+    level.map_err(|_| format!("{text:?} is no log level: use off, error, warn, info, debug or trace"))
 }
 
 impl FromStr for MetastoreKind {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match text {
+        match input::keyword(text).as_str() {
             "redb" => Ok(MetastoreKind::Redb),
             "memory" => Ok(MetastoreKind::Memory),
             _ => Err(format!("{text:?} is no metastore: use redb or memory")),
@@ -520,7 +502,7 @@ impl FromStr for ObjectStoreKind {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match text {
+        match input::keyword(text).as_str() {
             "local" => Ok(ObjectStoreKind::Local),
             "memory" => Ok(ObjectStoreKind::Memory),
             "cloud" => Ok(ObjectStoreKind::Cloud),

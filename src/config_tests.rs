@@ -56,8 +56,8 @@ fn a_bad_file_is_refused_with_its_line() {
         ("unknown key", "memory = 67108864\n\ncolour = 'red'\n", &["line 3", "unknown field `colour`", "`metastore`"]),
         ("bad metastore", "metastore = 'sled'\n", &["line 1", "\"sled\" is no metastore", "redb or memory"]),
         ("bad object store", "\nobject_store = 's4'\n", &["line 2", "\"s4\" is no object store"]),
-        ("bad size", "memory = 'lots'\n", &["line 1", "\"lots\" is no size"]),
-        ("negative size", "memory = -1\n", &["line 1", "never negative"]),
+        ("bad size", "memory = 'lots'\n", &["line 1", "invalid size \"lots\""]),
+        ("negative size", "memory = -1\n", &["line 1", "cannot be negative"]),
         ("bad level", "log = 'loud'\n", &["line 1", "\"loud\" is no log level"]),
         ("wrong type", "data = 7\n", &["line 1", "invalid type"]),
         ("twice", "log = 'info'\nlog = 'info'\n", &["line 2", "duplicate key"]),
@@ -105,7 +105,7 @@ fn sizes_are_read_and_written_as_people_do() {
     {
         assert_eq!(text.parse::<ByteSize>().unwrap().0, bytes, "{text}");
     }
-    for text in ["", "M", "-1", "1.5G", "1 G", "12X", "99999999999T", "18446744073709551616", "１"] {
+    for text in ["", "M", "-1", "1.5", "1,024G", "12X", "99999999999T", "18446744073709551616", "１"] {
         assert!(text.parse::<ByteSize>().is_err(), "{text}");
     }
     for (bytes, text) in [(0, "0 B"), (1023, "1023 B"), (1024, "1 KiB"), (1536, "1.5 KiB"), (256 << 20, "256 MiB")] {
@@ -156,7 +156,7 @@ fn a_store_in_the_cloud_is_a_place_without_secrets() {
         ("store = 's3://'\n", "names no bucket"),
         ("store = 's3://b'\nmetastore = 'memory'\n", "needs metadata that stays"),
         ("object_store = 'cloud'\n", "--store tells"),
-        ("store = 's3://b'\nendpoint = 'host:9000'\n", "is no address"),
+        ("store = 's3://b'\nendpoint = 'host:9000'\n", "it has no scheme"),
         ("store = 's3://b'\nendpoint = 'http://me:secret@h'\n", "no user and no password"),
         ("store = 's3://b'\nregion = 'a b'\n", "is no region"),
     ] {
@@ -174,4 +174,31 @@ fn volatile_alone_keeps_content_in_memory() {
     };
     assert!(volatile(None).is_some_and(|place| place.url.is_volatile()));
     assert!(volatile(Some(MetastoreKind::Memory)).is_none(), "all of that is in memory anyhow");
+}
+
+#[test]
+fn the_file_takes_numbers_arrays_and_a_byte_order_mark() {
+    let (dir, path) = file(
+        "\u{feff}data = 'volume'\r\nstore = 'S3://b//p/'\r\nendpoint = ' HTTP://h:9000/'\r\nstore_key = 'file:key'\r\n\
+         store_max_requests = 8\r\nstore_upload_limit = 1e6\r\nstore_download_limit = false\r\nstore_backup = 90\r\n\
+         memory = '1.5 GiB'\r\nlog = 'Warning'\r\nstore_fsync = 'Local'\r\noptions = ['noatime', 'nodev']\r\n",
+    );
+    let config = Settings::from_file(&path).unwrap().decide(&root()).unwrap();
+    let dir = dir.path().canonicalize().unwrap();
+    assert_eq!((config.data, config.store_key), (dir.join("volume"), Some(KeySource::File(dir.join("key")))));
+    assert_eq!(config.cloud.unwrap().url.to_string(), "s3://b/p");
+    assert_eq!(config.endpoint.as_deref(), Some("http://h:9000"));
+    let LimitsChange { max_requests, upload, download } = config.store_limits;
+    assert_eq!((max_requests, upload, download), (Some(Count(Some(8))), Some(Rate(Some(1_000_000))), Some(Rate(None))));
+    assert_eq!(config.store_backup, BackupTimes::Every(std::time::Duration::from_secs(90)));
+    assert_eq!((config.memory, config.log, config.store_fsync), (3 << 29, log::LevelFilter::Warn, FsyncLevel::Local));
+    assert_eq!(config.options, "noatime,nodev");
+}
+
+#[test]
+fn a_relative_flag_does_not_start_at_the_file() {
+    let (_dir, path) = file("data = 'one'\n");
+    let flags = Settings { data: Some("two".into()), ..Settings::default() };
+    let config = Settings::from_file(&path).unwrap().under(flags).decide(&root()).unwrap();
+    assert_eq!(config.data, std::env::current_dir().unwrap().join("two"));
 }

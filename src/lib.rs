@@ -10,6 +10,7 @@ pub mod config;
 pub mod error;
 pub mod folder;
 pub mod folders;
+pub mod input;
 mod layout;
 pub mod limits;
 pub mod memory;

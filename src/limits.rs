@@ -8,15 +8,17 @@ pub use nexus_drivers::object_store::StoreLimits;
 use nexus_kernel::StoreId;
 
 use crate::boot::Volume;
-use crate::config::ByteSize;
 use crate::error::{Error, Result};
+use crate::input;
 
 /// Slowest rate that is taken: below it, requests would wait for hours.
 const MIN_RATE: u64 = 1 << 10;
+/// Fastest rate that the list of stores, a TOML file, can hold.
+const MAX_RATE: u64 = i64::MAX as u64;
 /// How no limit is written.
 const NONE: &str = "none";
 
-/// Bytes a second, as people write it: `10M`, `512K/s`, or `none` for no limit.
+/// Bytes a second, as people write it: `10M`, `512K/s`, `100Mbit/s`, or `none` for no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rate(pub Option<u64>);
 
@@ -55,14 +57,14 @@ impl FromStr for Rate {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Rate, String> {
-        if text == NONE {
+        if input::is_unlimited(text) {
             return Ok(Rate(None));
         }
-        let bytes: ByteSize = text.strip_suffix("/s").unwrap_or(text).parse()?;
-        if bytes.0 < MIN_RATE {
-            return Err(format!("{text:?} a second is too slow: give 1K or more, or none for no limit"));
+        let bytes = input::rate(text)?;
+        if bytes < MIN_RATE {
+            return Err(format!("{text:?} is too slow: give 1K a second or more, or none for no limit"));
         }
-        Ok(Rate(Some(bytes.0)))
+        Ok(Rate(Some(bytes.min(MAX_RATE))))
     }
 }
 
@@ -80,9 +82,11 @@ impl FromStr for Count {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Count, String> {
-        match text.parse() {
-            _ if text == NONE => Ok(Count(None)),
-            Ok(count @ 1..=10_000) => Ok(Count(Some(count))),
+        // As `store ls` prints it.
+        let number = input::clean(text).trim_end_matches(" at once").trim_end_matches(" requests");
+        match input::count(number) {
+            _ if input::is_unlimited(text) => Ok(Count(None)),
+            Ok(count @ 1..=10_000) => Ok(Count(Some(count as u32))),
             _ => Err(format!("{text:?} is no number of requests: give 1 to 10000, or none for no limit")),
         }
     }
@@ -136,6 +140,8 @@ mod tests {
             assert!(text.parse::<Rate>().is_err(), "{text}");
         }
         assert_eq!(("none".parse(), "7".parse()), (Ok(Count(None)), Ok(Count(Some(7)))));
+        assert_eq!((" Unlimited".parse(), "4 requests at once".parse()), (Ok(Count(None)), Ok(Count(Some(4)))));
+        assert_eq!(("OFF".parse(), "100Mb/s".parse()), (Ok(Rate(None)), Ok(Rate(Some(12_500_000)))));
         for text in ["0", "10001", "", "many"] {
             assert!(text.parse::<Count>().unwrap_err().contains("1 to 10000"), "{text}");
         }

@@ -329,7 +329,7 @@ pub(crate) fn check_apart(place: &CloudPlace, name: &str, other: &CloudPlace) ->
 
 /// What fsync waits for, by the name that the command line has for it.
 pub fn parse_fsync(text: &str) -> std::result::Result<FsyncLevel, String> {
-    match text {
+    match crate::input::keyword(text).as_str() {
         "store" => Ok(FsyncLevel::Store),
         "local" => Ok(FsyncLevel::Local),
         "remote" => Ok(FsyncLevel::Remote),

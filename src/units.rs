@@ -4,6 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::input;
+
+/// Longest time between two backups, in seconds.
+const MAX_BACKUP_SECONDS: u64 = 30 * 24 * 3600;
+
 /// When the metadata is backed up, as people write it: `30s`, `5m`, `1h` for so often, `fsync`, or `none`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackupTimes {
@@ -15,7 +20,7 @@ pub enum BackupTimes {
     Fsync,
 }
 
-/// A number of bytes, as people write it: `64M`, `1GiB`, `1048576`. Units are binary.
+/// A number of bytes, as people write it: `64M`, `1.5 GiB`, `1048576`. Units are binary.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ByteSize(pub u64);
 
@@ -40,21 +45,16 @@ impl FromStr for BackupTimes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is no time: write it like 30s, 5m or 1h, or fsync, or none for never");
-        match text {
-            "none" => return Ok(BackupTimes::Never),
-            "fsync" => return Ok(BackupTimes::Fsync),
-            _ => {}
+        if input::is_none(text) || input::keyword(text) == "never" {
+            return Ok(BackupTimes::Never);
         }
-        let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let unit = match text.get(digits.len()..) {
-            Some("s") => 1,
-            Some("m") => 60,
-            Some("h") => 3600,
-            _ => return Err(bad()),
-        };
-        let seconds = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-        let seconds = seconds.filter(|seconds| (1..=30 * 24 * 3600).contains(seconds)).ok_or_else(bad)?;
+        if input::keyword(text) == "fsync" {
+            return Ok(BackupTimes::Fsync);
+        }
+        let seconds = input::seconds(text).map_err(|problem| format!("{problem}; or fsync, or none for never"))?;
+        if !(1..=MAX_BACKUP_SECONDS).contains(&seconds) {
+            return Err(format!("invalid backup interval {text:?}: give 1s to 30d, or fsync, or none for never"));
+        }
         Ok(BackupTimes::Every(Duration::from_secs(seconds)))
     }
 }
@@ -73,21 +73,7 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is no size: write it like 64M, 1G or 1048576");
-        let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let shift = match text.get(digits.len()..).unwrap_or_default().to_ascii_uppercase().as_str() {
-            "" | "B" => 0,
-            "K" | "KB" | "KIB" => 10,
-            "M" | "MB" | "MIB" => 20,
-            "G" | "GB" | "GIB" => 30,
-            "T" | "TB" | "TIB" => 40,
-            _ => return Err(bad()),
-        };
-        if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(bad());
-        }
-        let number: u64 = digits.parse().map_err(|_| bad())?;
-        number.checked_mul(1 << shift).map(ByteSize).ok_or_else(bad)
+        input::size(text).map(ByteSize)
     }
 }
 

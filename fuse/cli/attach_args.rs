@@ -14,8 +14,8 @@ pub struct AttachArgs {
     pub place: StoreTestArgs,
     /// An empty directory of a mounted volume
     pub target: PathBuf,
-    /// See changes made elsewhere within this many seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    /// See changes made elsewhere within this many seconds, or a time such as 5m
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = nexus::input::seconds)]
     pub refresh: u64,
     /// Refuse changes
     #[arg(long)]

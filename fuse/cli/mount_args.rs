@@ -6,6 +6,7 @@ use clap::Args;
 use nexus::Settings;
 use nexus::coding::{Compression, KeySource, parse_compression};
 use nexus::config::{BackupTimes, ByteSize, MetastoreKind, ObjectStoreKind, StoreUrl, parse_level};
+use nexus::input::{self, HostPort};
 use nexus::limits::{Count, Rate};
 use nexus::stores::parse_fsync;
 use nexus_kernel::model::FsyncLevel;
@@ -36,7 +37,7 @@ pub struct VolumeArgs {
     pub object_store: Option<ObjectStoreKind>,
     /// Keep the content of a new volume in a bucket (s3://BUCKET/PREFIX, gs:// or az://), a folder
     /// (file:///PATH) or memory (memory://). An existing volume remembers its store
-    #[arg(long, value_name = "URL", conflicts_with = "object_store")]
+    #[arg(long, value_name = "URL", conflicts_with = "object_store", value_parser = input::store_url)]
     pub store: Option<StoreUrl>,
     /// Make a volume whose content is in memory (--store memory://): all of it is gone when the
     /// daemon ends
@@ -97,13 +98,13 @@ pub struct MountArgs {
     /// io_uring; the same as -o transport=
     #[arg(long, value_name = "TRANSPORT")]
     pub transport: Option<nexus_fuse_transport::Choice>,
-    /// Listen for other nodes of this volume's zones at this address and port, like 0.0.0.0:7420;
-    /// the same as -o listen=
-    #[arg(long, value_name = "ADDRESS")]
+    /// Listen for other nodes of this volume's zones at this address and port, like 0.0.0.0:7420
+    /// or :7420; the same as -o listen=
+    #[arg(long, value_name = "ADDRESS", value_parser = input::listen_address)]
     pub listen: Option<std::net::SocketAddr>,
     /// Host and port at which other nodes reach this one, if that is not where it listens; may be
     /// given several times
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| HostPort::of_peer(text).map(|at| at.to_string()))]
     pub advertise: Vec<String>,
     /// Mount options, comma-separated: ro, allow_other, noatime, ... (all are listed below)
     #[arg(short = 'o', long = "options", value_name = "OPTIONS")]
@@ -121,6 +122,7 @@ pub struct MountArgs {
 #[derive(Args, Debug, Clone)]
 pub struct RestoreArgs {
     /// Where the volume has its content: s3://BUCKET/PREFIX, gs://, az:// or file:///PATH
+    #[arg(value_parser = input::store_url)]
     pub url: StoreUrl,
     /// Folder to restore it into [default: that of the volume named "default"]
     #[arg(long, value_name = "DIR", conflicts_with = "volume")]
@@ -148,6 +150,7 @@ impl VolumeArgs {
         };
         Ok(Settings {
             data,
+            data_base: None,
             metastore: self.metastore,
             object_store: self.object_store,
             store: self.store.clone(),

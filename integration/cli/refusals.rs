@@ -103,7 +103,7 @@ fn mount_points_and_settings() {
         Case {
             name: "bad size",
             words: &["mount", "m", "--data", "d", "--memory", "lots"],
-            message: &["\"lots\" is no size"],
+            message: &["invalid size \"lots\""],
             ..DEFAULT
         },
         Case {

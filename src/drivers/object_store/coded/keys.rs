@@ -1,11 +1,13 @@
 //! Keys: what encrypts objects and hides their names.
 //!
-//! A key ring is text, a key a line: `name:64 hex digits`. The first key encrypts what is
-//! stored from now on, all of them decrypt; names of objects are hidden with the last one,
-//! which therefore stays as long as the store. To rotate, put a new line on top.
+//! A key ring is text, a key a line: `name:KEY` or `KEY`, in hex or base64. The first key
+//! encrypts what is stored from now on, all of them decrypt; names of objects are hidden with the
+//! last one, which therefore stays as long as the store. To rotate, put a new line on top.
 
 use std::fmt;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use nexus_kernel::ids::BlobId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
@@ -87,14 +89,14 @@ impl KeyRing {
     /// Reads a ring; a sentence that holds nothing secret if it is none.
     pub fn parse(text: &str) -> Result<KeyRing, String> {
         let mut keys = Vec::new();
-        for (number, line) in text.lines().enumerate() {
-            let line = line.trim();
+        for (number, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
+            let line = line.trim_matches(is_padding);
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let bad = || format!("line {} of the keys is none: write it like name:64 hex digits", number + 1);
-            let (_, digits) = line.split_once(':').ok_or_else(bad)?;
-            keys.push(unhex(digits.trim()).and_then(Key::new).ok_or_else(bad)?);
+            let bad =
+                || format!("line {} is not a key: write 32 bytes as name:64 hex digits, or in base64", number + 1);
+            keys.push(key_bytes(line).and_then(Key::new).ok_or_else(bad)?);
         }
         if keys.is_empty() {
             return Err("there is no key: write one like name:64 hex digits".to_owned());
@@ -132,6 +134,32 @@ impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "KeyRing({} secrets)", self.keys.len())
     }
+}
+
+/// Whitespace, invisible characters and quotes, which copy and paste leave around a key.
+fn is_padding(c: char) -> bool {
+    c.is_whitespace() || "\u{feff}\u{200b}\"'“”‘’".contains(c)
+}
+
+/// The key on a line, with or without a name before it and a comment after it.
+fn key_bytes(line: &str) -> Option<[u8; KEY_BYTES]> {
+    let decode = |text: &str| {
+        let text = text.split('#').next()?.trim_matches(is_padding);
+        let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
+        let is_pairs = digits.split(':').all(|pair| pair.len() == 2);
+        let digits = digits.replace(|c: char| c.is_whitespace() || is_pairs && c == ':', "");
+        unhex(&digits).or_else(|| unbase64(text))
+    };
+    line.split_once(':').and_then(|(_, key)| decode(key)).or_else(|| decode(line))
+}
+
+/// Decodes either base64 alphabet. Text with hex digits only is a hex key that was cut short.
+fn unbase64(text: &str) -> Option<[u8; KEY_BYTES]> {
+    if text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    let standard = text.trim_end_matches('=').replace('-', "+").replace('_', "/");
+    STANDARD_NO_PAD.decode(standard).ok()?.try_into().ok()
 }
 
 fn unhex(text: &str) -> Option<[u8; KEY_BYTES]> {

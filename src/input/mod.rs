@@ -1,0 +1,78 @@
+//! Parsers for what people type: one for each kind of value, shared by flags, mount options, environment
+//! variables and the configuration file. docs/input.md lists the accepted forms.
+//!
+//! Every parser ignores the whitespace and quotes that come with copy and paste, and refuses an ambiguous
+//! form with the reason.
+
+mod address;
+mod duration;
+mod number;
+mod path;
+mod size;
+#[cfg(test)]
+mod tests;
+mod url;
+
+pub use address::{HostPort, listen_address, peer_address};
+pub use duration::{duration, duration_with_unit, seconds, whole_seconds};
+pub use number::count;
+pub use path::{DataPath, data_path, group_id, path, path_from, user_id};
+pub use size::{rate, size};
+pub use url::{endpoint, region, store_url, url_text};
+
+/// Opening and closing quotes, including those that word processors substitute.
+const QUOTES: [(char, char); 7] =
+    [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’'), ('„', '“'), ('«', '»')];
+
+/// Removes surrounding whitespace, invisible characters and matching quotes.
+pub fn clean(text: &str) -> &str {
+    let mut text = text.trim_matches(is_blank);
+    while let Some(inner) = QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close)) {
+        text = inner.trim_matches(is_blank);
+    }
+    text
+}
+
+/// Whitespace, a byte order mark, or a zero-width character.
+pub fn is_blank(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'..='\u{200f}' | '\u{2060}')
+}
+
+/// The canonical spelling of a keyword: cleaned, in lower case, with `_` for `-` and spaces.
+pub fn keyword(text: &str) -> String {
+    clean(text).to_ascii_lowercase().replace(['-', ' '], "_")
+}
+
+/// Whether the text is one of the words that switch a limit or a feature off.
+pub fn is_none(text: &str) -> bool {
+    matches!(keyword(text).as_str(), "none" | "off" | "no" | "false" | "disabled")
+}
+
+/// Whether the text asks for no limit.
+pub fn is_unlimited(text: &str) -> bool {
+    is_none(text) || matches!(keyword(text).as_str(), "unlimited" | "no_limit" | "no_limits" | "inf" | "infinity")
+}
+
+/// Decodes a text file: UTF-8, or UTF-16 with a byte order mark, as Windows tools write it. The mark is
+/// removed. The error is the number of the first line that is not valid, from 1.
+pub fn decode(bytes: &[u8]) -> Result<String, usize> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty()).ok_or(1)
+    };
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => match std::str::from_utf8(bytes) {
+            Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
+            Err(error) => Err(1 + bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count()),
+        },
+    }
+}
+
+/// Removes an ASCII suffix, whatever its case.
+fn strip_suffix_ignore_case<'a>(text: &'a str, suffix: &str) -> Option<&'a str> {
+    let (head, tail) = text.split_at_checked(text.len().checked_sub(suffix.len())?)?;
+    tail.eq_ignore_ascii_case(suffix).then_some(head)
+}
