@@ -39,7 +39,7 @@ impl Effect {
             Flush { .. } | Release { .. } if is_locked() => Effect::Unlocks,
             Create { .. } | Tmpfile { .. } | Mknod { .. } | Mkdir { .. } | Symlink { .. } => Effect::Changes,
             Link { .. } | Unlink { .. } | Rmdir { .. } | Rename { .. } => Effect::Changes,
-            Setattr(_) | Setxattr(_) | Removexattr { .. } => Effect::Changes,
+            Setattr(_) | Setxattr(_) | Removexattr { .. } | SetFileAttr(_) => Effect::Changes,
             Write { .. } | Fallocate(_) | CopyFileRange(_) => Effect::Changes,
             // What fsync and close wait for keeps its order by itself.
             _ => Effect::Looks,

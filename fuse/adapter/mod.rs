@@ -15,11 +15,13 @@ mod lost_paths;
 mod notices;
 mod ops;
 mod pages;
+pub(crate) mod readdir32;
 mod references;
 mod served;
 pub mod translate;
 mod view;
 mod waits;
+mod writeback;
 
 pub use ops::{Adapter, AdapterOptions, ListingSink};
 pub use served::Served;

@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nexus_fuse_transport::abi::O_APPEND;
 use nexus_fuse_transport::{Attr, Fallocate, FileLock, Header, LockRequest, SetAttr, SetTime};
 use nexus_kernel::command::{AttrChange, NewKind};
 use nexus_kernel::error::Errno;
 use nexus_kernel::fs::{Caller, DirEntry, FsStats, LockAsk, LockTicket, OpenOptions, XattrFlags};
-use nexus_kernel::model::{FileKind, Inode, InodeFlags, mode};
+use nexus_kernel::model::{FileKind, Inode, InodeFlags, Protection, mode};
 use nexus_kernel::{Error, NexusFs, NodeId, Result, Timestamp};
 
 use super::groups::process_in_group;
@@ -31,6 +32,8 @@ pub struct AdapterOptions {
     pub note_every_read: bool,
     /// Nobody but root comes here, and the kernel checks no permissions (`root_only`).
     pub root_only: bool,
+    /// Directory cookies and inode numbers fit 32-bit programs (`readdir32`).
+    pub readdir32: bool,
 }
 
 /// Takes an entry of a listing with its id and attributes; breaks when the reply is full.
@@ -52,6 +55,16 @@ impl Adapter {
     /// The mount's view.
     pub fn view(&self) -> &View {
         &self.view
+    }
+
+    /// The mount's file system, and the node that Linux calls `node`.
+    pub(super) fn resolve(&self, node: u64) -> (&NexusFs, NodeId) {
+        (&self.fs, self.view.node(node))
+    }
+
+    /// The mount's options.
+    pub(super) fn options(&self) -> AdapterOptions {
+        self.options
     }
 
     /// Whether pages of a file may stay cached from one open to the next.
@@ -159,7 +172,13 @@ impl Adapter {
             mtime: self.time(node, set.mtime)?,
             kill_privileges: set.kill_privileges,
         };
-        let attr = self.fs.setattr(&caller(who), node, &change)?;
+        let touches = (set.atime, set.mtime) == (Some(SetTime::Now), Some(SetTime::Now))
+            && AttrChange { atime: None, mtime: None, ..change } == AttrChange::default();
+        let attr = match self.fs.setattr(&caller(who), node, &change) {
+            // An append-only file allows touch(1), but no explicit times.
+            Err(Error::NotPermitted) if touches => self.fs.set_times_to_now(node)?,
+            result => result?,
+        };
         if self.options.sync_attributes {
             self.fs.fsync(node, false)?;
         }
@@ -317,7 +336,18 @@ impl Adapter {
             Err(Error::Stale) if just_found => self.fs.open(node, options),
             opened => opened,
         };
-        if translate::may_write(flags) { self.fs.open_to_write(node, open) } else { open() }
+        if !translate::may_write(flags) {
+            return open();
+        }
+        let handle = self.fs.open_to_write(node, open)?;
+        // Checked afterwards, because opening waits for the changes of other members.
+        let protection = self.inode(self.view.fuse_id(node)).map(|inode| inode.protection());
+        let Protection { immutable, append_only } = protection.unwrap_or_default();
+        if immutable || append_only && flags & O_APPEND == 0 {
+            self.fs.release(node, handle)?;
+            return Err(Error::NotPermitted);
+        }
+        Ok(handle)
     }
 
     /// TMPFILE; answers the handle, too.

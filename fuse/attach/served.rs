@@ -147,7 +147,9 @@ impl Attached {
             | Operation::Removexattr { .. }
             | Operation::Fallocate(_)
             | Operation::CopyFileRange(_) => Err(Error::NotSupported),
-            Operation::Ioctl { .. } => Ok(Answer::Error(Errno::ENOTTY)),
+            Operation::Ioctl { .. } | Operation::GetFileAttr(_) | Operation::SetFileAttr(_) => {
+                Ok(Answer::Error(Errno::ENOTTY))
+            }
             // What the kernel does itself once it is told that nobody here does.
             Operation::Lseek { .. }
             | Operation::Access { .. }

@@ -21,7 +21,8 @@ Mount options:
   subdir=PATH                mount this directory of the volume instead of its root
   nonempty                   mount over a directory that is not empty
   data=DIR, memory=SIZE, cache_size=SIZE    like --data, --memory and --cache
-  max_read=SIZE              largest read request
+  max_read=SIZE              largest read request, at most 1M
+  readdir32                  let 32-bit programs without large file support list directories
   transport=NAME, listen=ADDRESS, advertise=HOST:PORT    like the flags of these names
   backlog=SIZE               most content that may wait on this disk to be sent to a store
   full=enospc|wait           what a write does when there is no room: fail, or wait for some

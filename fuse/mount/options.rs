@@ -94,6 +94,8 @@ pub struct MountOptions {
     pub when_full: Option<WhenFull>,
     /// `nonempty`: mount over a directory that has entries.
     pub nonempty: bool,
+    /// `readdir32`: directory cookies and inode numbers fit 32-bit programs without large file support.
+    pub readdir32: bool,
     /// `remount`: change a mount that is there.
     pub remount: bool,
 }
@@ -214,6 +216,7 @@ impl MountOptions {
             "async" => self.sync = Some(false),
             "dirsync" => self.dirsync = Some(true),
             "nonempty" => self.nonempty = true,
+            "readdir32" => self.readdir32 = true,
             "remount" => self.remount = true,
             // Always on.
             "default_permissions" => {}
@@ -259,6 +262,7 @@ impl MountOptions {
             dirsync: self.dirsync,
             uid: self.uid,
             gid: self.gid,
+            readdir32: self.readdir32,
             ..MountOptions::default()
         }
     }

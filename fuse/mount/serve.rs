@@ -16,6 +16,7 @@ use super::options::MountOptions;
 use super::point::{MountPoint, prepare};
 use super::table::{Entry, mount_at};
 use super::{direct, fusermount, is_root};
+use crate::adapter::readdir32::swap_ino;
 use crate::adapter::{Adapter, AdapterOptions, Coherence, MOST_WAITS, Ownership, Served, View};
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
@@ -58,6 +59,7 @@ pub struct Mounted {
     target: PathBuf,
     device: (u32, u32),
     view: View,
+    readdir32: bool,
     session: Session,
 }
 
@@ -90,7 +92,7 @@ impl Mounted {
 
     /// The node that `stat` shows with this inode number.
     pub fn node(&self, st_ino: u64) -> NodeId {
-        self.view.node(st_ino)
+        self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino })
     }
 
     /// What carries the kernel's requests.
@@ -183,6 +185,7 @@ fn start(
     settings: &Settings,
 ) -> Result<Mounted, MountError> {
     let target = point.target;
+    let options = &MountOptions { max_read: Some(settings.max_read(options.max_read)), ..options.clone() };
     let (device, undo): (_, fn(&Path)) = if is_root() {
         (direct::mount(fs_type, &source, &target, options)?, |target| drop(direct::unmount(target, true)))
     } else {
@@ -198,8 +201,14 @@ fn start(
         MountError::Session { target: target.clone(), error: cause(error) }
     })?;
     // From here on the mount stands, and goes again if anything fails.
-    let mounted =
-        Mounted { source, target, device: standing.map(|entry| entry.device).unwrap_or_default(), view, session };
+    let mounted = Mounted {
+        source,
+        target,
+        device: standing.map(|entry| entry.device).unwrap_or_default(),
+        view,
+        readdir32: options.readdir32,
+        session,
+    };
     // The session threads answer this; a refusal is an answer too, but a dead mount's is not.
     if let Err(errno @ (rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED)) =
         rustix::fs::statfs(&mounted.target)
@@ -218,6 +227,7 @@ fn adapter(spec: &MountSpec, fs: Arc<NexusFs>, view: View) -> Adapter {
         sync_attributes: sync,
         note_every_read: options.atime_policy() == nexus_kernel::fs::AtimePolicy::Strict,
         root_only: options.root_only,
+        readdir32: options.readdir32,
     };
     Adapter::new(fs, view, adapter)
 }

@@ -23,6 +23,9 @@ const KEPT: usize = 2;
 /// are on huge pages, as mapping the memory anew costs more than filling it.
 const LARGE: usize = 64 << 10;
 
+/// Space for the headers that precede the payload of a request, in bytes.
+const HEADER_BYTES: usize = 4096;
+
 /// Pause after FORGETs where requests go by rings. The kernel gathers more of them meanwhile,
 /// and wakes nobody for each: unlinking many files would otherwise wake this thread, on another
 /// processor, for every one of them.
@@ -100,7 +103,7 @@ impl DeviceQueue {
         let own = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
         let device: &OwnedFd = own.as_ref().unwrap_or(&self.shared.device);
         // The request's, then its reply's; takes up memory only as far as it is used.
-        let mut buffer = Pages::new(self.shared.agreed.payload() + 4096)?;
+        let mut buffer = Pages::new(self.shared.agreed.payload() + HEADER_BYTES)?;
         loop {
             let len = match read_message(device, buffer.bytes_mut())? {
                 Message::Request(len) => len,

@@ -59,6 +59,11 @@ pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<En
         Turn::Answered(answer) => answer.encode(buffer),
         Turn::Fill(header, bulk) => {
             let size = bulk.size() as usize;
+            if size > buffer.len() && matches!(bulk, Bulk::Read { .. }) {
+                // Linux would take a short read for the end of the file, and shrink the file's size to match.
+                log::error!("a READ of {size} bytes exceeds the buffer of {} bytes; mount with max_read", buffer.len());
+                return Some(Encoded::failed(Errno::EIO));
+            }
             let len = size.min(buffer.len());
             let room = buffer.get_mut(..len).unwrap_or_default();
             Some(match handler.fill(&header, bulk, room) {
@@ -131,6 +136,13 @@ mod tests {
         let reply = run(&handler, &message(opcode::BATCH_FORGET, 0, &words(&[u64::from(u32::MAX), 6, 1])), &mut []);
         assert_eq!(reply, Some(Encoded::failed(Errno::EPROTO)));
         assert!(handler.0.lock().is_empty());
+    }
+
+    #[test]
+    fn a_read_larger_than_the_buffer_fails_instead_of_looking_like_the_end_of_the_file() {
+        let read = |size| message(opcode::READ, 5, &words(&[1, 2, size, 0, 0]));
+        assert_eq!(run(&Record::default(), &read(17), &mut [0; 16]), Some(Encoded::failed(Errno::EIO)));
+        assert_eq!(run(&Record::default(), &read(16), &mut [0; 16]), Some(Encoded { error: 0, len: 16 }));
     }
 
     #[test]

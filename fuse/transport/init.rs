@@ -10,8 +10,8 @@ use crate::write::Writer;
 pub struct Settings {
     /// Capabilities to take if the kernel offers them, of [`abi::init`].
     pub wanted: u64,
-    /// Bytes of the largest READ and WRITE: a multiple of 4096, at most 1 MiB unless the
-    /// machine's `fs.fuse.max_pages_limit` is raised.
+    /// Bytes of the largest READ and WRITE: at most 1 MiB unless the machine's `fs.fuse.max_pages_limit`
+    /// is raised. It is rounded down to whole pages. Mount with [`Settings::max_read`].
     pub max_transfer: u32,
     /// Bytes the kernel may read ahead.
     pub max_readahead: u32,
@@ -29,6 +29,14 @@ const CONGESTED: u16 = 48;
 impl Default for Settings {
     fn default() -> Settings {
         Settings { wanted: 0, max_transfer: 1 << 20, max_readahead: 1 << 20, max_background: 448, answers_early: false }
+    }
+}
+
+impl Settings {
+    /// The value for the mount option `max_read`, given the limit that the user asked for. It keeps every READ within
+    /// the session's buffers, and is at least one page, because Linux cannot read ahead in less.
+    pub fn max_read(&self, limit: Option<u32>) -> u32 {
+        whole_pages(self.max_transfer.min(limit.unwrap_or(u32::MAX)), page_bytes())
     }
 }
 
@@ -61,11 +69,17 @@ pub struct Agreed {
     pub max_transfer: u32,
     max_readahead: u32,
     max_background: u16,
+    max_pages: u16,
+    buffer_bytes: u32,
 }
 
 impl Agreed {
     /// On `settings` as far as `offer` goes; with requests over io_uring if `ring`.
     pub fn on(settings: &Settings, offer: &Offer, ring: bool) -> Agreed {
+        Agreed::with_page_size(settings, offer, ring, page_bytes())
+    }
+
+    fn with_page_size(settings: &Settings, offer: &Offer, ring: bool, page: u32) -> Agreed {
         // Without them, this session could not be what its handler is promised.
         let always = init::BIG_WRITES | init::MAX_PAGES | init::INIT_EXT | init::SETXATTR_EXT | init::ABORT_ERROR;
         let mut flags = (settings.wanted & !init::OVER_IO_URING | always) & offer.flags;
@@ -73,19 +87,25 @@ impl Agreed {
             flags |= init::OVER_IO_URING & offer.flags;
         }
         // 32 pages are what a kernel without MAX_PAGES takes.
-        let most = if flags & init::MAX_PAGES != 0 { settings.max_transfer } else { 32 * PAGE };
+        let wanted = whole_pages(settings.max_transfer, page);
+        let max_pages =
+            if flags & init::MAX_PAGES != 0 { u16::try_from(wanted / page).unwrap_or(u16::MAX) } else { 32 };
+        let request_bytes = u32::from(max_pages).saturating_mul(page);
         Agreed {
             minor: offer.minor.min(abi::MINOR_NEWEST),
             flags,
-            max_transfer: settings.max_transfer.min(most).max(PAGE),
+            max_transfer: wanted.min(request_bytes),
             max_readahead: settings.max_readahead.min(offer.max_readahead),
             max_background: settings.max_background,
+            max_pages,
+            buffer_bytes: wanted.max(request_bytes),
         }
     }
 
-    /// Most bytes of names and data in one request or answer, as the kernel reckons for rings.
+    /// Most bytes of names and data in one request or answer, as the kernel reckons for rings. It covers
+    /// `max_read` whatever was negotiated, because that was fixed at the mount, before the handshake.
     pub fn payload(&self) -> usize {
-        (self.max_transfer as usize).max(abi::MIN_READ_BUFFER)
+        (self.buffer_bytes as usize).max(abi::MIN_READ_BUFFER)
     }
 
     /// `fuse_init_out`.
@@ -94,12 +114,20 @@ impl Agreed {
         let congestion = self.max_background.min(CONGESTED);
         out.u32(abi::VERSION).u32(self.minor).u32(self.max_readahead).u32(self.flags as u32);
         out.u16(self.max_background).u16(congestion).u32(self.max_transfer).u32(1);
-        out.u16((self.max_transfer / PAGE) as u16).u16(0).u32((self.flags >> 32) as u32).zeros(28);
+        out.u16(self.max_pages).u16(0).u32((self.flags >> 32) as u32).zeros(28);
         out.finish()
     }
 }
 
-const PAGE: u32 = 4096;
+/// The machine's page size: 4, 16 or 64 KiB. Linux counts the size of requests in pages.
+fn page_bytes() -> u32 {
+    rustix::param::page_size() as u32
+}
+
+/// Rounds down to whole pages, but to at least one.
+fn whole_pages(bytes: u32, page: u32) -> u32 {
+    (bytes / page).max(1) * page
+}
 
 #[cfg(test)]
 mod tests {
@@ -144,12 +172,34 @@ mod tests {
 
     #[test]
     fn the_answer_has_the_size_and_fields_of_the_header() {
-        let agreed = Agreed::on(&Settings::default(), &offer(ALL), true);
+        let agreed = Agreed::with_page_size(&Settings::default(), &offer(ALL), true, 4096);
         let mut buffer = [0; 128];
         assert_eq!(agreed.encode(&mut buffer), Some(64));
         assert_eq!(&buffer[20..24], &(1_u32 << 20).to_ne_bytes(), "max_write");
         assert_eq!(&buffer[28..30], &256_u16.to_ne_bytes(), "max_pages");
         assert_eq!(&buffer[32..36], &(1_u32 << 9).to_ne_bytes(), "flags2");
-        assert_eq!(Agreed::on(&Settings::default(), &offer(0), false).max_transfer, 131_072);
+        assert_eq!(Agreed::with_page_size(&Settings::default(), &offer(0), false, 4096).max_transfer, 131_072);
+    }
+
+    #[test]
+    fn buffers_hold_the_largest_request_at_every_page_size() {
+        for page in [4 << 10, 16 << 10, 64 << 10] {
+            let agreed = Agreed::with_page_size(&Settings::default(), &offer(ALL), true, page);
+            let mut reply = [0; 64];
+            agreed.encode(&mut reply).unwrap();
+            let max_pages = u32::from(u16::from_ne_bytes([reply[28], reply[29]]));
+            assert_eq!((max_pages * page, agreed.payload()), (1 << 20, 1 << 20), "pages of {page}");
+            let without_max_pages = Agreed::with_page_size(&Settings::default(), &offer(0), false, page);
+            assert_eq!(without_max_pages.payload(), (32 * page as usize).max(1 << 20), "pages of {page}");
+        }
+    }
+
+    #[test]
+    fn max_read_is_whole_pages_within_the_buffer() {
+        let (settings, page) = (Settings::default(), page_bytes());
+        assert_eq!(settings.max_read(None), 1 << 20);
+        assert_eq!(settings.max_read(Some(u32::MAX)), 1 << 20);
+        assert_eq!(settings.max_read(Some(2 * page + 1)), 2 * page);
+        assert_eq!(settings.max_read(Some(page / 4)), page);
     }
 }

@@ -16,6 +16,7 @@ mod attr;
 mod crew;
 mod device;
 mod dispatch;
+mod file_attr;
 #[cfg(test)]
 mod fuzz_tests;
 mod handler;
@@ -33,6 +34,7 @@ mod write;
 
 pub use answer::{Answer, Opened};
 pub use attr::{Attr, Entry, FsStat, Time};
+pub use file_attr::{FileAttr, FileAttrFormat};
 pub use handler::{Errno, Handler};
 pub use init::Settings;
 pub use listing::{Listing, ListingEntry};

@@ -2,6 +2,7 @@
 
 use crate::abi::{self, fattr, opcode};
 use crate::attr::Time;
+use crate::file_attr::{FileAttr, FileAttrFormat, parse_ioctl};
 use crate::read::Reader;
 use crate::request::{Groups, ParseError, Request};
 use crate::write::Writer;
@@ -238,6 +239,10 @@ pub enum Operation<'a> {
     Destroy,
     /// Something that nobody here speaks.
     Unknown,
+    /// The ioctl behind lsattr(1); answered with [`FileAttr::reply`].
+    GetFileAttr(FileAttrFormat),
+    /// The ioctl behind chattr(1); answered with [`FileAttr::accepted`].
+    SetFileAttr(FileAttr),
 }
 
 /// A request for bulk data.
@@ -380,10 +385,7 @@ impl<'a> Operation<'a> {
             opcode::GETLK => Operation::Getlk(lock(&mut op)?),
             opcode::SETLK => Operation::Setlk { request: lock(&mut op)?, wait: false },
             opcode::SETLKW => Operation::Setlk { request: lock(&mut op)?, wait: true },
-            opcode::IOCTL => {
-                op.skip(12)?;
-                Operation::Ioctl { command: op.u32()? }
-            }
+            opcode::IOCTL => parse_ioctl(op, request.payload)?,
             opcode::DESTROY => Operation::Destroy,
             _ => Operation::Unknown,
         };

@@ -1,9 +1,11 @@
 //! Programs that people run on a file system, each of which checks its own result.
 
 mod cargo;
+mod chattr;
 mod copies;
 mod git;
 mod postgres;
+mod readdir32;
 mod scripts;
 mod sqlite;
 mod watch;
@@ -21,6 +23,11 @@ pub fn cases() -> Vec<Case> {
         Case::new("tar", |lab| copies::run(lab, copies::TAR)),
         Case::new("cp", |lab| copies::run(lab, copies::CP)),
         Case::new("mmap", scripts::mmap),
+        Case::new("mapped-copy", scripts::mapped_copy),
+        Case::new("chattr", chattr::plain),
+        Case::new("chattr-zone", chattr::zone),
+        Case::new("chattr-share", chattr::shared),
+        Case::new("readdir32", readdir32::run),
         Case::new("locks", scripts::locks),
         Case::new("setuid", scripts::setuid),
         Case::new("inotify", watch::run),

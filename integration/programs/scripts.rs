@@ -14,6 +14,13 @@ pub fn mmap(lab: &Lab) -> Check {
     place.finish()
 }
 
+/// `cp` and `tar --sparse` copy dirty mapped pages of a sparse file, and keep its holes.
+pub fn mapped_copy(lab: &Lab) -> Check {
+    let place = lab.place("mapped-copy")?;
+    Tool::python(include_str!("mapped_copy.py")).arg(place.root()).arg(place.outside()).ok()?;
+    place.finish()
+}
+
 /// flock, fcntl and OFD locks, between processes and within one.
 pub fn locks(lab: &Lab) -> Check {
     let place = lab.place("locks")?;

@@ -1,9 +1,10 @@
 //! An [`Adapter`] as a session serves it: requests unpacked, replies packed, errors turned into
 //! their numbers.
 
+mod chattr;
+mod listing;
 mod shared;
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_fuse_transport::abi::{O_APPEND, fopen, init};
 use nexus_fuse_transport::{
-    Answer, Attr, Bulk, CopyRange, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, LockRequest,
-    Notifier, Opened, Operation, Settings,
+    Answer, Attr, Bulk, CopyRange, Entry, Errno, Forget, FsStat, Handler, Header, LockRequest, Notifier, Opened,
+    Operation, Settings,
 };
 use nexus_kernel::fs::{Caller, LockTicket};
 use nexus_kernel::interrupt::Requests;
@@ -26,10 +27,12 @@ use super::lost_names::LostNames;
 use super::lost_paths::LostPaths;
 use super::notices::{Notices, Since};
 use super::ops::Adapter;
+use super::readdir32::{Cookies, swap_ino};
 use super::references::References;
-use super::translate::{XattrAnswer, may_write, xattr_answer};
+use super::translate::{self, XattrAnswer, may_write, xattr_answer};
 use super::view::{BLOCK_BYTES, Coherence, FILE_TTL, LONG_TTL, NAME_TTL};
 use super::waits::LockWaits;
+use super::writeback::{Writeback, seek_past_dirty_pages};
 
 /// The bits of `st_mode` that tell the kind.
 const S_IFMT: u32 = 0o170_000;
@@ -51,6 +54,9 @@ pub struct Served {
     is_accompanied: AtomicBool,
     requests: Requests,
     waits: LockWaits,
+    writeback: Writeback,
+    /// Present with `readdir32`.
+    cookies32: Option<Cookies>,
 }
 
 impl Served {
@@ -69,6 +75,8 @@ impl Served {
             is_accompanied: AtomicBool::new(false),
             requests: Requests::default(),
             waits: LockWaits::default(),
+            writeback: Writeback::default(),
+            cookies32: adapter.options().readdir32.then(Cookies::default),
             adapter,
         }
     }
@@ -76,6 +84,7 @@ impl Served {
     /// Tells the kernel of what other nodes change by this.
     pub fn tell_by(&self, notifier: Notifier) {
         self.callers.by(notifier.clone());
+        self.writeback.connect(notifier.clone());
         self.notices.by(notifier);
     }
 
@@ -111,7 +120,7 @@ impl Served {
     fn entry(&self, attr: Attr, since: Option<Since>) -> Entry {
         self.references.add(attr.ino);
         // Only now: whoever hears of a change afterwards finds the reference, and tells the kernel.
-        Entry { node: attr.ino, attr, ttl: self.ttl(&attr, since, true) }
+        Entry { node: attr.ino, attr: self.shown(attr), ttl: self.ttl(&attr, since, true) }
     }
 
     /// What has been heard of others' changes.
@@ -155,13 +164,20 @@ impl Served {
     }
 
     fn copy(&self, header: &Header, copy: &CopyRange) -> Result<Answer> {
-        // An answer of 32 bits is cut at a whole page.
-        const MOST: u64 = 0xffff_f000;
+        // An answer of 32 bits is cut at a whole page, of up to 64 KiB.
+        const MOST: u64 = 0xffff_0000;
         let len = if copy.wide { copy.len } else { copy.len.min(MOST) };
         let (from, to) = ((header.node, copy.offset_in), (copy.node_out, copy.handle_out, copy.offset_out));
         let clone = || self.adapter.copy_file_range(header, from, to, len, copy.flags);
         let copied = self.taking(copy.node_out, header.uid != 0, clone)?;
         Ok(if copy.wide { Answer::Copied(copied) } else { Answer::Written(copied as u32) })
+    }
+
+    fn lseek(&self, node: u64, offset: u64, whence: u32) -> Result<u64> {
+        let (fs, file) = self.adapter.resolve(node);
+        let (asked, size) = ((offset, translate::seek(whence)?), fs.getattr(file)?.size());
+        let write_back = |range| self.writeback.force(node, range);
+        seek_past_dirty_pages(asked, size, |from, what| fs.seek(file, from, what), write_back)
     }
 
     fn statfs(&self, node: u64) -> Result<Answer> {
@@ -183,7 +199,7 @@ impl Served {
         let caller = |umask| Caller { uid: header.uid, gid: header.gid, umask };
         let since = self.now();
         let made = |attr| Answer::Entry(self.entry(attr, since));
-        let known = |attr| (attr, self.ttl(&attr, since, true));
+        let known = |attr| (self.shown(attr), self.ttl(&attr, since, true));
         let done = |()| Answer::Done;
         match operation {
             Operation::Lookup { name } => self.lookup(header, name, since),
@@ -239,7 +255,12 @@ impl Served {
             }
             Operation::Write { handle, offset, data, kill_privileges, .. } => {
                 let write = || adapter.write(header, node, handle, offset, data, kill_privileges);
-                self.taking(node, kill_privileges, write).map(Answer::Written)
+                let written = self.taking(node, kill_privileges, write);
+                if written == Err(Error::NotPermitted) {
+                    // Pages that were changed through a mapping must not stay in the cache for others to read.
+                    self.writeback.start(node, offset..offset + data.len() as u64);
+                }
+                written.map(Answer::Written)
             }
             Operation::Release { handle, .. } => self.release(node, handle).map(done),
             Operation::Fsync { handle, data_only } => adapter.fsync(node, handle, data_only).map(done),
@@ -261,12 +282,14 @@ impl Served {
             Operation::Fallocate(ask) => {
                 self.taking(node, header.uid != 0, || adapter.fallocate(header, node, &ask)).map(done)
             }
-            Operation::Lseek { offset, whence, .. } => adapter.lseek(node, offset, whence).map(Answer::Offset),
+            Operation::Lseek { offset, whence, .. } => self.lseek(node, offset, whence).map(Answer::Offset),
             Operation::CopyFileRange(copy) => self.copy(header, &copy),
             Operation::Opendir { .. } => Ok(self.opendir()),
             // The kernel says so for block devices alone; see `ended`.
             Operation::Releasedir { .. } | Operation::Destroy => Ok(Answer::Done),
             Operation::Access { mask } if adapter.is_for_root_only() => adapter.access(node, mask).map(done),
+            Operation::GetFileAttr(format) => self.get_file_attr(node, format),
+            Operation::SetFileAttr(attr) => self.set_file_attr(header, attr),
             Operation::Ioctl { .. } => Ok(Answer::Error(Errno::ENOTTY)),
             Operation::Flush { handle, owner } if self.is_shared() => {
                 adapter.flush(node, handle, owner, self.files.writes(handle)).map(done)
@@ -353,28 +376,14 @@ impl Served {
         }
     }
 
-    fn list(&self, node: u64, cookie: u64, with_attr: bool, out: &mut [u8]) -> Result<usize> {
-        let mut listing = Listing::new(out);
-        let since = self.now();
-        self.adapter.list(node, cookie, with_attr, &mut |entry, id, attr| {
-            let mode = entry.kind.mode_bits();
-            let line = ListingEntry { name: &entry.name, ino: id, next: entry.cookie, mode };
-            let added = match attr {
-                _ if !with_attr => listing.add(&line),
-                Some(attr) => {
-                    // Of what it is listed the kernel does not know whether it was told of a change meanwhile.
-                    let ttl = if self.is_shared() { self.ttl(&attr, since, false).min(NAME_TTL) } else { LONG_TTL };
-                    let added = listing.add_plus(&line, &Entry { node: attr.ino, attr, ttl });
-                    if added {
-                        self.references.add(attr.ino);
-                    }
-                    added
-                }
-                None => listing.add_plus(&line, &Entry::unknown(id, mode)),
-            };
-            if added { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        Ok(listing.len())
+    /// The inode number that programs see for a node.
+    fn shown_ino(&self, node: u64) -> u64 {
+        if self.cookies32.is_some() { swap_ino(node) } else { node }
+    }
+
+    /// Attributes as programs see them. Elsewhere in the adapter, `ino` is the node id.
+    fn shown(&self, attr: Attr) -> Attr {
+        Attr { ino: self.shown_ino(attr.ino), ..attr }
     }
 }
 

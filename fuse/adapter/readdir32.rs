@@ -1,0 +1,129 @@
+//! Directory cookies and inode numbers that fit 32-bit programs without large file support (`-o readdir32`).
+//!
+//! An entry's position has 63 bits, and its cookie only 31. The top 30 bits of a position are its *bucket*. The last
+//! entry of a bucket gets a cookie that means "after this bucket". The few other entries get an index into a table
+//! of full positions, so that a listing can resume exactly, wherever it stopped.
+
+use std::collections::HashMap;
+
+use nexus_kernel::{Error, Ino, NodeId, Result, ZoneIndex};
+use parking_lot::Mutex;
+
+const BUCKET_SHIFT: u32 = 33;
+/// Cookies below this mean the start and the dot entries, as positions do.
+const FIRST_BUCKET: u64 = 3;
+const FIRST_INDEX: u64 = FIRST_BUCKET + (1 << 30);
+const INDEXES: u64 = (1 << 31) - FIRST_INDEX;
+/// Most positions in one generation of the table. A directory of ten million entries needs about 47,000.
+const GENERATION: usize = 1 << 16;
+
+/// Translates between positions and cookies for one mount.
+#[derive(Default)]
+pub struct Cookies(Mutex<Table>);
+
+/// The current generation and the one before it. Older indexes have expired.
+#[derive(Default)]
+struct Table {
+    indexes: HashMap<u64, u64>,
+    current: HashMap<u64, u64>,
+    previous: HashMap<u64, u64>,
+    next: u64,
+}
+
+impl Cookies {
+    /// The cookie of the entry at `position`, which is followed by the entry at `next`.
+    pub fn cookie(&self, position: u64, next: Option<u64>) -> u64 {
+        let bucket = position >> BUCKET_SHIFT;
+        if position < FIRST_BUCKET {
+            return position;
+        }
+        if next.is_none_or(|next| next >> BUCKET_SHIFT != bucket) {
+            return FIRST_BUCKET + bucket;
+        }
+        let table = &mut *self.0.lock();
+        if table.current.len() >= GENERATION {
+            table.previous = std::mem::take(&mut table.current);
+            table.indexes.clear();
+        }
+        let index = *table.indexes.entry(position).or_insert_with(|| {
+            table.next = (table.next + 1) % INDEXES;
+            table.next
+        });
+        table.current.insert(index, position);
+        FIRST_INDEX + index
+    }
+
+    /// The position after which a listing resumes. A cookie that has expired is an error, never a wrong listing.
+    pub fn position(&self, cookie: u64) -> Result<u64> {
+        match cookie {
+            ..FIRST_BUCKET => Ok(cookie),
+            FIRST_BUCKET..FIRST_INDEX => Ok(((cookie - FIRST_BUCKET + 1) << BUCKET_SHIFT) - 1),
+            _ => {
+                let (table, index) = (self.0.lock(), cookie - FIRST_INDEX);
+                table.current.get(&index).or(table.previous.get(&index)).copied().ok_or(Error::Invalid)
+            }
+        }
+    }
+}
+
+/// Converts a node id to the inode number that is shown, or back: the function is its own inverse.
+///
+/// Node ids in zones have the zone's index above bit 48. The first 2^24 inodes of the first 127 zones swap places
+/// with numbers from 2^31 up, which the volume itself reaches last. All other numbers stay as they are.
+pub fn swap_ino(number: u64) -> u64 {
+    const NARROW: u64 = 1 << 31;
+    const INO_BITS: u32 = 24;
+    let (node, zones) = (NodeId(number), 1..NARROW >> INO_BITS);
+    let zone = u64::from(node.zone().0);
+    if zones.contains(&zone) && node.ino().0 >> INO_BITS == 0 {
+        return NARROW | zone << INO_BITS | node.ino().0;
+    }
+    match number.checked_sub(NARROW).map(|rest| rest >> INO_BITS).filter(|zone| zones.contains(zone)) {
+        Some(zone) => NodeId::new(ZoneIndex(zone as u16), Ino(number % (1 << INO_BITS))).0,
+        None => number,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_resumes_exactly_after_every_entry() {
+        let cookies = Cookies::default();
+        let bucket = |number: u64| number << BUCKET_SHIFT;
+        let last = i64::MAX as u64;
+        let positions =
+            [1, 2, 256, 257, bucket(1), bucket(7), bucket(7) + 256, bucket(8) - 1, bucket(8), last - 1, last];
+        for (at, position) in positions.into_iter().enumerate() {
+            let cookie = cookies.cookie(position, positions.get(at + 1).copied());
+            assert!(cookie > 0 && i32::try_from(cookie).is_ok(), "{cookie}");
+            let after = cookies.position(cookie).unwrap();
+            let rest: Vec<u64> = positions.into_iter().filter(|position| *position > after).collect();
+            assert_eq!(rest, positions[at + 1..]);
+        }
+    }
+
+    #[test]
+    fn the_table_is_bounded_and_an_expired_cookie_is_an_error() {
+        let cookies = Cookies::default();
+        let cookie = |position| cookies.cookie(position, Some(position + 1));
+        let first = cookie(256);
+        assert_eq!(cookie(256), first);
+        (0..GENERATION as u64).for_each(|step| _ = cookie(512 + step));
+        assert_eq!(cookies.position(first), Ok(256));
+        (0..GENERATION as u64).for_each(|step| _ = cookie((1 << 20) + step));
+        assert_eq!(cookies.position(first), Err(Error::Invalid));
+    }
+
+    #[test]
+    fn inode_numbers_of_zones_fit_and_convert_back() {
+        let node = |zone, ino| NodeId::new(ZoneIndex(zone), Ino(ino)).0;
+        for number in [node(0, 1), node(0, (1 << 31) - 1), node(1, 1), node(127, (1 << 24) - 1)] {
+            assert!(u32::try_from(swap_ino(number)).is_ok(), "{number:x}");
+        }
+        for number in [node(0, 5), node(0, 1 << 31), node(0, 0x8100_0005), node(1, 5), node(1, 1 << 24), node(128, 5)] {
+            assert_eq!(swap_ino(swap_ino(number)), number);
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Makes Linux write back pages that programs have changed through shared mappings.
+//!
+//! The daemon gets no request when a mapped page becomes dirty, and Linux does not write such pages back before
+//! LSEEK. Without this, `cp` and `tar --sparse` would skip them as holes.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
+
+use nexus_fuse_transport::Notifier;
+use nexus_kernel::fs::Seek;
+use nexus_kernel::{Error, Result};
+
+/// How long a request waits for write-back before it gives up.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Most write-backs in flight for one mount. Each takes a thread.
+const MAX_IN_FLIGHT: usize = 64;
+
+/// Forces write-back on one mount.
+#[derive(Default)]
+pub struct Writeback {
+    notifier: OnceLock<Notifier>,
+    in_flight: Arc<AtomicUsize>,
+}
+
+impl Writeback {
+    /// Sets the connection to Linux. Until then nothing is cached there.
+    pub fn connect(&self, notifier: Notifier) {
+        let _ = self.notifier.set(notifier);
+    }
+
+    /// Writes back the dirty pages of a range and drops its cached pages. Returns whether that has finished.
+    pub fn force(&self, node: u64, range: Range<u64>) -> bool {
+        self.start(node, range).recv_timeout(TIMEOUT) == Ok(true)
+    }
+
+    /// Starts [`Writeback::force`] on its own thread. The notification blocks until the WRITE requests that it causes
+    /// are answered, so a request's thread must be free to stop waiting for it.
+    pub fn start(&self, node: u64, range: Range<u64>) -> mpsc::Receiver<bool> {
+        let (done, finished) = mpsc::channel();
+        let Some(notifier) = self.notifier.get().filter(|_| !range.is_empty()).cloned() else {
+            let _ = done.send(true);
+            return finished;
+        };
+        let in_flight = self.in_flight.clone();
+        let notify = move || {
+            let sent = notifier.inode_changed(node, range.start as i64, (range.end - range.start) as i64);
+            in_flight.fetch_sub(1, Ordering::Relaxed);
+            let _ = done.send(sent.is_ok());
+        };
+        let has_slot = self.in_flight.fetch_add(1, Ordering::Relaxed) < MAX_IN_FLIGHT;
+        if !has_slot || std::thread::Builder::new().name("fuse-writeback".into()).spawn(notify).is_err() {
+            self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        }
+        finished
+    }
+}
+
+/// Answers SEEK_DATA or SEEK_HOLE in a file of `size` bytes without calling a dirty page a hole.
+///
+/// `seek` answers from what the daemon has. Only ranges that it calls holes are passed to `write_back`, so cached
+/// data stays cached. If write-back fails, the rest of the file is reported as data, which is always correct.
+pub fn seek_past_dirty_pages(
+    (offset, what): (u64, Seek),
+    size: u64,
+    seek: impl Fn(u64, Seek) -> Result<u64>,
+    write_back: impl Fn(Range<u64>) -> bool,
+) -> Result<u64> {
+    let end_of_hole = |start| match seek(start, Seek::Data) {
+        Err(Error::NoSuchOffset) => Ok(size),
+        found => found,
+    };
+    if offset >= size {
+        return Err(Error::NoSuchOffset);
+    }
+    if what == Seek::Data {
+        let end = end_of_hole(offset)?;
+        return if end > offset && write_back(offset..end) { seek(offset, Seek::Data) } else { Ok(offset) };
+    }
+    let (mut hole, mut clean_until) = (seek(offset, Seek::Hole)?, offset);
+    while (clean_until..size).contains(&hole) {
+        clean_until = end_of_hole(hole)?.max(hole + 1);
+        if !write_back(hole..clean_until) {
+            return Ok(size);
+        }
+        hole = seek(hole, Seek::Hole)?;
+    }
+    Ok(hole)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    /// Seeks in a file with one byte for each block: `D` is data, `.` a hole, `m` a dirty mapped page in a hole.
+    /// Returns the answer, and the blocks that were written back or dropped.
+    fn seek_in(blocks: &str, offset: u64, what: Seek, succeeds: bool) -> (Result<u64>, Vec<u64>) {
+        let (file, touched) = (RefCell::new(blocks.as_bytes().to_vec()), RefCell::new(Vec::new()));
+        let size = blocks.len() as u64;
+        let seek = |from: u64, what| {
+            let found = (from..size).find(|at| (file.borrow()[*at as usize] == b'D') == (what == Seek::Data));
+            found.or((what == Seek::Hole).then_some(size)).ok_or(Error::NoSuchOffset)
+        };
+        let write_back = |range: Range<u64>| {
+            for at in range.filter(|_| succeeds) {
+                touched.borrow_mut().push(at);
+                let block = &mut file.borrow_mut()[at as usize];
+                *block = if *block == b'm' { b'D' } else { *block };
+            }
+            succeeds
+        };
+        (seek_past_dirty_pages((offset, what), size, seek, write_back), touched.take())
+    }
+
+    #[test]
+    fn dirty_pages_count_as_data_and_cached_data_is_left_alone() {
+        assert_eq!(seek_in("..m.D", 0, Seek::Data, true), (Ok(2), vec![0, 1, 2, 3]));
+        assert_eq!(seek_in("D..m", 1, Seek::Data, true), (Ok(3), vec![1, 2, 3]));
+        assert_eq!(seek_in("D..", 1, Seek::Data, true).0, Err(Error::NoSuchOffset));
+        assert_eq!(seek_in("DmDm.D.", 0, Seek::Hole, true), (Ok(4), vec![1, 3, 4]));
+        assert_eq!(seek_in("Dmm", 0, Seek::Hole, true).0, Ok(3));
+        assert_eq!(seek_in("DDD", 0, Seek::Hole, true), (Ok(3), vec![]));
+        assert_eq!(seek_in("DDD", 1, Seek::Data, true), (Ok(1), vec![]));
+    }
+
+    #[test]
+    fn without_write_back_everything_counts_as_data() {
+        assert_eq!(seek_in("..m.D", 1, Seek::Data, false).0, Ok(1));
+        assert_eq!(seek_in("D.m.D", 0, Seek::Hole, false).0, Ok(5));
+    }
+}
