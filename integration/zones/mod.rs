@@ -117,6 +117,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("what a disk loses with its power comes from the others", missing::lost_with_power),
         Case::new("who lost its disk is another, and who copied one is nobody", impostors::wiped_and_copied),
         Case::new("members are upgraded one after the other under load", upgrade::rolling),
+        Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),
         Case::new("a share that is cut short", closed::cut_short),
         Case::new("a directory of a zone becomes a zone within it", nested::within),
         Case::new("a share within a zone that is cut short", nested::cut_short),

@@ -9,7 +9,7 @@ use rustix::fs::FlockOperation;
 use super::{Node, Nodes, PATIENCE, expect, make_files};
 use crate::failure::{Check, ensure, fail};
 use crate::lab::Lab;
-use crate::tool::wait_until;
+use crate::tool::{Tool, wait_until};
 
 /// What holds a daemon at the version before locks.
 const HELD: (&str, &str) = ("NEXUS_COMMAND_VERSION", "5");
@@ -87,5 +87,27 @@ pub(super) fn rolling(lab: &Lab) -> Check {
     ensure!(joined.code != 0 && joined.err.contains("must be upgraded"), "not refused: {joined:?}");
     drop(old);
     nodes.agree()?;
+    nodes.finish()
+}
+
+/// A build of the first release joins a zone that a newer one made, until the zone uses `chattr`.
+pub(super) fn released_build_joins(lab: &Lab) -> Check {
+    let released = |name| Node::with_variable(lab, name, (HELD.0, "10"));
+    let chattr = |node: &Node| Tool::new("chattr").arg("+a").arg(&node.zone).run();
+    let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, released("bob")?], &[])?;
+    let refused = chattr(nodes.at(0)?)?;
+    ensure!(refused.err.contains("not supported"), "chattr with a member that does not know it: {refused:?}");
+    let bob = nodes.at_mut(1)?;
+    bob.stop()?;
+    bob.mount.forget_variable(HELD.0);
+    bob.mount.start()?;
+    wait_until("all know the newest version", PATIENCE, || says(nodes.at(0)?, NEWEST))?;
+    chattr(nodes.at(0)?)?.check()?;
+    let carol = released("carol")?;
+    fs::create_dir_all(&carol.zone)?;
+    let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
+    let joined = carol.mount.program().arg("join").arg(invite.trim()).arg(&carol.zone).run()?;
+    ensure!(joined.code != 0 && joined.err.contains("must be upgraded"), "not refused: {joined:?}");
+    drop(carol);
     nodes.finish()
 }
