@@ -101,7 +101,7 @@ fn without_allow_other_nested_mounts_are_refused_before_anything_changes() {
         nexus-fuse mount m --listen 127.0.0.1:0
         trap 'fusermount3 -uz m' EXIT
         mkdir m/p m/empty; echo content > m/p/file
-        nexus-fuse zone create z
+        nexus-fuse zone create z --mount m
         for words in "share m/p" "join m/empty" "zone mount z m/new" "attach s3://bucket/x m/empty --endpoint http://127.0.0.1:1"; do
             nexus-fuse $words 2>&1 | grep -- "-o allow_other.*user_allow_other"
         done
