@@ -158,8 +158,12 @@ pub struct MetricsArgs {
 /// Arguments of `scrub`.
 #[derive(Args, Debug, Clone)]
 pub struct ScrubArgs {
-    /// A mount point, a data folder or a volume's name [default: the default volume]
+    /// A mount point, a data folder or a volume's name [default: the default
+    /// volume, else the mount around the current directory, else the only mount]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
 }
 
 /// Arguments of `gc`.
@@ -168,8 +172,12 @@ pub struct GcArgs {
     /// Only tell what would be freed
     #[arg(short = 'n', long)]
     pub dry_run: bool,
-    /// A mount point, a data folder or a volume's name [default: the default volume]
+    /// A mount point, a data folder or a volume's name [default: the default
+    /// volume, else the mount around the current directory, else the only mount]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
 }
 
 /// Arguments of `place`.
@@ -197,8 +205,12 @@ pub struct MigrateArgs {
 #[derive(Args, Debug, Clone)]
 pub struct FlushArgs {
     /// A file or directory of a mounted volume, or all of one: a mount point, a data folder or a
-    /// volume's name [default: the default volume]
+    /// volume's name [default: the default
+    /// volume, else the mount around the current directory, else the only mount]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
 }
 
 #[cfg(test)]

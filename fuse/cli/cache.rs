@@ -93,7 +93,13 @@ pub fn du(args: &DuArgs) -> Result<String, String> {
     for path in &args.paths {
         let Sums { bytes, cached, only_here, .. } = sums(path)?;
         let text = |bytes| ByteSize(bytes).to_string();
-        lines.push(format!("{:>10} {:>10} {:>10} {}", text(bytes), text(cached), text(only_here), path.display()));
+        lines.push(format!(
+            "{:>10} {:>10} {:>10} {}",
+            text(bytes),
+            text(cached),
+            text(only_here),
+            nexus_kernel::text::printable(path)
+        ));
     }
     Ok(lines.join("\n"))
 }

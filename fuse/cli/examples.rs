@@ -19,6 +19,8 @@ Mount options:
   default_permissions        always on, except with root_only: the kernel checks mode bits and ACLs
   uid=N, gid=N               show all files as owned by this user, this group
   subdir=PATH                mount this directory of the volume instead of its root
+  nocreate                   fail if the volume does not exist; implied by ro and subdir
+  nosymfollow, context=, fscontext=, defcontext=, rootcontext=    as in mount(8)
   nonempty                   mount over a directory that is not empty
   data=DIR, memory=SIZE, cache_size=SIZE    like --data, --memory and --cache
   max_read=SIZE              largest read request, at most 1M
@@ -47,7 +49,7 @@ Credentials of a store come from where the cloud's own tools look for them: AWS_
 AWS_SECRET_ACCESS_KEY or ~/.aws/credentials, GOOGLE_APPLICATION_CREDENTIALS, AZURE_STORAGE_*.
 
 In /etc/fstab, with the helper that scripts/install installs:
-  photos  /mnt/photos  fuse.nexus  defaults,allow_other  0  0";
+  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus  0  0";
 
 pub const UMOUNT_HELP: &str = "\
 Examples:

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use nexus::config::Surroundings;
 use nexus::folder::{DataFolder, Found, Layout};
+use nexus_kernel::text::printable;
 
 use crate::control::{Client, ControlError, Reply, Request};
 use crate::mount::table::{self, Entry};
@@ -32,7 +33,7 @@ impl Volume {
     /// What to call it in a message.
     pub fn name(&self) -> String {
         let path = self.mount.as_ref().map(|mount| &mount.target).or(self.data.as_ref());
-        path.map_or_else(String::new, |path| path.display().to_string())
+        path.map_or_else(String::new, |path| printable(path).to_string())
     }
 }
 
@@ -41,8 +42,16 @@ pub fn unexpected(reply: &Reply) -> String {
     format!("the daemon answered something else: {reply:?}")
 }
 
-/// Every mount of Nexus that this process sees.
+/// Every mount of Nexus that this process sees. A bind mount is not counted while an older mount of its volume exists.
 pub fn mounted() -> Result<Vec<Volume>, String> {
+    let mut devices = std::collections::HashSet::new();
+    let mut volumes = with_bind_mounts()?;
+    volumes.retain(|volume| devices.insert(volume.mount.as_ref().map(|mount| mount.device)));
+    Ok(volumes)
+}
+
+/// Every entry of Nexus in the mount table, the oldest first.
+pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
     let surroundings = Surroundings::of_process();
     let entries = table::nexus_mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     Ok(entries.into_iter().map(|entry| Volume { data: data_of(&surroundings, &entry), mount: Some(entry) }).collect())
@@ -62,7 +71,10 @@ fn data_of(surroundings: &Surroundings, entry: &Entry) -> Option<PathBuf> {
 /// The newest mount of Nexus at `target`.
 pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
     let target = resolve(target);
-    Ok(mounted()?.into_iter().rev().find(|volume| volume.mount.as_ref().is_some_and(|mount| mount.target == target)))
+    Ok(with_bind_mounts()?
+        .into_iter()
+        .rev()
+        .find(|volume| volume.mount.as_ref().is_some_and(|mount| mount.target == target)))
 }
 
 /// The mount that `path`, which must be there, lies in.
@@ -106,13 +118,54 @@ fn in_other(path: &Path, entry: &Entry) -> String {
     }
 }
 
-/// The volume that `name` means: a mount point, else a volume by name or data folder; the
-/// one that `mount` would take, with this configuration file, if there is no name.
+/// The mount that contains the current directory, also from within a zone or an attached bucket; else the only mount.
+pub fn nearest() -> Result<Volume, String> {
+    let here = std::env::current_dir().unwrap_or_default();
+    let depth = |volume: &Volume| {
+        volume
+            .mount
+            .as_ref()
+            .filter(|mount| here.starts_with(&mount.target))
+            .map(|mount| mount.target.components().count())
+    };
+    let around = with_bind_mounts()?.into_iter().filter(|volume| depth(volume).is_some()).max_by_key(depth);
+    match (around, mounted()?.as_slice()) {
+        (Some(volume), _) => Ok(announced(volume)),
+        (None, [only]) => Ok(announced(only.clone())),
+        (None, []) => Err("no volume is mounted".to_owned()),
+        (None, _) => Err("several volumes are mounted: say which with --mount".to_owned()),
+    }
+}
+
+/// Says once, on standard error, which volume was chosen for a command that named none.
+fn announced(volume: Volume) -> Volume {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| eprintln!("nexus-fuse: using the volume at {}", volume.name()));
+    volume
+}
+
+/// The default volume if it exists and `is_usable`, as in earlier releases; else [`nearest`].
+fn unnamed(file: Option<&Path>, is_usable: fn(&Path) -> bool) -> Result<Volume, String> {
+    let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
+    let default = existing(config.data.clone());
+    if file.is_some() || default.is_ok() && is_usable(&config.data) || mounted()?.is_empty() {
+        return default.map(announced);
+    }
+    nearest()
+}
+
+/// The volume for `fsck`, which also works on a default volume that is not mounted. See [`by_name`].
+pub fn to_check(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
+    if name.is_some() { by_name(name, file) } else { unnamed(file, |_| true) }
+}
+
+/// The volume that `name` means: a mount point, else a volume by name or data folder. Without a name it is
+/// the one that `mount` would take with this configuration file, if that is mounted; else [`nearest`].
 pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
     let Some(name) = name else {
-        let config = nexus::Config::load(file, nexus::Settings::default()).map_err(|error| error.to_string())?;
-        return existing(config.data);
+        return unnamed(file, |data| matches!(DataFolder::holder(data), Ok(Some(_))));
     };
+    let name = &nexus::input::path(name)?;
     if let Some(volume) = by_mount_point(name)? {
         return Ok(volume);
     }

@@ -25,7 +25,7 @@ const SIGNALED: i32 = 128;
 pub fn run(target: Option<&Path>) -> Result<String, String> {
     if let Some((volume, path)) = target.and_then(inside) {
         flush_below(&volume, &path)?;
-        return Ok(format!("nothing of {} is left to be sent", path.display()));
+        return Ok(format!("nothing of {} is left to be sent", nexus_kernel::text::printable(&path)));
     }
     let volume = find::by_name(target, None)?;
     flush_all(&volume)?;

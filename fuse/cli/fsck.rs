@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use nexus::Config;
+use nexus_kernel::text::printable;
 
 use super::find;
 use super::fsck_args::FsckArgs;
@@ -18,7 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 /// Looks for damage, prints what it finds, and answers the exit status: 0 none, 1 some.
 pub fn run(args: &FsckArgs) -> Result<ExitCode, String> {
     logger::init(log::LevelFilter::Error);
-    let volume = find::by_name(args.target.as_deref(), args.config.as_deref())?;
+    let volume = find::to_check(args.target.as_deref().or(args.mount.as_deref()), args.config.as_deref())?;
     if args.repair {
         return repair(&volume, args);
     }
@@ -38,7 +39,7 @@ pub fn run(args: &FsckArgs) -> Result<ExitCode, String> {
 /// Prints findings; answers whether none is damage.
 fn tell(name: impl Display, findings: &[String], checked: &str) -> bool {
     for finding in findings {
-        println!("{finding}");
+        println!("{}", printable(finding));
     }
     let damage = findings.iter().filter(|finding| !finding.starts_with("note: ")).count();
     if damage == 0 {
@@ -85,7 +86,7 @@ fn repair(volume: &find::Volume, args: &FsckArgs) -> Result<ExitCode, String> {
 fn beyond_repair(error: nexus::Error) -> String {
     match error {
         nexus::Error::Damaged { path, problem } => {
-            format!("{}: {problem}\nNothing was changed: this is damage that --repair can't put right", path.display())
+            format!("{}: {problem}. Nothing was changed: this is damage that --repair can't put right", path.display())
         }
         other => other.to_string(),
     }
@@ -93,9 +94,10 @@ fn beyond_repair(error: nexus::Error) -> String {
 
 fn list(report: &nexus::repair::RepairReport, are: &str) {
     for line in &report.repairs {
-        println!("repair: {line}");
+        println!("repair: {}", printable(line));
     }
     for file in &report.lossy {
+        let file = printable(file);
         println!("lost: bytes of {file} {are} gone, and reading them gives EIO: have it from a backup");
     }
 }

@@ -27,8 +27,12 @@ folder and the log. Exits with 1 if a file has lost bytes.";
 /// Arguments of `fsck`.
 #[derive(Args, Debug, Clone)]
 pub struct FsckArgs {
-    /// A data folder, a mount point or a volume's name [default: the default volume]
+    /// A data folder, a mount point or a volume's name [default: the default
+    /// volume, else the mount around the current directory, else the only mount]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
     /// Read all content, too, and compare it with its checksums
     #[arg(long)]
     pub deep: bool,

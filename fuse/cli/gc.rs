@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// Has the daemon give dead space back, or only count it; answers what to print.
 pub fn run(args: &GcArgs) -> Result<String, String> {
-    let volume = find::by_name(args.target.as_deref(), None)?;
+    let volume = find::by_name(args.target.as_deref().or(args.mount.as_deref()), None)?;
     let request = if args.dry_run { Request::Garbage } else { Request::Gc };
     match volume.ask(&request, PATIENCE) {
         Ok(Reply::Reclaimed { bytes }) => Ok(format!("{} given back", ByteSize(bytes))),

@@ -3,7 +3,10 @@
 //! `umount.fuse.nexus DIR [-flnrv] [-t TYPE] [-N NAMESPACE]`.
 
 use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// What mount(8) wants.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,6 +23,8 @@ pub struct MountCall {
     pub sloppy: bool,
     /// Tell what is done.
     pub verbose: bool,
+    /// The mount namespace to work in (`-N`): a process id, or a namespace file.
+    pub namespace: Option<PathBuf>,
 }
 
 /// What umount(8) wants.
@@ -31,6 +36,8 @@ pub struct UmountCall {
     pub lazy: bool,
     /// If it can't be unmounted, make it read-only.
     pub read_only: bool,
+    /// The mount namespace to work in (`-N`): a process id, or a namespace file.
+    pub namespace: Option<PathBuf>,
 }
 
 /// Words and flags of a helper's command line.
@@ -38,13 +45,14 @@ struct Parsed {
     words: Vec<OsString>,
     flags: Vec<char>,
     options: Vec<String>,
+    namespace: Option<PathBuf>,
 }
 
 impl MountCall {
     /// Reads the arguments after the program's name.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<MountCall, String> {
         const USAGE: &str = "usage: mount.fuse.nexus NAME DIR [-sfnv] [-o OPTIONS]";
-        let parsed = parse(args, "sfnvr", "otN").map_err(|problem| format!("{problem}\n{USAGE}"))?;
+        let parsed = parse(args, "sfnvr", "otN").map_err(|problem| format!("{problem}; {USAGE}"))?;
         let [name, target] = <[OsString; 2]>::try_from(parsed.words).map_err(|_| USAGE.to_owned())?;
         let flag = |letter| parsed.flags.contains(&letter);
         let mut options = parsed.options;
@@ -58,6 +66,7 @@ impl MountCall {
             fake: flag('f'),
             sloppy: flag('s'),
             verbose: flag('v'),
+            namespace: parsed.namespace,
         })
     }
 }
@@ -66,18 +75,33 @@ impl UmountCall {
     /// Reads the arguments after the program's name.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<UmountCall, String> {
         const USAGE: &str = "usage: umount.fuse.nexus DIR [-flnrv]";
-        let parsed = parse(args, "flnrv", "tN").map_err(|problem| format!("{problem}\n{USAGE}"))?;
+        let parsed = parse(args, "flnrv", "tN").map_err(|problem| format!("{problem}; {USAGE}"))?;
         let [target] = <[OsString; 1]>::try_from(parsed.words).map_err(|_| USAGE.to_owned())?;
         let flag = |letter| parsed.flags.contains(&letter);
-        Ok(UmountCall { target: target.into(), lazy: flag('l'), read_only: flag('r') })
+        Ok(UmountCall { target: target.into(), lazy: flag('l'), read_only: flag('r'), namespace: parsed.namespace })
     }
 }
 
+/// Moves this process, which must have one thread, into a mount namespace. All paths then mean what they mean there.
+pub fn enter_namespace(namespace: &Path) -> Result<(), String> {
+    let file = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
+        Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
+        None => namespace.to_owned(),
+    };
+    let failed = |error: std::io::Error| format!("cannot enter the mount namespace {}: {error}", file.display());
+    let directory = std::env::current_dir();
+    let handle = std::fs::File::open(&file).map_err(failed)?;
+    move_into_link_name_space(handle.as_fd(), Some(LinkNameSpaceType::Mount)).map_err(|errno| failed(errno.into()))?;
+    // setns(2) goes to the root directory, which is the fallback if this one does not exist there.
+    let _ = directory.and_then(std::env::set_current_dir);
+    Ok(())
+}
+
 /// Splits words from flags: `plain` ones stand alone, possibly in one word; those in
-/// `valued` take the rest of their word or the next one, of which only `-o`'s are kept.
+/// `valued` take the rest of their word or the next one, of which `-o`'s and `-N`'s are kept.
 fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Result<Parsed, String> {
     let mut args = args;
-    let mut parsed = Parsed { words: Vec::new(), flags: Vec::new(), options: Vec::new() };
+    let mut parsed = Parsed { words: Vec::new(), flags: Vec::new(), options: Vec::new(), namespace: None };
     let mut only_words = false;
     while let Some(arg) = args.next() {
         let text = arg.to_str().filter(|text| !only_words && text.len() > 1 && text.starts_with('-'));
@@ -100,6 +124,8 @@ fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Res
                 };
                 if letter == 'o' {
                     parsed.options.push(value.into_string().map_err(|_| "options must be UTF-8".to_owned())?);
+                } else if letter == 'N' {
+                    parsed.namespace = Some(value.into());
                 }
                 break;
             } else {
@@ -127,15 +153,17 @@ mod tests {
             fake: false,
             sloppy: false,
             verbose: false,
+            namespace: None,
         };
         for line in [
             "photos /mnt/photos -o rw,noatime",
             "photos /mnt/photos -o rw -o noatime -t fuse.nexus",
-            "photos /mnt/photos -n -orw,noatime -N /proc/1/ns/mnt",
+            "photos /mnt/photos -n -orw,noatime",
             "-o rw,noatime -- photos /mnt/photos",
         ] {
             assert_eq!(MountCall::parse(words(line)).unwrap(), call, "{line}");
         }
+        assert_eq!(MountCall::parse(words("a b -N /proc/1/ns/mnt")).unwrap().namespace, Some("/proc/1/ns/mnt".into()));
         let all = MountCall::parse(words("a b -sfnv -r")).unwrap();
         assert!(all.fake && all.sloppy && all.verbose);
         assert_eq!(all.options, "ro");
@@ -148,7 +176,7 @@ mod tests {
     #[test]
     fn umount_calls_are_read_as_umount_8_makes_them() {
         let call = UmountCall::parse(words("/mnt/photos -lnr -t fuse.nexus")).unwrap();
-        assert_eq!(call, UmountCall { target: "/mnt/photos".into(), lazy: true, read_only: true });
+        assert_eq!(call, UmountCall { target: "/mnt/photos".into(), lazy: true, read_only: true, namespace: None });
         assert!(UmountCall::parse(words("a b")).unwrap_err().contains("usage"));
     }
 }

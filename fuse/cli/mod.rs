@@ -35,6 +35,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
+use nexus_kernel::text::printable;
 
 use crate::mount::Unmount;
 use args::{Cli, Command};
@@ -67,7 +68,8 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some("umount.fuse.nexus" | "umount.nexus") => match UmountCall::parse(rest) {
             Ok(call) => {
                 let how = if call.lazy { Unmount::Lazy } else { Unmount::WhenIdle };
-                exit(umount::run(&call.target, how).map(|()| ExitCode::SUCCESS), MOUNT_FAILED)
+                let entered = call.namespace.as_deref().map_or(Ok(()), helper::enter_namespace);
+                exit(entered.and_then(|()| umount::run(&call.target, how)).map(|()| ExitCode::SUCCESS), MOUNT_FAILED)
             }
             Err(problem) => exit(Err(problem), BAD_CALL),
         },
@@ -101,8 +103,10 @@ fn run_command(command: &Command) -> ExitCode {
         Command::Restore(args) => exit(restore::run(args).map(|text| print(&text)), 1),
         Command::Fsck(args) => exit(fsck::run(args), NOT_CHECKED),
         Command::Gc(args) => exit(gc::run(args).map(|text| print(&text)), 1),
-        Command::Scrub(args) => exit(scrub::run(args.target.as_deref()), NOT_CHECKED),
-        Command::Flush(args) => exit(flush::run(args.target.as_deref()).map(|text| print(&text)), 1),
+        Command::Scrub(args) => exit(scrub::run(args.target.as_deref().or(args.mount.as_deref())), NOT_CHECKED),
+        Command::Flush(args) => {
+            exit(flush::run(args.target.as_deref().or(args.mount.as_deref())).map(|text| print(&text)), 1)
+        }
         Command::Store { command } => exit(run_store(command), 1),
         Command::Place(args) => exit(place::place(args).map(|text| print(&text)), 1),
         Command::Warmup(args) => exit(cache::warmup(args).map(|text| print(&text)), 1),
@@ -139,7 +143,8 @@ fn print(text: &str) -> ExitCode {
 /// Tells on standard error what went wrong.
 fn exit(result: Result<ExitCode, String>, failed: u8) -> ExitCode {
     result.unwrap_or_else(|problem| {
-        eprintln!("nexus-fuse: {problem}");
+        // Errors quote paths and server replies, so each is kept to one line.
+        eprintln!("nexus-fuse: {}", printable(&problem));
         ExitCode::from(failed)
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use nexus::config::{ByteSize, DEFAULT_VOLUME, Surroundings};
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
+use nexus_kernel::text::printable;
 
 use super::find;
 use super::helper::MountCall;
@@ -43,6 +44,9 @@ pub fn run(args: &MountArgs) -> Result<ExitCode, String> {
 
 /// What mount(8) wants: the same, quietly but for what does not work.
 pub fn run_helper(call: &MountCall) -> Result<(), String> {
+    if let Some(namespace) = &call.namespace {
+        super::helper::enter_namespace(namespace)?;
+    }
     let options = if call.sloppy { known_only(&call.options) } else { call.options.clone() };
     let parsed = parse(&options)?;
     if call.fake {
@@ -66,7 +70,10 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if call.verbose {
         println!("{}", announce(&ready));
     } else {
-        ready.notes.iter().for_each(|note| eprintln!("nexus-fuse: {note}"));
+        if ready.made {
+            eprintln!("nexus-fuse: created a new, empty volume in {}", printable(&ready.data));
+        }
+        ready.notes.iter().for_each(|note| eprintln!("nexus-fuse: {}", printable(note)));
     }
     Ok(())
 }
@@ -100,19 +107,33 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
     let mut config = if args.daemon.is_some() {
         flags.decide(&surroundings).map_err(text)?
     } else {
-        let mut settings = Settings::layered(args.volume.config.as_deref(), flags).map_err(text)?;
+        let (environment, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
+        let names_data = |settings: &Settings| {
+            parse(settings.options.as_deref().unwrap_or_default()).is_ok_and(|options| options.data.is_some())
+        };
+        let option_base = file.data_base.clone().filter(|_| names_data(&file) && !names_data(&flags));
+        let mut settings = environment.under(file).under(flags);
         let options = parse(settings.options.as_deref().unwrap_or_default())?;
         // What mount(8) can only say as an option is as strong as a flag.
-        settings.data = options.data.or(settings.data);
+        if options.data.is_some() {
+            (settings.data, settings.data_base) = (options.data, option_base);
+        }
+        if let Some(warning) = settings.data_path(&surroundings).map_err(text)?.warning {
+            eprintln!("nexus-fuse: {}", printable(&warning));
+        }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
         settings.decide(&surroundings).map_err(text)?
     };
     let source = source(args, &config, &surroundings);
-    let target = std::path::absolute(&args.target)
+    let target = std::path::absolute(nexus::input::path(&args.target)?)
         .map_err(|error| format!("cannot reach {}: {error}", args.target.display()))?;
     if args.daemon.is_none() {
         config.data = std::path::absolute(&config.data).map_err(|error| error.to_string())?;
+    }
+    // The daemon reports in JSON, which cannot hold such a path.
+    if let Some(path) = [&target, &config.data].into_iter().find(|path| !args.foreground && path.to_str().is_none()) {
+        return Err(format!("{} is not UTF-8: choose another name", printable(path)));
     }
     Ok(Plan { target, source, config, log_to_file: true })
 }
@@ -209,7 +230,7 @@ fn announce(ready: &Ready) -> String {
     }
     lines.extend(ready.notes.iter().map(|note| format!("note:        {note}")));
     lines.push(format!("unmount with nexus-fuse umount {}", quote(&ready.target)));
-    lines.join("\n")
+    lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
 }
 
 /// A path as a shell takes it.

@@ -145,6 +145,8 @@ impl VolumeArgs {
     /// The settings among these flags.
     pub fn settings(&self) -> nexus::Result<Settings> {
         let data = match &self.volume {
+            // A path stays as typed until the settings are decided, which expands `~`.
+            Some(path) if path.as_os_str().as_encoded_bytes().contains(&b'/') => Some(path.clone()),
             Some(name) => Some(nexus::config::Surroundings::of_process().volume(name)?),
             None => self.data.clone(),
         };

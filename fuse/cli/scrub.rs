@@ -24,7 +24,7 @@ pub fn run(target: Option<&Path>) -> Result<ExitCode, String> {
                 blobs += more;
                 bytes += read;
                 wrong += damage.len();
-                damage.iter().for_each(|text| println!("damage: {text}"));
+                damage.iter().for_each(|text| println!("damage: {}", nexus_kernel::text::printable(text)));
                 (after, left_bytes)
             }
             Ok(other) => return Err(find::unexpected(&other)),

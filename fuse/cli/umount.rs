@@ -54,6 +54,11 @@ fn waiting_files(volume: &find::Volume) -> usize {
 /// Unmounts `target`, and waits until its daemon has closed the volume.
 pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
     let volume = find::by_mount_point(target)?;
+    let others = volume.as_ref().map(other_mounts).transpose()?.unwrap_or_default();
+    if !others.is_empty() && volume.as_ref().is_some_and(|volume| !is_original(volume)) {
+        // The daemon, its zones and its attached buckets are not affected by the end of a bind mount.
+        return mount::unmount(target, how).map_err(|error| error.to_string());
+    }
     let waiting = volume.as_ref().and_then(flush::waiting_bytes).unwrap_or(0);
     let files = volume.as_ref().map_or(0, waiting_files);
     let attached = volume.clone();
@@ -70,6 +75,10 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
         // What keeps an attached bucket is what keeps the mount below it.
         suspended.err().unwrap_or_else(|| error.to_string())
     })?;
+    if let Some(other) = others.first() {
+        eprintln!("nexus-fuse: the volume stays open until its bind mount at {} is unmounted", other.name());
+        return Ok(());
+    }
     if waiting > 0 {
         eprintln!(
             "nexus-fuse: {} are only on this disk so far; they go to the store when the volume is mounted again \
@@ -87,6 +96,23 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
         (Some(data), Some(pid), Unmount::WhenIdle) => wait_until_closed(&data, pid),
         _ => Ok(()),
     }
+}
+
+/// The other mounts of the same file system in this mount namespace.
+fn other_mounts(volume: &find::Volume) -> Result<Vec<find::Volume>, String> {
+    let Some(here) = &volume.mount else { return Ok(Vec::new()) };
+    let mut others = find::with_bind_mounts()?;
+    others.retain(|other| other.mount.as_ref().is_some_and(|mount| mount.device == here.device));
+    if let Some(this) = others.iter().rposition(|other| other.mount.as_ref() == Some(here)) {
+        others.remove(this);
+    }
+    Ok(others)
+}
+
+/// Whether this is the mount that the daemon made, and not a bind mount of it.
+fn is_original(volume: &find::Volume) -> bool {
+    let holder = volume.data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten());
+    holder.zip(volume.mount.as_ref()).is_some_and(|(holder, mount)| holder.mounts.contains(&mount.target))
 }
 
 /// Has buckets that are attached to the mount taken away; whether that was asked for.

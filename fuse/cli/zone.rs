@@ -89,6 +89,7 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
                 Some(address) => (Some(&*args.first), args.second.clone(), address),
                 None => (None, args.first.to_string_lossy().into_owned(), &args.second),
             };
+            let address = nexus::input::peer_address(address)?;
             on_zone(word, &args.on, |target, zone| {
                 target.ask(|name| ZoneAsk::Locate { name, member: member.clone(), address: address.clone() })?;
                 let message = format!("{member} answers at {address}, and the members of {zone} tell each other");
@@ -97,7 +98,7 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
         }
         ZoneCommand::Replicas(args) => on_zone(args.second.map(|_| &*args.first), &args.on, |target, zone| {
             let count = args.second.or_else(|| args.first.to_str()?.trim().parse().ok());
-            let replicas = count.filter(|count| (1..=MOST_REPLICAS).contains(&i64::from(*count))).ok_or_else(|| {
+            let replicas = count.filter(|count| (1..=MOST_REPLICAS).contains(count)).ok_or_else(|| {
                 format!("give a number of copies from 1 to {MOST_REPLICAS}: `nexus-fuse zone replicas [ZONE] COUNT`")
             })?;
             target.ask(|name| ZoneAsk::SetReplicas { name, replicas })?;
@@ -311,17 +312,12 @@ fn to_json(value: &impl Serialize) -> Result<Value, String> {
     serde_json::to_value(value).map_err(|error| error.to_string())
 }
 
-/// The volume that `--mount` names, or else the only mount.
+/// The volume that `--mount` names, or else the nearest mount.
 fn volume_of(mount: Option<&Path>) -> Result<find::Volume, String> {
     if mount.is_some() {
         return find::by_name(mount, None);
     }
-    let mut mounted = find::mounted()?;
-    match (mounted.pop(), mounted.is_empty()) {
-        (Some(only), true) => Ok(only),
-        (Some(_), false) => Err("several volumes are mounted: say which with --mount".to_owned()),
-        (None, _) => Err("no volume is mounted".to_owned()),
-    }
+    find::nearest()
 }
 
 fn ask_volume(volume: &find::Volume, ask: ZoneAsk) -> Result<Reply, String> {

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use nexus::input;
 
 /// Most nodes that content is kept on.
-pub(super) const MOST_REPLICAS: i64 = 16;
+pub(super) const MOST_REPLICAS: u32 = 16;
 
 pub(in crate::cli) const SHARE_HELP: &str = "\
 Examples:
@@ -175,7 +176,7 @@ pub struct ShareArgs {
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_time)]
     pub ttl: Duration,
     /// How many nodes keep a copy of the content, this one included [default: 2]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MOST_REPLICAS))]
+    #[arg(long, value_name = "N", value_parser = parse_replicas)]
     pub replicas: Option<u32>,
     /// Let members of the zone around it join without an invitation
     #[arg(long)]
@@ -383,13 +384,13 @@ pub struct WatchArgs {
     /// the only zone]
     pub zone: Option<PathBuf>,
     /// Go on after the line that began with this number [default: from now on]
-    #[arg(long, value_name = "NEXT")]
+    #[arg(long, value_name = "NEXT", value_parser = input::count)]
     pub from: Option<u64>,
     /// Ask this member: its name, or the beginning of its id [default: this node]
     #[arg(long)]
     pub member: Option<String>,
     /// End after so many lines
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = input::count)]
     pub count: Option<u64>,
     /// Which mount.
     #[command(flatten)]
@@ -417,7 +418,7 @@ pub struct ReplicasArgs {
     #[arg(value_name = "ZONE")]
     pub first: PathBuf,
     /// How many nodes keep a copy of the content, the writer included
-    #[arg(value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=MOST_REPLICAS))]
+    #[arg(value_name = "COUNT", value_parser = parse_replicas)]
     pub second: Option<u32>,
     /// Which mount.
     #[command(flatten)]
@@ -457,17 +458,15 @@ pub struct LocateArgs {
 
 /// A time as people write it.
 fn parse_time(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no time: write it as 90s, 30m, 24h or 7d");
-    let (number, unit) = text.split_at(text.len() - text.chars().last().map_or(0, char::len_utf8));
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86400,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    number.checked_mul(seconds).filter(|time| *time > 0).map(Duration::from_secs).ok_or_else(wrong)
+    match input::whole_seconds(text, input::duration_with_unit(text)?)? {
+        0 => Err("an invitation must hold for at least 1s".to_owned()),
+        seconds => Ok(Duration::from_secs(seconds)),
+    }
+}
+
+fn parse_replicas(text: &str) -> Result<u32, String> {
+    let count = u32::try_from(input::count(text)?).ok().filter(|count| (1..=MOST_REPLICAS).contains(count));
+    count.ok_or_else(|| format!("{text:?} is not in 1..={MOST_REPLICAS}"))
 }
 
 #[cfg(test)]
@@ -478,7 +477,8 @@ mod tests {
     fn times_are_read_as_people_write_them() {
         assert_eq!(parse_time("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(parse_time("7d"), Ok(Duration::from_secs(7 * 86400)));
-        for wrong in ["", "7", "d", "-1h", "0m", "1w", "99999999999999999999d", "1é"] {
+        assert_eq!(parse_time("1 w 12 h"), Ok(Duration::from_secs(7 * 86400 + 12 * 3600)));
+        for wrong in ["", "7", "d", "-1h", "0m", "1M", "99999999999999999999d", "1é"] {
             assert!(parse_time(wrong).is_err(), "{wrong}");
         }
     }

@@ -110,7 +110,7 @@ fn line(now: Timestamp, record: &Record<'_>) -> String {
         message.truncate(end);
         message.push_str(" ...");
     }
-    let message = message.replace('\n', "\\n");
+    let message = nexus_kernel::text::printable(&message);
     format!("{} {:5} {}: {message}\n", rfc3339(now), record.level(), record.target())
 }
 

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus::folder::{DataFolder, Layout};
+use nexus::folder::{DataFolder, Found, Layout};
 use nexus::{Config, RoomPolicy, Volume};
 use nexus_kernel::fs::FsOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -104,6 +104,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     mount::check_able(&options)?;
+    check_may_create(&plan.config, &options)?;
     let point = mount::prepare(&plan.target, options.nonempty)?;
     let result = run_on(plan, options, &point, ready);
     if result.is_err() && point.created {
@@ -111,6 +112,26 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
         let _ = std::fs::remove_dir(&point.target);
     }
     result
+}
+
+/// Refuses to create a volume for a mount that only makes sense with an existing one.
+fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus::Error> {
+    let option = match options {
+        _ if options.is_read_only() => "ro",
+        _ if options.nocreate => "nocreate",
+        MountOptions { subdir: Some(path), .. } if path.file_name().is_some() => "subdir",
+        _ => return Ok(()),
+    };
+    match DataFolder::inspect(&config.data)? {
+        Found::Volume(_) => Ok(()),
+        Found::Nothing | Found::Unfinished(_) => Err(nexus::Error::Setting {
+            place: config.data.display().to_string(),
+            problem: format!(
+                "there is no volume here, and a mount with -o {option} never creates one: check the path, and that \
+                 its disk is mounted"
+            ),
+        }),
+    }
 }
 
 fn run_on(
@@ -219,8 +240,9 @@ pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Resul
 
 /// Locks the data folder. A daemon whose mount is gone is about to let go of it: waits for that.
 fn open_folder(config: &Config) -> Result<DataFolder, Failure> {
-    nexus::cloud::check_new(config)?;
+    // The key is read first, so that a bad one leaves no store folder behind.
     let cloud = nexus::cloud::new_place(config)?;
+    nexus::cloud::check_new(config)?;
     let deadline = Instant::now() + CLOSING_PATIENCE;
     loop {
         match DataFolder::open_or_make_with(&config.data, config.drivers, cloud.clone()) {

@@ -36,6 +36,10 @@ fn data(fd: i32, options: &MountOptions) -> String {
     if let Some(bytes) = options.max_read {
         data.push_str(&format!(",max_read={bytes}"));
     }
+    // Without SELinux the kernel refuses labels; mount(8) leaves them out then, too.
+    if Path::new("/sys/fs/selinux/enforce").exists() {
+        data.extend(options.contexts.iter().map(|context| format!(",{context}")));
+    }
     data
 }
 

@@ -99,6 +99,9 @@ fn words(fs_type: &str, source: &str, options: &MountOptions) -> String {
     if let Some(bytes) = options.max_read {
         words.push(format!("max_read={bytes}"));
     }
+    if Path::new("/sys/fs/selinux/enforce").exists() {
+        words.extend(options.contexts.iter().cloned());
+    }
     words.join(",")
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nexus::config::ByteSize;
+use nexus::input;
 use nexus::{RoomPolicy, WhenFull};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::fs::{AtimePolicy, Consistency};
@@ -98,6 +99,12 @@ pub struct MountOptions {
     pub readdir32: bool,
     /// `remount`: change a mount that is there.
     pub remount: bool,
+    /// `nocreate`: fail if the volume does not exist.
+    pub nocreate: bool,
+    /// `nosymfollow`, `symfollow`.
+    pub nosymfollow: Option<bool>,
+    /// `context=`, `fscontext=`, `defcontext=`, `rootcontext=`: SELinux labels, as the kernel takes them.
+    pub contexts: Vec<String>,
 }
 
 impl MountOptions {
@@ -114,56 +121,71 @@ impl MountOptions {
         for option in split(list) {
             self.set(&option)?;
         }
+        let port = self.listen.map(|at| at.port()).filter(|port| *port != 0).unwrap_or(nexus::zones::DEFAULT_PORT);
+        for address in &mut self.advertise {
+            if let Ok(parsed) = input::HostPort::of_peer(address) {
+                *address = parsed.or_port(port).to_string();
+            }
+        }
         Ok(())
     }
 
     fn set(&mut self, option: &str) -> Result<(), OptionError> {
         let (name, value) = match option.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (option, None),
+            Some((name, value)) => (input::clean(name), Some(value)),
+            None => (input::clean(option), None),
         };
         if is_for_mount_only(name) {
             return Ok(());
         }
         match name {
-            "uid" => self.uid = Some(number(name, value)?),
-            "gid" => self.gid = Some(number(name, value)?),
+            "uid" => self.uid = Some(input::user_id(needed(name, value)?).map_err(|why| bad(name, value, &why))?),
+            "gid" => self.gid = Some(input::group_id(needed(name, value)?).map_err(|why| bad(name, value, &why))?),
             "subdir" => self.subdir = Some(needed(name, value)?.into()),
             "data" => self.data = Some(needed(name, value)?.into()),
             "cache_size" => self.cache_bytes = Some(size(name, value)?),
             "memory" => self.memory_bytes = Some(size(name, value)?),
+            "context" | "fscontext" | "defcontext" | "rootcontext" => {
+                let label = input::clean(needed(name, value)?);
+                if label.contains('"') {
+                    return Err(bad(name, value, "its quotes do not match"));
+                }
+                self.contexts.push(format!("{name}=\"{label}\""));
+            }
             "transport" => {
-                let choice = needed(name, value)?.parse();
+                let choice = input::keyword(needed(name, value)?).parse();
                 self.transport = Some(choice.map_err(|why: String| bad(name, value, &why))?);
             }
             "listen" => {
-                let address = needed(name, value)?.parse();
-                self.listen =
-                    Some(address.map_err(|_| bad(name, value, "must be an address and a port, as 0.0.0.0:7420"))?);
+                self.listen = Some(input::listen_address(needed(name, value)?).map_err(|why| bad(name, value, &why))?);
             }
-            "advertise" => self.advertise.push(needed(name, value)?.to_owned()),
+            "advertise" => {
+                let address = input::HostPort::of_peer(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
+                self.advertise.push(address.to_string());
+            }
             "consistency" => {
-                self.consistency = Some(match needed(name, value)? {
-                    "close-to-open" => Consistency::CloseToOpen,
+                self.consistency = Some(match input::keyword(needed(name, value)?).as_str() {
+                    "close_to_open" => Consistency::CloseToOpen,
                     "strict" => Consistency::Strict,
                     "relaxed" => Consistency::Relaxed,
                     _ => return Err(bad(name, value, "must be close-to-open, strict or relaxed")),
                 });
             }
             "zone_timeout" => {
-                let seconds = needed(name, value)?.parse().ok().filter(|seconds| (1..=MOST_TIMEOUT).contains(seconds));
+                let seconds = input::seconds(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
+                let seconds = Some(seconds).filter(|seconds| (1..=MOST_TIMEOUT).contains(seconds));
                 let seconds = seconds.ok_or_else(|| bad(name, value, "must be 1 to 3600 seconds"))?;
                 self.zone_timeout = Some(Duration::from_secs(seconds));
             }
             "zone_errno" => {
-                self.zone_read_only = Some(match needed(name, value)? {
-                    "EIO" => false,
-                    "EROFS" => true,
+                self.zone_read_only = Some(match input::keyword(needed(name, value)?).as_str() {
+                    "eio" => false,
+                    "erofs" => true,
                     _ => return Err(bad(name, value, "must be EIO or EROFS")),
                 });
             }
             "zone_commit" => {
-                self.zone_async = Some(match needed(name, value)? {
+                self.zone_async = Some(match input::keyword(needed(name, value)?).as_str() {
                     "sync" => false,
                     "async" => true,
                     _ => return Err(bad(name, value, "must be sync or async")),
@@ -171,7 +193,7 @@ impl MountOptions {
             }
             "backlog" => self.backlog_bytes = Some(size(name, value)?),
             "full" => {
-                self.when_full = Some(match needed(name, value)? {
+                self.when_full = Some(match input::keyword(needed(name, value)?).as_str() {
                     "enospc" => WhenFull::Refuse,
                     "wait" => WhenFull::Wait,
                     _ => return Err(bad(name, value, "must be enospc or wait")),
@@ -217,9 +239,12 @@ impl MountOptions {
             "dirsync" => self.dirsync = Some(true),
             "nonempty" => self.nonempty = true,
             "readdir32" => self.readdir32 = true,
+            "nocreate" => self.nocreate = true,
+            "nosymfollow" => self.nosymfollow = Some(true),
+            "symfollow" => self.nosymfollow = Some(false),
             "remount" => self.remount = true,
             // Always on.
-            "default_permissions" => {}
+            "default_permissions" | "acl" | "user_xattr" | "seclabel" => {}
             _ => return false,
         }
         true
@@ -258,6 +283,8 @@ impl MountOptions {
             noexec: self.noexec,
             nosuid: self.nosuid,
             nodev: self.nodev,
+            nosymfollow: self.nosymfollow,
+            contexts: self.contexts.clone(),
             sync: self.sync,
             dirsync: self.dirsync,
             uid: self.uid,
@@ -275,6 +302,7 @@ impl MountOptions {
             nodiratime: change.nodiratime.or(self.nodiratime),
             noexec: change.noexec.or(self.noexec),
             nosuid: change.nosuid.or(self.nosuid),
+            nosymfollow: change.nosymfollow.or(self.nosymfollow),
             nodev: change.nodev.or(self.nodev),
             sync: change.sync.or(self.sync),
             dirsync: change.dirsync.or(self.dirsync),
@@ -290,6 +318,7 @@ impl MountOptions {
             (self.nodiratime, MountFlags::NODIRATIME),
             (self.noexec, MountFlags::NOEXEC),
             (self.nosuid, MountFlags::NOSUID),
+            (self.nosymfollow, MountFlags::NOSYMFOLLOW),
             (self.nodev, MountFlags::NODEV),
             (self.sync, MountFlags::SYNCHRONOUS),
             (self.dirsync, MountFlags::DIRSYNC),
@@ -324,6 +353,9 @@ impl MountOptions {
                 Some(false) => words.push(off),
                 None => {}
             }
+        }
+        if self.nosymfollow == Some(true) {
+            words.push("nosymfollow");
         }
         if self.dirsync == Some(true) {
             words.push("dirsync");
@@ -368,15 +400,20 @@ fn is_for_mount_only(name: &str) -> bool {
     EXACT.contains(&name) || SHOWN.contains(&name) || name.starts_with("x-") || name.starts_with("X-")
 }
 
-/// Splits at commas, except those after a backslash.
+/// Splits at commas, except those after a backslash or in a quoted value.
 fn split(list: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut chars = list.chars().peekable();
     while let Some(c) = chars.next() {
-        match (c, chars.peek()) {
+        match (c, chars.peek().copied()) {
             ('\\', Some(',')) => {
                 chars.next();
                 push(&mut parts, ',');
+            }
+            ('=', Some('"')) if chars.clone().skip(1).any(|c| c == '"') => {
+                chars.next();
+                push(&mut parts, '=');
+                chars.by_ref().take_while(|c| *c != '"').for_each(|c| push(&mut parts, c));
             }
             (',', _) => parts.push(String::new()),
             (c, _) => push(&mut parts, c),
@@ -394,11 +431,6 @@ fn push(parts: &mut [String], c: char) {
 
 fn needed<'a>(name: &str, value: Option<&'a str>) -> Result<&'a str, OptionError> {
     value.filter(|value| !value.is_empty()).ok_or_else(|| OptionError::MissingValue(name.to_owned()))
-}
-
-fn number(name: &str, value: Option<&str>) -> Result<u32, OptionError> {
-    let id = needed(name, value)?.parse().ok().filter(|id| *id != u32::MAX);
-    id.ok_or_else(|| bad(name, value, "must be a number from 0 to 4294967294"))
 }
 
 fn size(name: &str, value: Option<&str>) -> Result<u64, OptionError> {
@@ -449,7 +481,7 @@ mod tests {
             backlog_bytes: Some(1 << 30),
             when_full: Some(WhenFull::Wait),
             nonempty: true,
-            remount: false,
+            ..MountOptions::default()
         };
         assert_eq!(options, expected);
     }
@@ -487,7 +519,7 @@ mod tests {
         assert!(message("uid").contains("uid=VALUE"));
         assert!(message("subdir=").contains("subdir=VALUE"));
         assert!(message("ro=1").contains("'ro' takes no value"));
-        assert!(message("uid=joe").contains("uid=joe"));
+        assert!(message("uid=no-one").contains("uid=no-one"));
         assert!(message("uid=4294967295").contains("0 to 4294967294"));
         assert!(message("memory=lots").contains("lots"));
         assert!(message("max_read=1").contains("max_read=1"));
@@ -497,6 +529,16 @@ mod tests {
         assert!(message("zone_timeout=3601").contains("1 to 3600"));
         assert!(message("zone_errno=EPERM").contains("EROFS"));
         assert!(message("zone_commit=later").contains("sync or async"));
+    }
+
+    #[test]
+    fn options_are_read_as_typed() {
+        let typed = r#"context="u:r:t:s0:c1,c2", nosymfollow,zone_timeout=1m,full=Wait,advertise=nas,listen=:9"#;
+        let options = MountOptions::parse(typed).unwrap();
+        assert_eq!(options.contexts, [r#"context="u:r:t:s0:c1,c2""#]);
+        assert_eq!(options.flags(MountFlags::empty()), MountFlags::NOSYMFOLLOW);
+        assert_eq!((options.zone_timeout, options.when_full), (Some(Duration::from_secs(60)), Some(WhenFull::Wait)));
+        assert_eq!(options.advertise, ["nas:9"]);
     }
 
     #[test]

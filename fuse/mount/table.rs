@@ -59,6 +59,7 @@ impl Entry {
                     "ro" => MountFlags::RDONLY,
                     "nosuid" => MountFlags::NOSUID,
                     "nodev" => MountFlags::NODEV,
+                    "nosymfollow" => MountFlags::NOSYMFOLLOW,
                     "noexec" => MountFlags::NOEXEC,
                     "noatime" => MountFlags::NOATIME,
                     "nodiratime" => MountFlags::NODIRATIME,

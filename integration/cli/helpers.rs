@@ -142,3 +142,39 @@ fn mount_8_and_fstab_find_the_helper() {
     assert_eq!(ended.status, 0, "{ended:?}");
     assert!(ended.out.contains("kept"), "{ended:?}");
 }
+
+#[test]
+fn only_a_writable_mount_creates_a_volume_and_says_so() {
+    let sandbox = Sandbox::new();
+    helper(&sandbox, &["./v", "m", "-o", "ro"]).failed(32, &["there is no volume here", "-o ro"]);
+    helper(&sandbox, &["./v", "m", "-o", "nocreate"]).failed(32, &["there is no volume here", "-o nocreate"]);
+    assert!(!sandbox.at("v").exists() && !sandbox.at("m").exists(), "nothing may be made");
+    let created = helper(&sandbox, &["~/v", "m"]);
+    assert!(created.err.contains(&format!("new, empty volume in {}", sandbox.at("v").display())), "{created:?}");
+}
+
+#[test]
+fn a_bind_mount_and_its_original_are_unmounted_separately() {
+    let sandbox = Sandbox::new();
+    sandbox.ok(&["mount", "m", "--data", "d"]);
+    assert_eq!(sandbox.script("mkdir m/sub part whole; mount --bind m/sub part; mount --bind m whole").status, 0);
+    sandbox.ok(&["umount", "part"]);
+    assert!(sandbox.is_mounted("m") && !sandbox.is_mounted("part"));
+    let original = sandbox.run(&["umount", "m"]);
+    assert!(original.status == 0 && original.err.contains("stays open"), "{original:?}");
+    assert!(sandbox.at("whole/sub").is_dir());
+    sandbox.ok(&["umount", "whole"]);
+    assert_eq!(sandbox.pid("d"), None);
+}
+
+#[test]
+fn a_command_without_a_volume_takes_the_mount_around_it() {
+    let sandbox = Sandbox::new();
+    sandbox.ok(&["mount", "m", "--data", "d"]);
+    let ended =
+        sandbox.script(r#"mkdir m/sub; cd m/sub; NEXUS_DATA="$BOX/none" "$PROGRAM" gc; "$PROGRAM" gc --mount .."#);
+    assert_eq!(
+        (ended.status, ended.err),
+        (0, format!("nexus-fuse: using the volume at {}\n", sandbox.at("m").display()))
+    );
+}
