@@ -140,6 +140,9 @@ pub struct UmountArgs {
 pub struct StatusArgs {
     /// A mount point or a data folder [default: all mounts of Nexus]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -150,6 +153,9 @@ pub struct StatusArgs {
 pub struct MetricsArgs {
     /// A mount point or a data folder [default: all mounts of Nexus]
     pub target: Option<PathBuf>,
+    /// The volume: a mount point, a data folder or a name
+    #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
+    pub mount: Option<PathBuf>,
     /// Write them to this file, replacing it in one step
     #[arg(short, long, value_name = "FILE")]
     pub out: Option<PathBuf>,

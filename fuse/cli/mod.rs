@@ -35,10 +35,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
+use clap::error::{ContextKind, ContextValue};
 use nexus_kernel::text::printable;
 
 use crate::mount::Unmount;
-use args::{Cli, Command};
+use args::{Cli, Command, MetricsArgs, StatusArgs};
 use helper::{MountCall, UmountCall};
 use store_args::StoreCommand;
 
@@ -69,12 +70,35 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Ok(call) => {
                 let how = if call.lazy { Unmount::Lazy } else { Unmount::WhenIdle };
                 let entered = call.namespace.as_deref().map_or(Ok(()), helper::enter_namespace);
-                exit(entered.and_then(|()| umount::run(&call.target, how)).map(|()| ExitCode::SUCCESS), MOUNT_FAILED)
+                let unmount = |()| match umount::run(&call.target, how) {
+                    Err(problem) if call.read_only && mount::remount(&call.target, "remount,ro").is_ok() => {
+                        eprintln!("nexus-fuse: {}; it is read-only now", printable(&problem));
+                        Ok(())
+                    }
+                    other => other,
+                };
+                exit(entered.and_then(unmount).map(|()| ExitCode::SUCCESS), MOUNT_FAILED)
             }
             Err(problem) => exit(Err(problem), BAD_CALL),
         },
-        _ => run_command(&Cli::parse_from(args).command),
+        _ => run_command(&parse(args).command),
     }
+}
+
+/// Parses the command line, or ends the program with a message in which the user's words are escaped.
+fn parse(args: Vec<OsString>) -> Cli {
+    Cli::try_parse_from(args).unwrap_or_else(|mut error| {
+        for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+            if let Some(ContextValue::String(text)) = error.get(kind) {
+                let escaped = printable(text).to_string();
+                if escaped != *text {
+                    error.insert(kind, ContextValue::String(escaped));
+                    error.remove(ContextKind::Suggested);
+                }
+            }
+        }
+        error.exit()
+    })
 }
 
 /// Has the program end without a word when who reads its output has seen enough, as `head` has.
@@ -98,8 +122,14 @@ fn run_command(command: &Command) -> ExitCode {
             let sent = if args.wait { umount::send_all(&args.target) } else { Ok(()) };
             exit(sent.and_then(|()| umount::run(&args.target, how)).map(|()| ExitCode::SUCCESS), 1)
         }
-        Command::Status(args) => exit(status::run(args), 1),
-        Command::Metrics(args) => exit(metrics::run(args).map(|()| ExitCode::SUCCESS), 1),
+        Command::Status(args) => {
+            let args = StatusArgs { target: args.target.clone().or(args.mount.clone()), ..args.clone() };
+            exit(status::run(&args), 1)
+        }
+        Command::Metrics(args) => {
+            let args = MetricsArgs { target: args.target.clone().or(args.mount.clone()), ..args.clone() };
+            exit(metrics::run(&args).map(|()| ExitCode::SUCCESS), 1)
+        }
         Command::Restore(args) => exit(restore::run(args).map(|text| print(&text)), 1),
         Command::Fsck(args) => exit(fsck::run(args), NOT_CHECKED),
         Command::Gc(args) => exit(gc::run(args).map(|text| print(&text)), 1),
@@ -135,7 +165,7 @@ fn run_store(command: &StoreCommand) -> Result<ExitCode, String> {
 
 fn print(text: &str) -> ExitCode {
     if !text.is_empty() {
-        println!("{text}");
+        text.split('\n').for_each(|line| println!("{}", printable(line)));
     }
     ExitCode::SUCCESS
 }

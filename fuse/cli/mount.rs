@@ -153,7 +153,7 @@ fn source(args: &MountArgs, config: &Config, surroundings: &Surroundings) -> Str
 
 /// Changes the options of a mount that is there. The kernel refuses writes before the
 /// daemon does, and takes them again after it.
-fn remount(target: &Path, options: &str) -> Result<(), String> {
+pub(super) fn remount(target: &Path, options: &str) -> Result<(), String> {
     let parsed = parse(options)?;
     let text = |error: MountError| error.to_string();
     let Some(volume) = find::by_mount_point(target)? else {
@@ -217,7 +217,12 @@ fn keeps_the_rest(target: &Path, wanted: &MountOptions, used: &MountOptions) -> 
 /// The options that are known, for `mount -s`.
 fn known_only(options: &str) -> String {
     let known = |option: &&str| MountOptions::parse(option).is_ok();
-    options.split(',').filter(known).collect::<Vec<_>>().join(",")
+    let mut quoted = false;
+    let is_separator = |c: char| {
+        quoted ^= c == '"';
+        c == ',' && !quoted
+    };
+    options.split(is_separator).filter(known).collect::<Vec<_>>().join(",")
 }
 
 fn announce(ready: &Ready) -> String {
@@ -248,6 +253,7 @@ mod tests {
     fn sloppy_leaves_out_what_nobody_knows() {
         assert_eq!(known_only("ro,frobnicate,noatime,uid=x"), "ro,noatime");
         assert_eq!(known_only(""), "");
+        assert_eq!(known_only(r#"x,context="a,b""#), r#"context="a,b""#);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `nexus-fuse restore`.
 
 use nexus::Config;
+use nexus_kernel::text::printable;
 
 use super::mount_args::RestoreArgs;
 use crate::daemon::logger::rfc3339;
@@ -26,14 +27,14 @@ pub fn run(args: &RestoreArgs) -> Result<String, String> {
         config.data.display()
     );
     for note in &restored.notes {
-        text.push_str(&format!("\nnote: {note}"));
+        text.push_str(&format!("\nnote: {}", printable(note)));
     }
     if !restored.lossy.is_empty() {
         text.push_str(&format!(
             "\n{} files had content that is not in its store; reading what is missing gives an error:",
             restored.lossy.len()
         ));
-        restored.lossy.iter().take(MOST_NAMED).for_each(|path| text.push_str(&format!("\n  {path}")));
+        restored.lossy.iter().take(MOST_NAMED).for_each(|path| text.push_str(&format!("\n  {}", printable(path))));
         if restored.lossy.len() > MOST_NAMED {
             text.push_str("\n  ... (`nexus-fuse fsck` lists all)");
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use nexus::coding::{Compression, KeySource, parse_compression};
 use nexus::config::{CredentialsFile, StoreUrl};
+use nexus::input;
 use nexus::limits::{Count, LimitsChange, Rate};
 use nexus::stores::parse_fsync;
 use nexus_kernel::model::FsyncLevel;
@@ -116,12 +117,13 @@ pub struct StoreRmArgs {
 pub struct StoreTestArgs {
     /// Bucket and prefix: s3://BUCKET/PREFIX, gs:// or az://; a store can also be a folder
     /// (file:///PATH) or memory://
+    #[arg(value_parser = parse_url)]
     pub url: StoreUrl,
     /// Address of the service, if it is not the usual one
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = input::endpoint)]
     pub endpoint: Option<String>,
     /// The bucket's region, if the service needs one
-    #[arg(long, value_name = "REGION")]
+    #[arg(long, value_name = "REGION", value_parser = input::region)]
     pub region: Option<String>,
     /// Use the credentials in this file and no others: for S3 one like ~/.aws/credentials, for
     /// Google the JSON of a service account, for Azure lines like AZURE_STORAGE_ACCOUNT_NAME=NAME
@@ -136,7 +138,12 @@ impl StoreTestArgs {
     /// Where the store's own credentials are, by an absolute path.
     pub fn credentials(&self) -> Result<Option<CredentialsFile>, String> {
         let Some(file) = &self.credentials_file else { return Ok(None) };
-        let file = std::path::absolute(file).map_err(|error| format!("cannot reach {}: {error}", file.display()))?;
+        let file = input::path_from(file, None)?;
         Ok(Some(CredentialsFile { file, profile: self.profile.clone() }))
     }
+}
+
+/// Leaves the slashes in a prefix alone: in an existing bucket, `a//b` and `a/b` are different prefixes.
+fn parse_url(text: &str) -> Result<StoreUrl, String> {
+    input::url_text(text)?.parse()
 }

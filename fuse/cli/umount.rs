@@ -1,10 +1,13 @@
 //! `nexus-fuse umount`, and what umount(8) calls as `umount.fuse.nexus`.
 
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nexus::config::ByteSize;
 use nexus::folder::{DataFolder, Layout};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify;
 
 use super::{find, flush};
 use crate::control::{ControlError, Reply, Request};
@@ -16,6 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const STATUS_PATIENCE: Duration = Duration::from_secs(5);
 /// How often all is sent, while somebody writes, before unmounting is tried.
 const MOST_ROUNDS: u32 = 8;
+/// How long a copy of the mount in another namespace, such as a short-lived sandbox, is waited for.
+const COPY_PATIENCE: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 /// Pause between two looks at a daemon that is closing.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -66,6 +71,8 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
     // Who has it now; somebody who can't be asked for belongs to another user.
     let holder = data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten()).and_then(|holder| holder.pid);
     let suspended = suspend(attached.as_ref(), how);
+    // Only if the daemon answers: looking the path up could block otherwise.
+    let watch = (suspended == Ok(true) && how == Unmount::WhenIdle).then(|| watch_shutdown(target)).flatten();
     mount::unmount(target, how).map_err(|error| {
         if let (Ok(true), Some(volume)) = (&suspended, &attached)
             && let Err(problem) = volume.ask(&Request::Resume, STATUS_PATIENCE)
@@ -77,6 +84,14 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
     })?;
     if let Some(other) = others.first() {
         eprintln!("nexus-fuse: the volume stays open until its bind mount at {} is unmounted", other.name());
+        return Ok(());
+    }
+    if watch.is_some_and(|watch| poll(&mut [PollFd::new(&watch, PollFlags::IN)], Some(&COPY_PATIENCE)) == Ok(0)) {
+        // Whichever namespace keeps the mount still needs its zones and attached buckets.
+        if let Some(volume) = attached.as_ref().filter(|_| holder.is_some_and(is_in_other_namespace)) {
+            volume.ask(&Request::Resume, STATUS_PATIENCE).map_err(|error| error.to_string())?;
+        }
+        eprintln!("nexus-fuse: the volume stays open, because it is still mounted in another mount namespace");
         return Ok(());
     }
     if waiting > 0 {
@@ -96,6 +111,19 @@ pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
         (Some(data), Some(pid), Unmount::WhenIdle) => wait_until_closed(&data, pid),
         _ => Ok(()),
     }
+}
+
+/// A descriptor that becomes readable when the file system at `target` loses its last mount in any namespace.
+/// inotify always reports that, and a watch does not keep a mount busy.
+fn watch_shutdown(target: &Path) -> Option<OwnedFd> {
+    let watch = inotify::init(inotify::CreateFlags::CLOEXEC).ok()?;
+    inotify::add_watch(&watch, target, inotify::WatchFlags::DELETE_SELF).ok()?;
+    Some(watch)
+}
+
+fn is_in_other_namespace(pid: u32) -> bool {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) != namespace("self"))
 }
 
 /// The other mounts of the same file system in this mount namespace.

@@ -113,6 +113,7 @@ fn mount_8_and_fstab_find_the_helper() {
     let ended = sandbox.script(
         r#"
         unshare --mount --propagation private sh -euc '
+            findmnt -rn -t fuse.nexus -o TARGET | xargs -r umount -icl || true
             mount -t tmpfs none "$BOX/over"
             mkdir "$BOX/over/up" "$BOX/over/work"
             sbin=$(readlink -f /sbin)
@@ -177,4 +178,30 @@ fn a_command_without_a_volume_takes_the_mount_around_it() {
         (ended.status, ended.err),
         (0, format!("nexus-fuse: using the volume at {}\n", sandbox.at("m").display()))
     );
+}
+
+#[test]
+fn a_mount_can_be_made_in_another_namespace() {
+    let sandbox = Sandbox::new();
+    let ended = sandbox.script(
+        r#"
+        ln -s "$PROGRAM" mount.fuse.nexus; ln -s "$PROGRAM" umount.fuse.nexus; mkfifo ready
+        # Copies of other tests' mounts would keep their volumes open.
+        unshare --mount --propagation private sh -c '
+            findmnt -rn -t fuse.nexus -o TARGET | xargs -r umount -icl; echo > ready; exec sleep 600' >/dev/null 2>&1 &
+        other=$!; trap 'kill $other' EXIT; read -r _ < ready
+        ./mount.fuse.nexus "$BOX/v" "$BOX/m" -N "/proc/$other/ns/mnt" -o nosymfollow
+        grep -c " $BOX/m .*nosymfollow" "/proc/$other/mounts" /proc/self/mounts -h
+        ./umount.fuse.nexus "$BOX/m" -N "$other"
+        "#,
+    );
+    assert_eq!((ended.status, ended.out.as_str()), (0, "1\n0\n"), "{ended:?}");
+    assert_eq!(sandbox.pid("v"), None);
+}
+
+#[test]
+fn errors_do_not_pass_control_characters_on() {
+    let sandbox = Sandbox::new();
+    sandbox.run(&["gc", "./a\nb\x1b"]).failed(1, &["a\\nb\\x1b"]);
+    sandbox.run(&["mount", "m", "--memory", "a\nb"]).failed(2, &["'a\\nb'"]);
 }
