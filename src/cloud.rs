@@ -24,6 +24,22 @@ use crate::limits::StoreLimits;
 /// Part of the disk that the cache leaves free, and most bytes of it.
 const KEEP_FREE: (u64, u64) = (20, 10 << 30);
 
+/// The mount option that turns fencing off for the volume's first store.
+pub const NO_FENCING: &str = "x-nexus.no-fencing";
+/// The mount option that turns it on again.
+pub const FENCING: &str = "x-nexus.fencing";
+/// What the user is told about a store without fencing.
+pub const NO_FENCING_RISK: &str = "fencing is off: never mount or restore this volume on two machines at once, or they could overwrite each other's data";
+
+/// Whether the options turn fencing on or off; `None` leaves it as the store has recorded it.
+fn chosen_fencing(config: &Config) -> Option<bool> {
+    config.options.rsplit(',').find_map(|option| match option.trim() {
+        FENCING => Some(true),
+        NO_FENCING => Some(false),
+        _ => None,
+    })
+}
+
 /// Refuses to run a command that somebody else's data folder names.
 fn check_command(folder: &DataFolder, config: &Config, id: StoreId, place: &CloudPlace) -> Result<()> {
     let is_given = id == StoreId(0) && config.store_key.is_some();
@@ -169,6 +185,9 @@ pub fn open_place(
     let keys = place.coding.keys().map_err(refused)?;
     let mut store = CloudStore::limited(&place.url, &options(place)?, share.limiter).map_err(failed)?;
     store = store.within(share.memory.clone());
+    if let Some(is_on) = chosen_fencing(config).filter(|_| id == StoreId(0) || access == Access::Change { new: true }) {
+        store = store.with_fencing(is_on);
+    }
     let scratch = layout.cache_of(id);
     let is_plain = place.coding.is_plain() && config_is_plain(folder, id);
     let coding = place.coding.clone();
@@ -210,6 +229,9 @@ pub fn open_place(
         }
         other => other.map_err(failed)?,
     }
+    if !store.is_fenced() {
+        log::warn!("{}: {NO_FENCING_RISK}", place.url);
+    }
     let total = rustix::fs::statvfs(folder.path()).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     let limits = CacheLimits { bytes: config.store_cache, keep_free: (total / KEEP_FREE.0).min(KEEP_FREE.1) };
     let store = coded(Arc::new(store))?;
@@ -245,13 +267,18 @@ pub fn check_new(config: &Config) -> Result<()> {
     let made = crate::folders::prepare(place, &config.data)?;
     match owner(&config.data, place)? {
         None => {
-            try_changes(&config.data, place)?;
+            try_changes_with(&config.data, place, chosen_fencing(config).unwrap_or(true))?;
             made.keep();
             Ok(())
         }
         Some(volume) => Err(Error::Setting {
             place: format!("store {}", place.url),
-            problem: format!("volume {volume} has its content there: choose a prefix of its own for a new one"),
+            problem: format!(
+                "volume {} has its content there. If its data folder is lost, `nexus-fuse restore {}` brings it back \
+                 (with the same --data or --volume, --endpoint and --store-key); for a new volume, choose a prefix of its own",
+                nexus_kernel::text::printable(&volume),
+                place.url
+            ),
         }),
     }
 }
@@ -273,18 +300,28 @@ pub fn failed_at(folder: &std::path::Path, place: &CloudPlace, error: nexus_kern
 
 /// Refuses a store that nobody has yet where it can't be changed, or overwrites what it must not.
 pub fn try_changes(folder: &std::path::Path, place: &CloudPlace) -> Result<()> {
+    try_changes_with(folder, place, true)
+}
+
+/// Like [`try_changes`]; without `fencing` the service need not support conditional writes.
+pub(crate) fn try_changes_with(folder: &std::path::Path, place: &CloudPlace, fencing: bool) -> Result<()> {
     let failed = |error| failed_at(folder, place, error);
     let store = CloudStore::open(&place.url, &options(place)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;
-    store.try_changes(&format!("{word:016x}")).map_err(failed)
+    store.with_fencing(fencing).try_changes(&format!("{word:016x}")).map_err(failed)
 }
 
 /// Tries all that a volume asks of a store, and leaves nothing there.
 pub fn probe(place: &CloudPlace) -> Result<Vec<ProbeStep>> {
+    probe_with(place, true)
+}
+
+/// Like [`probe`]; without `fencing` the service need not support conditional writes.
+pub fn probe_with(place: &CloudPlace, fencing: bool) -> Result<Vec<ProbeStep>> {
     let failed = |error| Error::Kernel { what: format!("use the store {}", place.url), error };
     let store = CloudStore::open(&place.url, &options(place)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;
-    Ok(store.probe(&format!("{word:016x}")))
+    Ok(store.with_fencing(fencing).probe(&format!("{word:016x}")))
 }
 
 /// Where the service is, refused if that is no address, and what it is to be asked with.

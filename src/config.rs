@@ -9,6 +9,7 @@
 //! store = "s3://bucket/dir"  # NEXUS_STORE         --store          sealed content in the cloud, or file:///path
 //! endpoint = "http://h:9000" # NEXUS_ENDPOINT      --endpoint       where that answers, if elsewhere
 //! region = "eu-west-1"       # NEXUS_REGION        --region
+//! no_fencing = true          # NEXUS_NO_FENCING    --no-fencing     for services without conditional writes
 //! store_cache = "10G"        # NEXUS_STORE_CACHE   --store-cache    how much of it is kept on this disk
 //! store_compression = "zstd" # NEXUS_STORE_COMPRESSION --store-compression   none, lz4, zstd, zstd:LEVEL
 //! store_key = "file:/k"       # NEXUS_STORE_KEY  --store-key      encrypts: file:/PATH, env:NAME, command:CMD
@@ -159,6 +160,9 @@ pub struct Settings {
     /// See [`Config::region`].
     #[serde(default)]
     pub region: Option<String>,
+    /// Whether the first store does without conditional writes. It becomes one of [`Config::options`].
+    #[serde(default)]
+    pub no_fencing: Option<bool>,
     /// See [`Config::volatile`]; a flag only.
     #[serde(skip)]
     pub volatile: bool,
@@ -226,6 +230,13 @@ impl Settings {
             region: text("NEXUS_REGION")?,
             volatile: false,
             accept_outdated: false,
+            no_fencing: text("NEXUS_NO_FENCING")?
+                .map(|value| match value.trim().to_ascii_lowercase().as_str() {
+                    "1" | "true" | "yes" | "on" => Ok(true),
+                    "0" | "false" | "no" | "off" => Ok(false),
+                    _ => Err(setting("NEXUS_NO_FENCING", format!("invalid value {value:?}: expected true or false"))),
+                })
+                .transpose()?,
             store_cache: parse_variable("NEXUS_STORE_CACHE", text("NEXUS_STORE_CACHE")?)?,
             store_compression: text("NEXUS_STORE_COMPRESSION")?
                 .map(|name| parse_compression(&name).map_err(|problem| setting("NEXUS_STORE_COMPRESSION", problem)))
@@ -312,6 +323,7 @@ impl Settings {
             store: stronger.store.or(self.store),
             endpoint: stronger.endpoint.or(self.endpoint),
             region: stronger.region.or(self.region),
+            no_fencing: stronger.no_fencing.or(self.no_fencing),
             volatile: stronger.volatile || self.volatile,
             accept_outdated: stronger.accept_outdated || self.accept_outdated,
             store_cache: stronger.store_cache.or(self.store_cache),
@@ -424,7 +436,11 @@ impl Settings {
             memory,
             cache,
             log: self.log.unwrap_or(log::LevelFilter::Info),
-            options: self.options.unwrap_or_default(),
+            options: {
+                let fencing =
+                    self.no_fencing.map(|is_off| if is_off { crate::cloud::NO_FENCING } else { crate::cloud::FENCING });
+                fencing.into_iter().chain(self.options.as_deref()).collect::<Vec<_>>().join(",")
+            },
         })
     }
 }

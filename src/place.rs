@@ -84,6 +84,18 @@ impl Volume {
     /// Adds a store, from now on and for all later mounts. It has to answer, and to belong to
     /// no other volume.
     pub fn add_store(&self, name: &str, place: CloudPlace, fsync: FsyncLevel, limits: StoreLimits) -> Result<()> {
+        self.add_store_with(name, place, fsync, limits, true)
+    }
+
+    /// Like [`add_store`](Self::add_store); without `fencing` the service need not support conditional writes.
+    pub fn add_store_with(
+        &self,
+        name: &str,
+        place: CloudPlace,
+        fsync: FsyncLevel,
+        limits: StoreLimits,
+        fencing: bool,
+    ) -> Result<()> {
         self.check_writable()?;
         let refused = |problem| Error::Setting { place: format!("store {name}"), problem };
         let mut stores = self.stores.lock();
@@ -109,13 +121,16 @@ impl Volume {
                 )));
             }
             Some(_) => {}
-            None => cloud::try_changes(self.path(), &store.place)?,
+            None => cloud::try_changes_with(self.path(), &store.place, fencing)?,
         }
         let access = Access::Change { new: true };
         let limiter = Limiter::new(limits);
         let place = (store.id, &store.place);
         let share = cloud::Share { limiter: limiter.clone(), memory: self.transfers.share() };
-        let opened = cloud::open_place(&self.folder, &self.config, place, &layout, access, share)?;
+        // The volume's own option is about its first store.
+        let options = if fencing { cloud::FENCING } else { cloud::NO_FENCING }.to_owned();
+        let config = crate::config::Config { options, ..self.config.clone() };
+        let opened = cloud::open_place(&self.folder, &config, place, &layout, access, share)?;
         // Known before content can go there.
         stores.add(store.clone())?;
         made.keep();

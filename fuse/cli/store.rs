@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use nexus::cloud::{ProbeStep, probe};
+use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe_with};
 use nexus::coding::{Coding, compression_name};
 use nexus::config::{ByteSize, CloudPlace};
 use nexus::stores::{DEFAULT_STORE, fsync_name};
@@ -27,10 +27,13 @@ pub fn test(args: &StoreTestArgs) -> Result<ExitCode, String> {
         region: args.region.clone(),
         credentials: args.credentials()?,
     };
-    let steps = probe(&place).map_err(|error| error.to_string())?;
+    let steps = probe_with(&place, !args.no_fencing).map_err(|error| error.to_string())?;
     print!("{}", describe(&steps));
     if steps.iter().all(|step| step.outcome.is_ok()) {
         println!("{} can hold a volume", args.url);
+        if args.no_fencing {
+            println!("{NO_FENCING_RISK}");
+        }
         return Ok(ExitCode::SUCCESS);
     }
     Err(format!("{} can't hold a volume as it is", args.url))
@@ -50,6 +53,7 @@ pub fn add(args: &StoreAddArgs) -> Result<String, String> {
             key: args.key.as_ref().map(ToString::to_string),
             credentials: credentials.as_ref().map(|from| from.file.clone()),
             profile: credentials.as_ref().and_then(|from| from.profile.clone()),
+            no_fencing: args.place.no_fencing,
         },
         fsync: fsync_name(args.fsync).to_owned(),
         limits: limits_text(&args.limits),
@@ -69,6 +73,9 @@ pub fn add(args: &StoreAddArgs) -> Result<String, String> {
              names others)",
         ),
         None => {}
+    }
+    if args.place.no_fencing {
+        said.push_str(&format!("\n{NO_FENCING_RISK}"));
     }
     if url.is_volatile() {
         said.push_str(

@@ -132,6 +132,10 @@ pub struct StoreTestArgs {
     /// The profile in that file, for S3 [default: default]
     #[arg(long, value_name = "NAME", requires = "credentials_file")]
     pub profile: Option<String>,
+    /// Use a service without conditional writes, such as Backblaze B2. Two machines that mount or
+    /// restore the volume at once could then overwrite each other's data. Attached buckets do not need this
+    #[arg(long)]
+    pub no_fencing: bool,
 }
 
 impl StoreTestArgs {

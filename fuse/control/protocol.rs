@@ -199,6 +199,9 @@ pub struct StorePlace {
     /// The profile in that file.
     #[serde(default)]
     pub profile: Option<String>,
+    /// Whether to do without conditional writes. Left out if false, so that older daemons accept the request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_fencing: bool,
 }
 
 /// Limits of a store as the command line takes them; as they are where nothing is said.

@@ -148,6 +148,7 @@ impl DaemonHandler {
         let key = place.key.map(|source| Ok::<_, String>(KeyUse { source: source.parse()?, mark: String::new() }));
         let compression = place.compression.as_deref().map_or(Ok(Default::default()), parse_compression)?;
         let coding = Coding { compression, key: key.transpose()? };
+        let fencing = !place.no_fencing;
         let credentials = place.credentials.map(|file| CredentialsFile { file, profile: place.profile });
         let (url, endpoint, region) = (place.url.parse()?, place.endpoint, place.region);
         let place = CloudPlace { coding, url, endpoint, region, credentials };
@@ -156,7 +157,10 @@ impl DaemonHandler {
             let real = nexus::folders::real(folder).map_err(|error| error.to_string())?;
             check_outside(&[real], None).map_err(|problem| problem.to_string())?;
         }
-        self.volume.add_store(name, place, parse_fsync(fsync)?, limits).map(|()| Reply::Done).map_err(|e| e.to_string())
+        self.volume
+            .add_store_with(name, place, parse_fsync(fsync)?, limits, fencing)
+            .map(|()| Reply::Done)
+            .map_err(|e| e.to_string())
     }
 
     fn nodes(&self, inodes: &[u64]) -> Vec<NodeId> {

@@ -6,7 +6,9 @@ mod away;
 mod bench;
 mod bill;
 mod crash;
+mod providers;
 mod proxy;
+mod quirky;
 mod requests;
 mod slow;
 mod wrong;
@@ -27,5 +29,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("killed during gc", crash::killed_during_gc),
         Case::new("wrong bytes", wrong::wrong_bytes),
         Case::new("answers that are cut short", wrong::cut_short),
+        Case::new("provider with unquoted ETags", providers::unquoted_etags),
+        Case::new("provider without conditional writes", providers::no_conditional_writes),
+        Case::new("provider that throttles", providers::throttling),
+        Case::new("provider of an attached bucket", providers::attached),
     ]
 }
