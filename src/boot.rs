@@ -512,6 +512,7 @@ impl Volume {
     /// Ends the services and the collector, takes no more changes, and leaves the metastore up to date, so
     /// that the next start has nothing to recover.
     pub fn close(&self) -> Result<()> {
+        self.limiters.lock().values().for_each(|limiter| limiter.begin_closing());
         self.services.unload_all();
         drop(self.backup_worker.lock().take());
         drop(self.rescue_worker.lock().take());

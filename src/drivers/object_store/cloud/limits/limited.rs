@@ -17,7 +17,8 @@ use super::{Limiter, Urgency, Way};
 use crate::object_store::cloud::BoxFuture;
 
 /// A client under limits. What a request is for, [`Urgency`] in its options' extensions tells; without,
-/// somebody waits for it. A request that is tried again is paid for once.
+/// somebody waits for it. A request that is tried again is paid for once. Reads and uploads carry the limiter in
+/// their extensions, which tells the HTTP client when the store is being closed.
 #[derive(Debug)]
 pub struct Limited {
     inner: Arc<dyn ObjectStore>,
@@ -66,7 +67,7 @@ impl ObjectStore for Limited {
         &'s self,
         location: &'p Path,
         payload: PutPayload,
-        options: PutOptions,
+        mut options: PutOptions,
     ) -> BoxFuture<'f, Result<PutResult>>
     where
         's: 'f,
@@ -75,6 +76,7 @@ impl ObjectStore for Limited {
     {
         Box::pin(async move {
             let _place = self.limiter.begin(Way::Up, payload.content_length() as u64, Urgency::Demand).await;
+            options.extensions.insert(self.limiter.clone());
             self.inner.put_opts(location, payload, options).await
         })
     }
@@ -82,7 +84,7 @@ impl ObjectStore for Limited {
     fn put_multipart_opts<'s, 'p, 'f>(
         &'s self,
         location: &'p Path,
-        options: PutMultipartOptions,
+        mut options: PutMultipartOptions,
     ) -> BoxFuture<'f, Result<Box<dyn MultipartUpload>>>
     where
         's: 'f,
@@ -91,12 +93,13 @@ impl ObjectStore for Limited {
     {
         Box::pin(async move {
             let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            options.extensions.insert(self.limiter.clone());
             let inner = self.inner.put_multipart_opts(location, options).await?;
             Ok(Box::new(LimitedUpload { inner, limiter: self.limiter.clone() }) as Box<dyn MultipartUpload>)
         })
     }
 
-    fn get_opts<'s, 'p, 'f>(&'s self, location: &'p Path, options: GetOptions) -> BoxFuture<'f, Result<GetResult>>
+    fn get_opts<'s, 'p, 'f>(&'s self, location: &'p Path, mut options: GetOptions) -> BoxFuture<'f, Result<GetResult>>
     where
         's: 'f,
         'p: 'f,
@@ -106,6 +109,7 @@ impl ObjectStore for Limited {
             let bytes = if options.head { 0 } else { wanted(options.range.as_ref()) };
             let urgency = options.extensions.get::<Urgency>().copied().unwrap_or(Urgency::Demand);
             let place = self.limiter.begin(Way::Down, bytes, urgency).await;
+            options.extensions.insert(self.limiter.clone());
             let mut result = self.inner.get_opts(location, options).await?;
             result.payload = match result.payload {
                 GetResultPayload::Stream(stream) => {

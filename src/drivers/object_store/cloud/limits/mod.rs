@@ -6,7 +6,7 @@ mod pace;
 mod slots;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -51,6 +51,7 @@ pub struct Limiter {
     /// Requests that waited, and for how many microseconds.
     waited: AtomicU64,
     waited_us: AtomicU64,
+    is_closing: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -79,9 +80,19 @@ impl Limiter {
             begun: Instant::now(),
             waited: AtomicU64::new(0),
             waited_us: AtomicU64::new(0),
+            is_closing: AtomicBool::new(false),
         };
         limiter.set(limits);
         Arc::new(limiter)
+    }
+
+    /// Shortens the retries of reads and uploads from now on, so that an outage does not delay closing the volume.
+    pub fn begin_closing(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
     }
 
     /// The limits.

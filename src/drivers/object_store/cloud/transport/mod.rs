@@ -21,6 +21,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use fault::{Cause, Fault};
@@ -29,6 +30,7 @@ pub use reply::CopyStatus;
 use super::BoxFuture;
 use super::connect::CloudOptions;
 use super::credentials::HttpSettings;
+use super::limits::Limiter;
 use super::sender::Sender;
 use operation::Operation;
 
@@ -37,6 +39,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// How long an unreachable instance metadata service is retried. Outside a cloud there is none to wait for.
 const METADATA_DEADLINE: Duration = Duration::from_secs(2);
+/// The deadline while a store is being closed, and during an outage that has already outlasted the full deadline.
+/// Without it, a caller that is queued behind other requests would wait for the sum of their deadlines.
+const SHORT_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a service counts as down after a request has run out of time without a reply.
+const OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 
 /// Creates the HTTP clients of one bucket.
 #[derive(Clone, Debug)]
@@ -46,6 +53,8 @@ pub struct Connector {
     deadline: Duration,
     throttled_deadline: Duration,
     http: HttpSettings,
+    /// When a request last ran out of time without a reply, unless the service has replied since.
+    unanswered_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Connector {
@@ -57,6 +66,7 @@ impl Connector {
             deadline: options.deadline,
             throttled_deadline: options.throttled_deadline.unwrap_or(options.deadline),
             http: HttpSettings::default(),
+            unanswered_at: Arc::default(),
         }
     }
 
@@ -111,17 +121,32 @@ impl Transport {
         }
         let (operation, started) = (Operation::of(&request), Instant::now());
         let mut pause = FIRST_PAUSE;
+        let unanswered_at = &self.settings.unanswered_at;
+        let was_down = unanswered_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
+        let limiter = request.extensions().get::<Arc<Limiter>>();
         loop {
-            let fault = match self.attempt(operation, &request).await {
+            let outcome = self.attempt(operation, &request).await;
+            let is_unanswered = outcome.as_ref().is_err_and(|fault| fault.status.is_none());
+            if !is_unanswered {
+                *unanswered_at.lock() = None;
+            }
+            let fault = match outcome {
                 Ok(reply) => return Ok(reply),
                 Err(fault) => fault,
             };
-            let deadline = self.settings.deadline_for(&fault);
+            let mut deadline = self.settings.deadline_for(&fault);
+            let is_closing = fault.cause != Cause::Throttled && limiter.is_some_and(|limiter| limiter.is_closing());
+            if is_closing || was_down && unanswered_at.lock().is_some() {
+                deadline = deadline.min(SHORT_DEADLINE);
+            }
             if !deadline.is_zero() || fault.status.is_none_or(|status| status.is_server_error()) {
                 self.settings.failed_tries.fetch_add(1, Ordering::Relaxed);
             }
             let remaining = deadline.saturating_sub(started.elapsed());
             if remaining.is_zero() {
+                if is_unanswered && fault.cause.is_transient() {
+                    *unanswered_at.lock() = Some(Instant::now());
+                }
                 return Err(fault);
             }
             // The last attempt is made at the deadline, so any shorter outage goes unnoticed.

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::super::adapter::Adapter;
 use super::super::failure::{DENIED, explain};
+use super::super::limits::{Limited, Limiter};
 use super::super::{CloudOptions, Provider};
 use super::Connector;
 
@@ -164,6 +165,37 @@ fn transient_errors_are_retried() {
     for failure in errors.map(|(status, code)| error(status, code)).into_iter().chain([String::new()]) {
         assert_eq!(service.create(&[&failure, &ok("")]), (Ok(()), 2), "{failure}");
     }
+}
+
+#[test]
+fn closing_a_store_shortens_a_retry_in_progress() {
+    let deadline = Duration::from_secs(60);
+    let (service, limiter) = (Service::with_deadline(Provider::S3, deadline), Limiter::new(Default::default()));
+    let (objects, key, started) = (Limited::new(service.objects.clone(), limiter.clone()), KEY.into(), Instant::now());
+    let close = async {
+        while service.requests.lock().is_empty() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        limiter.begin_closing();
+    };
+    let put = async { futures_util::future::join(objects.put(&key, "x".into()), close).await.0 };
+    assert!(service.play(&[""], put).0.is_err());
+    assert!(started.elapsed() < deadline / 2, "{:?}", started.elapsed());
+}
+
+#[test]
+fn a_long_outage_is_waited_out_once_until_the_service_replies() {
+    let deadline = Duration::from_secs(5);
+    let service = Service::with_deadline(Provider::S3, deadline);
+    let time_to_fail = || {
+        let started = Instant::now();
+        assert!(service.create(&[""]).0.is_err());
+        started.elapsed()
+    };
+    assert!(time_to_fail() >= deadline);
+    assert!(time_to_fail() < deadline);
+    assert_eq!(service.create(&[&ok("")]), (Ok(()), 1));
+    assert!(time_to_fail() >= deadline);
 }
 
 #[test]
