@@ -53,6 +53,10 @@ pub struct VolumeArgs {
     /// The store's region, if the service needs one
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
+    /// Use a store whose service has no conditional writes, such as Backblaze B2. Two machines that
+    /// mount or restore the volume at once could then overwrite each other's data. The store remembers this
+    #[arg(long)]
+    pub no_fencing: bool,
     /// Most of the store's content that is cached on this disk [default: 10G]
     #[arg(long, value_name = "SIZE")]
     pub store_cache: Option<ByteSize>,
@@ -136,6 +140,10 @@ pub struct RestoreArgs {
     /// The store's region, if the service needs one
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
+    /// Use a store whose service has no conditional writes, such as Backblaze B2. Two machines that
+    /// mount or restore the volume at once could then overwrite each other's data. The store remembers this
+    #[arg(long)]
+    pub no_fencing: bool,
     /// Where the key of encrypted content is: file:/PATH, env:NAME or command:COMMAND
     #[arg(long, value_name = "SOURCE")]
     pub store_key: Option<KeySource>,
@@ -158,6 +166,7 @@ impl VolumeArgs {
             store: self.store.clone(),
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
+            no_fencing: self.no_fencing.then_some(true),
             volatile: self.volatile,
             accept_outdated: self.accept_outdated,
             store_cache: self.store_cache,
@@ -185,6 +194,7 @@ impl RestoreArgs {
             store: Some(self.url.clone()),
             endpoint: self.endpoint.clone(),
             region: self.region.clone(),
+            no_fencing: self.no_fencing,
             store_key: self.store_key.clone(),
             ..VolumeArgs::default()
         };
