@@ -1,5 +1,6 @@
 //! Volumes and attached buckets on services that deviate from Amazon S3, or follow it more strictly than most.
 
+use std::cell::RefCell;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -23,15 +24,20 @@ struct Provider<'a> {
     lab: &'a Lab,
     server: Quirky,
     scratch: Scratch,
+    /// A directory for each mount, with its mount point and its log.
+    mounts: RefCell<Vec<Scratch>>,
 }
 
 impl Provider<'_> {
     fn new(lab: &Lab, quirk: Quirk) -> Check<Provider<'_>> {
-        Ok(Provider { lab, server: Quirky::start(quirk)?, scratch: Scratch::new(&lab.scratch, "providers")? })
+        let scratch = Scratch::new(&lab.scratch, "providers")?;
+        Ok(Provider { lab, server: Quirky::start(quirk)?, scratch, mounts: RefCell::default() })
     }
 
     fn mount(&self, data: &str, arguments: &[&str]) -> Check<Mount> {
-        let mount = self.lab.mount_on(&self.scratch.path().join(data), &self.scratch)?;
+        let own = Scratch::new(&self.lab.scratch, "providers")?;
+        let mount = self.lab.mount_on(&self.scratch.path().join(data), &own)?;
+        self.mounts.borrow_mut().push(own);
         let mount = mount.with_arguments(&["--endpoint", &self.server.endpoint]).with_arguments(arguments);
         let mut mount = VARIABLES.iter().fold(mount, |mount, (name, value)| mount.with_variable(name, value));
         mount.start()?;
