@@ -275,11 +275,14 @@ impl Settings {
         };
         let mut settings: Settings = toml::from_str(&text).map_err(refused)?;
         // A pipe has no directory.
-        settings.data_base = path.canonicalize().ok().and_then(|file| file.parent().map(Path::to_owned));
+        let directory = path.canonicalize().ok().and_then(|file| file.parent().map(Path::to_owned));
         if let Some(key) = text.parse::<toml::Table>().map_err(refused)?.get("store_key").and_then(|key| key.as_str()) {
-            let source = KeySource::parse_from(key, settings.data_base.as_deref());
+            let source = KeySource::parse_from(key, directory.as_deref());
             settings.store_key = Some(source.map_err(|problem| setting(path.display(), problem))?);
         }
+        let may_be_relative = settings.data.as_ref().is_some_and(|data| data.is_relative())
+            || settings.options.as_ref().is_some_and(|options| options.contains("data"));
+        settings.data_base = directory.filter(|_| may_be_relative);
         Ok(settings)
     }
 

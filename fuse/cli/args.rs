@@ -34,6 +34,9 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+    /// The volume to act on: a mount point, a data folder or a name. Paths must be in it
+    #[arg(long, value_name = "VOLUME", global = true)]
+    pub mount: Option<PathBuf>,
 }
 
 /// The commands.

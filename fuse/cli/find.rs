@@ -137,6 +137,18 @@ pub fn nearest() -> Result<Volume, String> {
     }
 }
 
+/// Refuses a path, which need not exist yet, that is not on a mount of the volume that `name` means.
+pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
+    let real = |volume: &Volume| volume.data.as_deref().map(resolve);
+    let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
+    let contains = |volume: &Volume| volume.mount.as_ref().is_some_and(|mount| resolved.starts_with(&mount.target));
+    let depth = |volume: &Volume| volume.mount.as_ref().map(|mount| mount.target.components().count());
+    match with_bind_mounts()?.into_iter().filter(contains).max_by_key(depth) {
+        Some(volume) if real(&volume) == real(&named) => Ok(()),
+        _ => Err(format!("{} is not in {}, the volume that --mount names", path.display(), named.name())),
+    }
+}
+
 /// Says once, on standard error, which volume was chosen for a command that named none.
 fn announced(volume: Volume) -> Volume {
     static ONCE: std::sync::Once = std::sync::Once::new();

@@ -42,6 +42,7 @@ use crate::mount::Unmount;
 use args::{Cli, Command, MetricsArgs, StatusArgs};
 use helper::{MountCall, UmountCall};
 use store_args::StoreCommand;
+use zone_args::ZoneCommand;
 
 pub use mount_args::MountArgs;
 
@@ -81,7 +82,13 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             }
             Err(problem) => exit(Err(problem), BAD_CALL),
         },
-        _ => run_command(&parse(args).command),
+        _ => {
+            let cli = parse(args);
+            match cli.mount.as_deref().map_or(Ok(()), |mount| check_mount_flag(mount, &cli.command)) {
+                Ok(()) => run_command(&cli.command),
+                Err(problem) => exit(Err(problem), 1),
+            }
+        }
     }
 }
 
@@ -112,6 +119,28 @@ fn end_with_the_reader() {
         }
         usual(info);
     }));
+}
+
+/// For a command whose paths already determine the volume, checks that `--mount` names the same one.
+fn check_mount_flag(mount: &Path, command: &Command) -> Result<(), String> {
+    let paths = match command {
+        Command::Umount(args) => vec![&args.target],
+        Command::Place(args) => vec![&args.path],
+        Command::Migrate(args) => vec![&args.path],
+        Command::Attach(args) => vec![&args.target],
+        Command::Detach(args) => vec![&args.target],
+        Command::Share(args) => vec![&args.path],
+        Command::Warmup(args) | Command::Evict(args) => args.paths.iter().collect(),
+        Command::Du(args) => args.paths.iter().collect(),
+        Command::Zone { command: ZoneCommand::Mount(args) | ZoneCommand::Restore(args) } => {
+            vec![args.second.as_ref().unwrap_or(&args.first)]
+        }
+        Command::Mount(_) | Command::Restore(_) => {
+            return Err("--mount selects a volume that is mounted; name this one with --data or --volume".to_owned());
+        }
+        _ => Vec::new(),
+    };
+    paths.into_iter().try_for_each(|path| find::check_within(mount, path))
 }
 
 fn run_command(command: &Command) -> ExitCode {

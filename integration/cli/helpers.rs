@@ -172,6 +172,9 @@ fn a_bind_mount_and_its_original_are_unmounted_separately() {
 fn a_command_without_a_volume_takes_the_mount_around_it() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
+    sandbox.ok(&["du", "--cached", "m", "--mount", "d"]);
+    sandbox.ok(&["--mount", "m", "store", "ls"]);
+    sandbox.run(&["du", "--cached", ".", "--mount", "m"]).failed(1, &["the volume that --mount names"]);
     let ended =
         sandbox.script(r#"mkdir m/sub; cd m/sub; NEXUS_DATA="$BOX/none" "$PROGRAM" gc; "$PROGRAM" gc --mount .."#);
     assert_eq!(
