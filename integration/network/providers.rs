@@ -130,5 +130,6 @@ pub fn attached(lab: &Lab) -> Check {
     let content = write(&bucket.join("file"), 1, 5000)?;
     ensure!(fs::rename(bucket.join("file"), bucket.join("moved")).is_err(), "a failed copy passed for a rename");
     ensure!(provider.server.object("own/file") == Some(content), "the source of the rename is lost");
-    mount.stop()
+    mount.program().arg("umount").arg(mount.point()).ok()?;
+    mount.ended()
 }
