@@ -170,12 +170,28 @@ impl Attached {
 
     /// The same as it was within the time that this is believed, and when.
     pub(super) fn seen(&self, key: &str) -> Result<Option<(Found, Instant)>> {
-        let known = self.line.known.lock().get(key, self.view.refresh);
-        if known.is_some() && self.tree.lock().own(key).is_none() {
-            return Ok(known);
+        if self.tree.lock().own(key).is_none()
+            && let Some(known) = self.listed(key)?
+        {
+            return Ok(Some(known));
         }
         let now = Instant::now();
         Ok(self.look(key)?.map(|found| (found, now)))
+    }
+
+    /// What a recent listing says about a key. Going through a listed directory costs one request per page.
+    fn listed(&self, key: &str) -> Result<Option<(Found, Instant)>> {
+        let cached = || self.line.known.lock().get(key, self.view.refresh);
+        if let Some(known) = cached() {
+            return Ok(Some(known));
+        }
+        let page = self.line.known.lock().page_to_refetch(key, self.view.refresh);
+        let Some((prefix, token)) = page else { return Ok(None) };
+        match self.line.page(prefix.trim_end_matches('/'), &prefix, token) {
+            Err(Error::Interrupted) => Err(Error::Interrupted),
+            // The token may have expired; the caller then asks for the key alone.
+            _ => Ok(cached()),
+        }
     }
 
     /// How long the kernel may believe what it is told of a node.

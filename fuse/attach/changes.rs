@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use nexus::cloud::{ObjectInfo, PAGE_KEYS};
+use nexus_kernel::text::printable;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
@@ -205,7 +206,9 @@ impl Attached {
                 Some(Found::File(now)) if now != object => object = now,
                 _ => {
                     self.renamed(from, to)?;
-                    return self.ask(|bucket| bucket.delete(from));
+                    let deleted = self.ask(|bucket| bucket.delete(from));
+                    // After a failure the kernel keeps the old name, so writes through it must still go there.
+                    return deleted.or_else(|error| self.renamed(to, from).and(Err(error)));
                 }
             }
         }
@@ -280,7 +283,7 @@ impl Attached {
         loop {
             let page = self.ask(|bucket| bucket.page(&below, false, token.take(), PAGE_KEYS))?;
             if let Some(odd) = page.odd.first() {
-                log::warn!("{key} is not renamed: the object {odd:?} would stay behind");
+                log::warn!("{} is not renamed: the object {odd:?} would stay behind", printable(key));
                 return Err(Error::NotPermitted);
             }
             let is_too_large = page.objects.iter().any(|object| !self.line.bucket.copies(object.size));

@@ -7,6 +7,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime};
 
 use nexus::cloud::ObjectInfo;
+use nexus_kernel::text::printable;
 use nexus_kernel::{Error, Result};
 
 use super::attached::{Attached, join, time_of};
@@ -33,11 +34,9 @@ impl Attached {
         self.kept.lock().contains(&id)
     }
 
-    /// Keeps what could not be stored for this reason, unless the bucket has said that it is not allowed.
+    /// Keeps what could not be stored, whatever the reason: quotas, credentials and permissions can all be put right.
     pub(super) fn keep(&self, id: u64, why: &Error) -> Result<()> {
-        if *why == Error::AccessDenied {
-            return Err(why.clone());
-        }
+        log::debug!("an upload failed, and the file is kept: {why}");
         self.record(id, true)
     }
 
@@ -66,7 +65,7 @@ impl Attached {
             if let Err(error) = staged.keep(&node.key, base) {
                 log::error!(
                     "{} is not in the bucket, and is lost if the volume is unmounted before: {error}",
-                    node.key
+                    printable(&node.key)
                 );
             }
         } else {
@@ -152,7 +151,11 @@ impl Attached {
         let stem: String = name.char_indices().take_while(|(at, _)| *at < STEM).map(|(_, letter)| letter).collect();
         let now = time_of(SystemTime::now());
         let other = join(dir, &format!("{stem}.conflict-{}-{:09}", now.sec, now.nsec));
-        log::warn!("{} was changed elsewhere while it waited here: what was written here becomes {other}", node.key);
+        log::warn!(
+            "{} was changed elsewhere while it waited here: what was written here becomes {}",
+            printable(&node.key),
+            printable(&other)
+        );
         self.tree.lock().rename(&node.key, &other);
         self.review(id)?;
         Ok(other)

@@ -11,7 +11,10 @@ use super::line::Content;
 use super::tree::Found;
 
 /// Keys that are remembered at the most.
-const MOST: usize = 20_000;
+const MOST: usize = 100_000;
+/// The most pages, and the most changed keys, that are remembered.
+const MAX_PAGES: usize = 20_000;
+const MAX_CHANGES: usize = 1024;
 /// Objects that are fetched ahead of a reader: at the most, and how large each may be.
 const AHEAD: usize = 16;
 const SMALL: u64 = 1 << 20;
@@ -29,8 +32,21 @@ const ENOUGH: usize = 2;
 #[derive(Default)]
 pub struct Known {
     seen: BTreeMap<String, (Found, Instant)>,
-    /// When something was changed here last: what was asked for before may be from before.
+    /// The keys that were changed here last, and when. A page that was requested earlier may be outdated for them.
+    changes: VecDeque<(String, Instant)>,
+    /// A page that was requested before this time may be outdated for any key.
     changed: Option<Instant>,
+    /// The pages of listed directories, by the directory's prefix and the page's first key.
+    pages: BTreeMap<(String, String), PageMark>,
+}
+
+/// How to fetch a page of a directory again.
+struct PageMark {
+    token: Option<String>,
+    /// When it was requested, unless its entries have been evicted.
+    fetched: Option<Instant>,
+    /// When one of its keys was last looked up in vain.
+    missed: Option<Instant>,
 }
 
 impl Known {
@@ -41,6 +57,7 @@ impl Known {
         }
         if self.seen.len() > MOST {
             self.seen.clear();
+            self.pages.values_mut().for_each(|mark| mark.fetched = None);
         }
         let ends = [page.objects.last().map(|object| &object.key), page.prefixes.last()];
         let last = ends.into_iter().flatten().max();
@@ -54,6 +71,34 @@ impl Known {
         for key in &page.prefixes {
             self.seen.insert(key.clone(), (Found::Dir, asked));
         }
+        for (key, _) in self.changes.iter().rev().take_while(|(_, changed)| *changed >= asked) {
+            self.seen.remove(key);
+        }
+    }
+
+    /// Remembers the `token` that fetches a page of the directory with this `prefix`.
+    pub fn note_page(&mut self, prefix: &str, token: Option<String>, page: &Page, asked: Instant) {
+        let firsts = [page.objects.first().map(|object| &object.key), page.prefixes.first()];
+        let Some(first) = firsts.into_iter().flatten().min() else { return };
+        if self.pages.len() >= MAX_PAGES {
+            self.pages.clear();
+        }
+        let first = if token.is_some() { first.clone() } else { String::new() };
+        self.pages.insert((prefix.to_owned(), first), PageMark { token, fetched: Some(asked), missed: None });
+    }
+
+    /// Records a cache miss for `key`. At the second miss on a page `within` that time, somebody is going through the
+    /// directory: returns the prefix and token with which to fetch the whole page again.
+    pub fn page_to_refetch(&mut self, key: &str, within: Duration) -> Option<(String, Option<String>)> {
+        let prefix = key.rsplit_once('/').map_or(String::new(), |(dir, _)| format!("{dir}/"));
+        let (_, mark) =
+            self.pages.range_mut((prefix.clone(), String::new())..=(prefix.clone(), key.into())).next_back()?;
+        let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() < within);
+        if !is_recent(mark.missed.replace(Instant::now())) || is_recent(mark.fetched) {
+            return None;
+        }
+        mark.fetched = mark.missed;
+        Some((prefix, mark.token.clone()))
     }
 
     /// What a key stands for, if that was asked for within this time, and when.
@@ -74,7 +119,10 @@ impl Known {
     /// A key was changed here just now, or is another one than was known.
     pub fn changed(&mut self, key: &str) {
         self.seen.remove(key);
-        self.changed = Some(Instant::now());
+        self.changes.push_back((key.to_owned(), Instant::now()));
+        if self.changes.len() > MAX_CHANGES {
+            self.changed = self.changed.max(self.changes.pop_front().map(|(_, changed)| changed));
+        }
     }
 
     /// Names of directories were changed here.

@@ -48,16 +48,23 @@ impl Line {
         if self.failed.lock().is_some_and(|when| when.elapsed() < PAUSE) {
             return Err(Error::Unavailable("the bucket did not answer a moment ago".to_owned()));
         }
+        let began = Instant::now();
         let answer = request(&self.bucket);
-        *self.failed.lock() = matches!(answer, Err(Error::Unavailable(_))).then(Instant::now);
+        // A prompt refusal, such as a full quota, must not block the reads and deletions that would succeed.
+        let is_silent = matches!(answer, Err(Error::Unavailable(_))) && began.elapsed() >= PAUSE;
+        *self.failed.lock() = is_silent.then(Instant::now);
         answer
     }
 
     /// A page of the directory `dir`, or of the keys that begin so.
     pub fn page(&self, dir: &str, prefix: &str, token: Option<String>) -> Result<Page> {
         let asked = Instant::now();
-        let page = self.ask(|bucket| bucket.page(prefix, true, token, PAGE_KEYS))?;
-        self.known.lock().note(dir, &page, asked);
+        let page = self.ask(|bucket| bucket.page(prefix, true, token.clone(), PAGE_KEYS))?;
+        let mut known = self.known.lock();
+        known.note(dir, &page, asked);
+        if prefix.is_empty() || prefix.ends_with('/') {
+            known.note_page(prefix, token, &page, asked);
+        }
         Ok(page)
     }
 }

@@ -3,6 +3,7 @@
 
 use nexus::cloud::Page;
 use nexus_kernel::Result;
+use nexus_kernel::text::printable;
 
 use super::tree::Found;
 
@@ -65,7 +66,7 @@ impl Listing {
         let objects = page.objects.iter().filter(|object| {
             let hidden = dirs.contains(&object.key);
             if hidden {
-                log::warn!("the object {0} is hidden: there is a directory {0}/ too", object.key);
+                log::warn!("the object {0} is hidden: there is a directory {0}/ too", printable(&object.key));
             }
             !hidden && object.key != self.key
         });

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use nexus::Volume;
 use nexus::cloud::{ObjectsRead, TransferMemory};
-use nexus::config::{CloudPlace, CredentialsFile};
+use nexus::config::{CloudPlace, CredentialsFile, StoreUrl};
 use nexus::limits::{LimitsChange, StoreLimits};
 use nexus_kernel::object_store::Traffic;
+use nexus_kernel::text::printable;
 use nexus_kernel::{Ino, NexusFs, NodeId, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -191,7 +192,7 @@ impl Attachments {
     pub fn restore(&self) {
         let specs: Vec<Spec> = match fs::read(self.file()) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                log::error!("{} can't be read ({error}): nothing is attached", self.file().display());
+                log::error!("{} can't be read ({error}): nothing is attached", printable(&self.file()));
                 Vec::new()
             }),
             Err(_) => Vec::new(),
@@ -223,7 +224,7 @@ impl Attachments {
         let inside = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         let path = target.strip_prefix(&self.root).ok().filter(|path| inside(path) && path.file_name().is_some());
         let path = path.ok_or_else(|| {
-            format!("{} is not a directory below the mount {}", target.display(), self.root.display())
+            format!("{} is not a directory below the mount {}", printable(&target), printable(&self.root))
         })?;
         let spec = self.found(Spec { path: self.subdir.join(path), directory: None, ..spec });
         self.check_free(target, &spec.path)?;
@@ -239,7 +240,7 @@ impl Attachments {
     fn check_free(&self, target: &Path, path: &Path) -> Result<(), String> {
         let active = self.active();
         if active.iter().any(|other| other.spec.path.starts_with(path) || path.starts_with(&other.spec.path)) {
-            return Err(format!("{} has an attached bucket already: detach it first", target.display()));
+            return Err(format!("{} has an attached bucket already: detach it first", printable(&target)));
         }
         if active.len() >= MOST {
             return Err(format!("{MOST} buckets are attached, and more can't be: detach one first"));
@@ -256,16 +257,16 @@ impl Attachments {
         if folder.exists()
             && let Err(error) = fs::remove_dir_all(&folder)
         {
-            log::warn!("{} stays behind: {error}", folder.display());
+            log::warn!("{} stays behind: {error}", printable(&folder));
         }
     }
 
     fn mount(&self, active: &mut Active, look: bool) -> Result<(), String> {
         let spec = &active.spec;
-        let outside = || format!("{} is outside of what is mounted", spec.path.display());
+        let outside = || format!("{} is outside of what is mounted", printable(&spec.path));
         let target = self.target(spec).ok_or_else(outside)?;
         if !target.is_dir() {
-            return Err(format!("{} is no directory: make it (mkdir), then attach", target.display()));
+            return Err(format!("{} is no directory: make it (mkdir), then attach", printable(&target)));
         }
         let attached = active.attached.clone().map_or_else(|| self.open(spec, look), Ok)?;
         let handler = Arc::new(Served(active.attached.insert(attached).clone()));
@@ -280,7 +281,7 @@ impl Attachments {
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = CloudPlace {
             coding: Default::default(),
-            url: spec.url.parse()?,
+            url: StoreUrl::parse_existing(&spec.url)?,
             endpoint: spec.endpoint.clone(),
             region: spec.region.clone(),
             credentials,
@@ -290,7 +291,7 @@ impl Attachments {
         let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), look);
         let bucket = bucket.map_err(|error| error.to_string())?;
         let folder = self.folder(spec);
-        fs::create_dir_all(&folder).map_err(|error| format!("{} can't be made: {error}", folder.display()))?;
+        fs::create_dir_all(&folder).map_err(|error| format!("{} can't be made: {error}", printable(&folder)))?;
         let view = View {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
@@ -300,7 +301,7 @@ impl Attachments {
             folder,
         };
         let attached = Arc::new(Attached::new(bucket, view, reads));
-        let folder = attached.view.folder.display();
+        let folder = printable(&attached.view.folder);
         attached.take_up().map_err(|error| format!("what waits for it in {folder} can't be read: {error}"))?;
         let weak = Arc::downgrade(&attached);
         let storing =
@@ -336,13 +337,13 @@ impl Attachments {
     pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
         let mut active = self.active();
         let at = active.iter().position(|active| self.target(&active.spec).as_deref() == Some(target));
-        let at = at.ok_or_else(|| format!("no bucket is attached at {}", target.display()))?;
+        let at = at.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))?;
         let waiting = active.get(at).map_or(0, |active| Staged::count_in(&self.folder(&active.spec)));
         if waiting > 0 && !discard {
             return Err(format!(
                 "the bucket has not taken {waiting} of the files in {} yet: wait until `nexus-fuse status` tells of none, \
                  or give them up with --discard",
-                target.display()
+                printable(&target)
             ));
         }
         if let Some(mounted) = active.get(at).and_then(|active| active.mounted.as_ref()) {
@@ -378,7 +379,7 @@ impl Attachments {
         let is_due = |active: &&mut Active| active.mounted.is_none() && self.target(&active.spec).is_some();
         for active in active.iter_mut().filter(is_due) {
             if let Err(why) = self.mount(active, false) {
-                log::warn!("{} is not attached: {why}", active.spec.url);
+                log::warn!("{} is not attached: {why}", printable(&active.spec.url));
             }
         }
     }
@@ -388,7 +389,7 @@ impl Attachments {
     pub fn set_limits(&self, target: &Path, change: LimitsChange) -> Result<SpecLimits, String> {
         let mut active = self.active();
         let found = active.iter_mut().find(|active| self.target(&active.spec).as_deref() == Some(target));
-        let found = found.ok_or_else(|| format!("no bucket is attached at {}", target.display()))?;
+        let found = found.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))?;
         let limits = change.over(found.spec.limits.into());
         found.spec.limits = limits.into();
         if let Some(attached) = &found.attached {

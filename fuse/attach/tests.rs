@@ -259,6 +259,22 @@ fn who_reads_what_was_listed_waits_for_little() {
     assert!(after <= gets + 50, "{} requests for 30 files of 50", after - gets);
 }
 
+#[test]
+fn a_listing_that_has_expired_is_fetched_again_as_a_page() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fs = attached(folder.path());
+    (10..60).for_each(|number| drop(fs.line.bucket.create(&format!("f{number}")).unwrap()));
+    fs.view.refresh = Duration::from_secs(1000);
+    assert_eq!(list(&fs), 50);
+    // Evicts the entries, as a larger directory would.
+    let filler =
+        nexus::cloud::Page { prefixes: (0..=100_000).map(|n| format!("x/{n}")).collect(), ..Default::default() };
+    fs.line.known.lock().note("x", &filler, Instant::now());
+    let (lists, _) = asked(&fs);
+    (10..60).for_each(|number| assert!(fs.lookup(ROOT, format!("f{number}").as_bytes()).unwrap().is_some()));
+    assert_eq!(asked(&fs).0 - lists, 2, "one request for the first name, and one for its page");
+}
+
 /// `--refresh 0`.
 #[test]
 fn who_believes_nothing_for_long_pays_for_nothing_twice() {

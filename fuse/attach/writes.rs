@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use nexus::cloud::ObjectInfo;
 use nexus_fuse_transport::{Attr, SetAttr};
+use nexus_kernel::text::printable;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
@@ -115,7 +116,24 @@ impl Attached {
         };
         // Not under the lock, so that others can look at the file meanwhile.
         let key = self.key_to_store(id, &file, size)?;
-        let etag = self.ask(|bucket| bucket.put(&key, &file, size, is_wanted));
+        // A file that was created here and never stored has no object to ask about.
+        let is_new = matches!(self.node(id)?.found, Found::File(base) if base.etag.is_none() && base.size == 0);
+        let existing = match is_new {
+            true => None,
+            false => match self.ask(|bucket| bucket.properties(&key)) {
+                // Credentials may allow writing without reading.
+                Err(Error::NotFound | Error::AccessDenied) => None,
+                properties => Some(properties?),
+            },
+        };
+        let etag = self.ask(|bucket| match existing {
+            Some(mut properties) => {
+                properties.forget_content();
+                properties.mtime = properties.mtime.and(Some((modified.sec, modified.nsec)));
+                bucket.put_with(&key, &file, size, &properties, is_wanted)
+            }
+            None => bucket.put(&key, &file, size, is_wanted),
+        });
         self.line.known.lock().changed(&key);
         let found = Found::File(ObjectInfo { key, size, modified: (modified.sec, modified.nsec), etag: etag? });
         let mut staged = shared.lock();
@@ -136,7 +154,7 @@ impl Attached {
             false => self.commit(id).or_else(|error| self.keep(id, &error)),
         });
         if let Err(error) = left {
-            log::warn!("{key} is closed without its last changes, which could not be stored: {error}");
+            log::warn!("{} is closed without its last changes, which could not be stored: {error}", printable(&key));
         }
     }
 

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nexus_kernel::text::printable;
+
 use super::attach_args::AttachArgs;
 use super::find;
 use crate::attach::{Spec, SpecLimits};
@@ -20,7 +22,7 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
         number: Spec::new_number(),
         path: PathBuf::new(),
         directory: None,
-        url: place.url.to_string(),
+        url: place.url.to_existing(),
         endpoint: place.endpoint.clone(),
         region: place.region.clone(),
         profile: credentials.as_ref().and_then(|from| from.profile.clone()),
@@ -30,14 +32,14 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
         limits: args.limits.change().over(Default::default()).into(),
     };
     ask(&target, &Request::Attach { target: target.clone(), spec })?;
-    Ok(format!("{} is attached at {}", place.url, target.display()))
+    Ok(format!("{} is attached at {}", printable(&place.url.to_string()), printable(&target)))
 }
 
 /// Detaches what is attached at `target`; answers what to print.
 pub fn detach(target: &Path, discard: bool) -> Result<String, String> {
     let target = absolute(target)?;
     ask(&target, &Request::Detach { target: target.clone(), discard })?;
-    Ok(format!("{} is detached; the bucket is as it was", target.display()))
+    Ok(format!("{} is detached; the bucket is as it was", printable(&target)))
 }
 
 /// Changes the limits of what is attached at `target`; answers them.
@@ -59,7 +61,7 @@ fn absolute(target: &Path) -> Result<PathBuf, String> {
         absolute.ancestors().skip(1).find_map(|above| through(&absolute, above))
     };
     let path = target.canonicalize().or_else(|error| above().ok_or(error));
-    path.map_err(|error| format!("{} can't be used: {error}", target.display()))
+    path.map_err(|error| format!("{} can't be used: {error}", printable(&target)))
 }
 
 fn ask(target: &Path, request: &Request) -> Result<Reply, String> {
@@ -67,7 +69,7 @@ fn ask(target: &Path, request: &Request) -> Result<Reply, String> {
     let point = |volume: &find::Volume| volume.mount.as_ref().map(|mount| mount.target.clone());
     let around = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));
     let volume = around.max_by_key(|volume| point(volume).map_or(0, |point| point.components().count()));
-    let volume = volume.ok_or_else(|| format!("{} is not below a mount of Nexus", target.display()))?;
+    let volume = volume.ok_or_else(|| format!("{} is not below a mount of Nexus", printable(&target)))?;
     match volume.ask(request, PATIENCE) {
         Ok(reply) => Ok(reply),
         Err(ControlError::NobodyThere(_)) => Err(format!("the daemon of {} is gone: mount it again", volume.name())),

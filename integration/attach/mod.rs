@@ -1,6 +1,7 @@
 //! An existing bucket, in a real S3 server, as files on a living mount: what is done on either
 //! side is seen on the other; the server is away; the daemon is killed.
 
+mod objects;
 mod waiting;
 
 use std::fs;
@@ -28,6 +29,7 @@ pub const LANES: usize = 3;
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = waiting::cases();
+    cases.extend(objects::cases());
     cases.extend([
         Case::new("what is done here is done there", here_and_there),
         Case::new("changes made elsewhere are seen", elsewhere),

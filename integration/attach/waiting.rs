@@ -20,7 +20,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("what is closed while the server is away is not lost", kept),
         Case::new("who waits to change a silent bucket can be killed", killed),
         Case::new("a long upload holds up no other file", beside),
-        Case::new("what is not allowed is EACCES, and is not kept", denied),
+        Case::new("what is not allowed is EACCES, and is kept", denied),
     ]
 }
 
@@ -53,7 +53,7 @@ fn kept(lab: &Lab) -> Check {
 }
 
 fn waits(bench: &Bench) -> Check<bool> {
-    Ok(bench.mount.program().arg("status").arg(bench.mount.point()).ok()?.contains("until the bucket takes them"))
+    Ok(bench.mount.program().arg("status").arg(bench.mount.point()).run()?.out.contains("until the bucket takes them"))
 }
 
 fn killed(lab: &Lab) -> Check {
@@ -118,8 +118,11 @@ fn denied(lab: &Lab) -> Check {
         let said = Tool::shell(line).within(bench.here("")).run()?;
         ensure!(said.err.contains("Permission denied"), "{line}: {said:?}");
     }
-    wait_until("the file is as before", PATIENCE, || {
-        Ok(fs::read(bench.here("first")).is_ok_and(|has| has == b"first"))
-    })?;
+    expect(&bench.there("first"), b"first")?;
+    expect(&bench.here("first"), b"x\n")?;
+    ensure!(waits(&bench)?, "status does not report the refused file");
+    bench.mount.program().args(["detach", "--discard"]).arg(bench.here("")).ok()?;
+    bench.attach("bucket/shared", &[]).ok()?;
+    expect(&bench.here("first"), b"first")?;
     bench.finish()
 }

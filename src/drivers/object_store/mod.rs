@@ -15,7 +15,7 @@ pub use cached::{CacheLimits, CachedStore};
 #[cfg(feature = "cloud")]
 pub use cloud::{
     Bucket, Claimant, CloudOptions, CloudStore, CredentialsFile, Limiter, ObjectInfo, PAGE_KEYS, Page, Precondition,
-    ProbeStep, Provider, StoreLimits, StoreUrl,
+    ProbeStep, Properties, Provider, StoreLimits, StoreUrl,
 };
 #[cfg(feature = "cloud")]
 pub use coded::{CodedStore, Compression, Key, KeyRing};

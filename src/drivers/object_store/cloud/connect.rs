@@ -14,6 +14,7 @@ use object_store::{ClientOptions, ObjectStore};
 
 use super::adapter::Adapter;
 use super::body::Vouched;
+use super::bucket::{Amending, Signer};
 use super::credentials::{self, Environment, HttpSettings};
 use super::failure::explain;
 use super::folder::FolderStore;
@@ -65,6 +66,8 @@ pub struct Parts {
     pub s3: Option<(AmazonS3, String)>,
     /// One that stores an object in one request for less, where there is one; a service may refuse it.
     pub light: Option<Arc<dyn ObjectStore>>,
+    /// Signs the requests that an attached bucket amends.
+    pub signer: Signer,
 }
 
 /// Clients of a store.
@@ -108,21 +111,22 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
         Provider::S3 => {
             let (builder, http) = credentials::s3(&url.bucket, options, &environment).map_err(Error::Unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_http_connector(connector.with_settings(http));
+            let builder = builder.with_http_connector(Amending(connector.with_settings(http)));
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
             let builder = builder.with_client_options(client).with_retry(retry);
             let light = light(&builder).map(|builder| builder.build().map_err(unusable(url))).transpose()?;
             let light = light.map(|store| Adapter::wrap(store, url.provider));
             let store = builder.build().map_err(unusable(url))?;
             let (objects, pages) = (Adapter::wrap(store.clone(), url.provider), Arc::new(store.clone()));
-            Ok(Parts { objects, pages, s3: Some((store, region)), light })
+            let signer = Signer::S3(store.credentials().clone(), region.clone());
+            Ok(Parts { objects, pages, s3: Some((store, region)), light, signer })
         }
         Provider::Gcs => {
             let (builder, http) = credentials::google(options, &environment).map_err(Error::Unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_bucket_name(&url.bucket).with_http_connector(connector);
+            let builder = builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
-            Ok(Parts { objects: store.clone(), pages: store, s3: None, light: None })
+            Ok(Parts { objects: store.clone(), pages: store, s3: None, light: None, signer: Signer::None })
         }
         Provider::Folder | Provider::Memory => Err(Error::Unavailable(format!(
             "{url} is no bucket: give s3://, gs:// or az:// (a folder is shown elsewhere by mount --bind)"
@@ -130,9 +134,16 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
         Provider::Azure => {
             let (builder, http) = credentials::azure(options, &environment).map_err(Error::Unavailable)?;
             let client = http_options(options, &http);
-            let builder = builder.with_container_name(&url.bucket).with_http_connector(connector);
+            let builder = builder.with_container_name(&url.bucket).with_http_connector(Amending(connector));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
-            Ok(Parts { objects: Adapter::wrap(store.clone(), url.provider), pages: store, s3: None, light: None })
+            let signer = Signer::Azure(store.credentials().clone());
+            Ok(Parts {
+                objects: Adapter::wrap(store.clone(), url.provider),
+                pages: store,
+                s3: None,
+                light: None,
+                signer,
+            })
         }
     }
 }

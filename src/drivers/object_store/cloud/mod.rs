@@ -41,7 +41,7 @@ use object_store::{GetOptions, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
-pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page};
+pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page, Properties};
 pub use connect::CloudOptions;
 pub use fence::{Claimant, Fence, Precondition};
 pub use limits::{Limiter, StoreLimits};

@@ -13,20 +13,33 @@ const ENTRIES: [(&str, &str); 4] =
 
 /// Goes with a request as its extension, and has what was taken out of the answer afterwards.
 #[derive(Clone, Default)]
-pub struct Sieve(Arc<Mutex<Vec<String>>>);
+pub struct Sieve {
+    caught: Arc<Mutex<Vec<String>>>,
+    /// A prefix that the client library cannot represent, and the alias that replaces it in keys.
+    alias: Option<(String, &'static str)>,
+}
 
 impl Sieve {
+    /// A sieve that first replaces `prefix` with `alias` at the start of each key.
+    pub fn replacing(prefix: &str, alias: &'static str) -> Sieve {
+        Sieve { alias: Some((prefix.to_owned(), alias)), ..Sieve::default() }
+    }
+
     /// The answer without such keys.
     pub async fn pass(&self, answer: HttpResponse) -> Result<HttpResponse, HttpError> {
         let (head, body) = answer.into_parts();
-        let (listing, caught) = sift(&String::from_utf8_lossy(&body.bytes().await?));
-        *self.0.lock() = caught;
+        let mut listing = String::from_utf8_lossy(&body.bytes().await?).into_owned();
+        if let Some((prefix, alias)) = &self.alias {
+            listing = replace_prefix(&listing, prefix, alias);
+        }
+        let (listing, caught) = sift(&listing);
+        *self.caught.lock() = caught;
         Ok(HttpResponse::from_parts(head, listing.into()))
     }
 
     /// The keys, as the service wrote them.
     pub fn caught(&self) -> Vec<String> {
-        self.0.lock().clone()
+        self.caught.lock().clone()
     }
 }
 
@@ -49,6 +62,15 @@ fn sift(listing: &str) -> (String, Vec<String>) {
         listing = kept;
     }
     (listing, caught)
+}
+
+fn replace_prefix(listing: &str, prefix: &str, alias: &str) -> String {
+    let replace = |piece: &str| {
+        let (tag, key) = piece.split_once('>').filter(|(tag, _)| ENTRIES.iter().any(|(_, name)| name == tag))?;
+        let key = quick_xml::escape::unescape(key).ok()?;
+        Some(format!("{tag}>{alias}{}", quick_xml::escape::escape(key.strip_prefix(prefix)?)))
+    };
+    listing.split('<').map(|piece| replace(piece).unwrap_or_else(|| piece.to_owned())).collect::<Vec<_>>().join("<")
 }
 
 fn is_named(key: &str) -> bool {

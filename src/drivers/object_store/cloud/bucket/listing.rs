@@ -9,6 +9,8 @@ use object_store::{ObjectMeta, ObjectStoreExt};
 use super::super::limits::{Urgency, Way};
 use super::super::sieve::Sieve;
 use super::super::url::Provider;
+use super::amend::Amendment;
+use super::prefix::ALIAS;
 use super::{Inner, count};
 
 /// Keys of a page at the most.
@@ -46,9 +48,9 @@ pub fn quoted(etag: Option<String>) -> Option<String> {
 }
 
 impl Inner {
-    fn relative(&self, key: &Key) -> String {
+    pub(super) fn relative(&self, key: &Key) -> String {
         let key = key.as_ref();
-        let rest = if self.prefix.is_empty() { Some(key) } else { key.strip_prefix(self.prefix.as_str()) };
+        let rest = key.strip_prefix(if self.is_aliased { ALIAS } else { &self.prefix });
         rest.unwrap_or(key).trim_start_matches('/').to_owned()
     }
 
@@ -59,7 +61,7 @@ impl Inner {
 
     pub(super) async fn head(&self, key: &Key) -> Result<ObjectInfo> {
         count(&self.counters.heads);
-        self.objects.head(key).await.map(|meta| self.info(meta)).map_err(|error| self.failed(&error))
+        self.call(key, Amendment::default(), self.objects.head(key)).await.map(|meta| self.info(meta))
     }
 
     pub(super) async fn page(
@@ -85,7 +87,7 @@ impl Inner {
     }
 
     async fn listed(&self, prefix: String, delimited: bool, token: Option<String>, most: usize) -> Result<Page> {
-        let sieve = Sieve::default();
+        let sieve = if self.is_aliased { Sieve::replacing(&self.prefix, ALIAS) } else { Sieve::default() };
         count(&self.counters.lists);
         let (result, next) = match &self.pages {
             Some(pages) => {

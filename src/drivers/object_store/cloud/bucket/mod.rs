@@ -1,7 +1,12 @@
 //! [`Bucket`]: somebody's own objects below a prefix, by their keys: paged listings, ranged
 //! reads of one state of an object, whole puts, copies, deletes. Calls wait; each has a deadline.
 
+mod amend;
+mod copy;
 mod listing;
+mod metadata;
+mod prefix;
+mod properties;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,23 +21,25 @@ use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::interrupt::unless_given_up;
 use nexus_kernel::object_store::Traffic;
-use object_store::aws::{AmazonS3, AwsAuthorizer};
-use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
+use nexus_kernel::text::printable;
 use object_store::list::PaginatedListStore;
 use object_store::path::Path as Key;
-use object_store::signer::Signer;
-use object_store::{CopyMode, CopyOptions, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use object_store::{GetOptions, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::Counters;
-use super::connect::{CloudOptions, client_options, connect_parts};
+use super::connect::{CloudOptions, connect_parts};
 use super::failure::{DENIED, explain};
-use super::limits::{Limited, Limiter, StoreLimits, Urgency, Way};
+use super::limits::{Limited, Limiter, StoreLimits, Urgency};
 use super::url::{Provider, StoreUrl};
 use crate::object_store::transfer::{PartMemory, StoreMemory};
+use amend::Amendment;
+pub(super) use amend::{Amending, Signer};
 use listing::quoted;
 pub use listing::{ObjectInfo, PAGE_KEYS, Page};
+use prefix::{ALIAS, needs_alias};
+pub use properties::Properties;
 
 /// Threads that wait for the network.
 const THREADS: usize = 2;
@@ -43,10 +50,6 @@ const MOST_PARTS: u64 = 9_000;
 const PARTS: (usize, usize) = (2, 8);
 /// A part that takes less makes room for one more beside it. On a slow line each of many would run out of time.
 const QUICK: Duration = Duration::from_secs(2);
-/// Bytes of the largest object that S3 copies in one request.
-const MOST_COPIED: u64 = 5 << 30;
-/// How often Azure is asked whether a copy is done, and the pause in between.
-const COPY_LOOKS: (u32, Duration) = (600, Duration::from_secs(1));
 
 /// Objects below a prefix.
 pub struct Bucket {
@@ -60,20 +63,15 @@ struct Inner {
     objects: Arc<dyn ObjectStore>,
     /// `None` where a listing comes as a whole.
     pages: Option<Arc<dyn PaginatedListStore>>,
-    markers: Option<Markers>,
+    signer: Signer,
     /// What goes past `objects` begins here, too.
     limiter: Arc<Limiter>,
     counters: Counters,
     provider: Provider,
     name: String,
     prefix: String,
-}
-
-/// Makes and deletes objects whose keys end in a slash, which the client library can't name.
-struct Markers {
-    store: AmazonS3,
-    region: String,
-    http: HttpClient,
+    /// Whether the client library sees [`ALIAS`] in place of the prefix.
+    is_aliased: bool,
 }
 
 impl Bucket {
@@ -86,18 +84,18 @@ impl Bucket {
     ) -> Result<Bucket> {
         let counters = Counters::default();
         let parts = connect_parts(url, options, &counters.failed_tries)?;
-        let markers = match parts.s3 {
-            Some((store, region)) => {
-                let http = ReqwestConnector::default().connect(&client_options(options));
-                let http = http.map_err(|error| explain(&url.to_string(), &error))?;
-                Some(Markers { store, region, http })
-            }
-            None => None,
+        let inner = Inner {
+            objects: Arc::new(Limited::new(parts.objects, limiter.clone())),
+            pages: Some(parts.pages),
+            signer: parts.signer,
+            limiter,
+            counters,
+            provider: url.provider,
+            name: printable(&url.to_string()).to_string(),
+            prefix: url.prefix.clone(),
+            is_aliased: needs_alias(&url.prefix),
         };
-        let prefix = url.prefix.clone();
-        let objects = Arc::new(Limited::new(parts.objects, limiter.clone()));
-        let (pages, name) = (Some(parts.pages), url.to_string());
-        Bucket::over(Inner { objects, pages, markers, limiter, counters, provider: url.provider, name, prefix }, memory)
+        Bucket::over(inner, memory)
     }
 
     /// An empty one in memory, for tests.
@@ -109,8 +107,17 @@ impl Bucket {
         let limiter = Limiter::new(limits);
         let objects = Arc::new(Limited::new(Arc::new(object_store::memory::InMemory::new()), limiter.clone()));
         let (counters, name, prefix) = (Counters::default(), "memory".into(), String::new());
-        let inner =
-            Inner { objects, pages: None, markers: None, limiter, counters, provider: Provider::Memory, name, prefix };
+        let inner = Inner {
+            objects,
+            pages: None,
+            signer: Signer::None,
+            limiter,
+            counters,
+            provider: Provider::Memory,
+            name,
+            prefix,
+            is_aliased: false,
+        };
         Bucket::over(inner, StoreMemory::alone())
     }
 
@@ -184,12 +191,15 @@ impl Bucket {
             count(&inner.counters.gets);
             let mut options = GetOptions { if_match: etag.clone(), range: Some(range.into()), ..GetOptions::default() };
             options.extensions.insert(urgency);
-            let got = inner.objects.get_opts(&key, options).await.map_err(|error| inner.failed(&error))?;
-            // Not every service heeds the condition.
-            if etag.is_some() && got.meta.e_tag.is_some() && quoted(got.meta.e_tag.clone()) != etag {
-                return Err(Error::Conflict);
-            }
-            let bytes = got.bytes().await.map_err(|error| inner.failed(&error))?;
+            let read = async {
+                let got = inner.objects.get_opts(&key, options).await?;
+                // Not every service heeds the condition.
+                if etag.is_some() && got.meta.e_tag.is_some() && quoted(got.meta.e_tag.clone()) != etag {
+                    return Ok(None);
+                }
+                got.bytes().await.map(Some)
+            };
+            let bytes = inner.call(&key, Amendment::default(), read).await?.ok_or(Error::Conflict)?;
             inner.counters.bytes_down.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             if bytes.len() as u64 == wanted { Ok(bytes) } else { Err(Error::Conflict) }
         })
@@ -198,35 +208,64 @@ impl Bucket {
     /// Stores the first `len` bytes of `file` as an object, whole or not at all; answers its ETag.
     /// [`Error::Interrupted`] if it goes in parts, and `is_wanted` says no before one of them.
     pub fn put(&self, key: &str, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
+        self.put_with(key, file, len, &Properties::for_key(key), is_wanted)
+    }
+
+    /// Like [`Bucket::put`], but gives the object `properties` instead of those of a new one.
+    pub fn put_with(
+        &self,
+        key: &str,
+        file: &File,
+        len: u64,
+        properties: &Properties,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<String>> {
         let key = self.inner.key(key)?;
         if len > PART {
-            return self.put_parts(key, file, len, is_wanted).map(quoted);
+            return self.put_parts(key, file, len, properties, is_wanted).map(quoted);
         }
         let (_held, bytes) = self.read_part(file, 0, len)?;
-        self.put_whole(key, bytes, PutMode::Overwrite)
+        self.put_whole(key, bytes, properties, PutMode::Overwrite)
     }
 
     /// Makes an empty object, and answers its ETag; [`Error::Exists`] if there is one.
     pub fn create(&self, key: &str) -> Result<Option<String>> {
-        self.put_whole(self.inner.key(key)?, Bytes::new(), PutMode::Create)
+        self.put_whole(self.inner.key(key)?, Bytes::new(), &Properties::for_key(key), PutMode::Create)
     }
 
-    fn put_whole(&self, key: Key, bytes: Bytes, mode: PutMode) -> Result<Option<String>> {
+    fn put_whole(&self, key: Key, bytes: Bytes, properties: &Properties, mode: PutMode) -> Result<Option<String>> {
         let (inner, len) = (self.inner.clone(), bytes.len() as u64);
+        let (attributes, headers) = properties.for_upload(inner.provider);
+        let amendment = Amendment::with_headers(headers)?;
         self.run(async move {
             count(&inner.counters.puts);
-            let put = inner.objects.put_opts(&key, bytes.into(), PutOptions::from(mode)).await;
-            let etag = put.map(|put| quoted(put.e_tag)).map_err(|error| inner.failed(&error))?;
+            let put = inner.objects.put_opts(&key, bytes.into(), PutOptions { mode, attributes, ..Default::default() });
+            let etag = quoted(inner.call(&key, amendment, put).await?.e_tag);
             inner.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
             Ok(etag)
         })
     }
 
-    fn put_parts(&self, key: Key, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
-        let inner = self.inner.clone();
+    fn put_parts(
+        &self,
+        key: Key,
+        file: &File,
+        len: u64,
+        properties: &Properties,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<String>> {
+        let (inner, target) = (self.inner.clone(), key.clone());
+        let (attributes, headers) = properties.for_upload(inner.provider);
+        // Azure takes the properties with the last request, the others with the first.
+        let (mut first, mut last) = (Amendment::with_headers(headers)?, Amendment::default());
+        if inner.provider == Provider::Azure {
+            std::mem::swap(&mut first, &mut last);
+        }
         count(&inner.counters.puts);
-        let mut upload =
-            self.run(async move { inner.objects.put_multipart(&key).await.map_err(|error| inner.failed(&error)) })?;
+        let mut upload = self.run(async move {
+            let options = PutMultipartOptions { attributes, ..Default::default() };
+            inner.call(&target, first, inner.objects.put_multipart_opts(&target, options)).await
+        })?;
         let mut under_way: VecDeque<JoinHandle<Result<Duration>>> = VecDeque::new();
         let mut at_once = PARTS.0;
         let part = PART.max(len.div_ceil(MOST_PARTS));
@@ -249,9 +288,10 @@ impl Bucket {
                 }
                 let (inner, sending) = (self.inner.clone(), upload.put_part(PutPayload::from(bytes)));
                 count(&inner.counters.puts);
+                let key = key.clone();
                 under_way.push_back(self.spawn(async move {
                     let (_held, began) = (held, Instant::now());
-                    sending.await.map_err(|error| inner.failed(&error))?;
+                    inner.call(&key, Amendment::default(), sending).await?;
                     inner.counters.bytes_up.fetch_add(take, Ordering::Relaxed);
                     Ok(began.elapsed())
                 })?);
@@ -268,12 +308,12 @@ impl Bucket {
             let done = match sent {
                 Ok(()) => {
                     count(&inner.counters.puts);
-                    upload.complete().await.map(|put| put.e_tag).map_err(|error| inner.failed(&error))
+                    inner.call(&key, last, upload.complete()).await.map(|put| put.e_tag)
                 }
                 Err(error) => Err(error),
             };
             if done.is_err()
-                && let Err(left) = upload.abort().await
+                && let Err(left) = inner.call(&key, Amendment::default(), upload.abort()).await
             {
                 log::warn!("{}: parts of an upload stay behind: {left}", inner.name);
             }
@@ -291,68 +331,10 @@ impl Bucket {
         Ok((held, part.into()))
     }
 
-    /// Whether the service copies an object of so many bytes.
-    pub fn copies(&self, size: u64) -> bool {
-        self.inner.provider != Provider::S3 || size <= MOST_COPIED
-    }
-
-    /// Copies an object within the bucket, over what is there.
-    pub fn copy(&self, from: &str, to: &str) -> Result<()> {
-        let (inner, from, to) = (self.inner.clone(), self.inner.key(from)?, self.inner.key(to)?);
-        self.run(async move {
-            count(&inner.counters.puts);
-            let options = CopyOptions::new().with_mode(CopyMode::Overwrite);
-            inner.objects.copy_opts(&from, &to, options).await.map_err(|error| inner.failed(&error))?;
-            if inner.provider != Provider::Azure {
-                return Ok(());
-            }
-            // Azure may answer before it has copied, and the new object is empty until then:
-            // <https://learn.microsoft.com/rest/api/storageservices/copy-blob>.
-            for _ in 0..COPY_LOOKS.0 {
-                if inner.head(&to).await?.size > 0 || inner.head(&from).await?.size == 0 {
-                    return Ok(());
-                }
-                tokio::time::sleep(COPY_LOOKS.1).await;
-            }
-            Err(Error::Io(format!("{}: the copy of {from} does not get done", inner.name)))
-        })
-    }
-
     /// Deletes an object. One that is not there is deleted already.
     pub fn delete(&self, key: &str) -> Result<()> {
         let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
-        self.run(async move {
-            count(&inner.counters.deletes);
-            match inner.objects.delete(&key).await.map_err(|error| inner.failed(&error)) {
-                Err(Error::NotFound) => Ok(()),
-                other => other,
-            }
-        })
-    }
-
-    /// Makes the empty object `<dir>/` that shows an empty directory to others; `false` where
-    /// the service is one to which that can't be said.
-    pub fn make_marker(&self, dir: &str) -> Result<bool> {
-        self.marker("PUT", dir, |counters| &counters.puts)
-    }
-
-    /// Deletes it again.
-    pub fn drop_marker(&self, dir: &str) -> Result<bool> {
-        self.marker("DELETE", dir, |counters| &counters.deletes)
-    }
-
-    fn marker(&self, method: &'static str, dir: &str, counter: fn(&Counters) -> &AtomicU64) -> Result<bool> {
-        let (inner, key) = (self.inner.clone(), self.inner.key(dir)?);
-        self.run(async move {
-            match &inner.markers {
-                Some(markers) => {
-                    let _place = inner.limiter.begin(Way::Up, 0, Urgency::Demand).await;
-                    count(counter(&inner.counters));
-                    markers.send(&inner.name, method, &key).await.map(|()| true)
-                }
-                None => Ok(false),
-            }
-        })
+        self.run(async move { inner.delete(&key, false).await })
     }
 }
 
@@ -364,39 +346,14 @@ impl Drop for Bucket {
     }
 }
 
-impl Markers {
-    async fn send(&self, name: &str, method: &str, key: &Key) -> Result<()> {
-        let bad = |what: String| Error::Unavailable(format!("{name}: cannot ask for a directory's marker: {what}"));
-        let method = method.parse().map_err(|_| Error::Invalid)?;
-        let minute = std::time::Duration::from_secs(60);
-        // Only for the address; the request is signed anew.
-        let mut request = HttpRequest::new(HttpRequestBody::empty());
-        let signed = self.store.signed_url(request.method().clone(), key, minute).await;
-        let mut url = signed.map_err(|error| explain(name, &error))?;
-        url.set_query(None);
-        let path = format!("{}/", url.path());
-        url.set_path(&path);
-        *request.method_mut() = method;
-        *request.uri_mut() = url.as_str().parse().map_err(|error| bad(format!("{error}")))?;
-        let credential = self.store.credentials().get_credential().await.map_err(|error| explain(name, &error))?;
-        let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
-        authorizer.try_authorize(&mut request, None).map_err(|error| explain(name, &error))?;
-        let response = self.http.execute(request).await.map_err(|error| bad(error.to_string()))?;
-        match response.status() {
-            status if status.is_success() => Ok(()),
-            reqwest::StatusCode::FORBIDDEN => Err(Error::AccessDenied),
-            status => Err(bad(format!("the answer is {status}"))),
-        }
-    }
-}
-
 impl Inner {
     fn full(&self, rest: &str) -> String {
         if self.prefix.is_empty() { rest.to_owned() } else { format!("{}/{rest}", self.prefix) }
     }
 
     fn key(&self, rest: &str) -> Result<Key> {
-        let key = Key::parse(self.full(rest)).map_err(|_| Error::Invalid)?;
+        let key = Key::parse(if self.is_aliased { format!("{ALIAS}/{rest}") } else { self.full(rest) })
+            .map_err(|_| Error::Invalid)?;
         if rest.is_empty() { Err(Error::Invalid) } else { Ok(key) }
     }
 
@@ -484,7 +441,7 @@ mod tests {
         assert_eq!(bucket.read("a/b", None, 0..1), Err(Error::NotFound));
         assert_eq!(bucket.put("a//b", &file, 3, &|| true), Err(Error::Invalid));
         let Traffic { puts, gets, heads, lists, deletes, failures, bytes_up, bytes_down, .. } = bucket.traffic();
-        assert_eq!((puts, gets, heads, lists, deletes, failures), (4, 3, 0, 2, 1, 0), "copies are puts, too");
+        assert_eq!((puts, gets, heads, lists, deletes, failures), (4, 3, 1, 2, 1, 0), "copies are puts, too");
         assert_eq!((bytes_up, bytes_down), (10, 3));
     }
 }
