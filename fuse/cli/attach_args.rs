@@ -8,6 +8,10 @@ use super::store_args::{LimitArgs, StoreTestArgs};
 
 /// Arguments of `attach`.
 #[derive(Args, Debug, Clone)]
+#[command(mut_args(|arg| match arg.get_id().as_str() {
+    "url" => arg.value_parser(nexus::config::StoreUrl::parse_existing),
+    _ => arg,
+}))]
 pub struct AttachArgs {
     /// Where it is.
     #[command(flatten)]
