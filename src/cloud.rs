@@ -7,7 +7,7 @@ use std::time::Duration;
 use nexus_content::{ContentConfig, KnownObjects, ReclaimConfig, StoreShape};
 use nexus_drivers::disk::RealDisk;
 pub use nexus_drivers::object_store::{
-    Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, ProbeStep, Ranges, TransferMemory,
+    Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, ProbeStep, Properties, Ranges, TransferMemory,
 };
 use nexus_drivers::object_store::{
     CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, StoreMemory,

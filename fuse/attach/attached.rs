@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -13,6 +13,7 @@ use nexus_kernel::interrupt::Requests;
 use nexus_kernel::{Error, NexusFs, Result};
 use parking_lot::Mutex;
 
+use super::closing::Writer;
 use super::known::Order;
 use super::line::{Content, Line};
 use super::listing::Listing;
@@ -40,7 +41,9 @@ pub struct View {
 pub(super) struct Open {
     /// The object as it was at open(2): all that is read is of that state.
     object: ObjectInfo,
+    pub(super) node: u64,
     pub(super) writes: bool,
+    pub(super) writer: OnceLock<Writer>,
     content: OnceLock<Content>,
 }
 
@@ -57,6 +60,10 @@ pub struct Attached {
     pub(super) held: Mutex<HashSet<String>>,
     /// The nodes that are kept, so that nobody has to look for them.
     pub(super) kept: Mutex<BTreeSet<u64>>,
+    /// RELEASE requests in progress.
+    pub(super) releasing: AtomicUsize,
+    /// Whether modification times are kept in object metadata.
+    pub(super) keeps_mtime: bool,
     pub(super) turns: Turns,
     pub(super) requests: Requests,
     next: AtomicU64,
@@ -82,6 +89,8 @@ impl Attached {
             listings: Mutex::default(),
             held: Mutex::default(),
             kept: Mutex::default(),
+            releasing: AtomicUsize::new(0),
+            keeps_mtime: false,
             turns: Turns::default(),
             requests: Requests::default(),
             next: AtomicU64::new(1),
@@ -220,12 +229,14 @@ impl Attached {
         };
         let id = tree.enter(&key, found, seen);
         drop(tree);
+        self.load_mtime(id).inspect_err(|_| self.tree.lock().forget(id, 1))?;
         Ok(Some((id, self.attr(id)?)))
     }
 
     /// GETATTR: as seen within the time that this is believed.
     pub fn getattr(&self, id: u64) -> Result<Attr> {
         self.refresh(id)?;
+        self.load_mtime(id)?;
         self.attr(id)
     }
 
@@ -254,6 +265,7 @@ impl Attached {
             (Found::File(_), Some(staged)) => (0o100_644, staged.len, time_of(staged.modified)),
             (Found::File(info), _) => (0o100_644, info.size, Time { sec: info.modified.0, nsec: info.modified.1 }),
         };
+        let time = node.mtime.filter(|_| node.staged.is_none()).unwrap_or(time);
         Ok(Attr {
             ino: id,
             size,
@@ -297,7 +309,10 @@ impl Attached {
             object
         };
         let handle = self.number();
-        self.opens.lock().insert(handle, Arc::new(Open { object, writes, content: OnceLock::new() }));
+        self.opens.lock().insert(
+            handle,
+            Arc::new(Open { object, node: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
+        );
         Ok(handle)
     }
 
@@ -387,6 +402,10 @@ pub(super) fn join(key: &str, name: &str) -> String {
 }
 
 pub(super) fn time_of(time: SystemTime) -> Time {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Time { sec: since.as_secs() as i64, nsec: since.subsec_nanos() }
+    const NANOS: i128 = 1_000_000_000;
+    let nanos = match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => after.as_nanos() as i128,
+        Err(before) => -(before.duration().as_nanos() as i128),
+    };
+    Time { sec: nanos.div_euclid(NANOS) as i64, nsec: nanos.rem_euclid(NANOS) as u32 }
 }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nexus::cloud::{ObjectInfo, PAGE_KEYS};
+use nexus::cloud::{ObjectInfo, PAGE_KEYS, Properties};
 use nexus_kernel::text::printable;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
@@ -71,7 +71,15 @@ impl Attached {
         }
         let etag = self.ask(|bucket| bucket.create(&key));
         self.line.known.lock().changed(&key);
-        Ok(self.tree.lock().enter(&key, Found::File(empty(&key, etag?)), Instant::now()))
+        let id = self.tree.lock().enter(&key, Found::File(empty(&key, etag?)), Instant::now());
+        self.mark_created(id);
+        Ok(id)
+    }
+
+    fn mark_created(&self, id: u64) {
+        if let Some(node) = self.tree.lock().get_mut(id) {
+            node.is_created = true;
+        }
     }
 
     /// Any other CREATE; answers node and handle. The kernel takes the file for new, and `cuts` nothing itself of one
@@ -84,8 +92,12 @@ impl Attached {
         if found == Some(Found::Dir) {
             return Err(Error::IsDirectory);
         }
-        let is_emptied = cuts || found.is_none();
+        let is_new = found.is_none();
+        let is_emptied = cuts || is_new;
         let id = self.tree.lock().enter(&key, found.unwrap_or_else(|| Found::File(empty(&key, None))), asked);
+        if is_new {
+            self.mark_created(id);
+        }
         let handle = self.enter_open(id, true)?;
         if is_emptied && let Err(error) = self.cut(id, 0) {
             self.release(id, handle);
@@ -169,8 +181,18 @@ impl Attached {
             let tree = self.tree.lock();
             (tree.id_of(&from), tree.own_below(&from))
         };
-        below.into_iter().map(|(id, _)| id).chain(itself).try_for_each(|id| self.store(id, &|| true))?;
-        let source = self.find(&from)?.ok_or(Error::NotFound)?;
+        // A new file that is still being written has no object to move, and must not get a partial one.
+        let is_unfinished = |id: &u64| {
+            self.node(*id).is_ok_and(|node| node.is_unstored() && !node.is_late) && self.is_being_written(*id)
+        };
+        let unfinished = itself.filter(is_unfinished);
+        let below = below.into_iter().map(|(id, _)| id).filter(|id| !is_unfinished(id));
+        below.chain(itself.filter(|_| unfinished.is_none())).try_for_each(|id| self.store(id))?;
+        let source = match unfinished {
+            Some(id) => self.node(id)?.found,
+            None => self.find(&from)?.ok_or(Error::NotFound)?,
+        };
+        let is_created = itself.is_some_and(|id| self.node(id).is_ok_and(|node| node.is_created));
         let target = self.look(&to)?;
         if flags & NOREPLACE != 0 && target.is_some() {
             return Err(Error::Exists);
@@ -181,7 +203,15 @@ impl Attached {
         let renamed = match (source, target) {
             (Found::File(_), Some(Found::Dir)) => Err(Error::IsDirectory),
             (Found::Dir, Some(Found::File(_))) => Err(Error::NotDirectory),
-            (Found::File(object), _) => self.rename_file(&from, &to, object),
+            (Found::File(_), target) if unfinished.is_some() => {
+                if let (Some(node), Some(target)) = (self.tree.lock().get_mut(unfinished.unwrap_or_default()), target) {
+                    node.found = target;
+                }
+                self.renamed(&from, &to)
+            }
+            (Found::File(object), target) => {
+                self.rename_file(&from, &to, object, is_created.then_some(target.is_some()))
+            }
             (Found::Dir, target) => {
                 if is_within(&to, &from) {
                     return Err(Error::Invalid);
@@ -196,12 +226,30 @@ impl Attached {
         renamed
     }
 
-    fn rename_file(&self, from: &str, to: &str, mut object: ObjectInfo) -> Result<()> {
+    /// Copies a file that was created here. Editors and rsync save under a temporary name, so the result gets the
+    /// properties that writing to `to` directly would have left.
+    fn copy_created(&self, from: &str, to: &str, replaces: bool) -> Result<()> {
+        let named = Properties::for_key(to);
+        if !replaces && (named == Properties::default() || named == Properties::for_key(from)) {
+            return self.copy(from, to);
+        }
+        let own = self.ask(|bucket| bucket.properties(from))?;
+        let target = match replaces.then(|| self.ask(|bucket| bucket.properties(to))) {
+            None | Some(Err(Error::NotFound | Error::AccessDenied)) => named,
+            Some(target) => target?,
+        };
+        self.ask(|bucket| bucket.copy_with(from, to, &own.saved_over(from, target)))?;
+        self.after_copy();
+        Ok(())
+    }
+
+    /// `created` is set for a file that was created here, and says whether it replaces another.
+    fn rename_file(&self, from: &str, to: &str, mut object: ObjectInfo, created: Option<bool>) -> Result<()> {
         for _ in 0..MOST_COPIES {
             if !self.line.bucket.copies(object.size) {
                 return Err(Error::CrossZone);
             }
-            self.copy(from, to)?;
+            created.map_or_else(|| self.copy(from, to), |replaces| self.copy_created(from, to, replaces))?;
             match self.find(from)? {
                 Some(Found::File(now)) if now != object => object = now,
                 _ => {
@@ -224,11 +272,15 @@ impl Attached {
 
     fn copy(&self, from: &str, to: &str) -> Result<()> {
         self.ask(|bucket| bucket.copy(from, to))?;
+        self.after_copy();
+        Ok(())
+    }
+
+    fn after_copy(&self) {
         #[cfg(test)]
         if let Some(meanwhile) = self.meanwhile.lock().take() {
             meanwhile(&self.line.bucket);
         }
-        Ok(())
     }
 
     /// Copies all, then deletes all: what breaks off leaves some of it under both names, and

@@ -62,6 +62,7 @@ impl Staged {
 
     /// Makes it durable here, as what is to replace `base`, which is called `key` now.
     pub fn keep(&self, key: &str, base: &ObjectInfo) -> io::Result<()> {
+        self.file.set_modified(self.modified)?;
         self.file.sync_all()?;
         let new = self.path.with_extension("new");
         let mut file = File::create(&new)?;

@@ -4,18 +4,23 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use nexus::cloud::ObjectInfo;
+use nexus_kernel::interrupt::is_given_up;
 use nexus_kernel::text::printable;
 use nexus_kernel::{Error, Result};
 
 use super::attached::{Attached, join, time_of};
+use super::closing::POLL;
 use super::files::{Staged, not_staged};
 use super::tree::Found;
 
 /// With so many, no more files can be changed: each takes a descriptor.
 const MOST: usize = 256;
+/// Backpressure: with this many uploads of closed files in flight, changes to further files wait.
+const MAX_RELEASING: usize = 32;
 /// Pause between two tries: at first, and at the most.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
 /// Bytes of a name that stay in that of its second version.
@@ -24,20 +29,30 @@ const STEM: usize = 220;
 impl Attached {
     /// A place for content, unless too much waits already.
     pub(super) fn new_staged(&self) -> Result<Staged> {
+        while self.releasing.load(Ordering::SeqCst) >= MAX_RELEASING {
+            if is_given_up() {
+                return Err(Error::Interrupted);
+            }
+            std::thread::sleep(POLL);
+        }
         if self.kept.lock().len() >= MOST {
             return Err(Error::Unavailable(format!("{MOST} files wait for the bucket already")));
         }
         Staged::new(&self.view.folder)
     }
 
-    pub(super) fn is_kept(&self, id: u64) -> bool {
-        self.kept.lock().contains(&id)
+    pub(super) fn is_late(&self, id: u64) -> bool {
+        self.tree.lock().get(id).is_some_and(|node| node.is_late)
     }
 
     /// Keeps what could not be stored, whatever the reason: quotas, credentials and permissions can all be put right.
     pub(super) fn keep(&self, id: u64, why: &Error) -> Result<()> {
         log::debug!("an upload failed, and the file is kept: {why}");
-        self.record(id, true)
+        self.record(id, true)?;
+        if let Some(node) = self.tree.lock().get_mut(id) {
+            node.is_late = node.is_kept;
+        }
+        Ok(())
     }
 
     /// A file was stored, renamed or deleted: what is kept of it follows.
@@ -52,7 +67,8 @@ impl Attached {
         kept.into_iter().filter(is_meant).try_for_each(|id| self.review(id))
     }
 
-    fn record(&self, id: u64, begins: bool) -> Result<()> {
+    /// Updates the record on disk that keeps a file's changes. Creates one only if keeping `begins`.
+    pub(super) fn record(&self, id: u64, begins: bool) -> Result<()> {
         let Some(shared) = self.node(id).ok().and_then(|node| node.staged) else { return Ok(()) };
         let staged = shared.lock();
         let Some(node) = self.node(id).ok().filter(|node| begins || node.is_kept) else { return Ok(()) };
@@ -79,6 +95,7 @@ impl Attached {
         let mut tree = self.tree.lock();
         let Some(node) = tree.get_mut(id) else { return };
         node.is_kept = is_kept;
+        node.is_late &= is_kept;
         match is_kept {
             true => self.kept.lock().insert(id),
             false => self.kept.lock().remove(&id),
@@ -95,6 +112,7 @@ impl Attached {
             let mut tree = self.tree.lock();
             if let Some(node) = tree.get_mut(id) {
                 node.stage(base, staged);
+                node.is_late = true;
             }
             tree.forget(id, 1);
         }
@@ -107,7 +125,7 @@ impl Attached {
         // Each comes first some time, as nothing is asked right after a failure.
         let first = (self.number() as usize).checked_rem(kept.len()).unwrap_or(0);
         kept.rotate_left(first);
-        let tried: Vec<_> = kept.into_iter().map(|id| self.commit(id).and_then(|()| self.review(id))).collect();
+        let tried: Vec<_> = kept.into_iter().map(|id| self.commit_closed(id).and_then(|()| self.review(id))).collect();
         tried.into_iter().collect()
     }
 
@@ -137,7 +155,7 @@ impl Attached {
     /// gets another name then.
     pub(super) fn key_to_store(&self, id: u64, content: &File, len: u64) -> Result<String> {
         let node = self.node(id)?;
-        let is_free = !node.is_kept
+        let is_free = !node.is_late
             || match self.find(&node.key)? {
                 None => true,
                 Some(Found::Dir) => false,

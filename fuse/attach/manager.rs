@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus::Volume;
 use nexus::cloud::{ObjectsRead, TransferMemory};
@@ -26,6 +26,9 @@ use crate::mount::{self, MountOptions, Mounted, Unmount};
 
 /// Attachments of one volume at the most.
 const MOST: usize = 64;
+/// How long a detach, and an unmount, wait for uploads of closed files. What takes longer stays on this disk.
+const DETACH_WAIT: Duration = Duration::from_secs(25);
+const UNMOUNT_WAIT: Duration = Duration::from_secs(3);
 
 /// An attachment, as it is remembered. Credentials are no part of it, at most the file that has them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -99,11 +102,35 @@ impl From<SpecLimits> for StoreLimits {
     }
 }
 
+/// An entry of `attachments.json`.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    #[serde(flatten)]
+    spec: Spec,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    keep_mtime: bool,
+}
+
 struct Active {
     spec: Spec,
+    keep_mtime: bool,
     mounted: Option<Mounted>,
     /// Outlives a mount that is taken away and comes back, as it may be storing files.
     attached: Option<Arc<Attached>>,
+}
+
+impl Active {
+    /// Unmounts it, and gives files that were just closed `patience` to reach the bucket.
+    fn unmount(&mut self, how: Unmount, patience: Duration) -> Result<(), String> {
+        let Some(mounted) = &self.mounted else { return Ok(()) };
+        mounted.unmount(how).map_err(|error| error.to_string())?;
+        if let Some(attached) = &self.attached {
+            attached.keep_open_files(|| !mounted.is_served());
+            attached.await_uploads(patience);
+        }
+        self.mounted = None;
+        Ok(())
+    }
 }
 
 /// An attachment, as it is now.
@@ -190,7 +217,7 @@ impl Attachments {
 
     /// Mounts what is remembered. What can't be is told in the log, and stays remembered.
     pub fn restore(&self) {
-        let specs: Vec<Spec> = match fs::read(self.file()) {
+        let specs: Vec<Saved> = match fs::read(self.file()) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 log::error!("{} can't be read ({error}): nothing is attached", printable(&self.file()));
                 Vec::new()
@@ -198,7 +225,12 @@ impl Attachments {
             Err(_) => Vec::new(),
         };
         let mut active = self.active.lock();
-        active.extend(specs.into_iter().map(|spec| Active { spec: self.found(spec), mounted: None, attached: None }));
+        active.extend(specs.into_iter().map(|Saved { spec, keep_mtime }| Active {
+            spec: self.found(spec),
+            keep_mtime,
+            mounted: None,
+            attached: None,
+        }));
         // Those of older builds have got their numbers just now.
         if !active.is_empty()
             && let Err(problem) = self.save(&active)
@@ -221,6 +253,11 @@ impl Attachments {
 
     /// Attaches a bucket at the absolute path `target`.
     pub fn attach(&self, target: &Path, spec: Spec) -> Result<(), String> {
+        self.attach_with(target, spec, false)
+    }
+
+    /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
+    pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> Result<(), String> {
         let inside = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         let path = target.strip_prefix(&self.root).ok().filter(|path| inside(path) && path.file_name().is_some());
         let path = path.ok_or_else(|| {
@@ -229,7 +266,7 @@ impl Attachments {
         let spec = self.found(Spec { path: self.subdir.join(path), directory: None, ..spec });
         self.check_free(target, &spec.path)?;
         // Not under the lock: the bucket may be slow to answer, and two can't be mounted at one place.
-        let mut new = Active { spec, mounted: None, attached: None };
+        let mut new = Active { spec, keep_mtime, mounted: None, attached: None };
         self.mount(&mut new, true).inspect_err(|_| self.clear(&new.spec))?;
         let mut active = self.active.lock();
         active.push(new);
@@ -252,6 +289,12 @@ impl Attachments {
         self.data.join(format!("staged/{:016x}", spec.number))
     }
 
+    /// Includes files whose record could not be written.
+    fn waiting_files(&self, active: &Active) -> usize {
+        let in_memory = active.attached.as_ref().map_or(0, |attached| attached.kept.lock().len());
+        Staged::count_in(&self.folder(&active.spec)).max(in_memory)
+    }
+
     fn clear(&self, spec: &Spec) {
         let folder = self.folder(spec);
         if folder.exists()
@@ -268,7 +311,7 @@ impl Attachments {
         if !target.is_dir() {
             return Err(format!("{} is no directory: make it (mkdir), then attach", printable(&target)));
         }
-        let attached = active.attached.clone().map_or_else(|| self.open(spec, look), Ok)?;
+        let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
         let handler = Arc::new(Served(active.attached.insert(attached).clone()));
         let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
         let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &Attached::settings());
@@ -276,7 +319,7 @@ impl Attachments {
         Ok(())
     }
 
-    fn open(&self, spec: &Spec, look: bool) -> Result<Arc<Attached>, String> {
+    fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<Attached>, String> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = CloudPlace {
@@ -300,7 +343,9 @@ impl Attachments {
             gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             folder,
         };
-        let attached = Arc::new(Attached::new(bucket, view, reads));
+        let mut attached = Attached::new(bucket, view, reads);
+        attached.keeps_mtime = keep_mtime;
+        let attached = Arc::new(attached);
         let folder = printable(&attached.view.folder);
         attached.take_up().map_err(|error| format!("what waits for it in {folder} can't be read: {error}"))?;
         let weak = Arc::downgrade(&attached);
@@ -321,7 +366,8 @@ impl Attachments {
     }
 
     fn save(&self, active: &[Active]) -> Result<(), String> {
-        let specs: Vec<&Spec> = active.iter().map(|active| &active.spec).collect();
+        let specs: Vec<Saved> =
+            active.iter().map(|active| Saved { spec: active.spec.clone(), keep_mtime: active.keep_mtime }).collect();
         let write = || -> std::io::Result<()> {
             let new = self.data.join("attachments.new");
             fs::write(&new, serde_json::to_vec_pretty(&specs)?)?;
@@ -335,19 +381,29 @@ impl Attachments {
     /// Detaches what is attached at the absolute path `target`, and forgets it. Refuses while files wait for the
     /// bucket, unless it is to `discard` them.
     pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
+        let is_target = |active: &&Active| self.target(&active.spec).as_deref() == Some(target);
+        let attached = self.active().iter().find(is_target).and_then(|active| active.attached.clone());
+        if let Some(attached) = attached.filter(|_| !discard) {
+            attached.await_uploads(DETACH_WAIT);
+        }
         let mut active = self.active();
         let at = active.iter().position(|active| self.target(&active.spec).as_deref() == Some(target));
         let at = at.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))?;
-        let waiting = active.get(at).map_or(0, |active| Staged::count_in(&self.folder(&active.spec)));
+        let mut waiting = active.get(at).map_or(0, |active| self.waiting_files(active));
+        if let Some(found) = active.get_mut(at).filter(|_| waiting == 0 || discard) {
+            found.unmount(Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
+            // A file that was closed just before may have been kept only now.
+            waiting = self.waiting_files(found);
+            if waiting > 0 && !discard {
+                self.mount(found, false)?;
+            }
+        }
         if waiting > 0 && !discard {
             return Err(format!(
                 "the bucket has not taken {waiting} of the files in {} yet: wait until `nexus-fuse status` tells of none, \
                  or give them up with --discard",
                 printable(&target)
             ));
-        }
-        if let Some(mounted) = active.get(at).and_then(|active| active.mounted.as_ref()) {
-            mounted.unmount(Unmount::WhenIdle).map_err(|error| error.to_string())?;
         }
         let gone = active.remove(at);
         if let Some(attached) = &gone.attached {
@@ -360,13 +416,9 @@ impl Attachments {
     /// Unmounts all, for the mount below them is to go; they stay remembered. If one is in use,
     /// says so, and those that are gone are mounted again.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
-        let result = self.active().iter_mut().try_for_each(|active| {
-            if let Some(mounted) = &active.mounted {
-                mounted.unmount(how).map_err(|error| error.to_string())?;
-            }
-            active.mounted = None;
-            Ok(())
-        });
+        let began = Instant::now();
+        let unmount = |active: &mut Active| active.unmount(how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
+        let result = self.active().iter_mut().try_for_each(unmount);
         if result.is_err() {
             self.resume();
         }
@@ -406,7 +458,7 @@ impl Attachments {
                 target: self.target(&active.spec)?,
                 spec: active.spec.clone(),
                 is_served: active.mounted.as_ref().is_some_and(Mounted::is_served),
-                waiting_files: Staged::count_in(&self.folder(&active.spec)),
+                waiting_files: self.waiting_files(active),
                 traffic: active.attached.as_ref().map(|attached| attached.line.bucket.traffic()).unwrap_or_default(),
             })
         };

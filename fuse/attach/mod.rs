@@ -6,15 +6,18 @@
 
 mod attached;
 mod changes;
+mod closing;
 mod files;
 mod kept;
 mod known;
 mod line;
 mod listing;
 mod manager;
+mod opener;
 mod served;
 #[cfg(test)]
 mod tests;
+mod times;
 mod tree;
 mod turns;
 mod writes;

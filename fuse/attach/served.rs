@@ -12,6 +12,7 @@ use nexus_kernel::{Error, Result};
 
 use super::attached::{Attached, join};
 use super::listing::{FIRST, Row};
+use super::opener::Opener;
 use super::tree::Found;
 
 /// The extended attribute with an object's ETag.
@@ -20,6 +21,7 @@ const ETAG: &[u8] = b"user.nexus.etag";
 const PENDING: &[u8] = b"nexus.pending";
 const O_EXCL: u32 = 0o200;
 const O_TRUNC: u32 = 0o1000;
+const O_WRONLY: u32 = 1;
 const O_ACCMODE: u32 = 3;
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -83,15 +85,25 @@ impl Attached {
             Operation::Getattr { handle: Some(_) } => self.attr(node).map(|attr| Answer::Attr(attr, self.ttl(node))),
             Operation::Getattr { .. } => self.getattr(node).map(|attr| Answer::Attr(attr, self.ttl(node))),
             Operation::Statx { .. } => self.getattr(node).map(|attr| Answer::Statx(attr, self.ttl(node))),
-            Operation::Setattr(set) => self.apart(move |fs| fs.setattr(node, &set)).map(|attr| Answer::Attr(attr, ttl)),
+            Operation::Setattr(set) => {
+                let apply = || self.apart(move |fs| fs.setattr(node, &set)).map(|attr| Answer::Attr(attr, ttl));
+                match set.handle.filter(|_| set.size.is_some()) {
+                    Some(handle) => self.change(handle, header.pid, set.size, apply),
+                    None => apply(),
+                }
+            }
             Operation::Mknod { mode, .. } if mode & S_IFMT != S_IFREG => Err(Error::NotPermitted),
             Operation::Mknod { name, .. } => self.entry(named(name, Attached::create_new)?).map(Answer::Entry),
             Operation::Mkdir { name, .. } => self.entry(named(name, Attached::mkdir)?).map(Answer::Entry),
             Operation::Create { name, flags, .. } => {
-                let (id, handle) = match flags & O_EXCL {
-                    0 => self.create(node, name, flags & O_TRUNC != 0)?,
-                    _ => named(name, Attached::create_new).and_then(|id| Ok((id, self.enter_open(id, true)?)))?,
+                let opener = Opener::of(header.pid);
+                // O_EXCL claims the name with an empty object, which only a lock needs.
+                let claims = flags & O_EXCL != 0 && !opener.is_copy_tool;
+                let (id, handle) = match claims {
+                    false => self.create(node, name, flags & (O_TRUNC | O_EXCL) != 0)?,
+                    true => named(name, Attached::create_new).and_then(|id| Ok((id, self.enter_open(id, true)?)))?,
                 };
+                self.note_opener(handle, opener, flags & O_ACCMODE == O_WRONLY, self.is_dirty(id));
                 Ok(Answer::Created(self.entry(id)?, Opened { handle, flags: 0 }))
             }
             Operation::Unlink { name } => self.apart_at(node, name, Attached::unlink).map(done),
@@ -102,14 +114,16 @@ impl Attached {
             }
             Operation::Open { flags, .. } => {
                 let handle = self.open(node, flags & O_ACCMODE != 0)?;
+                if flags & O_ACCMODE != 0 {
+                    self.note_opener(handle, Opener::of(header.pid), flags & O_ACCMODE == O_WRONLY, false);
+                }
                 let flags = if self.has_pages(node, handle) { fopen::KEEP_CACHE } else { 0 };
                 Ok(Answer::Opened(Opened { handle, flags }))
             }
-            Operation::Write { offset, data, .. } => self.write(node, offset, data).map(Answer::Written),
-            // A reader does not publish, or wait for, what somebody else is half through.
-            Operation::Flush { handle, .. } if self.opens.lock().get(&handle).is_some_and(|open| !open.writes) => {
-                Ok(Answer::Done)
+            Operation::Write { handle, offset, data, .. } => {
+                self.change(handle, header.pid, None, || self.write(node, offset, data)).map(Answer::Written)
             }
+            Operation::Flush { handle, .. } if !self.ends_writing(node, handle, header.pid) => Ok(Answer::Done),
             Operation::Flush { .. } | Operation::Fsync { .. } => self.sync(node).map(done),
             Operation::Release { handle, .. } => {
                 self.release(node, handle);
@@ -172,11 +186,12 @@ impl Attached {
         let mut listing = listing.lock();
         let mut reply = Listing::new(out);
         let mut position = offset;
-        for (at, name) in [(0, ".".as_bytes()), (1, b"..")] {
+        let parent = self.tree.lock().number_of(listing.key.rsplit_once('/').map_or("", |(parent, _)| parent));
+        for (at, name, ino) in [(0, ".".as_bytes(), node), (1, b"..", parent)] {
             if position == at {
                 position = at + 1;
-                let line = ListingEntry { name, ino: node, next: position, mode: DIR };
-                let dot = Entry::unknown(node, DIR);
+                let line = ListingEntry { name, ino, next: position, mode: DIR };
+                let dot = Entry::unknown(ino, DIR);
                 let added = if plus { reply.add_plus(&line, &dot) } else { reply.add(&line) };
                 if !added {
                     return Ok(reply.len());
@@ -206,13 +221,13 @@ impl Attached {
         let mode = if row.found == Found::Dir { DIR } else { S_IFREG };
         let key = join(dir, &row.name);
         let line = |ino| ListingEntry { name: row.name.as_bytes(), ino, next, mode };
-        let ino = self.tree.lock().id_of(&key).unwrap_or(u64::MAX);
+        let ino = self.tree.lock().number_of(&key);
         if !plus {
             return Ok(reply.add(&line(ino)));
         }
         let known = self.line.known.lock().get(&key, self.view.refresh);
-        let Some((found, seen)) = known else {
-            // The page is from long ago, or from before a change: the kernel asks if it wants to know more.
+        let Some((found, seen)) = known.filter(|_| !self.keeps_mtime) else {
+            // The page is from long ago, from before a change, or lacks the time: the kernel asks if it wants to know more.
             return Ok(reply.add_plus(&line(ino), &Entry::unknown(ino, mode)));
         };
         let id = self.tree.lock().enter(&key, found, seen);

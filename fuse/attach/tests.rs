@@ -270,6 +270,7 @@ fn a_listing_that_has_expired_is_fetched_again_as_a_page() {
     let filler =
         nexus::cloud::Page { prefixes: (0..=100_000).map(|n| format!("x/{n}")).collect(), ..Default::default() };
     fs.line.known.lock().note("x", &filler, Instant::now());
+    fs.line.known.lock().note("x", &Default::default(), Instant::now());
     let (lists, _) = asked(&fs);
     (10..60).for_each(|number| assert!(fs.lookup(ROOT, format!("f{number}").as_bytes()).unwrap().is_some()));
     assert_eq!(asked(&fs).0 - lists, 2, "one request for the first name, and one for its page");

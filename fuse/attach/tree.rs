@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nexus::cloud::ObjectInfo;
+use nexus_fuse_transport::Time;
 use parking_lot::Mutex;
 
 use super::files::Staged;
 
 /// The root's number.
 pub const ROOT: u64 = 1;
+/// The most inode numbers that are reserved in each of two generations.
+const MAX_RESERVED: usize = 200_000;
 
 /// What a key stands for.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,7 +35,7 @@ pub struct Node {
     pub seen: Option<Instant>,
     /// Content that is not in the bucket yet, or may be changed.
     pub staged: Option<Arc<Mutex<Staged>>>,
-    /// Held by who stages it.
+    /// Held while its content is staged, changed or uploaded, so that an upload sends one version.
     pub staging: Arc<Mutex<()>>,
     /// Open files.
     pub opens: u32,
@@ -42,6 +45,14 @@ pub struct Node {
     pub closing: u32,
     /// Its content waits for the bucket.
     pub is_kept: bool,
+    /// An upload of its content has failed, so somebody else may have replaced the object since.
+    pub is_late: bool,
+    /// It was created through this mount.
+    pub is_created: bool,
+    /// The modification time in its metadata.
+    pub mtime: Option<Time>,
+    /// The version for which that time is known.
+    pub mtime_of: Option<Found>,
     /// When it was last stored from here: what was asked for before may tell of what it replaced.
     pub stored: Option<Instant>,
     /// The ETag of the state that the kernel has pages of, once it is certain that it has none of another one.
@@ -56,6 +67,8 @@ pub struct Tree {
     nodes: HashMap<u64, Node>,
     by_key: BTreeMap<String, u64>,
     next: u64,
+    /// Inode numbers of keys that the kernel has no node for: the recent generation, then the older one.
+    reserved: [HashMap<String, u64>; 2],
 }
 
 /// Whether `key` is `dir`, or below it.
@@ -75,6 +88,10 @@ impl Node {
             writers: 0,
             closing: 0,
             is_kept: false,
+            is_late: false,
+            is_created: false,
+            mtime: None,
+            mtime_of: None,
             stored: None,
             pages_of: None,
             gone: false,
@@ -85,6 +102,11 @@ impl Node {
     /// Whether it is what is staged here, whatever the bucket says. Not so once only readers are left.
     pub fn is_own(&self) -> bool {
         self.staged.is_some() && (self.writers + self.closing > 0 || self.is_kept)
+    }
+
+    /// Whether it is a new file that has no object yet.
+    pub fn is_unstored(&self) -> bool {
+        self.is_created && self.stored.is_none() && matches!(&self.found, Found::File(base) if base.etag.is_none())
     }
 
     /// Has content take the place of the object `base`.
@@ -138,7 +160,12 @@ impl Tree {
     /// Only the root.
     pub fn new() -> Tree {
         let root = Node::new("", Found::Dir, None);
-        Tree { nodes: HashMap::from([(ROOT, root)]), by_key: BTreeMap::from([(String::new(), ROOT)]), next: ROOT + 1 }
+        Tree {
+            nodes: HashMap::from([(ROOT, root)]),
+            by_key: BTreeMap::from([(String::new(), ROOT)]),
+            next: ROOT + 1,
+            reserved: Default::default(),
+        }
     }
 
     /// The node of this number.
@@ -167,11 +194,34 @@ impl Tree {
             return id;
         }
         self.take_name(key);
-        let id = self.next;
-        self.next += 1;
+        let id = self.take_number(key);
         self.nodes.insert(id, Node::new(key, found, Some(seen)));
         self.by_key.insert(key.to_owned(), id);
         id
+    }
+
+    /// The inode number for a listing to report: the one that `key` has, or gets at its next lookup.
+    pub fn number_of(&mut self, key: &str) -> u64 {
+        self.id_of(key).unwrap_or_else(|| {
+            let id = self.take_number(key);
+            self.reserve(key.to_owned(), id);
+            id
+        })
+    }
+
+    fn take_number(&mut self, key: &str) -> u64 {
+        self.reserved.iter_mut().find_map(|reserved| reserved.remove(key)).unwrap_or_else(|| {
+            self.next += 1;
+            self.next - 1
+        })
+    }
+
+    fn reserve(&mut self, key: String, id: u64) {
+        let [recent, older] = &mut self.reserved;
+        if recent.len() >= MAX_RESERVED {
+            *older = std::mem::take(recent);
+        }
+        recent.insert(key, id);
     }
 
     /// Takes the name of whatever has `key`.
@@ -225,7 +275,10 @@ impl Tree {
         node.staged = None;
         if id != ROOT && node.lookups == 0 {
             if self.by_key.get(&node.key) == Some(&id) {
-                self.by_key.remove(&node.key);
+                let key = node.key.clone();
+                self.by_key.remove(&key);
+                self.reserved.iter_mut().for_each(|reserved| _ = reserved.remove(&key));
+                self.reserve(key, id);
             }
             self.nodes.remove(&id);
         }

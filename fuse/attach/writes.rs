@@ -6,22 +6,34 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use nexus::cloud::ObjectInfo;
+use nexus::cloud::{ObjectInfo, Properties};
 use nexus_fuse_transport::{Attr, SetAttr};
-use nexus_kernel::text::printable;
+use nexus_kernel::interrupt::is_given_up;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
 use super::attached::{Attached, time_of};
+use super::closing::POLL;
 use super::files::{Staged, not_staged};
 use super::tree::Found;
 use super::turns::Work;
 
 impl Attached {
+    /// Runs `work` while nobody else stages, changes or uploads the file.
+    fn exclusively<T>(&self, id: u64, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let staging = self.tree.lock().get(id).ok_or(Error::Stale)?.staging.clone();
+        loop {
+            if let Some(_staging) = staging.try_lock_for(10 * POLL) {
+                return work();
+            }
+            if is_given_up() {
+                return Err(Error::Interrupted);
+            }
+        }
+    }
+
     /// Has the content of a file staged, with up to `keep` bytes of what the object has.
     fn stage(&self, id: u64, keep: u64) -> Result<Arc<Mutex<Staged>>> {
-        let staging = self.tree.lock().get(id).ok_or(Error::Stale)?.staging.clone();
-        let _staging = staging.lock();
         let node = self.node(id)?;
         if let Some(staged) = node.staged {
             return Ok(staged);
@@ -54,24 +66,28 @@ impl Attached {
     /// WRITE.
     pub fn write(&self, id: u64, offset: u64, data: &[u8]) -> Result<u32> {
         let end = offset.checked_add(data.len() as u64).ok_or(Error::FileTooLarge)?;
-        let staged = self.stage(id, u64::MAX)?;
-        let mut staged = staged.lock();
-        staged.file.write_all_at(data, offset).map_err(not_staged)?;
-        let len = staged.len.max(end);
-        staged.changed(len);
-        Ok(data.len() as u32)
+        self.exclusively(id, || {
+            let staged = self.stage(id, u64::MAX)?;
+            let mut staged = staged.lock();
+            staged.file.write_all_at(data, offset).map_err(not_staged)?;
+            let len = staged.len.max(end);
+            staged.changed(len);
+            Ok(data.len() as u32)
+        })
     }
 
     /// Gives a file that is open for writing another length.
     pub(super) fn cut(&self, id: u64, size: u64) -> Result<()> {
-        let staged = self.stage(id, size)?;
-        let mut staged = staged.lock();
-        staged.file.set_len(size).map_err(not_staged)?;
-        staged.changed(size);
-        Ok(())
+        self.exclusively(id, || {
+            let staged = self.stage(id, size)?;
+            let mut staged = staged.lock();
+            staged.file.set_len(size).map_err(not_staged)?;
+            staged.changed(size);
+            Ok(())
+        })
     }
 
-    /// SETATTR: a size is set; modes and times are taken and have no effect; an owner must be
+    /// SETATTR: a size is set; modes have no effect, nor do times unless they are kept; an owner must be
     /// the one that all files have.
     pub fn setattr(&self, id: u64, set: &SetAttr) -> Result<Attr> {
         self.writable()?;
@@ -84,6 +100,8 @@ impl Attached {
             let cut = self.cut(id, size);
             // Unless somebody else writes to it, who will store it.
             cut.and(self.leave_open(id, handle, || self.commit(id)))?;
+        } else if let Some(time) = set.mtime.filter(|_| self.keeps_mtime) {
+            self.set_mtime(id, time)?;
         }
         self.getattr(id)
     }
@@ -95,19 +113,36 @@ impl Attached {
 
     /// Stores what is staged, if it is not what the bucket has.
     pub fn commit(&self, id: u64) -> Result<()> {
+        self.commit_if(id, &|| true)
+    }
+
+    /// Uploads a kept file, unless somebody is changing it again and will upload it afterwards.
+    pub(super) fn commit_closed(&self, id: u64) -> Result<()> {
+        self.commit_if(id, &|| !self.is_being_written(id)).or_else(|error| self.keep(id, &error).and(Err(error)))
+    }
+
+    fn commit_if(&self, id: u64, is_due: &dyn Fn() -> bool) -> Result<()> {
         while self.is_dirty(id) {
             let (_turn, [key]) = self.turns.take(Work::Store, || Ok([self.node(id)?.key]))?;
-            match self.store(id, &|| !self.turns.is_to_go(&key)) {
+            let upload = || if is_due() { self.upload(id, &|| !self.turns.is_to_go(&key)) } else { Ok(()) };
+            match self.exclusively(id, upload) {
                 // The next turn shows whether it was really deleted.
                 Err(Error::Interrupted) if self.turns.is_to_go(&key) => {}
+                // The last closer has forgotten the node, so nothing was left to upload.
+                Err(Error::Stale) if self.node(id).is_err() => return Ok(()),
                 stored => return stored,
             }
         }
         Ok(())
     }
 
-    /// The same for whose turn it is, as long as it `is_wanted`.
-    pub(super) fn store(&self, id: u64, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+    /// Uploads a file's changes. The caller has the turn of its key.
+    pub(super) fn store(&self, id: u64) -> Result<()> {
+        if self.is_dirty(id) { self.exclusively(id, || self.upload(id, &|| true)) } else { Ok(()) }
+    }
+
+    fn upload(&self, id: u64, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        self.clear_changes(id);
         let shared = self.node(id).ok().and_then(|node| node.staged);
         let Some(shared) = shared.filter(|_| self.is_dirty(id)) else { return Ok(()) };
         let (file, size, version, modified) = {
@@ -116,9 +151,7 @@ impl Attached {
         };
         // Not under the lock, so that others can look at the file meanwhile.
         let key = self.key_to_store(id, &file, size)?;
-        // A file that was created here and never stored has no object to ask about.
-        let is_new = matches!(self.node(id)?.found, Found::File(base) if base.etag.is_none() && base.size == 0);
-        let existing = match is_new {
+        let existing = match self.node(id)?.is_unstored() {
             true => None,
             false => match self.ask(|bucket| bucket.properties(&key)) {
                 // Credentials may allow writing without reading.
@@ -126,14 +159,11 @@ impl Attached {
                 properties => Some(properties?),
             },
         };
-        let etag = self.ask(|bucket| match existing {
-            Some(mut properties) => {
-                properties.forget_content();
-                properties.mtime = properties.mtime.and(Some((modified.sec, modified.nsec)));
-                bucket.put_with(&key, &file, size, &properties, is_wanted)
-            }
-            None => bucket.put(&key, &file, size, is_wanted),
-        });
+        let mut properties = existing.unwrap_or_else(|| Properties::for_key(&key));
+        properties.forget_content();
+        // A time that another tool has stored must not outlive the content that it describes.
+        properties.mtime = (self.keeps_mtime || properties.mtime.is_some()).then_some((modified.sec, modified.nsec));
+        let etag = self.ask(|bucket| bucket.put_with(&key, &file, size, &properties, is_wanted));
         self.line.known.lock().changed(&key);
         let found = Found::File(ObjectInfo { key, size, modified: (modified.sec, modified.nsec), etag: etag? });
         let mut staged = shared.lock();
@@ -141,32 +171,21 @@ impl Attached {
         staged.dirty = staged.version != version;
         if let Some(node) = self.tree.lock().get_mut(id) {
             (node.found, node.seen, node.stored) = (found, None, Some(Instant::now()));
+            node.mtime = self.keeps_mtime.then_some(modified);
         }
         drop(staged);
         self.review(id)
     }
 
-    /// RELEASE. What was written through a map after the last close is stored now.
-    pub fn release(&self, id: u64, handle: u64) {
-        let key = self.key_of(id).unwrap_or_default();
-        let left = self.leave_open(id, handle, || match self.is_kept(id) {
-            true => Ok(()),
-            false => self.commit(id).or_else(|error| self.keep(id, &error)),
-        });
-        if let Err(error) = left {
-            log::warn!("{} is closed without its last changes, which could not be stored: {error}", printable(&key));
-        }
-    }
-
-    /// Ends an open file. The last one that writes has the content made `safe` before it may go.
-    fn leave_open(&self, id: u64, handle: u64, safe: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Ends an open file. One that made changes, or is the last to write, has the content made `safe` before it may go.
+    pub(super) fn leave_open(&self, id: u64, handle: u64, safe: impl FnOnce() -> Result<()>) -> Result<()> {
         let Some(open) = self.opens.lock().remove(&handle) else { return Ok(()) };
         let is_last = self.tree.lock().get_mut(id).is_some_and(|node| {
             node.writers -= u32::from(open.writes);
             node.closing += u32::from(open.writes);
             open.writes && node.writers == 0
         });
-        let made = if is_last { safe() } else { Ok(()) };
+        let made = if is_last || open.has_changes() { safe() } else { Ok(()) };
         let mut tree = self.tree.lock();
         if let Some(node) = tree.get_mut(id) {
             node.closing -= u32::from(open.writes);

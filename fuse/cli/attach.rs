@@ -31,7 +31,11 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
         read_only: args.read_only,
         limits: args.limits.change().over(Default::default()).into(),
     };
-    ask(&target, &Request::Attach { target: target.clone(), spec })?;
+    let request = match args.keep_mtime {
+        true => Request::AttachKeepingMtime { target: target.clone(), spec },
+        false => Request::Attach { target: target.clone(), spec },
+    };
+    ask(&target, &request)?;
     Ok(format!("{} is attached at {}", printable(&place.url.to_string()), printable(&target)))
 }
 

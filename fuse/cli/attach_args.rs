@@ -24,6 +24,10 @@ pub struct AttachArgs {
     /// Refuse changes
     #[arg(long)]
     pub read_only: bool,
+    /// Keep modification times in object metadata, as rclone and s3fs do, so that rsync -a skips
+    /// unchanged files. Costs one request per file that is looked at
+    #[arg(long)]
+    pub keep_mtime: bool,
     /// What the bucket may be asked for.
     #[command(flatten)]
     pub limits: LimitArgs,

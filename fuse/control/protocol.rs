@@ -173,6 +173,13 @@ pub enum Request {
     },
     /// Unmount, and end once the volume is closed.
     Unmount,
+    /// Attach a bucket, with modification times kept in object metadata. An older daemon refuses this request.
+    AttachKeepingMtime {
+        /// The absolute path of the directory.
+        target: PathBuf,
+        /// The bucket.
+        spec: crate::attach::Spec,
+    },
 }
 
 /// Where a store is, and how content is stored there. Keys are named, never sent.

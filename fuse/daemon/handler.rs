@@ -179,6 +179,13 @@ impl DaemonHandler {
         self.zones.suspend(how).inspect_err(|_| self.attachments.resume())
     }
 
+    fn attach(&self, target: &std::path::Path, spec: crate::attach::Spec, keep_mtime: bool) -> Result<Reply, String> {
+        match self.nesting_obstacle() {
+            Some(why) => Err(format!("{why}. Nothing was changed")),
+            None => self.attachments.attach_with(target, spec, keep_mtime).map(|()| Reply::Done),
+        }
+    }
+
     fn resume(&self) {
         self.zones.resume();
         self.attachments.resume();
@@ -272,10 +279,8 @@ impl Handler for DaemonHandler {
                 let migrated = self.volume.migrate(&self.nodes(&inodes), &store).map_err(text)?;
                 Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
             }
-            Request::Attach { target, spec } => match self.nesting_obstacle() {
-                Some(why) => Err(format!("{why}. Nothing was changed")),
-                None => self.attachments.attach(&target, spec).map(|()| Reply::Done),
-            },
+            Request::Attach { target, spec } => self.attach(&target, spec, false),
+            Request::AttachKeepingMtime { target, spec } => self.attach(&target, spec, true),
             Request::AttachmentSet { target, limits } => {
                 let limits = self.attachments.set_limits(&target, limits_change(&limits)?)?;
                 Ok(Reply::Limits { limits })
