@@ -15,6 +15,7 @@ use crate::folder::DataFolder;
 use crate::limits::StoreLimits;
 
 mod old_copies;
+mod snapshot;
 
 struct Place {
     dir: tempfile::TempDir,
