@@ -30,8 +30,9 @@ pub trait Disk: Send + Sync {
     /// Opens a file for reading and writing; it must exist.
     fn open(&self, path: &Path) -> Result<Arc<dyn DiskFile>>;
     /// Opens a file for many small writes within the length that it has, which cost no system
-    /// call where the medium allows it; it must exist. Every byte of it must have been written
-    /// before, so that no write needs space, and nobody may change its length from now on.
+    /// call where the medium allows it; it must exist, and nobody may change its length from now on.
+    /// A write can still fail with [`crate::Error::NoSpace`]: where the file has holes or shares
+    /// blocks with a copy, or the file system is copy-on-write.
     /// What [`DiskFile::write_at`] promises holds here too, but writes that would grow the
     /// file answer [`crate::Error::Invalid`], and those that fail on the medium may be told of
     /// by [`DiskFile::sync_data`] alone.
@@ -50,6 +51,10 @@ pub trait Disk: Send + Sync {
     fn sync_dir(&self, path: &Path) -> Result<()>;
     /// Space of the medium that holds `path`.
     fn space(&self, path: &Path) -> Result<DiskSpace>;
+    /// The smallest unit in which files are cached in memory and written back.
+    fn page_bytes(&self) -> usize {
+        4096
+    }
 }
 
 /// An open file; every method may be called from several threads at once.
@@ -59,6 +64,10 @@ pub trait DiskFile: Send + Sync {
     /// Whether the file has no bytes.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
+    }
+    /// Bytes of the file that have space on the medium: its length, less any holes.
+    fn allocated_bytes(&self) -> Result<u64> {
+        self.len()
     }
     /// Fills `buf` from `offset`; [`crate::Error::Corrupt`] if the file ends before.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()>;

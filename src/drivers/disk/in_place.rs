@@ -15,9 +15,9 @@
 //! and here nothing is read ahead.
 //!
 //! What a mapping can't do is to answer an error: where the kernel can't give a page, the
-//! process dies of SIGBUS. With every block written before and a file system that overwrites
-//! blocks where they are, that takes a medium that can't be read, a file system that has shut
-//! itself down, or somebody who cuts the file.
+//! process dies of SIGBUS. A file is therefore mapped only if no write to it can need space: it
+//! has no holes, and its file system always overwrites blocks in place. SIGBUS then takes a medium
+//! that can't be read, a file system that has shut itself down, or somebody who cuts the file.
 
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,14 +26,15 @@ use memmap2::{Advice, MmapRaw};
 use nexus_kernel::disk::DiskFile;
 use nexus_kernel::error::{Error, Result};
 use parking_lot::Mutex;
+use rustix::fs::SeekFrom;
 
 use super::real::RealFile;
 
 /// File systems that overwrite a written block where it is, so that a write needs no space;
-/// by their numbers in statfs(2).
-const OVERWRITING: [u32; 3] = [
+/// by their numbers in statfs(2). XFS is not one: `cp` can share a file's blocks with a copy at any
+/// time, even while it is mapped, and the next write to each of them then allocates.
+const OVERWRITING: [u32; 2] = [
     0xef53,      // ext2, ext3, ext4
-    0x5846_5342, // xfs
     0x0102_1994, // tmpfs
 ];
 
@@ -57,7 +58,9 @@ impl InPlaceFile {
         let len = file.len()?;
         let overwrites =
             rustix::fs::fstatfs(&file.file).is_ok_and(|stat| OVERWRITING.iter().any(|kind| same(*kind, stat.f_type)));
-        let map = if overwrites && len > 0 { MmapRaw::map_raw(&file.file).ok() } else { None };
+        // A sparse copy (`rsync -S`, `tar -S`) turns the zeros of a log segment into holes.
+        let is_dense = || rustix::fs::seek(&file.file, SeekFrom::Hole(0)).is_ok_and(|hole| hole >= len);
+        let map = if overwrites && len > 0 && is_dense() { MmapRaw::map_raw(&file.file).ok() } else { None };
         if let Some(map) = &map {
             // Only a hint.
             let _ = map.advise(Advice::Random);
@@ -182,6 +185,14 @@ mod tests {
         assert_eq!(file.write_at(&[1; 10], 91), Err(Error::Invalid));
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!((bytes.len(), bytes.iter().filter(|byte| **byte == 1).count()), (100, 10));
+    }
+
+    #[test]
+    fn a_file_with_holes_is_not_mapped() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = file_of(&folder.path().join("f"), &[1; 100]);
+        file.set_len(1 << 20).unwrap();
+        assert!(InPlaceFile::of(file).unwrap().map.is_none());
     }
 
     #[test]

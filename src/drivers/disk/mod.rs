@@ -4,6 +4,7 @@
 mod image;
 mod in_place;
 pub(crate) mod mapped;
+pub(crate) mod page;
 mod real;
 mod sim;
 

@@ -4,7 +4,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +18,8 @@ use super::in_place::InPlaceFile;
 
 /// Least bytes of a read past the memory of the machine. Nothing is read ahead then, so each waits for the medium.
 const THROUGH_FROM: usize = 256 << 10;
-/// What offsets, lengths and addresses of such a read are multiples of.
+/// What offsets, lengths and addresses of such a read are multiples of. O_DIRECT asks for the device's block size, not
+/// for the page size; a device with larger blocks refuses the read, which then goes through the page cache.
 const BLOCK: usize = 4096;
 /// The number of cachestat(2), for which there is no name yet; the same on x86 and ARM.
 const CACHESTAT: libc::c_long = 451;
@@ -122,6 +123,10 @@ impl Disk for RealDisk {
             free_inodes: stat.f_ffree,
         })
     }
+
+    fn page_bytes(&self) -> usize {
+        super::page::page_bytes()
+    }
 }
 
 impl RealFile {
@@ -182,6 +187,11 @@ impl RealFile {
 impl DiskFile for RealFile {
     fn len(&self) -> Result<u64> {
         self.file.metadata().map(|meta| meta.len()).map_err(|e| self.error("stat", &e))
+    }
+
+    fn allocated_bytes(&self) -> Result<u64> {
+        let meta = self.file.metadata().map_err(|e| self.error("stat", &e))?;
+        Ok(meta.len().min(meta.blocks().saturating_mul(512)))
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {

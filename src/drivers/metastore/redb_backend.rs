@@ -45,8 +45,8 @@ pub enum Operation {
 
 impl Failure {
     /// Whether it leaves open what the file holds. A read changes nothing, and a write that
-    /// finds no space is one of a page that nothing refers to yet: the header, which is
-    /// written after all pages, has its space.
+    /// finds no space is one of a page that nothing refers to yet, or, where blocks are
+    /// copy-on-write, of the header, which then stays as it was.
     pub fn is_fatal(&self) -> bool {
         match self.operation {
             Operation::Read => false,

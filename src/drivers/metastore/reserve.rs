@@ -32,7 +32,9 @@ impl Reserve {
         let path = PathBuf::from(path);
         let folder = metastore.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let bytes = bytes.min(disk.space(folder).map_or(0, |space| space.total / MAX_PART_OF_DISK));
-        let held = bytes > 0 && disk.open(&path).is_ok_and(|file| file.len() == Ok(bytes));
+        // In a copy of the data directory, the file may be one hole that keeps nothing back.
+        let held = bytes > 0
+            && disk.open(&path).is_ok_and(|file| file.len() == Ok(bytes) && file.allocated_bytes() == Ok(bytes));
         let mut reserve = Reserve { disk, folder: folder.to_owned(), path, bytes, held };
         if !held {
             reserve.release();
@@ -77,5 +79,21 @@ impl Reserve {
                 false
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::RealDisk;
+
+    #[test]
+    fn a_reserve_that_a_copy_turned_into_a_hole_is_allocated_again() {
+        const BYTES: u64 = 1 << 20;
+        let (folder, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk::new()));
+        let path = folder.path().join("meta.reserve");
+        disk.create(&path).unwrap().set_len(BYTES).unwrap();
+        assert!(Reserve::open(disk.clone(), &folder.path().join("meta"), BYTES).held);
+        assert_eq!(disk.open(&path).unwrap().allocated_bytes(), Ok(BYTES));
     }
 }

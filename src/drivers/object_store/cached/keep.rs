@@ -14,7 +14,8 @@ use super::Shared;
 use super::frames::FRAME;
 use super::state::Place;
 
-/// What addresses, offsets and lengths have to be a multiple of, to be written past the system's cache.
+/// What addresses, offsets and lengths have to be a multiple of, to be written past the system's cache: the
+/// device's block size, whatever the page size. A device with larger blocks refuses the write, which is then buffered.
 pub const ALIGN: usize = 4096;
 /// How long pieces stay in memory that nobody comes for, at the least.
 const LINGER: Duration = Duration::from_secs(2);

@@ -64,7 +64,7 @@ struct Shared {
     reads: Reads,
     /// Where files are, and how much; nowhere, and all is in memory alone.
     disk: Option<(PathBuf, CacheLimits)>,
-    /// The store's grain, at most a frame: bytes of a unit of [`Frames`].
+    /// Bytes of a unit of [`Frames`]: the store's grain or the granularity of holes, at most a frame.
     unit: u64,
     state: Mutex<State>,
     /// A fetch has ended.
@@ -138,7 +138,8 @@ impl CachedStore {
         disk: Option<(PathBuf, CacheLimits)>,
         memory: Arc<StoreMemory>,
     ) -> Result<CachedStore> {
-        let unit = store.grain().clamp(1, FRAME);
+        let hole_bytes = disk.as_ref().map_or(1, |(dir, _)| scan::hole_bytes(dir));
+        let unit = store.grain().max(hole_bytes).clamp(1, FRAME);
         let fetchers = Depth::requests(memory.most()) + SPARE_FETCHERS;
         let mut state = State::new(unit, disk.is_some(), memory);
         let found = disk.as_ref().map(|(dir, _)| scan::scan(dir, unit)).transpose()?;

@@ -1,6 +1,7 @@
 //! What an earlier run left in the cache folder: files with holes where nothing was fetched.
 
 use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -10,6 +11,13 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::frames::Frames;
+use crate::disk::page::page_bytes;
+
+/// The granularity of holes in `dir`. A smaller write fills a whole page or block, and the zeros around it would pass
+/// for cached content at the next start.
+pub fn hole_bytes(dir: &Path) -> u64 {
+    fs::metadata(dir).map_or(0, |meta| meta.blksize()).max(page_bytes() as u64)
+}
 
 /// The blobs whose files lie in `dir`, with what is there of each and its length; the one that
 /// was written to last comes last. Files that are none of a cache are left alone.
