@@ -4,6 +4,7 @@
 mod directory;
 mod disk_full;
 mod files;
+mod space;
 
 use crate::failure::{Check, ensure};
 use crate::lab::Place;
@@ -21,6 +22,9 @@ pub fn cases() -> Vec<Case> {
         Case::new("sparse-8-tib", files::sparse),
         Case::new("disk-full", disk_full::run),
         Case::new("disk-full-beside-a-store", disk_full::beside_a_store),
+        Case::new("overwrite-on-a-small-disk", space::overwrite),
+        Case::new("fallocate-holds-space", space::fallocate),
+        Case::new("full-xfs-after-a-reflink-copy", space::reflink_copy),
     ]
 }
 

@@ -33,7 +33,8 @@ pub struct ContentConfig {
     pub sealed_files: usize,
     /// Closed segments, waiting to be sealed, whose files are kept open.
     pub closed_files: usize,
-    /// Longest that a write on a full medium waits for the collector to make room.
+    /// How long a write on a full disk waits for a busy collector when the disk holds no garbage. While it holds some, the
+    /// write waits for as long as collecting takes.
     pub full_wait_ms: u64,
 }
 

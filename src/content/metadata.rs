@@ -21,6 +21,13 @@ pub struct KnownBlob {
     pub live: u64,
 }
 
+impl KnownBlob {
+    /// Whether less than `percent` of it is live. Shared content can have more live bytes than there are.
+    pub fn is_below(&self, percent: u64) -> bool {
+        u128::from(self.live) * 100 < u128::from(self.len) * u128::from(percent)
+    }
+}
+
 /// All blobs that any of the zones knows.
 pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob>> {
     let mut known: BTreeMap<BlobId, KnownBlob> = BTreeMap::new();

@@ -2,7 +2,7 @@
 //! that are not open is held: nothing tells then what of it is used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use nexus_kernel::{BlobId, Zone};
 use parking_lot::RwLock;
@@ -30,7 +30,34 @@ struct Inner {
     left: BTreeSet<BlobId>,
 }
 
+/// A [`ZoneSet`] as the content store sees it. Zones own the store, so it must not keep them alive.
+#[derive(Default)]
+pub(crate) struct WeakZoneSet {
+    set: Weak<RwLock<Inner>>,
+    /// The zones at the time of the downgrade, for a caller that keeps its zones but not the set.
+    zones: Vec<Weak<dyn Zone>>,
+}
+
+impl WeakZoneSet {
+    /// The zones that are open now.
+    pub fn all(&self) -> Vec<Arc<dyn Zone>> {
+        match self.set.upgrade() {
+            Some(set) => ZoneSet(set).all(),
+            None => self.zones.iter().filter_map(Weak::upgrade).collect(),
+        }
+    }
+
+    /// Whether any zone is not open.
+    pub fn holds_anything(&self) -> bool {
+        self.set.upgrade().is_some_and(|set| ZoneSet(set).holds_anything())
+    }
+}
+
 impl ZoneSet {
+    pub(crate) fn downgrade(&self) -> WeakZoneSet {
+        WeakZoneSet { set: Arc::downgrade(&self.0), zones: self.0.read().zones.iter().map(Arc::downgrade).collect() }
+    }
+
     /// These zones.
     pub fn new(zones: Vec<Arc<dyn Zone>>) -> ZoneSet {
         ZoneSet(Arc::new(RwLock::new(Inner { zones, ..Inner::default() })))

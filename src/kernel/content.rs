@@ -228,6 +228,13 @@ pub trait ContentStore: ContentSync {
     /// Refuses with [`Error::NoSpace`] if `len` more bytes would not fit.
     fn check_space(&self, len: u64) -> Result<()>;
 
+    /// Sets space aside for `len` bytes of reserved extents that are about to be added to `zone`, or fails with
+    /// [`Error::NoSpace`]. Keep the result until the command has been proposed; from then on the extents hold the space.
+    fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        let _ = zone;
+        self.check_space(len).map(|()| Box::new(()) as Box<dyn Send>)
+    }
+
     /// Space where content goes.
     fn space(&self) -> Result<DiskSpace>;
 }

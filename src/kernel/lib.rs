@@ -11,6 +11,7 @@ pub mod command;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod content;
+pub mod coverage;
 pub mod direct_zone;
 pub mod disk;
 pub mod error;

@@ -141,6 +141,11 @@ pub trait Zone: Send + Sync {
     /// Writes the newest state into the metastore and gives log space back.
     fn checkpoint(&self) -> Result<()>;
 
+    /// Frees the disk space that the zone's log holds but does not need. Called when the disk is nearly full.
+    fn release_space(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// A number for a new inode; never handed out twice.
     fn allocate_ino(&self) -> Result<Ino>;
 

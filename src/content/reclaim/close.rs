@@ -24,7 +24,11 @@ impl Reclaimer {
             let (idle_ms, idle_bytes) = self.store.idle_seal(open.id);
             let worth_sealing = open.bytes >= config.idle_seal_bytes.min(idle_bytes).max(1);
             let idle = now.saturating_sub(open.last_write_ms) >= config.idle_seal_ms.min(idle_ms);
-            let sparse = need != Need::Calm && live < open.bytes / 2;
+            let sparse = match need {
+                Need::Calm => false,
+                Need::Room | Need::Gc => live < open.bytes / 2,
+                Need::Squeeze => live.saturating_mul(100) < open.bytes.saturating_mul(self.compact_below(need)),
+            };
             // What goes elsewhere makes room here.
             let leaves = need == Need::Room && open.bytes > 0 && self.store.is_far(open.id);
             let is_usual = worth_sealing && (idle || live == 0) || sparse || leaves;

@@ -10,13 +10,15 @@ use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
-use super::{Memory, Need, Progress, ROOM_BELOW_PERCENT, Reclaimer};
+use super::{Memory, Need, Progress, Reclaimer, SQUEEZE_BELOW_PERCENT};
 use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs};
 
 /// Most bytes copied at a time, and so held in memory.
 const COPY_BYTES: u64 = 1 << 20;
 /// Extents of a blob that are looked at together.
 const EXTENTS: usize = 1 << 16;
+/// An oversized blob is compacted early once fewer than this many of it fit on the disk.
+const OVERSIZED_HEADROOM: u64 = 4;
 
 /// A range of the blob to copy, with the extents, cut to it, that refer to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,9 +41,26 @@ impl Reclaimer {
             return Ok(());
         }
         let known = known_blobs(&self.zones.all())?;
+        let headroom = self.store.copy_headroom()?;
         let (near, far): (Vec<_>, Vec<_>) =
-            self.sparse(need, &known, memory).into_iter().partition(|id| !self.store.is_far(*id));
-        self.empty_all(&near, budget, memory, progress)?;
+            self.sparse(need, headroom, &known, memory).into_iter().partition(|id| !self.store.is_far(*id));
+        // A blob that is only partly copied frees nothing, and uses up the space that a smaller one needs.
+        let live = |id: &BlobId| known.get(id).map_or(0, |blob| blob.live);
+        if need == Need::Squeeze {
+            let before = progress.copied_bytes;
+            for id in near.iter().filter(|id| live(id) <= headroom) {
+                self.empty_all(&[*id], budget, memory, progress)?;
+                if progress.copied_bytes > before || *budget == 0 {
+                    break;
+                }
+            }
+            return Ok(());
+        }
+        let (mut left, mut fitting) = (headroom, near.clone());
+        fitting.retain(|id| left.checked_sub(live(id)).inspect(|rest| left = *rest).is_some());
+        let before = progress.copied_bytes;
+        self.empty_all(&fitting, budget, memory, progress)?;
+        progress.more |= fitting.len() < near.len() && progress.copied_bytes > before;
         // What is far away gives no room back here, and takes some until it is sent.
         if need == Need::Room {
             return Ok(());
@@ -71,16 +90,18 @@ impl Reclaimer {
     }
 
     /// Blobs of which little is live, those with the least first.
-    fn sparse(&self, need: Need, known: &BTreeMap<BlobId, KnownBlob>, memory: &Memory) -> Vec<BlobId> {
-        let percent = match need {
-            Need::Calm => self.config.compact_below_percent,
-            Need::Room | Need::Gc => ROOM_BELOW_PERCENT.max(self.config.compact_below_percent),
+    fn sparse(&self, need: Need, headroom: u64, known: &BTreeMap<BlobId, KnownBlob>, memory: &Memory) -> Vec<BlobId> {
+        // Older builds made blobs that are larger than the reserve. They are split while their copies still fit.
+        let is_oversized = |id: BlobId, len: u64| {
+            headroom / OVERSIZED_HEADROOM < len
+                && !self.store.is_far(id)
+                && len > self.store.largest_segment_bytes(id.store())
         };
+        let percent = |id, len| if is_oversized(id, len) { SQUEEZE_BELOW_PERCENT } else { self.compact_below(need) };
         let mut sparse: Vec<_> = known
             .iter()
             .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_empty(**id, memory))
-            // Shared content can have more live bytes than there are.
-            .filter(|(_, blob)| u128::from(blob.live) * 100 < u128::from(blob.len) * u128::from(percent))
+            .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)))
             .map(|(id, blob)| (u128::from(blob.live) * 1_000_000 / u128::from(blob.len.max(1)), *id))
             .collect();
         sparse.sort_unstable();

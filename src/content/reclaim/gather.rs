@@ -9,7 +9,7 @@ use std::sync::Arc;
 use nexus_kernel::command::Relocation;
 use nexus_kernel::model::{self, Extent, Piece, keys};
 use nexus_kernel::scan::pages_between;
-use nexus_kernel::{BlobId, ContentStore, Error, Ino, Result, StoreId, Table, Zone};
+use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table, Zone};
 
 use super::batch::Batch;
 use super::{Memory, Progress, Reclaimer};
@@ -102,7 +102,7 @@ impl Reclaimer {
                 return Ok(start.offset);
             }
             // The room that collectors may use beyond others is for giving some back.
-            if self.store.check_space(len).is_err() {
+            if self.store.check_free(len).is_err() {
                 return Ok(until);
             }
             match self.gather_place(zone, ino, place, batch, progress) {

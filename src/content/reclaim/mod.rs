@@ -81,6 +81,8 @@ enum Need {
     Calm,
     /// Writers wait for room: everything that gives some back, now.
     Room,
+    /// Writers still wait after that: one blob, even if nearly all of it is live. Nothing is sent to stores.
+    Squeeze,
     /// Somebody asked for all that can be had, and waits for it.
     Gc,
 }
@@ -88,7 +90,9 @@ enum Need {
 /// How much more than its usual budget a pass may copy when room is needed.
 const ROOM_BUDGETS: u64 = 4;
 /// Percentage of live bytes below which a blob is compacted when room is needed.
-const ROOM_BELOW_PERCENT: u64 = 80;
+pub(crate) const ROOM_BELOW_PERCENT: u64 = 80;
+/// The same when a write would otherwise fail. Above it, the disk counts as full: freeing a byte would copy more than 32.
+pub(crate) const SQUEEZE_BELOW_PERCENT: u64 = 97;
 
 /// Blobs that are deleted at once.
 const DELETE_BLOBS: usize = 1000;
@@ -106,6 +110,11 @@ pub struct Reclaimer {
 }
 
 impl Progress {
+    /// Whether space was freed, or a step was taken after which some can be.
+    fn leads_to_space(&self) -> bool {
+        [self.freed_bytes, self.sent, self.sealed, self.moved_bytes, self.missed_bytes].iter().any(|count| *count > 0)
+    }
+
     fn add(&mut self, other: Progress) {
         self.sealed += other.sealed;
         self.sent += other.sent;
@@ -162,36 +171,56 @@ impl Reclaimer {
     }
 
     fn pass(&self, need: Need) -> Result<Progress> {
+        let mut progress = Progress::default();
+        self.pass_into(need, &mut progress).map(|()| progress)
+    }
+
+    /// One pass. What it did is added to `progress` even if it fails later.
+    fn pass_into(&self, need: Need, progress: &mut Progress) -> Result<()> {
         let _alone = self.store.collecting().lock();
         let mut memory = self.memory.lock();
         memory.end_pass();
-        let mut progress = Progress::default();
         let mut budget = match need {
             Need::Calm => self.config.pass_bytes,
-            Need::Room | Need::Gc => self.config.pass_bytes.saturating_mul(ROOM_BUDGETS),
+            Need::Room | Need::Squeeze | Need::Gc => self.config.pass_bytes.saturating_mul(ROOM_BUDGETS),
         };
         self.decide()?;
         self.condemn_left()?;
+        match self.store.maintain_reservations() {
+            // What no placeholder holds is still counted.
+            Ok(()) | Err(Error::NoSpace | Error::QuotaExceeded) => {}
+            Err(error) => memory.pass_over(error)?,
+        }
         // What is dead already costs nothing and makes room for the rest.
-        self.drop_dead(need, &mut memory, &mut progress)?;
-        self.delete_condemned(&mut memory, &mut progress)?;
+        self.drop_dead(need, &mut memory, progress)?;
+        self.delete_condemned(&mut memory, progress)?;
         self.close_segments(need, &mut memory)?;
-        self.seal_settled(need, &mut budget, &mut memory, &mut progress)?;
+        self.seal_settled(need, &mut budget, &mut memory, progress)?;
         self.finish_seals()?;
         loop {
-            self.compact(need, &mut budget, &mut memory, &mut progress)?;
+            self.compact(need, &mut budget, &mut memory, progress)?;
             let before = progress.freed_bytes;
-            self.drop_dead(need, &mut memory, &mut progress)?;
-            self.delete_condemned(&mut memory, &mut progress)?;
+            self.drop_dead(need, &mut memory, progress)?;
+            self.delete_condemned(&mut memory, progress)?;
             // Copies need room themselves: what was given back may be what the next ones take.
-            let again = need != Need::Calm && progress.freed_bytes > before && budget > 0;
+            let again = matches!(need, Need::Room | Need::Gc) && progress.freed_bytes > before && budget > 0;
             if !again || self.store.wake().is_stopped() {
                 if need == Need::Calm {
-                    self.gather(&mut budget, &mut memory, &mut progress)?;
+                    self.gather(&mut budget, &mut memory, progress)?;
                 }
-                return memory.end_pass().map_or(Ok(progress), Err);
+                return memory.end_pass().map_or(Ok(()), Err);
             }
         }
+    }
+
+    /// The percentage of live bytes below which a blob on this disk is compacted.
+    fn compact_below(&self, need: Need) -> u64 {
+        let least = match need {
+            Need::Calm => 0,
+            Need::Room | Need::Gc => ROOM_BELOW_PERCENT,
+            Need::Squeeze => SQUEEZE_BELOW_PERCENT,
+        };
+        self.config.compact_below_percent.max(least)
     }
 
     fn is_own(&self, id: BlobId) -> bool {
@@ -331,6 +360,7 @@ impl Reclaimer {
                     Ok(freed) => {
                         progress.freed_bytes += freed;
                         progress.deleted += some.len() as u64;
+                        self.store.wake().freed();
                     }
                     Err(error) => memory.pass_over_store(store, error)?,
                 }

@@ -65,7 +65,9 @@ impl Reclaimer {
         memory: &mut Memory,
         progress: &mut Progress,
     ) -> Result<()> {
-        let settled = self.store.settled();
+        let mut settled = self.store.settled();
+        // The pass before it has tried the stores, and one that is away takes long to fail.
+        settled.retain(|(id, _)| need != Need::Squeeze || !self.store.is_far(*id));
         let far: Vec<_> = settled.iter().filter(|(id, _)| self.store.is_far(*id)).collect();
         // One that is full will be followed by others.
         let is_stream = far.iter().any(|(id, bytes)| *bytes > self.store.segment_bytes(id.store()) / 2);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nexus_kernel::{Error, Result};
 
 use super::{Need, Progress, Reclaimer};
-use crate::store::{BARREN_MS, Call, Wake};
+use crate::store::{BARREN_MS, Barren, Call, Wake};
 
 /// Longest rest between two passes of work.
 const MAX_REST_MS: u64 = 1_000;
@@ -22,9 +22,11 @@ impl Reclaimer {
     /// Runs passes on a thread of its own from now on.
     pub fn spawn(self) -> Result<ReclaimHandle> {
         let wake = Arc::clone(self.store.wake());
+        wake.listen();
         let thread = std::thread::Builder::new()
             .name("nexus-reclaim".into())
             .spawn(move || self.run())
+            .inspect_err(|_| wake.gone())
             .map_err(|error| Error::from_io("cannot start the collector's thread", &error))?;
         Ok(ReclaimHandle { wake, thread: Some(thread) })
     }
@@ -40,12 +42,8 @@ impl Reclaimer {
                 Call::Work | Call::Time => Need::Calm,
             };
             let started = self.now_ms();
-            let result = self.pass(need);
+            let result = if need == Need::Room { self.serve_writers(&wake) } else { self.pass(need) };
             let took = self.now_ms().saturating_sub(started);
-            if need == Need::Room {
-                let freed = result.as_ref().is_ok_and(|progress| progress.freed_bytes > 0 || progress.sent > 0);
-                wake.room_made(freed, self.now_ms() + BARREN_MS);
-            }
             match result {
                 Ok(progress) => {
                     complaint = None;
@@ -61,6 +59,21 @@ impl Reclaimer {
             }
         }
         wake.gone();
+    }
+
+    /// Frees space for waiting writers: what is cheap first, and only if there is none of that, what is expensive.
+    fn serve_writers(&self, wake: &Wake) -> Result<Progress> {
+        let (changes, mut progress) = (self.store.changes(), Progress::default());
+        let mut result = self.pass_into(Need::Room, &mut progress);
+        let squeezed = !progress.leads_to_space() && wake.has_waiters();
+        if squeezed {
+            // The log may have grown into the space that the copies need.
+            let released = self.zones.all().iter().try_for_each(|zone| zone.release_space());
+            result = self.pass_into(Need::Squeeze, &mut progress).and(result).and(released);
+        }
+        let barren = Barren { until_ms: self.now_ms() + BARREN_MS, changes, squeezed };
+        wake.room_made((!progress.leads_to_space()).then_some(barren));
+        result.map(|()| progress)
     }
 
     /// Leaves the disk to others for a while after work.

@@ -108,6 +108,8 @@ impl SegmentStore {
             self.sort_segments(&known, &sealed)?;
             self.condemn_unknown(&known, &sealed)?;
         }
+        *self.zone_set.write() = set.downgrade();
+        self.load_reservations()?;
         self.attached.store(true, Ordering::Release);
         self.wake.work();
         Ok(())

@@ -12,9 +12,13 @@ use nexus_kernel::{Error, Ino, Result};
 use super::runs::Runs;
 use super::segment::{Reserved, Segment};
 
-/// Writes of at least this much start at a page of the segment, if they are whole pages.
+/// Writes of at least this much start at a block of the segment, if they are whole blocks.
 const ALIGN_FROM: u64 = 16 << 10;
-const PAGE: u64 = 4096;
+/// The same for the collector's copies. Their padding must stay below the share of garbage that is worth compacting,
+/// or the copies would be compacted again and again.
+const ALIGN_COPIES_FROM: u64 = 256 << 10;
+/// The alignment that direct reads need; it does not depend on the page size.
+const BLOCK: u64 = 4096;
 /// A run begins at a frame of checksums, so that its writes fill whole ones.
 const RUN_ALIGN: u64 = super::sums::MOST_FRAME_BYTES;
 /// Writes, by anybody, after which a file's lane may be given to another file.
@@ -139,7 +143,14 @@ impl Road {
         self.writes += 1;
         let hint = match writer {
             Writer::Collector(_) => {
-                return append(&mut self.copies, len, self.sizes.stream, self.sizes.step, now_ms, make);
+                return append(
+                    &mut self.copies,
+                    (len, alignment(len, ALIGN_COPIES_FROM)),
+                    self.sizes.stream,
+                    self.sizes.step,
+                    now_ms,
+                    make,
+                );
             }
             Writer::File(hint) => hint,
         };
@@ -147,7 +158,7 @@ impl Road {
         if let Some(reserved) = self.stream(hint, len, run, now_ms, make)? {
             return Ok(reserved);
         }
-        append(&mut self.shared, len, self.sizes.shared, self.sizes.step, now_ms, make)
+        append(&mut self.shared, (len, alignment(len, ALIGN_FROM)), self.sizes.shared, self.sizes.step, now_ms, make)
     }
 
     /// A place in the file's own lane, if it has one or deserves one.
@@ -265,16 +276,19 @@ impl Stream {
     }
 }
 
+fn alignment(len: u64, from: u64) -> u64 {
+    if len >= from && len.is_multiple_of(BLOCK) { BLOCK } else { 1 }
+}
+
 /// Reserves at the end of a slot's segment; a full one is closed and replaced.
 fn append(
     slot: &mut Option<Arc<Segment>>,
-    len: u64,
+    (len, align): (u64, u64),
     limit: u64,
     step: u64,
     now_ms: u64,
     make: &mut MakeSegment<'_>,
 ) -> Result<Reserved> {
-    let align = if len >= ALIGN_FROM && len.is_multiple_of(PAGE) { PAGE } else { 1 };
     if let Some(segment) = slot {
         if let Some(reserved) = segment.append(len, align, step, now_ms)? {
             return Ok(reserved);

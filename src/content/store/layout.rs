@@ -12,12 +12,14 @@ pub struct Layout {
     pub segments: PathBuf,
     /// Checksums of sealed blobs.
     pub sums: PathBuf,
+    /// Placeholders for the space that fallocate(2) has reserved.
+    pub reserved: PathBuf,
 }
 
 impl Layout {
     /// The files of the store in `dir`.
     pub fn new(dir: &Path) -> Layout {
-        Layout { segments: dir.join("segments"), sums: dir.join("sums") }
+        Layout { segments: dir.join("segments"), sums: dir.join("sums"), reserved: dir.join("reserved") }
     }
 
     /// A segment's file.

@@ -1,6 +1,7 @@
 //! [`SegmentStore`]: content on a local disk. Writes go to segments, reads come from
 //! segments and sealed blobs. What is collected when is decided in [`crate::reclaim`].
 
+mod admission;
 mod attach;
 mod carrier;
 mod counter;
@@ -17,6 +18,7 @@ mod mounts;
 mod names;
 mod patches;
 mod port;
+mod reservations;
 mod residency;
 mod retained;
 mod room;
@@ -48,6 +50,7 @@ use smallvec::SmallVec;
 
 use crate::config::ContentConfig;
 use crate::time::now_ms;
+use crate::zones::WeakZoneSet;
 
 use attach::LeftOver;
 use counter::BlobCounter;
@@ -59,12 +62,13 @@ use layout::{Layout, parse_name};
 use mounts::{MountedStore, Mounts};
 use names::Names;
 use patches::Patches;
+use reservations::Reservations;
 use retained::Retained;
 use room::Room;
 use scattered::Scattered;
 use sealed::SUMMING;
 use segment::{Pin, Segment};
-use space::{Asker, SpaceGauge};
+use space::{Asker, SpaceGauge, default_reserve};
 use sync::{GroupSync, Poison};
 use unsynced::Unsynced;
 
@@ -78,7 +82,7 @@ pub(crate) use seal::Where;
 pub(crate) use segment::OpenSegment;
 #[cfg(test)]
 pub(crate) use sums::FrameSums;
-pub(crate) use wake::{Call, Wake};
+pub(crate) use wake::{Barren, Call, Wake};
 
 /// Most bytes of one piece; a longer write becomes several.
 const MAX_PIECE_BYTES: u64 = 16 << 20;
@@ -93,7 +97,7 @@ pub(crate) const BARREN_MS: u64 = 1_000;
 
 /// Content on a local disk: implements the kernel's content port.
 ///
-/// Locks, in the order in which they are taken: a store's lanes, counter, segments, a
+/// Locks, in the order in which they are taken: reservations, a store's lanes, counter, segments, a
 /// segment's own.
 pub struct SegmentStore {
     /// Itself, for what goes on when its caller has gone.
@@ -112,6 +116,8 @@ pub struct SegmentStore {
     summing: [Mutex<()>; SUMMING],
     gauge: SpaceGauge,
     room: Room,
+    reservations: Reservations,
+    zone_set: RwLock<WeakZoneSet>,
     group: GroupSync,
     unsynced: Unsynced,
     patches: Patches,
@@ -175,6 +181,8 @@ impl SegmentStore {
             this: this.clone(),
             gauge: SpaceGauge::new(Arc::clone(&disk), Arc::clone(&clock), dir.to_owned(), config.reserve_bytes),
             room: Room::default(),
+            reservations: Reservations::default(),
+            zone_set: RwLock::default(),
             files: FileCache::new(config.sealed_files),
             known_sums: KnownSums::default(),
             summing: Default::default(),
@@ -238,6 +246,11 @@ impl SegmentStore {
         self.piece_bytes as u64
     }
 
+    /// The size of the largest segments that are made for a store.
+    pub(crate) fn largest_segment_bytes(&self, store: StoreId) -> u64 {
+        self.mounts.get(store).map_or(0, |store| store.lanes.lock().sizes().stream)
+    }
+
     /// Settings in use.
     pub fn config(&self) -> &ContentConfig {
         &self.config
@@ -289,13 +302,14 @@ impl SegmentStore {
 
     /// Stores what the collector copies, for a store. It may use most of the reserve.
     pub(crate) fn write_copy(&self, store: StoreId, audience: Audience, data: &[u8]) -> Result<Staged> {
-        self.stage(store, Writer::Collector(audience), Asker::Collector, data)
+        self.stage(store, Writer::Collector(audience), &|len| self.charge(len, Asker::Collector), data)
     }
 
-    fn stage(&self, store: StoreId, writer: Writer, asker: Asker, data: &[u8]) -> Result<Staged> {
+    /// Writes `data` to segments, once `admit` has taken disk space for its length.
+    fn stage(&self, store: StoreId, writer: Writer, admit: &dyn Fn(u64) -> Result<()>, data: &[u8]) -> Result<Staged> {
         let mounted = self.mounts.get(store)?;
         self.may_write()?;
-        self.charge(data.len() as u64, asker)?;
+        admit(data.len() as u64)?;
         // Who reads a large file next has it from the pages of the mount; only what is sent elsewhere is read here soon.
         let is_far_in = |offset: u64| offset.saturating_add(data.len() as u64) >= self.config.stream_after_bytes;
         let is_large =
@@ -435,9 +449,11 @@ pub fn count_from(disk: Arc<dyn Disk>, dir: &Path, writer: u32, first: u64) -> R
 }
 
 fn lane_sizes(config: &ContentConfig, shape: &StoreShape, total: u64) -> LaneSizes {
+    // A blob frees its space only after all its live bytes are copied, so those must fit into the reserve.
+    let most = default_reserve(total) / 2;
     LaneSizes {
-        shared: shape.segment_bytes.min((total / 64).max(1 << 20)),
-        stream: shape.stream_segment_bytes.min((total / 16).max(1 << 20)),
+        shared: shape.segment_bytes.min((total / 64).min(most).max(1 << 20)),
+        stream: shape.stream_segment_bytes.min(most.max(1 << 20)),
         stream_after: config.stream_after_bytes,
         streams: config.stream_lanes,
         step: config.allocate_step_bytes.min((total / 1024).max(64 << 10)),

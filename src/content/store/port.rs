@@ -7,22 +7,29 @@ use nexus_kernel::content::{ContentStore, Staged, WriteHint};
 use nexus_kernel::disk::DiskSpace;
 use nexus_kernel::interrupt::let_go_on;
 use nexus_kernel::model::{Placement, Receipt};
-use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId};
+use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId, Zone};
 
 use super::SegmentStore;
 use super::lanes::Writer;
-use super::room::Search;
+use super::room::{Search, Wanted};
 use super::space::Asker;
+use crate::reclaim::{ROOM_BELOW_PERCENT, SQUEEZE_BELOW_PERCENT};
 
 impl ContentStore for SegmentStore {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
-        let mut search = Search::default();
+        let (mut search, mut is_retry) = (Search::default(), false);
         loop {
-            let room = self.check_backlog(hint.store, data.len() as u64);
-            match room.and_then(|()| self.stage(hint.store, Writer::File(hint), Asker::Writer, data)) {
-                Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => self.await_room(&mut search, full)?,
-                other => return other,
+            if let Err(full) = self.check_backlog(hint.store, data.len() as u64) {
+                self.await_room(&mut search, Wanted::Uploads, full)?;
+                continue;
             }
+            match self.stage(hint.store, Writer::File(hint), &|len| self.admit(hint, len, is_retry), data) {
+                Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
+                    self.await_room(&mut search, Wanted::Space, full)?
+                }
+                other => return other.inspect(|_| self.room.count_write()),
+            }
+            is_retry = true;
         }
     }
 
@@ -108,11 +115,31 @@ impl ContentStore for SegmentStore {
     }
 
     fn check_space(&self, len: u64) -> Result<()> {
-        let room = self.beside_copies(len, Asker::Writer, &|| self.gauge.check(len, Asker::Writer));
-        room.inspect_err(|_| self.wake.room())
+        let Err(error) = self.check_free(len) else { return Ok(()) };
+        // A disk that garbage has filled is not full: the caller may borrow what the collector is about to free.
+        let is_freed_soon = self.wake.room()
+            && self.gauge.check(len, Asker::Overwriter).is_ok()
+            && self.garbage_bytes(ROOM_BELOW_PERCENT)? >= self.gauge.lacking(len, Asker::Writer);
+        if is_freed_soon { Ok(()) } else { Err(error) }
+    }
+
+    fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        let mut search = Search::without_policy();
+        loop {
+            match self.try_reserve(zone, len) {
+                Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
+                    // Rewriting the whole disk for a request that can't fit anyway would only delay the error.
+                    let freeable = self.orphans()?.bytes.saturating_add(self.garbage_bytes(SQUEEZE_BELOW_PERCENT)?);
+                    let may_fit = self.gauge.lacking(len, Asker::Writer) <= freeable;
+                    self.await_room(&mut search, if may_fit { Wanted::Space } else { Wanted::Uploads }, full)?;
+                }
+                other => return other,
+            }
+        }
     }
 
     fn space(&self) -> Result<DiskSpace> {
+        self.recount_reservations()?;
         self.gauge.space()
     }
 }

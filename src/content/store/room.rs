@@ -3,17 +3,26 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nexus_kernel::interrupt::is_given_up;
 use nexus_kernel::{Error, Result, StoreId};
+use parking_lot::Mutex;
 
 use super::SegmentStore;
+use super::admission::Orphans;
 use super::space::Asker;
+use super::wake::{Changes, Waiter};
+use crate::reclaim::SQUEEZE_BELOW_PERCENT;
 
-/// How often a write asks for room that other writers take before it; content that goes to a store
-/// meanwhile does not count.
-const TRIES: u32 = 3;
+/// Passes in a row that may free nothing before a write gives up, while others keep changing files.
+const BARREN_PASSES: u32 = 3;
+/// How long the space of a deleted blob may take to show as free: XFS frees it in the background.
+const FREEING: Duration = Duration::from_millis(250);
+/// How long a deleted file may take to be freed: the kernel has to forget it first, in a zone on every member. One that
+/// takes longer is still open.
+const REAPING: Duration = Duration::from_secs(1);
+const REAPING_IN_ZONE: Duration = Duration::from_secs(4);
 /// How often a write that waits looks whether its caller has given up.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -52,6 +61,10 @@ pub struct Room {
     moved: Arc<AtomicU64>,
     /// Objects on their way to stores that are far away.
     sending: AtomicUsize,
+    /// Writes that have been stored.
+    writes: AtomicU64,
+    /// The deleted files that a refused write saw last, and since when they have been the same.
+    orphans: Mutex<Option<(Orphans, Instant)>>,
 }
 
 /// An object on its way, until this is dropped.
@@ -77,6 +90,8 @@ impl Default for Room {
             waits: AtomicBool::new(false),
             moved: Arc::default(),
             sending: AtomicUsize::new(0),
+            writes: AtomicU64::new(0),
+            orphans: Mutex::new(None),
         }
     }
 }
@@ -87,6 +102,11 @@ impl Room {
         &self.moved
     }
 
+    /// Counts a write, which may have turned older data into garbage.
+    pub fn count_write(&self) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// An object is on its way.
     pub fn send(&self) -> Sending<'_> {
         self.sending.fetch_add(1, Ordering::Relaxed);
@@ -94,14 +114,37 @@ impl Room {
     }
 }
 
+/// What a refused caller waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    /// Uploads, and whatever else is cheap to free.
+    Uploads,
+    /// Disk space, even if much must be copied to free a little.
+    Space,
+}
+
 /// One write's search for room.
 #[derive(Default)]
 pub struct Search {
-    tries: u32,
+    /// Set for calls that fail on a full disk even with [`WhenFull::Wait`].
+    ignores_policy: bool,
+    waiter: Option<Waiter>,
+    /// The pass that it waits for, and since when.
+    pass: Option<(u64, Instant)>,
+    barren_passes: u32,
+    /// When the collector first had nothing more to free.
+    exhausted_at: Option<Instant>,
     /// Bytes that had moved when they were last seen to, and when that was.
     moved: Option<(u64, u64)>,
     /// [`SegmentStore::failed_tries`] then.
     failed_tries: Option<u64>,
+}
+
+impl Search {
+    /// A search that ends when nothing frees space, whatever the policy says.
+    pub fn without_policy() -> Search {
+        Search { ignores_policy: true, ..Search::default() }
+    }
 }
 
 impl SegmentStore {
@@ -153,21 +196,67 @@ impl SegmentStore {
     }
 
     /// Waits for room after a write was refused with `full`; returns when it is worth another try.
-    pub(super) fn await_room(&self, search: &mut Search, full: Error) -> Result<()> {
-        if search.moved.is_none() {
-            self.note_moved(search);
-        }
-        if self.wake.wait_for_room(Duration::from_millis(self.config.full_wait_ms), self.now_ms()) {
-            search.tries += 1;
-            if search.tries <= TRIES {
-                return Ok(());
-            }
-        }
+    pub(super) fn await_room(&self, search: &mut Search, wanted: Wanted, full: Error) -> Result<()> {
         if is_given_up() {
             return Err(Error::Interrupted);
         }
-        let waits = self.room.waits.load(Ordering::Relaxed) || self.is_moving(search);
+        if search.moved.is_none() {
+            self.note_moved(search);
+        }
+        // Before the collector's state, so that a file that is freed just now shows in one or the other.
+        let is_reaping = wanted == Wanted::Space && self.is_reaping()?;
+        if self.await_collector(search, wanted)? {
+            return Ok(());
+        }
+        search.barren_passes = 0;
+        // Other members of a zone may go on deleting files for ever.
+        let is_reaping = is_reaping && search.exhausted_at.get_or_insert_with(Instant::now).elapsed() < REAPING_IN_ZONE;
+        let waits = !search.ignores_policy && self.room.waits.load(Ordering::Relaxed);
+        let waits = waits || is_reaping || self.wake.has_freed_within(FREEING) || self.is_moving(search);
         if waits && self.wake.pause(LOOK) { Ok(()) } else { Err(full) }
+    }
+
+    /// Has the collector free space, and waits for it briefly. Returns false once there is nothing more to expect of it.
+    fn await_collector(&self, search: &mut Search, wanted: Wanted) -> Result<bool> {
+        let needs_space = wanted == Wanted::Space;
+        search.waiter = needs_space.then(|| self.wake.waiter());
+        if search.pass.is_none() {
+            if search.barren_passes >= BARREN_PASSES || self.wake.is_barren(self.now_ms(), self.changes(), needs_space)
+            {
+                return Ok(false);
+            }
+            search.pass = self.wake.request_pass().map(|pass| (pass, Instant::now()));
+        }
+        let Some((pass, since)) = &mut search.pass else { return Ok(false) };
+        if let Some(progressed) = self.wake.await_pass(*pass, LOOK) {
+            search.barren_passes = if progressed { 0 } else { search.barren_passes + 1 };
+            search.pass = None;
+        } else if since.elapsed() >= Duration::from_millis(self.config.full_wait_ms) {
+            // The collector is slow, or waits for a store. That is worth waiting for only if it has garbage to get to.
+            let is_deleting = || self.condemned().into_iter().any(|blob| !self.is_far(blob));
+            if !needs_space || self.garbage_bytes(SQUEEZE_BELOW_PERCENT)? == 0 && !is_deleting() {
+                return Ok(false);
+            }
+            *since = Instant::now();
+        }
+        Ok(true)
+    }
+
+    /// A value that differs after anything that can make garbage.
+    pub(crate) fn changes(&self) -> Changes {
+        Changes { writes: self.room.writes.load(Ordering::Relaxed), allocated_bytes: self.allocated_bytes() }
+    }
+
+    /// Whether files were deleted so recently that their space may be about to come back.
+    fn is_reaping(&self) -> Result<bool> {
+        let orphans = self.orphans()?;
+        if orphans.inos.is_empty() {
+            return Ok(false);
+        }
+        let patience = if orphans.replicated { REAPING_IN_ZONE } else { REAPING };
+        let mut seen = self.room.orphans.lock();
+        seen.take_if(|(before, _)| before.inos != orphans.inos);
+        Ok(seen.get_or_insert_with(|| (orphans, Instant::now())).1.elapsed() < patience)
     }
 
     /// Whether content is on its way to a store, which makes room as soon as it is there.

@@ -1,6 +1,7 @@
 //! The bell between writers and the collector's thread: segments to seal, or no room left.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -15,6 +16,32 @@ pub enum Call {
     Room,
     /// End.
     Stop,
+}
+
+/// Counters that change with every write and every deletion.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Changes {
+    pub writes: u64,
+    pub allocated_bytes: u64,
+}
+
+/// A pass for room that achieved nothing. Another one would not either, until files change or some time has passed.
+#[derive(Clone, Copy)]
+pub struct Barren {
+    pub until_ms: u64,
+    /// As they were before the pass.
+    pub changes: Changes,
+    /// Whether it also tried the blobs that are nearly all live.
+    pub squeezed: bool,
+}
+
+/// Counts as a writer that waits for disk space, until it is dropped.
+pub struct Waiter(Arc<Wake>);
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.0.state.lock().waiters -= 1;
+    }
 }
 
 /// The bell.
@@ -34,9 +61,11 @@ struct State {
     /// Passes for room that started and ended.
     started: u64,
     ended: u64,
-    freed: bool,
-    /// Until then, asking for room again is in vain.
-    barren_until_ms: u64,
+    /// Set if the last of them achieved nothing.
+    barren: Option<Barren>,
+    waiters: usize,
+    /// When blobs were last deleted.
+    freed_at: Option<Instant>,
 }
 
 impl Wake {
@@ -46,24 +75,58 @@ impl Wake {
         self.to_thread.notify_one();
     }
 
-    /// Asks for room without waiting.
-    pub fn room(&self) {
-        self.state.lock().room = true;
-        self.to_thread.notify_one();
+    /// Asks for room without waiting. Returns whether there is a collector.
+    pub fn room(&self) -> bool {
+        self.request_pass().is_some()
     }
 
-    /// Asks for room and waits, at most `timeout`, for one whole pass; true if it freed some.
-    pub fn wait_for_room(&self, timeout: Duration, now_ms: u64) -> bool {
+    /// Asks for a pass for room and returns its number; `None` if there is no collector.
+    pub fn request_pass(&self) -> Option<u64> {
         let mut state = self.state.lock();
-        if !state.listening || state.stop || now_ms < state.barren_until_ms {
-            return false;
-        }
-        let needed = state.started + 1;
         state.room = true;
         self.to_thread.notify_one();
-        let ended = |state: &mut State| state.ended < needed && state.listening && !state.stop;
-        self.to_writers.wait_while_for(&mut state, ended, timeout);
-        state.ended >= needed && state.freed
+        (state.listening && !state.stop).then_some(state.started + 1)
+    }
+
+    /// Waits until that pass has ended, space is freed or `timeout` is over. Once it has ended, returns whether it achieved
+    /// anything.
+    pub fn await_pass(&self, pass: u64, timeout: Duration) -> Option<bool> {
+        let mut state = self.state.lock();
+        if state.ended < pass && state.listening && !state.stop {
+            self.to_writers.wait_for(&mut state, timeout);
+        }
+        if !state.listening || state.stop {
+            return Some(false);
+        }
+        (state.ended >= pass).then_some(state.barren.is_none())
+    }
+
+    /// Whether a pass for room is known to be in vain.
+    pub fn is_barren(&self, now_ms: u64, changes: Changes, needs_space: bool) -> bool {
+        let barren = self.state.lock().barren;
+        barren.is_some_and(|last| now_ms < last.until_ms && changes == last.changes && (last.squeezed || !needs_space))
+    }
+
+    /// Registers a writer that waits for disk space.
+    pub fn waiter(self: &Arc<Self>) -> Waiter {
+        self.state.lock().waiters += 1;
+        Waiter(Arc::clone(self))
+    }
+
+    /// Whether any writer waits for disk space.
+    pub fn has_waiters(&self) -> bool {
+        self.state.lock().waiters > 0
+    }
+
+    /// Tells writers that blobs were deleted, so that they need not wait for the end of the pass.
+    pub fn freed(&self) {
+        self.state.lock().freed_at = Some(Instant::now());
+        self.to_writers.notify_all();
+    }
+
+    /// Whether blobs were deleted within the last `time`.
+    pub fn has_freed_within(&self, time: Duration) -> bool {
+        self.state.lock().freed_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Waits until a pass for room ends, or for `time`; false if there is no collector that would make some.
@@ -78,10 +141,14 @@ impl Wake {
         state.listening && !state.stop
     }
 
+    /// The thread's side: it takes calls from now on.
+    pub fn listen(&self) {
+        self.state.lock().listening = true;
+    }
+
     /// The thread's side: waits for a call, at most `timeout`.
     pub fn next(&self, timeout: Duration) -> Call {
         let mut state = self.state.lock();
-        state.listening = true;
         if !state.stop && !state.work && !state.room {
             self.to_thread.wait_for(&mut state, timeout);
         }
@@ -102,13 +169,11 @@ impl Wake {
         self.to_thread.wait_while_for(&mut state, |state| !state.stop && !state.room, timeout);
     }
 
-    /// The thread's side: a pass for room has ended. One that freed nothing spares writers
-    /// the wait until `barren_until_ms`.
-    pub fn room_made(&self, freed: bool, barren_until_ms: u64) {
+    /// The thread's side: a pass for room has ended.
+    pub fn room_made(&self, barren: Option<Barren>) {
         let mut state = self.state.lock();
         state.ended = state.started;
-        state.freed = freed;
-        state.barren_until_ms = if freed { 0 } else { barren_until_ms };
+        state.barren = barren;
         self.to_writers.notify_all();
     }
 

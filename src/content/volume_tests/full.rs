@@ -85,11 +85,9 @@ fn a_writer_waits_for_the_collector_to_make_room() {
     let config = ReclaimConfig { interval_ms: 3_600_000, ..eager() };
     let thread =
         Reclaimer::new(rig.store.clone(), crate::ZoneSet::new(zones), rig.clock.clone(), config).spawn().unwrap();
-    // The thread listens from its first pass on; until then a full disk is told at once.
     let ino = rig.create().unwrap();
     let data = Random::new(33).bytes(50_000);
-    let wrote = (0..1_000_000).any(|_| rig.write(ino, 0, &data).is_ok());
-    assert!(wrote, "no room was made");
+    rig.write(ino, 0, &data).unwrap();
     model.write(ino, 0, &data);
     thread.stop();
     model.assert_same(&rig, "room was made");

@@ -4,6 +4,7 @@ use super::extents::{plan, step_end};
 use super::locks::Fence;
 use super::{NexusFs, Seek, regular_inode};
 use crate::command::{Command, RangeOp};
+use crate::coverage::Coverage;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, NodeId};
 use crate::machine;
@@ -29,9 +30,12 @@ impl NexusFs {
         }
         let end = offset.checked_add(len).filter(|&end| end <= MAX_FILE_BYTES).ok_or(Error::FileTooLarge)?;
         let fence = self.fence(node);
-        match op {
-            RangeOp::Allocate | RangeOp::AllocateKeepSize => self.content.check_space(len)?,
-            RangeOp::PunchHole | RangeOp::ZeroRange | RangeOp::ZeroRangeKeepSize => {}
+        let _reservation = match op {
+            // Zeroing reserves the range's data too, but in exchange for the space that it frees.
+            RangeOp::Allocate | RangeOp::AllocateKeepSize | RangeOp::ZeroRange | RangeOp::ZeroRangeKeepSize => {
+                Some(self.content.reserve(&*zone, Coverage::of(&*zone, ino, offset..end)?.hole_bytes)?)
+            }
+            RangeOp::PunchHole => None,
             RangeOp::Collapse | RangeOp::Insert => {
                 if !offset.is_multiple_of(UNIT_BYTES) || !len.is_multiple_of(UNIT_BYTES) {
                     return Err(Error::Invalid);
@@ -46,7 +50,7 @@ impl NexusFs {
                 let changed = propose_range(&*zone, fence, ino, op, (offset, len));
                 return self.fenced(&*zone, fence, changed);
             }
-        }
+        };
         let mut at = offset;
         while at < end {
             let next = bounded_end(&*zone, ino, at, end)?;
@@ -132,6 +136,14 @@ impl NexusFs {
         if !zone.is_replicated() && lies_elsewhere(zone, (from.0.ino(), from.1, in_target), to.0.ino())? {
             return Err(Error::CrossZone);
         }
+        // Reserved extents can't be shared: the copy gets its own.
+        let reserved = Coverage::of(zone, from.0.ino(), from.1..from.1 + in_target)?.reserved_bytes;
+        let _reservation = if reserved > 0 {
+            let replaced = Coverage::of(zone, to.0.ino(), to.1..to.1 + in_target)?.reserved_bytes;
+            Some(self.content.reserve(zone, reserved.saturating_sub(replaced))?)
+        } else {
+            None
+        };
         let command = Command::Clone {
             from: from.0.ino(),
             from_offset: from.1,

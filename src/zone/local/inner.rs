@@ -61,6 +61,19 @@ impl Writing {
 
 impl Inner {
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
+        match self.propose_once(command) {
+            // The log can't grow, but a checkpoint lets it reuse its full segments.
+            Err(Error::NoSpace | Error::QuotaExceeded) if self.free_log_segments() => self.propose_once(command),
+            proposed => proposed,
+        }
+    }
+
+    /// Checkpoints if this zone holds back full log segments. Returns whether another try may succeed.
+    fn free_log_segments(&self) -> bool {
+        !self.pressure.is_stuck() && self.log.held_back_by(self.zone) > 0 && self.checkpoint().is_ok()
+    }
+
+    fn propose_once(&self, command: &Command) -> Result<Outcome> {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
         }

@@ -8,6 +8,7 @@ use nexus_kernel::zone::ZoneStats;
 use nexus_kernel::{Command, Error, Ino, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone};
 use parking_lot::Mutex;
 
+use super::config::Access;
 use super::inner::Inner;
 use super::threads::Threads;
 
@@ -65,6 +66,14 @@ impl Zone for LocalZone {
 
     fn checkpoint(&self) -> Result<()> {
         self.inner.checkpoint()
+    }
+
+    fn release_space(&self) -> Result<()> {
+        if self.inner.config.access == Access::ReadOnly {
+            return Ok(());
+        }
+        let drained = if self.inner.log.held_back_by(self.inner.zone) > 0 { self.inner.checkpoint() } else { Ok(()) };
+        self.inner.log.shrink().and(drained)
     }
 
     fn allocate_ino(&self) -> Result<Ino> {

@@ -415,8 +415,11 @@ impl NodeLog {
         if matches!(&*self.state.lock(), State::Writing(_)) {
             self.sync()?;
             self.settle_all()?;
-            self.append_record(Claim::Reserved, NO_ZONE, RecordKind::Clean, &[])?;
-            self.sync()?;
+            match self.append_record(Claim::Reserved, NO_ZONE, RecordKind::Clean, &[]) {
+                // Everything is durable. Without the record, the next start recovers as after a crash.
+                Err(Error::NoSpace | Error::QuotaExceeded) => {}
+                appended => appended.and_then(|_| self.sync())?,
+            }
         }
         *self.state.lock() = State::Closed;
         self.stop();

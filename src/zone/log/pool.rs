@@ -17,9 +17,6 @@ use super::segment::{spare_path, unfinished_path};
 
 /// Ready segments wanted: the next one, and one that only what frees space may take.
 const WANTED: usize = 2;
-/// Zeros written at a time. A page, or the kernel would keep the file in memory in larger
-/// pieces, of which a small write makes the whole dirty.
-const PAGE_BYTES: usize = 4096;
 /// Zeros whose way to the medium begins at once.
 const STEP_BYTES: u64 = 1 << 20;
 /// How often a full disk is tried again while nobody asks.
@@ -173,6 +170,16 @@ impl Pool {
         self.changed.notify_all();
     }
 
+    /// Deletes the ready segments beyond those that the log needs to keep going.
+    pub fn shrink(&self) -> Result<()> {
+        let surplus: Vec<Spare> = {
+            let mut state = self.state.lock();
+            let kept = WANTED.min(state.ready.len());
+            state.ready.drain(kept..).collect()
+        };
+        surplus.into_iter().try_for_each(|spare| self.disk.remove(&spare_path(&self.dir, spare.serial)))
+    }
+
     fn note(&self, state: &State) {
         self.short.store(state.ready.len() < WANTED && state.failure.is_some(), Ordering::Release);
     }
@@ -219,6 +226,10 @@ impl Pool {
 
 /// Makes a whole segment file of zeros, durably.
 fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> Result<Arc<dyn DiskFile>> {
+    // A failing fallocate(2) holds all free space for a moment, and makes other writes fail too.
+    if disk.space(dir).is_ok_and(|space| space.total > 0 && space.free < len) {
+        return Err(Error::NoSpace);
+    }
     let draft = unfinished_path(dir, serial);
     let made = (|| {
         let file = disk.create(&draft)?;
@@ -227,9 +238,10 @@ fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> 
             Ok(()) | Err(Error::NotSupported) => {}
             Err(error) => return Err(error),
         }
-        let zeros = [0; PAGE_BYTES];
-        for at in (0..len).step_by(PAGE_BYTES) {
-            let page = zeros.get(..(len - at).min(PAGE_BYTES as u64) as usize).unwrap_or(&zeros);
+        // A page at a time, or the kernel would cache the file in larger folios, which a small write dirties whole.
+        let zeros = vec![0; disk.page_bytes()];
+        for at in (0..len).step_by(zeros.len()) {
+            let page = zeros.get(..(len - at).min(zeros.len() as u64) as usize).unwrap_or(&zeros);
             file.write_at(page, at)?;
             let end = at + page.len() as u64;
             if end.is_multiple_of(STEP_BYTES) {

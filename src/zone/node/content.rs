@@ -13,7 +13,7 @@ use nexus_kernel::content::{Audience, ContentStore, ContentSync, Image, ImageLim
 use nexus_kernel::disk::DiskSpace;
 use nexus_kernel::interrupt::unless_given_up;
 use nexus_kernel::model::{Piece, Placement, Receipt};
-use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, ZoneIndex};
+use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
 use super::ZoneNode;
@@ -363,6 +363,10 @@ impl ContentStore for SharedContent {
 
     fn check_space(&self, len: u64) -> Result<()> {
         self.local.check_space(len)
+    }
+
+    fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        self.local.reserve(zone, len)
     }
 
     fn space(&self) -> Result<DiskSpace> {

@@ -107,6 +107,15 @@ impl NodeLog {
         recycled
     }
 
+    /// Frees all the disk space that the log can do without: records that no zone needs, and surplus spare segments.
+    pub fn shrink(&self) -> Result<()> {
+        if self.kept_segments() > 0 {
+            self.keep_after(None);
+            self.trim()?;
+        }
+        self.pool.shrink()
+    }
+
     /// Zones that the log may be kept for.
     pub fn zones(&self) -> Vec<ZoneIndex> {
         match &*self.state.lock() {
