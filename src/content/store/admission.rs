@@ -1,5 +1,6 @@
 //! Whether a write or a reservation fits on the disk, and how much space could still be freed for it.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use nexus_kernel::content::{Audience, WriteHint};
@@ -37,8 +38,8 @@ impl SegmentStore {
 
     /// Takes disk space for a write. When there is none for new data, a write can still use the space that is reserved for
     /// its range, and an overwrite can borrow what it is about to free. `is_retry` is set after a first refusal, which may
-    /// have come from a quota that the gauge does not see.
-    pub(super) fn admit(&self, hint: WriteHint, len: u64, is_retry: bool) -> Result<()> {
+    /// have come from a quota that the gauge does not see. `has_drawn` keeps a retry from paying twice.
+    pub(super) fn admit(&self, hint: WriteHint, len: u64, is_retry: bool, has_drawn: &Cell<bool>) -> Result<()> {
         if !is_retry {
             match self.charge(len, Asker::Writer) {
                 Err(Error::NoSpace) => {}
@@ -58,8 +59,11 @@ impl SegmentStore {
                 self.charge(bytes, asker)?;
             }
         }
-        if coverage.reserved_bytes > 0 && !self.draw_reserved(&**zone, coverage.reserved_bytes)? {
-            self.charge(coverage.reserved_bytes, Asker::Reserved)?;
+        if coverage.reserved_bytes > 0 {
+            has_drawn.set(self.draw_reserved(&**zone, if has_drawn.get() { 0 } else { coverage.reserved_bytes })?);
+            if !has_drawn.get() {
+                self.charge(coverage.reserved_bytes, Asker::Reserved)?;
+            }
         }
         Ok(())
     }

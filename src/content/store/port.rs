@@ -1,5 +1,6 @@
 //! [`SegmentStore`] as the kernel's content port.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -17,13 +18,13 @@ use crate::reclaim::{ROOM_BELOW_PERCENT, SQUEEZE_BELOW_PERCENT};
 
 impl ContentStore for SegmentStore {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
-        let (mut search, mut is_retry) = (Search::default(), false);
+        let (mut search, mut is_retry, has_drawn) = (Search::default(), false, Cell::new(false));
         loop {
             if let Err(full) = self.check_backlog(hint.store, data.len() as u64) {
                 self.await_room(&mut search, Wanted::Uploads, full)?;
                 continue;
             }
-            match self.stage(hint.store, Writer::File(hint), &|len| self.admit(hint, len, is_retry), data) {
+            match self.stage(hint.store, Writer::File(hint), &|len| self.admit(hint, len, is_retry, &has_drawn), data) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
                     self.await_room(&mut search, Wanted::Space, full)?
                 }

@@ -22,8 +22,6 @@ use parking_lot::Mutex;
 use super::SegmentStore;
 use super::space::Asker;
 
-/// The least that a placeholder shrinks by for a write, so that the following writes need no system call.
-const RELEASE_BYTES: u64 = 4 << 20;
 /// How often lost content is counted again while there is some.
 const LOST_RECOUNT_MS: u64 = 60_000;
 
@@ -132,12 +130,15 @@ impl SegmentStore {
     }
 
     /// Takes the space for a write of `len` reserved bytes from the zone's placeholder. Returns whether it had enough.
+    /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for a
+    /// write that has drawn its bytes and still did not fit.
     pub(super) fn draw_reserved(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
         let mut holdings = self.reservations.0.lock();
         let Some(holding) = holdings.get_mut(&zone.info().id) else { return Ok(false) };
-        if holding.credit_bytes < len && holding.held_bytes > 0 {
-            let before = holding.held_bytes;
-            holding.shrink_to(before.saturating_sub(len.max(RELEASE_BYTES)))?;
+        let (before, slack) = (holding.held_bytes, self.gauge.margin_bytes() / 4);
+        let release = if len == 0 { slack } else { len + slack.saturating_sub(holding.credit_bytes) };
+        if before > 0 {
+            holding.shrink_to(before.saturating_sub(release))?;
             holding.credit_bytes += before.saturating_sub(holding.held_bytes);
         }
         let left = holding.credit_bytes.checked_sub(len);
@@ -164,7 +165,7 @@ impl SegmentStore {
                 None if self.has_closed_zones() => {}
                 None => holding.owed_bytes = 0,
             }
-            holding.credit_bytes = holding.credit_bytes.min(holding.owed_bytes);
+            holding.credit_bytes = holding.credit_bytes.min(self.placeholder_bytes(holding));
             if self.config.look_only { Ok(()) } else { holding.shrink_to(self.placeholder_bytes(holding)) }
         });
         self.publish(&holdings);
