@@ -120,7 +120,7 @@ pub enum Command {
     #[command(after_help = examples::MAN_HELP)]
     Man {
         /// Write nexus-fuse.1 and a page for each command into this folder
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = typed_path())]
         out: Option<PathBuf>,
     },
 }
@@ -160,7 +160,7 @@ pub struct MetricsArgs {
     #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
     pub mount: Option<PathBuf>,
     /// Write them to this file, replacing it in one step
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(short, long, value_name = "FILE", value_parser = typed_path())]
     pub out: Option<PathBuf>,
 }
 
@@ -220,6 +220,12 @@ pub struct FlushArgs {
     /// The volume: a mount point, a data folder or a name
     #[arg(long, value_name = "VOLUME", conflicts_with = "target")]
     pub mount: Option<PathBuf>,
+}
+
+/// Parses a path in which no shell has expanded `~`, as in `--flag=~/file`.
+pub(super) fn typed_path() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
+    use clap::builder::{PathBufValueParser, TypedValueParser};
+    PathBufValueParser::new().try_map(|path| nexus::input::path(&path))
 }
 
 #[cfg(test)]

@@ -43,6 +43,6 @@ pub struct FsckArgs {
     #[arg(short = 'n', long, requires = "repair")]
     pub dry_run: bool,
     /// Configuration file to read instead of the usual one
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = super::args::typed_path())]
     pub config: Option<PathBuf>,
 }

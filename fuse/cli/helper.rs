@@ -34,6 +34,8 @@ pub struct UmountCall {
     pub target: PathBuf,
     /// Detach now.
     pub lazy: bool,
+    /// If it can't be unmounted, abort its connection.
+    pub force: bool,
     /// If it can't be unmounted, make it read-only.
     pub read_only: bool,
     /// The mount namespace to work in (`-N`): a process id, or a namespace file.
@@ -78,7 +80,13 @@ impl UmountCall {
         let parsed = parse(args, "flnrv", "tN").map_err(|problem| format!("{problem}; {USAGE}"))?;
         let [target] = <[OsString; 1]>::try_from(parsed.words).map_err(|_| USAGE.to_owned())?;
         let flag = |letter| parsed.flags.contains(&letter);
-        Ok(UmountCall { target: target.into(), lazy: flag('l'), read_only: flag('r'), namespace: parsed.namespace })
+        Ok(UmountCall {
+            target: target.into(),
+            lazy: flag('l'),
+            force: flag('f'),
+            read_only: flag('r'),
+            namespace: parsed.namespace,
+        })
     }
 }
 
@@ -176,7 +184,10 @@ mod tests {
     #[test]
     fn umount_calls_are_read_as_umount_8_makes_them() {
         let call = UmountCall::parse(words("/mnt/photos -lnr -t fuse.nexus")).unwrap();
-        assert_eq!(call, UmountCall { target: "/mnt/photos".into(), lazy: true, read_only: true, namespace: None });
+        assert_eq!(
+            call,
+            UmountCall { target: "/mnt/photos".into(), lazy: true, force: false, read_only: true, namespace: None }
+        );
         assert!(UmountCall::parse(words("a b")).unwrap_err().contains("usage"));
     }
 }

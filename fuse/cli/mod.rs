@@ -72,6 +72,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
                 let how = if call.lazy { Unmount::Lazy } else { Unmount::WhenIdle };
                 let entered = call.namespace.as_deref().map_or(Ok(()), helper::enter_namespace);
                 let unmount = |()| match umount::run(&call.target, how) {
+                    Err(_) if call.force => umount::force(&call.target),
                     Err(problem) if call.read_only && mount::remount(&call.target, "remount,ro").is_ok() => {
                         eprintln!("nexus-fuse: {}; it is read-only now", printable(&problem));
                         Ok(())

@@ -21,7 +21,7 @@ pub struct VolumeArgs {
     #[arg(long, value_name = "NAME")]
     pub volume: Option<PathBuf>,
     /// Configuration file to read instead of the usual one
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = super::args::typed_path())]
     pub config: Option<PathBuf>,
     /// Memory limit of the daemon, 32M or more [default: 256M]
     #[arg(long, value_name = "SIZE")]

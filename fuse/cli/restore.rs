@@ -16,15 +16,15 @@ pub fn run(args: &RestoreArgs) -> Result<String, String> {
     let restored = nexus::backup::restore(&config, &mut |text| eprintln!("{text}"));
     let restored = restored.map_err(|error| error.to_string())?;
     let volume = match (&args.volume, &args.data) {
-        (Some(name), _) => format!(" --volume {}", name.display()),
-        (None, Some(_)) => format!(" --data {}", config.data.display()),
+        (Some(name), _) => format!(" --volume {}", printable(name)),
+        (None, Some(_)) => format!(" --data {}", printable(&config.data)),
         (None, None) => String::new(),
     };
     let mut text = format!(
         "{} files and directories are back, as they were at {}, in {}\nMount them with `nexus-fuse mount DIR{volume}`",
         restored.inodes,
         rfc3339(restored.taken),
-        config.data.display()
+        printable(&config.data)
     );
     for note in &restored.notes {
         text.push_str(&format!("\nnote: {}", printable(note)));

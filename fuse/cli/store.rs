@@ -66,7 +66,10 @@ pub fn add(args: &StoreAddArgs) -> Result<String, String> {
     );
     match credentials {
         Some(from) => {
-            said.push_str(&format!("\nIts credentials are those in {}, read by the daemon", from.file.display()));
+            said.push_str(&format!(
+                "\nIts credentials are those in {}, read by the daemon",
+                nexus_kernel::text::printable(&from.file)
+            ));
         }
         None if url.is_bucket() => said.push_str(
             "\nIts credentials are those that the daemon was started with, not those of this shell (--credentials-file \

@@ -171,3 +171,13 @@ fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// Aborts the mount's connection, so that calls which wait for its daemon fail, and detaches it.
+pub fn force(target: &Path) -> Result<(), String> {
+    use rustix::mount::UnmountFlags;
+    let Some(mount) = find::by_mount_point(target)?.and_then(|volume| volume.mount) else {
+        return Err(format!("{} is not a mount point of Nexus", target.display()));
+    };
+    rustix::mount::unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+        .map_err(|errno| format!("cannot force the unmount of {}: {}", target.display(), std::io::Error::from(errno)))
+}

@@ -208,3 +208,24 @@ fn errors_do_not_pass_control_characters_on() {
     sandbox.run(&["gc", "./a\nb\x1b"]).failed(1, &["a\\nb\\x1b"]);
     sandbox.run(&["mount", "m", "--memory", "a\nb"]).failed(2, &["'a\\nb'"]);
 }
+
+#[test]
+fn a_forced_unmount_ends_a_mount_that_is_in_use() {
+    let sandbox = Sandbox::new();
+    sandbox.ok(&["mount", "m", "--data", "d"]);
+    let line = r#"ln -s "$PROGRAM" umount.nexus; echo kept > m/f; exec 3< m/f
+        if ./umount.nexus m; then exit 9; fi; ./umount.nexus m -f"#;
+    let ended = sandbox.script(line);
+    assert!(ended.status == 0 && !sandbox.is_mounted("m"), "{ended:?}");
+    sandbox.ok(&["mount", "m", "--data", "d"]);
+    assert_eq!(std::fs::read_to_string(sandbox.at("m/f")).unwrap(), "kept\n");
+    sandbox.ok(&["umount", "m"]);
+}
+
+#[test]
+fn a_tilde_in_the_path_of_the_configuration_file_is_expanded() {
+    let sandbox = Sandbox::new();
+    let ended = sandbox.script(r#"echo 'data = "d"' > c.toml; HOME=$BOX "$PROGRAM" mount m --config=~/c.toml"#);
+    assert!(ended.status == 0 && sandbox.at("d/FORMAT").exists(), "{ended:?}");
+    sandbox.ok(&["umount", "m"]);
+}
