@@ -154,6 +154,8 @@ impl Served {
             | Operation::Fallocate(_)
             | Operation::Getlk(_)
             | Operation::Setlk { .. }
+            | Operation::GetFileAttr(_)
+            | Operation::SetFileAttr(_)
             | Operation::Unknown => Err(Errno::ENOSYS),
         }
     }
