@@ -251,7 +251,7 @@ impl ZoneMounts {
         let report = joined.report().map_err(|error| error.to_string())?;
         let others = report.members.iter().filter(|member| member.id != joined.member());
         let others: Vec<String> = others.map(|member| member.about.name.clone()).collect();
-        if here && report.has_quorum && !others.is_empty() {
+        if here && report.has_quorum && !others.is_empty() && self.quorum_advice(&joined).is_none() {
             return Err(format!(
                 "zone {name} has a majority, which would go on counting this node: use `nexus-fuse zone leave`"
             ));
@@ -295,7 +295,8 @@ impl ZoneMounts {
             NoRecovery::NotWithout => format!("this node is no member of zone {name} any more: recover it elsewhere"),
             NoRecovery::NoMember => format!("zone {name} has no such member: see `nexus-fuse zone status`"),
         })?;
-        if report.has_quorum {
+        // The same verdict as in `zone status`, whose probes notice a lost quorum before Raft does.
+        if report.has_quorum && self.quorum_advice(&joined).is_none() {
             return Err(format!(
                 "a majority of zone {name} is there, so nothing is lost: `nexus-fuse zone remove-member` takes \
                  single members out"
