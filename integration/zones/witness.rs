@@ -50,13 +50,13 @@ fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
     let point = witness.mount.point();
     refused(join().arg(point.join("zone")), "for a witness")?;
     refused(join().arg("--witness").arg(point.join("zone")), "mounted nowhere")?;
-    fs::remove_dir(point.join("zone"))?;
+    ensure!(!point.join("zone").exists(), "a join that was refused left its directory behind");
     join().arg("--witness").arg("--mount").arg(point).ok()?;
     let said = nodes.at(0)?.zone(&["status", "zone"]).ok()?;
     ensure!(said.contains("(votes, witness, ") && said.matches("  member ").count() == 3, "{said}");
     let said = witness.zone(&["status", "zone"]).ok()?;
     ensure!(
-        said.contains("follower, term") && said.contains("witness, ") && said.contains("(votes, witness, this node)"),
+        said.contains("follower, term") && said.contains("witness, ") && said.contains("(votes, witness, this node, "),
         "{said}"
     );
     Ok((nodes, witness))

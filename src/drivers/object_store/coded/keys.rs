@@ -257,10 +257,11 @@ mod tests {
     fn what_is_no_ring_is_refused_without_telling_it() {
         let good = "0123456789abcdefABCDEF".repeat(3)[..64].to_owned();
         assert!(KeyRing::parse(&format!("# two\n new: {good}\n\nold:{good}\n")).is_ok());
+        assert!(KeyRing::parse(&good).is_ok(), "a key needs no name");
         let bad = [
             "",
             "\n#\n",
-            &good,
+            &good[1..],
             "a:",
             &format!("a:{}", &good[1..]),
             &format!("a:{good}0"),
