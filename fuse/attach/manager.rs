@@ -315,7 +315,12 @@ impl Attachments {
         let handler = Arc::new(Served(active.attached.insert(attached).clone()));
         let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
         let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &Attached::settings());
-        active.mounted = Some(mounted.map_err(|error| error.to_string())?);
+        active.mounted = Some(mounted.map_err(|error| match error {
+            mount::MountError::NotEmpty(target) => {
+                format!("{} is not empty: choose an empty directory", target.display())
+            }
+            error => error.to_string(),
+        })?);
         Ok(())
     }
 

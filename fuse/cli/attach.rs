@@ -43,7 +43,7 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
 pub fn detach(target: &Path, discard: bool) -> Result<String, String> {
     let target = absolute(target)?;
     ask(&target, &Request::Detach { target: target.clone(), discard })?;
-    Ok(format!("{} is detached; the bucket is as it was", printable(&target)))
+    Ok(format!("{} is detached; its objects stay in the bucket", printable(&target)))
 }
 
 /// Changes the limits of what is attached at `target`; answers them.
