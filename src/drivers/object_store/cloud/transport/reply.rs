@@ -44,7 +44,9 @@ pub async fn check(operation: Operation, request: &HttpRequest, reply: HttpRespo
     let interrupted = |error| Fault::of_connection(operation, &error);
     let bytes = body.bytes().await.map_err(interrupted)?;
     let text = String::from_utf8_lossy(&bytes);
-    let root = Element::parse(&text);
+    // The reply to a batch is multipart; an XML error in it concerns one blob only.
+    let is_batch = operation == Operation::DeleteBatch && head.status.is_success();
+    let root = Element::parse(&text).filter(|_| !is_batch);
     let body = match head.status.is_success() && root.as_ref().is_none_or(|root| root.name != "Error") {
         true => check_result(operation, request, &head, &text, root.as_ref())?,
         false => {
