@@ -107,6 +107,7 @@ const CODES: &[(Cause, &[&str])] = &[
             "ConcurrentModification",
             "PendingCopyOperation",
             "IncompleteBody",
+            "ConnectionClosedByRequester",
             "BadDigest",
             "CrcMismatch",
             "Crc64Mismatch",
@@ -171,7 +172,13 @@ const CODES: &[(Cause, &[&str])] = &[
     (Cause::ClockSkew, &["RequestTimeTooSkewed"]),
     (
         Cause::WrongRegion,
-        &["PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException", "InvalidRegion"],
+        &[
+            "PermanentRedirect",
+            "AuthorizationHeaderMalformed",
+            "IllegalLocationConstraintException",
+            "InvalidRegion",
+            "IncorrectEndpoint",
+        ],
     ),
     (Cause::Archived, &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"]),
     (
