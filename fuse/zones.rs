@@ -184,7 +184,7 @@ impl ZoneMounts {
         let told = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
         let node = self.volume.node().map_err(|error| error.to_string())?;
         node.advertise(told.clone());
-        log::info!("listening for other nodes at {bound}, told to come to {}", told.join(", "));
+        tracing::info!("listening for other nodes at {bound}, told to come to {}", told.join(", "));
         let kept = SocketAddr::new(address.ip(), bound.port());
         let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
         let folder = self.volume.path().join("zones");
@@ -213,7 +213,7 @@ impl ZoneMounts {
         let mut ahead = vec![(self.root.clone(), ZoneIndex(0), vec![ZoneIndex(0)])];
         while let Some((base, index, above)) = ahead.pop() {
             let mounts = self.volume.fs().zone_mounts(index).unwrap_or_else(|error| {
-                log::warn!("what is mounted in zone {index} can't be told: {error}");
+                tracing::warn!("what is mounted in zone {index} can't be told: {error}");
                 Vec::new()
             });
             for place in mounts {
@@ -284,7 +284,7 @@ impl ZoneMounts {
         let wanted: Vec<(PathBuf, ZoneIndex)> = wanted.collect();
         let mut told = self.told.lock();
         for zone in elsewhere.difference(&told) {
-            log::info!("{}", zone.advice());
+            tracing::info!("{}", zone.advice());
         }
         *told = elsewhere;
         drop(told);
@@ -323,7 +323,7 @@ impl ZoneMounts {
     fn has_a_place(&self, index: ZoneIndex) {
         let trashed = self.joined_at(index).filter(|joined| self.volume.trashed_since(joined).is_some());
         if let Some(Err(error)) = trashed.map(|joined| self.volume.take_out_of_trash(&joined)) {
-            log::warn!("{error}");
+            tracing::warn!("{error}");
         }
     }
 
@@ -334,8 +334,8 @@ impl ZoneMounts {
             return;
         }
         match self.volume.put_in_trash(&joined) {
-            Ok(()) => log::info!("zone {} stands nowhere any more: it is in the trash", joined.name()),
-            Err(error) => log::warn!("{error}"),
+            Ok(()) => tracing::info!("zone {} stands nowhere any more: it is in the trash", joined.name()),
+            Err(error) => tracing::warn!("{error}"),
         }
     }
 
@@ -353,12 +353,12 @@ impl ZoneMounts {
         let serve = || mount::serve(spec, self.volume.fs().clone(), NodeId::new(index, Ino::ROOT));
         match self.check_mountable().and_then(|()| serve().map_err(|error| error.to_string())) {
             Ok(mount) => {
-                log::info!("zone {index} is mounted at {}", path.display());
+                tracing::info!("zone {index} is mounted at {}", path.display());
                 self.failed.lock().remove(&path);
                 mounted.insert(path, (index, mount));
             }
             Err(why) => {
-                log::warn!("zone {index} can't be mounted: {why}");
+                tracing::warn!("zone {index} can't be mounted: {why}");
                 self.failed.lock().insert(path, why);
             }
         }
@@ -397,7 +397,7 @@ impl ZoneMounts {
                     }
                 }
             }
-            Err(error) => log::warn!("zone {index} is not mounted yet: {error}"),
+            Err(error) => tracing::warn!("zone {index} is not mounted yet: {error}"),
         }
     }
 
@@ -412,7 +412,7 @@ impl ZoneMounts {
         }
         for path in self.standing().keys() {
             if let Err(error) = mount::remount(path, change) {
-                log::warn!("{error}");
+                tracing::warn!("{error}");
             }
         }
     }

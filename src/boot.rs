@@ -239,7 +239,7 @@ impl Volume {
         let is_copied = drivers.metastore == MetastoreKind::Redb && !folder.identity().is_throwaway();
         let rescue = match is_copied && purpose == Purpose::Serve {
             true => rescue::Parts::open(&layout, folder.identity().id, &mut metastore)
-                .inspect_err(|error| log::warn!("the metadata has no second copy until the next start: {error}"))
+                .inspect_err(|error| tracing::warn!("the metadata has no second copy until the next start: {error}"))
                 .ok(),
             false => None,
         };
@@ -328,7 +328,7 @@ impl Volume {
             && !fs.is_read_only()
             && let Err(error) = fs.empty_detached(ZoneIndex(0))
         {
-            log::warn!("what a zone was put in place of is not removed yet: {error}");
+            tracing::warn!("what a zone was put in place of is not removed yet: {error}");
         }
         let collector = Reclaimer::new(content.clone(), zones.clone(), clock.clone(), reclaim_config(far));
         let (collector, weak) = (collector.reading(shared.clone()), Arc::downgrade(&fs));
@@ -526,7 +526,7 @@ impl Volume {
         if !self.fs.is_read_only()
             && let Err(error) = self.fs.reap_now()
         {
-            log::warn!("what was deleted but still in use is freed at the next start: {error}");
+            tracing::warn!("what was deleted but still in use is freed at the next start: {error}");
         }
         self.fs.set_read_only(true).map_err(|error| self.failed("close", error))?;
         if let Some(node) = self.node.lock().take() {

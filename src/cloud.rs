@@ -221,7 +221,7 @@ pub fn open_place(
     match store.claim_if(Claimant { volume: id_text(&identity.id), word, file: layout.claim_of(id) }, precondition) {
         Err(nexus_kernel::Error::Unavailable(why)) if !new => {
             let note = format!("{why}; going on with what is here, the rest will be there once it answers");
-            log::warn!("{note}");
+            tracing::warn!("{note}");
             away = Some(note);
         }
         Err(nexus_kernel::Error::Corrupt(problem)) => {
@@ -230,7 +230,7 @@ pub fn open_place(
         other => other.map_err(failed)?,
     }
     if !store.is_fenced() {
-        log::warn!("{}: {NO_FENCING_RISK}", place.url);
+        tracing::warn!("{}: {NO_FENCING_RISK}", place.url);
     }
     let total = rustix::fs::statvfs(folder.path()).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     let limits = CacheLimits { bytes: config.store_cache, keep_free: (total / KEEP_FREE.0).min(KEEP_FREE.1) };
@@ -253,7 +253,7 @@ fn no_strangers(
     Ok(Arc::new(move || {
         let objects = code(Arc::new(CloudStore::open(&url, &options)?)).map_err(nexus_kernel::Error::Io)?;
         let Some(blob) = known.stranger(&*objects)? else { return Ok(()) };
-        log::error!("{url} has blob {:016x}, which this data folder has not sent", blob.0);
+        tracing::error!("{url} has blob {:016x}, which this data folder has not sent", blob.0);
         Err(nexus_kernel::Error::Corrupt(crate::backup::USED_SINCE.to_owned()))
     }))
 }

@@ -185,7 +185,7 @@ impl Volume {
         drop(stores);
         // Another volume may have the place from then on, so nobody who restores this one is to look for the store there.
         if let Err(error) = self.back_up() {
-            log::warn!("backups of the metadata still name store {name}: {error}");
+            tracing::warn!("backups of the metadata still name store {name}: {error}");
         }
         let released = taken.map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
         let note = released.err().map(|error| match error {
@@ -205,12 +205,12 @@ impl Volume {
         if let Err(error) = std::fs::remove_file(layout.claim_of(id))
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            log::warn!("what store {name} was told can't be removed: {error}");
+            tracing::warn!("what store {name} was told can't be removed: {error}");
         }
         if let Err(error) = std::fs::remove_dir_all(layout.cache_of(id))
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            log::warn!("the cache of store {name} can't be removed: {error}");
+            tracing::warn!("the cache of store {name} can't be removed: {error}");
         }
         Ok(note)
     }

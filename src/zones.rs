@@ -104,7 +104,7 @@ impl Listener for Heard {
         let Some(content) = watch.content.get() else { return };
         for piece in command.pieces() {
             if let Err(error) = content.doubt(piece) {
-                log::warn!("what was written to blob {:016x} can't be looked at: {error}", piece.blob.0);
+                tracing::warn!("what was written to blob {:016x} can't be looked at: {error}", piece.blob.0);
             }
         }
     }

@@ -130,7 +130,7 @@ impl Callers {
         drop(state);
         self.changed.notify_all();
         if let Some(Err(error)) = self.notifier.get().map(|notifier| notifier.interrupted(request)) {
-            log::debug!("a program that was killed has to wait for its answer: {error}");
+            tracing::debug!("a program that was killed has to wait for its answer: {error}");
         }
     }
 }

@@ -188,7 +188,7 @@ impl Notices {
     pub fn unnamed(&self, dir: u64, name: &[u8]) {
         let Some(notifier) = self.notifier.get() else { return };
         if let Err(error) = notifier.entry_changed(dir, name) {
-            log::debug!("the kernel was not told of a name that is out of sight: {error}");
+            tracing::debug!("the kernel was not told of a name that is out of sight: {error}");
         }
     }
 
@@ -207,7 +207,7 @@ impl Notices {
         self.thread.get_or_init(|| {
             let (shared, notifier) = (self.shared.clone(), notifier.clone());
             let spawned = std::thread::Builder::new().name("zone-notices".into()).spawn(move || shared.run(&notifier));
-            spawned.map_err(|error| log::warn!("what others change is told to the kernel late: {error}")).is_ok()
+            spawned.map_err(|error| tracing::warn!("what others change is told to the kernel late: {error}")).is_ok()
         });
         self.shared.wakes.notify_one();
     }
@@ -275,7 +275,7 @@ impl Shared {
     fn tell(&self, node: u64, notifier: &Notifier) {
         match self.drop_attributes(node, notifier) {
             Ok(is_known) => self.told(node, is_known, Instant::now()),
-            Err(error) => log::debug!("the kernel was not told of a change: {error}"),
+            Err(error) => tracing::debug!("the kernel was not told of a change: {error}"),
         }
     }
 
@@ -347,7 +347,7 @@ impl Shared {
         for node in nodes {
             self.tell(*node, notifier);
             if let Err(error) = notifier.unneeded(*node) {
-                log::debug!("the kernel was not told of a name that is gone: {error}");
+                tracing::debug!("the kernel was not told of a name that is gone: {error}");
             }
         }
     }

@@ -335,7 +335,7 @@ impl Attached {
         loop {
             let page = self.ask(|bucket| bucket.page(&below, false, token.take(), PAGE_KEYS))?;
             if let Some(odd) = page.odd.first() {
-                log::warn!("{} is not renamed: the object {odd:?} would stay behind", printable(key));
+                tracing::warn!("{} is not renamed: the object {odd:?} would stay behind", printable(key));
                 return Err(Error::NotPermitted);
             }
             let is_too_large = page.objects.iter().any(|object| !self.line.bucket.copies(object.size));

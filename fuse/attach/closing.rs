@@ -92,7 +92,7 @@ impl Attached {
         self.releasing.fetch_sub(1, SeqCst);
         if let Err(error) = left {
             let key = self.key_of(id).unwrap_or_default();
-            log::warn!("cannot upload {} yet; it is kept on this disk: {error}", printable(&key));
+            tracing::warn!("cannot upload {} yet; it is kept on this disk: {error}", printable(&key));
         }
     }
 
@@ -105,7 +105,7 @@ impl Attached {
         for (id, handle) in open {
             let keep = || self.record(id, true);
             if let Err(error) = if has_ended { self.leave_open(id, handle, keep) } else { keep() } {
-                log::warn!("cannot keep an open file of an attached bucket: {error}");
+                tracing::warn!("cannot keep an open file of an attached bucket: {error}");
             }
         }
     }

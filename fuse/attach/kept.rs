@@ -47,7 +47,7 @@ impl Attached {
 
     /// Keeps what could not be stored, whatever the reason: quotas, credentials and permissions can all be put right.
     pub(super) fn keep(&self, id: u64, why: &Error) -> Result<()> {
-        log::debug!("an upload failed, and the file is kept: {why}");
+        tracing::debug!("an upload failed, and the file is kept: {why}");
         self.record(id, true)?;
         if let Some(node) = self.tree.lock().get_mut(id) {
             node.is_late = node.is_kept;
@@ -79,7 +79,7 @@ impl Attached {
             self.mark(id, true);
             // It is tried all the same, as long as the daemon lives.
             if let Err(error) = staged.keep(&node.key, base) {
-                log::error!(
+                tracing::error!(
                     "{} is not in the bucket, and is lost if the volume is unmounted before: {error}",
                     printable(&node.key)
                 );
@@ -136,7 +136,7 @@ impl Attached {
             if let Err(error) = &tried
                 && pause == PAUSE.0
             {
-                log::warn!("files wait on this disk until an attached bucket takes them: {error}");
+                tracing::warn!("files wait on this disk until an attached bucket takes them: {error}");
             }
             pause = if tried.is_ok() { PAUSE.0 } else { PAUSE.1.min(2 * pause) };
             std::thread::sleep(pause);
@@ -169,7 +169,7 @@ impl Attached {
         let stem: String = name.char_indices().take_while(|(at, _)| *at < STEM).map(|(_, letter)| letter).collect();
         let now = time_of(SystemTime::now());
         let other = join(dir, &format!("{stem}.conflict-{}-{:09}", now.sec, now.nsec));
-        log::warn!(
+        tracing::warn!(
             "{} was changed elsewhere while it waited here: what was written here becomes {}",
             printable(&node.key),
             printable(&other)

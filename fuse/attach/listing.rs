@@ -60,13 +60,13 @@ impl Listing {
     fn take(&mut self, number: usize, page: Page) {
         let mut rows: Vec<Row> = Vec::new();
         for key in &page.odd {
-            log::warn!("{key:?} can't be a file name, and is not shown");
+            tracing::warn!("{key:?} can't be a file name, and is not shown");
         }
         let dirs: std::collections::HashSet<&String> = page.prefixes.iter().collect();
         let objects = page.objects.iter().filter(|object| {
             let hidden = dirs.contains(&object.key);
             if hidden {
-                log::warn!("the object {0} is hidden: there is a directory {0}/ too", printable(&object.key));
+                tracing::warn!("the object {0} is hidden: there is a directory {0}/ too", printable(&object.key));
             }
             !hidden && object.key != self.key
         });
@@ -74,7 +74,7 @@ impl Listing {
         for (key, found) in found.chain(objects.map(|object| (&object.key, Found::File(object.clone())))) {
             let name = key.rsplit('/').next().unwrap_or_default();
             if name.is_empty() || name.len() > 255 || name.contains('\0') {
-                log::warn!("{key:?} can't be a file name, and is not shown");
+                tracing::warn!("{key:?} can't be a file name, and is not shown");
                 continue;
             }
             self.local.retain(|row| row.name != name);

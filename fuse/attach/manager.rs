@@ -206,7 +206,7 @@ impl Attachments {
             }
         }
         if moved && let Err(problem) = self.save(&active) {
-            log::warn!("{problem}");
+            tracing::warn!("{problem}");
         }
         active
     }
@@ -219,7 +219,7 @@ impl Attachments {
     pub fn restore(&self) {
         let specs: Vec<Saved> = match fs::read(self.file()) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                log::error!("{} can't be read ({error}): nothing is attached", printable(&self.file()));
+                tracing::error!("{} can't be read ({error}): nothing is attached", printable(&self.file()));
                 Vec::new()
             }),
             Err(_) => Vec::new(),
@@ -235,7 +235,7 @@ impl Attachments {
         if !active.is_empty()
             && let Err(problem) = self.save(&active)
         {
-            log::warn!("{problem}");
+            tracing::warn!("{problem}");
         }
         drop(active);
         self.resume();
@@ -300,7 +300,7 @@ impl Attachments {
         if folder.exists()
             && let Err(error) = fs::remove_dir_all(&folder)
         {
-            log::warn!("{} stays behind: {error}", printable(&folder));
+            tracing::warn!("{} stays behind: {error}", printable(&folder));
         }
     }
 
@@ -436,7 +436,7 @@ impl Attachments {
         let is_due = |active: &&mut Active| active.mounted.is_none() && self.target(&active.spec).is_some();
         for active in active.iter_mut().filter(is_due) {
             if let Err(why) = self.mount(active, false) {
-                log::warn!("{} is not attached: {why}", printable(&active.spec.url));
+                tracing::warn!("{} is not attached: {why}", printable(&active.spec.url));
             }
         }
     }

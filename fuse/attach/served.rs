@@ -269,7 +269,7 @@ impl Handler for Served {
 
 fn failed(header: &Header, error: &Error) -> Errno {
     if matches!(error, Error::Io(_) | Error::Unavailable(_) | Error::Corrupt(_)) {
-        log::warn!("{} in an attached bucket failed: {error}", header.name());
+        tracing::warn!("{} in an attached bucket failed: {error}", header.name());
     }
     Errno::new(error.errno() as i32)
 }

@@ -65,7 +65,7 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
         match poll(&mut waiting, None) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => {
-                log::error!("the control socket cannot wait for connections: {error}");
+                tracing::error!("the control socket cannot wait for connections: {error}");
                 return;
             }
         }
@@ -79,7 +79,7 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,
             Err(error) => {
-                log::warn!("the control socket cannot accept: {error}");
+                tracing::warn!("the control socket cannot accept: {error}");
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
@@ -93,12 +93,12 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
         let handler = handler.clone();
         let spawned = std::thread::Builder::new().name("control-request".to_owned()).spawn(move || {
             if let Err(error) = serve(&stream, handler.as_ref()) {
-                log::debug!("a control connection failed: {error}");
+                tracing::debug!("a control connection failed: {error}");
             }
             drop(guard);
         });
         if let Err(error) = spawned {
-            log::warn!("the control socket cannot start a thread: {error}");
+            tracing::warn!("the control socket cannot start a thread: {error}");
         }
     }
 }

@@ -219,7 +219,7 @@ impl DaemonHandler {
 
 impl Handler for DaemonHandler {
     fn handle(&self, request: Request) -> Result<Reply, String> {
-        log::debug!("asked for {request:?}");
+        tracing::debug!("asked for {request:?}");
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),

@@ -66,7 +66,7 @@ impl StoreMonitor {
             }
         });
         if let Err(error) = spawned {
-            log::warn!("cannot start the store monitor, so status may report outages late: {error}");
+            tracing::warn!("cannot start the store monitor, so status may report outages late: {error}");
         }
         monitor
     }

@@ -180,12 +180,12 @@ impl Reporter {
     /// Tells that the mount answers, and lets go of the terminal.
     pub fn ready(&self, ready: &Ready) {
         // All but the pipe before the command goes on, so that it leaves nothing half done.
-        let null = let_go().inspect_err(|error| log::warn!("cannot let go of the terminal: {error}"));
+        let null = let_go().inspect_err(|error| tracing::warn!("cannot let go of the terminal: {error}"));
         self.send(&Report::Ready(ready.clone()));
         if let Ok(null) = null
             && let Err(error) = rustix::stdio::dup2_stdout(&null)
         {
-            log::warn!("cannot let go of the pipe: {error}");
+            tracing::warn!("cannot let go of the pipe: {error}");
         }
     }
 
@@ -203,7 +203,7 @@ impl Reporter {
         });
         if let Err(error) = sent {
             // The command was interrupted; the mount is there all the same.
-            log::warn!("nobody waits for the report: {error}");
+            tracing::warn!("nobody waits for the report: {error}");
         }
     }
 }

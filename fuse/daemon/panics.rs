@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub fn watch(events: Sender<Event>) {
     let events = Mutex::new(Some(events));
     std::panic::set_hook(Box::new(move |info| {
-        log::error!("{}", describe(info));
+        tracing::error!("{}", describe(info));
         if info.location().is_some_and(|place| is_caught(place.file())) {
             return;
         }

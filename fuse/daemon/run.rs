@@ -94,7 +94,7 @@ fn raise_file_limit() {
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
-        log::debug!("the limit of open files stays at {:?}: {error}", limit.current);
+        tracing::debug!("the limit of open files stays at {:?}: {error}", limit.current);
     }
 }
 
@@ -153,7 +153,7 @@ fn run_on(
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;
     }
-    log::info!("nexus-fuse {} opens {}", env!("CARGO_PKG_VERSION"), folder.path().display());
+    tracing::info!("nexus-fuse {} opens {}", env!("CARGO_PKG_VERSION"), folder.path().display());
     let (events, happened) = mpsc::channel();
     panics::watch(events.clone());
     let made = !folder.is_finished();
@@ -181,11 +181,11 @@ fn run_on(
     notes.extend(handler.unmounted());
     // Without a socket the mount works, and can be unmounted; only nobody can ask how it is.
     let server = Server::start(&Layout::of(volume.path()).socket, Arc::new(handler))
-        .inspect_err(|error| log::error!("the control socket cannot be made: {error}"));
+        .inspect_err(|error| tracing::error!("the control socket cannot be made: {error}"));
     notes.extend(volume.away().iter().cloned());
     for name in volume.emptied_stores() {
         let note = format!("store {name} was in memory: what files had there is gone, and reading it gives EIO");
-        log::warn!("{note}");
+        tracing::warn!("{note}");
         notes.push(note);
     }
     if point.cleared > 0 {
@@ -194,7 +194,7 @@ fn run_on(
     if let Err(error) = &server {
         notes.push(format!("the control socket cannot be made ({error}), so status and fsck cannot ask the daemon"));
     }
-    log::info!("{} is mounted at {}", plan.source, mounted.target().display());
+    tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
     ready(&Ready {
         pid: std::process::id(),
         target: mounted.target().to_owned(),
@@ -211,7 +211,7 @@ fn run_on(
     let closed = match ended {
         Err(Failure::Panicked) => {
             // Nothing in this process is to be trusted with the volume any more.
-            log::error!("the daemon stops; the next mount recovers the volume");
+            tracing::error!("the daemon stops; the next mount recovers the volume");
             std::process::exit(panics::EXIT_STATUS);
         }
         ended => close(&volume).and(ended),
@@ -221,7 +221,7 @@ fn run_on(
         // process is gone, so nobody may have the folder before.
         std::mem::forget(volume);
     }
-    log::info!("the daemon ends");
+    tracing::info!("the daemon ends");
     closed
 }
 
@@ -309,7 +309,7 @@ impl Inside {
     fn take_away(&self) {
         for taken in [self.attachments.suspend(Unmount::Lazy), self.zones.suspend(Unmount::Lazy)] {
             if let Err(problem) = taken {
-                log::warn!("{problem}");
+                tracing::warn!("{problem}");
             }
         }
     }
@@ -325,7 +325,7 @@ fn zones(
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
     let zones = ZoneMounts::new(volume.clone(), mounted, &options);
     if let Err(problem) = zones.begin(&options) {
-        log::error!("{problem}");
+        tracing::error!("{problem}");
         notes.push(problem);
     }
     Ok(zones)
@@ -350,12 +350,12 @@ fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> 
                 return Err(Failure::Panicked);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
-                log::info!("asked to end: unmounting {}", mounted.target().display());
+                tracing::info!("asked to end: unmounting {}", mounted.target().display());
                 inside.take_away();
                 match mounted.unmount(Unmount::WhenIdle) {
                     Ok(()) => {}
                     Err(error) => {
-                        log::warn!("{error}; detaching it");
+                        tracing::warn!("{error}; detaching it");
                         flush(mounted.target());
                         detach(mounted);
                     }
@@ -364,7 +364,7 @@ fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> 
             }
             Ok(Event::Terminate) => {}
             Err(RecvTimeoutError::Timeout) => {
-                log::warn!("files are still open; their users will get errors");
+                tracing::warn!("files are still open; their users will get errors");
                 return Ok(());
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -376,20 +376,20 @@ fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> 
 fn flush(target: &Path) {
     let flushed = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
     if let Err(error) = flushed {
-        log::warn!("cannot flush {}: {error}", target.display());
+        tracing::warn!("cannot flush {}: {error}", target.display());
     }
 }
 
 fn detach(mounted: &Mounted) {
     if let Err(error) = mounted.unmount(Unmount::Lazy) {
-        log::error!("{error}");
+        tracing::error!("{error}");
     }
 }
 
 /// Refuses what may still come, makes all durable, and lets go of the folder.
 fn close(volume: &Volume) -> Result<(), Failure> {
-    log::info!("closing {}", volume.path().display());
-    volume.close().inspect_err(|error| log::error!("{error}"))?;
+    tracing::info!("closing {}", volume.path().display());
+    volume.close().inspect_err(|error| tracing::error!("{error}"))?;
     Ok(())
 }
 
@@ -408,7 +408,7 @@ impl SignalWatch {
                 if signal != SIGHUP {
                     let _ = events.send(Event::Terminate);
                 } else if let Err(error) = logger::reopen() {
-                    log::error!("the log cannot be reopened: {error}");
+                    tracing::error!("the log cannot be reopened: {error}");
                 }
             }
         })?;

@@ -77,7 +77,7 @@ fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
             Err(MountError::ForeignStale { target: target.to_owned(), fs_type: entry.fs_type.clone() })
         }
         (Pulse::Dead, true) => {
-            log::info!("detaching the mount that a dead daemon left on {}", target.display());
+            tracing::info!("detaching the mount that a dead daemon left on {}", target.display());
             detach_stale(target)?;
             Ok(true)
         }

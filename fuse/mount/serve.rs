@@ -138,7 +138,7 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         if let Err(error) = self.unmount(Unmount::Lazy) {
-            log::warn!("{error}");
+            tracing::warn!("{error}");
         }
     }
 }
@@ -250,7 +250,7 @@ fn default_threads() -> usize {
 fn widen_read_ahead((major, minor): (u32, u32)) {
     let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(error) = fs::write(&path, READ_AHEAD_KIB.to_string()) {
-        log::debug!("{path}: {error}");
+        tracing::debug!("{path}: {error}");
     }
 }
 

@@ -197,7 +197,7 @@ pub trait Queue: Send + Sync + Sized + 'static {
     fn begin(self: &Arc<Self>, bytes: usize) -> Work {
         let work = self.crew().begin(bytes);
         if work.wants_more && self.reinforce().is_err() {
-            log::warn!("no further thread could be started for requests; they may wait for one another");
+            tracing::warn!("no further thread could be started for requests; they may wait for one another");
         }
         if work.wants_watch {
             // It does not keep a connection open whose threads are gone.
@@ -207,7 +207,7 @@ pub trait Queue: Send + Sync + Sized + 'static {
                     std::thread::sleep(STUCK);
                     let Some(queue) = queue.upgrade() else { return };
                     if queue.crew().look() && queue.reinforce().is_err() {
-                        log::warn!("no further thread could be started for requests, of which all wait");
+                        tracing::warn!("no further thread could be started for requests, of which all wait");
                     }
                     if !queue.crew().stays_watched() {
                         return;
@@ -247,10 +247,10 @@ impl Life {
         let body = move || {
             let guard = guard;
             if let Err(error) = ask_for_short_slices() {
-                log::debug!("a FUSE session thread has the usual slices of time: {error}");
+                tracing::debug!("a FUSE session thread has the usual slices of time: {error}");
             }
             if let Err(error) = work() {
-                log::error!("a FUSE session thread ended: {error}");
+                tracing::error!("a FUSE session thread ended: {error}");
                 guard.0.state.lock().failure.get_or_insert_with(|| error.to_string());
             }
         };

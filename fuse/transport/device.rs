@@ -161,7 +161,7 @@ impl DeviceQueue {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => {}
             // The kernel refuses the reply itself and has answered the caller with an error.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                log::error!("the kernel refused a reply to {header:?}: {error}");
+                tracing::error!("the kernel refused a reply to {header:?}: {error}");
             }
             Err(error) => return Err(error),
         }

@@ -19,7 +19,7 @@ pub enum Turn {
 /// Takes one request as far as its bytes are needed.
 pub fn take(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, header: Header) -> Turn {
     let refused = |error| {
-        log::error!("a request of the kernel is malformed ({error}): {header:?}");
+        tracing::error!("a request of the kernel is malformed ({error}): {header:?}");
         Turn::Answered(Answer::Error(Errno::EPROTO))
     };
     let request = match request {
@@ -61,7 +61,7 @@ pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<En
             let size = bulk.size() as usize;
             if size > buffer.len() && matches!(bulk, Bulk::Read { .. }) {
                 // Linux would take a short read for the end of the file, and shrink the file's size to match.
-                log::error!("a READ of {size} bytes exceeds the buffer of {} bytes; mount with max_read", buffer.len());
+                tracing::error!("a READ of {size} bytes exceeds the buffer of {} bytes; mount with max_read", buffer.len());
                 return Some(Encoded::failed(Errno::EIO));
             }
             let len = size.min(buffer.len());

@@ -344,7 +344,7 @@ impl ZoneMounts {
                 None => {
                     // Without a majority nobody can be told.
                     if let Err(error) = joined.note_end() {
-                        log::info!("the others are not told that this node knows of the end of a zone: {error}");
+                        tracing::info!("the others are not told that this node knows of the end of a zone: {error}");
                     }
                     *seen.entry(joined.id().0).or_insert_with(Instant::now)
                 }
@@ -360,7 +360,7 @@ impl ZoneMounts {
                 self.volume.delete_zone_here(&joined).map_err(text)
             });
             if let Err(error) = ended {
-                log::warn!("zone {} stays, though it was destroyed: {error}", joined.name());
+                tracing::warn!("zone {} stays, though it was destroyed: {error}", joined.name());
             }
             self.refresh();
         }

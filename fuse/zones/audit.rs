@@ -17,7 +17,7 @@ pub fn note(data: &Path, what: &str) -> Result<(), String> {
     let folder = data.join("zones");
     let path = folder.join("audit.log");
     let what = printable(&what.replace('\n', " ")).to_string();
-    log::warn!("{what}");
+    tracing::warn!("{what}");
     let written = std::fs::create_dir_all(&folder).and_then(|()| {
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
         file.write_all(format!("{} {what}\n", rfc3339(SystemClock.now())).as_bytes())?;

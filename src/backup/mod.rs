@@ -202,7 +202,7 @@ impl Backups {
         match end.recv_timeout(CLOSING) {
             Ok(made) => made,
             Err(_) => {
-                log::warn!("the store is too slow to have the newest changes of the metadata now");
+                tracing::warn!("the store is too slow to have the newest changes of the metadata now");
                 Ok(())
             }
         }
@@ -215,7 +215,7 @@ impl Backups {
             && self.content.unsealed_bytes(u64::MAX) == 0
             && let Err(error) = self.make_of_drained(&mut chain, &Stop::default(), true)
         {
-            log::warn!("the newest changes of the metadata are not in the store: {error}");
+            tracing::warn!("the newest changes of the metadata are not in the store: {error}");
         }
         let path = Layout::of(&self.parts.folder).backup;
         remember(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
@@ -358,7 +358,7 @@ impl Backups {
             }
             match self.content.upload(&blobs) {
                 Err(Error::Unavailable(why)) if store != OWN => {
-                    log::warn!("backups of the metadata go on without what was written for another store: {why}");
+                    tracing::warn!("backups of the metadata go on without what was written for another store: {why}");
                     self.late.lock().insert(store, Late { is_silent: true, ..Late::now() });
                 }
                 sent => sent?,
@@ -430,16 +430,16 @@ pub(crate) fn forget_all(shelf: Shelf) {
     let forget = move || {
         let forgotten = shelf.numbers().and_then(|numbers| {
             if !numbers.is_empty() {
-                log::info!("the backups of the metadata are removed from the store, as there are to be none");
+                tracing::info!("the backups of the metadata are removed from the store, as there are to be none");
             }
             shelf.delete(&numbers)
         });
         if let Err(error) = forgotten {
-            log::warn!("old backups of the metadata are still in the store: {error}");
+            tracing::warn!("old backups of the metadata are still in the store: {error}");
         }
     };
     if let Err(error) = std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(forget) {
-        log::warn!("old backups of the metadata are still in the store: {error}");
+        tracing::warn!("old backups of the metadata are still in the store: {error}");
     }
 }
 

@@ -58,7 +58,7 @@ impl Shelf {
     pub fn forget_before(&self, number: u64) {
         let old = self.numbers().map(|all| all.into_iter().filter(|old| *old < number).collect::<Vec<_>>());
         if let Err(error) = old.and_then(|old| self.delete(&old)) {
-            log::warn!("old backups of the metadata stay for now: {error}");
+            tracing::warn!("old backups of the metadata stay for now: {error}");
         }
     }
 

@@ -79,7 +79,7 @@ fn run(backups: &Backups, every: Duration, stop: &Stop) {
             Err(error) => {
                 // Once, as the store may be away for long.
                 if backups.failure.lock().replace(error.to_string()).is_none() {
-                    log::warn!("the metadata could not be backed up, which is tried again: {error}");
+                    tracing::warn!("the metadata could not be backed up, which is tried again: {error}");
                 }
             }
         }
@@ -97,7 +97,7 @@ impl Drop for Worker {
         if let Some(thread) = self.thread.take().filter(|_| self.is_done.load(Ordering::Acquire))
             && thread.join().is_err()
         {
-            log::error!("the thread that makes backups has panicked");
+            tracing::error!("the thread that makes backups has panicked");
         }
     }
 }

@@ -78,7 +78,7 @@ impl ZoneSet {
         self.remove(zone);
         match zone_blobs(&**zone) {
             Ok(blobs) => self.0.write().left.extend(blobs.into_keys()),
-            Err(error) => log::warn!("the content of a zone that is gone stays until the next mount: {error}"),
+            Err(error) => tracing::warn!("the content of a zone that is gone stays until the next mount: {error}"),
         }
     }
 

@@ -56,7 +56,7 @@ pub fn reach(name: &str) {
         && armed.name == name
         && armed.left.fetch_sub(1, Ordering::Relaxed) == 1
     {
-        log::error!("failpoint {name}: the process ends here");
+        tracing::error!("failpoint {name}: the process ends here");
         std::process::abort();
     }
 }

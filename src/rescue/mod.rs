@@ -94,7 +94,7 @@ impl Rescue {
                 if this.is_due(MOST_SEGMENTS)
                     && let Err(error) = this.make()
                 {
-                    log::warn!("the metadata could not be copied, which is tried again: {error}");
+                    tracing::warn!("the metadata could not be copied, which is tried again: {error}");
                     pause = PAUSE;
                 }
             }
@@ -190,12 +190,12 @@ impl Rescue {
             && self.is_due(1)
             && let Err(error) = self.make_next(&mut chain)
         {
-            log::warn!("the newest changes of the metadata have no second copy but the log: {error}");
+            tracing::warn!("the newest changes of the metadata have no second copy but the log: {error}");
         }
         let recorder = &*self.parts.recorder;
         let known = self.parts.layout.rescue.join("known");
         if let Err(error) = remember(&known, recorder, *chain, &recorder.changes()) {
-            log::warn!("the next copy of the metadata will have all of it: {error}");
+            tracing::warn!("the next copy of the metadata will have all of it: {error}");
         }
     }
 }
@@ -221,7 +221,7 @@ pub(crate) fn keep_format(folder: &Path) {
         write_whole(&copy, &text).map_err(std::io::Error::other)
     };
     if let Err(error) = kept() {
-        log::warn!("{FORMAT} has no second copy until the next start: {error}");
+        tracing::warn!("{FORMAT} has no second copy until the next start: {error}");
     }
 }
 

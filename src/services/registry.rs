@@ -46,7 +46,7 @@ impl ServiceRegistry {
             return Err(Error::Exists);
         }
         service.start(&self.context)?;
-        log::info!("service {} is loaded", service.name());
+        tracing::info!("service {} is loaded", service.name());
         loaded.push(service);
         Ok(())
     }
@@ -57,7 +57,7 @@ impl ServiceRegistry {
         let place = loaded.iter().position(|service| service.name() == name).ok_or(Error::NotFound)?;
         let service = loaded.remove(place);
         service.stop();
-        log::info!("service {name} is unloaded");
+        tracing::info!("service {name} is unloaded");
         Ok(())
     }
 

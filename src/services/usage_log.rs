@@ -24,7 +24,7 @@ pub struct UsageLog {
 impl UsageLog {
     /// Looks every `interval`, and tells the log.
     pub fn new(interval: Duration) -> UsageLog {
-        Self::with_sink(interval, Arc::new(|line| log::info!("{line}")))
+        Self::with_sink(interval, Arc::new(|line| tracing::info!("{line}")))
     }
 
     /// Looks every `interval`, and tells `sink`.

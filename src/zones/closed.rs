@@ -39,7 +39,7 @@ impl Volume {
             match self.mend_share(&joined, &outer) {
                 Ok(done) => all &= done,
                 Err(error) => {
-                    log::warn!("what a share that was cut short left of zone {} stays: {error}", joined.name());
+                    tracing::warn!("what a share that was cut short left of zone {} stays: {error}", joined.name());
                     all = false;
                 }
             }
@@ -50,7 +50,7 @@ impl Volume {
                 && joined.zone().group().status().role == Role::Leader
                 && let Err(error) = self.fs.empty_detached(joined.index())
             {
-                log::warn!("what was shared of zone {} is not removed from its old place yet: {error}", joined.name());
+                tracing::warn!("what was shared of zone {} is not removed from its old place yet: {error}", joined.name());
             }
         }
         all
@@ -71,7 +71,7 @@ impl Volume {
             node.made(joined)?;
             return Ok(true);
         }
-        log::info!("zone {} was never put in place, as a share was cut short: it is removed", joined.name());
+        tracing::info!("zone {} was never put in place, as a share was cut short: it is removed", joined.name());
         self.take_back(joined)?;
         Ok(true)
     }

@@ -83,7 +83,7 @@ impl Volume {
             if is_last {
                 return self.join(&invite, dir);
             }
-            log::info!("zone {} is joined on the way", invite.zone_name);
+            tracing::info!("zone {} is joined on the way", invite.zone_name);
             outer = self.become_member(node, &invite)?;
         }
         Err(refused(format!("more than {MOST_HOPS} zones are on the way")))

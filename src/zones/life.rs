@@ -174,7 +174,7 @@ impl Volume {
             let Some(member) = members.get(id) else { continue };
             let collector = self.collector(ReclaimConfig::default()).reading(self.shared.clone());
             if let Err(error) = collector.adopt(&after, member.writer) {
-                log::error!("content that was on member {id} alone is lost to zone {}: {error}", joined.name());
+                tracing::error!("content that was on member {id} alone is lost to zone {}: {error}", joined.name());
                 lacking.push(name.clone());
             }
         }
@@ -212,7 +212,7 @@ impl Volume {
             for place in places.iter().filter(|place| place.target.zone == zone.0) {
                 let taken = self.fs.place_of(place.node).and_then(|(parent, name)| self.fs.unmount_zone(parent, &name));
                 if let Err(error) = taken {
-                    log::warn!("the directory of zone {} stays a mount point: {error}", place.target.name);
+                    tracing::warn!("the directory of zone {} stays a mount point: {error}", place.target.name);
                 }
             }
         }

@@ -46,11 +46,11 @@ impl Volume {
         for blob in self.content.missing() {
             match self.mend_blob(blob) {
                 Ok(true) => {
-                    log::info!("no file has anything in blob {:016x} any more, which was missing", blob.0);
+                    tracing::info!("no file has anything in blob {:016x} any more, which was missing", blob.0);
                     self.content.not_missed(blob);
                 }
                 Ok(false) => {}
-                Err(error) => log::debug!("blob {:016x} is missing, and not made up for yet: {error}", blob.0),
+                Err(error) => tracing::debug!("blob {:016x} is missing, and not made up for yet: {error}", blob.0),
             }
         }
     }
@@ -61,9 +61,9 @@ impl Volume {
         let (began, mut is_whole) = (Instant::now(), true);
         for piece in self.content.damaged() {
             match self.mend_piece(&piece) {
-                Ok(()) => log::info!("{} bytes of blob {:016x} are whole again", piece.len, piece.blob.0),
+                Ok(()) => tracing::info!("{} bytes of blob {:016x} are whole again", piece.len, piece.blob.0),
                 Err(error) => {
-                    log::debug!("blob {:016x} is damaged, and not mended yet: {error}", piece.blob.0);
+                    tracing::debug!("blob {:016x} is damaged, and not mended yet: {error}", piece.blob.0);
                     is_whole = false;
                     // A member that does not answer would be waited for once for each piece.
                     if began.elapsed() >= PATIENCE {
@@ -117,7 +117,7 @@ impl Volume {
             if known.live > 0 {
                 let collector = self.collector(ReclaimConfig::default()).reading(self.shared.clone());
                 let bytes = collector.take_over(&zone, &[blob])?;
-                log::info!("{bytes} bytes of zone {} were written anew from other members' copies", joined.name());
+                tracing::info!("{bytes} bytes of zone {} were written anew from other members' copies", joined.name());
             }
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             if known.live == 0 && known.state == BlobState::Open {

@@ -101,7 +101,7 @@ impl Volume {
             if !matches!(why, Refused::Unclear(_))
                 && let Err(error) = self.take_back(&joined)
             {
-                log::warn!("what was made of the zone can't be removed: {error}");
+                tracing::warn!("what was made of the zone can't be removed: {error}");
             }
             return Err(match why {
                 Refused::Linked(file) => refused(format!(
@@ -121,7 +121,7 @@ impl Volume {
         }
         node.made(&joined).map_err(failed)?;
         if let Err(error) = self.fs.empty_detached(dir.zone()) {
-            log::warn!("what was shared is not removed from its old place yet: {error}");
+            tracing::warn!("what was shared is not removed from its old place yet: {error}");
         }
         Ok(joined)
     }

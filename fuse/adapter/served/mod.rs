@@ -348,7 +348,7 @@ impl Served {
     /// The errno to answer; what a person should know of is logged here, where it ends.
     fn failed(&self, header: &Header, error: &Error) -> Errno {
         if error.is_unclear() || matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_)) {
-            log::error!("{} of node {} failed: {error}", header.name(), header.node);
+            tracing::error!("{} of node {} failed: {error}", header.name(), header.node);
         }
         Errno::new(self.adapter.errno(error) as i32)
     }
@@ -434,7 +434,7 @@ impl Handler for Served {
         self.references.clear();
         for (handle, node) in self.files.end() {
             if let Err(error) = self.adapter.release(node, handle) {
-                log::warn!("a file that was open when its mount went is not closed: {error}");
+                tracing::warn!("a file that was open when its mount went is not closed: {error}");
             }
         }
     }

@@ -121,7 +121,7 @@ impl RingQueue {
         }
         let mut entry = match entry {
             Err(error) if late => {
-                log::warn!("a thread for requests has no ring ({error}); they may wait for one another");
+                tracing::warn!("a thread for requests has no ring ({error}); they may wait for one another");
                 return Ok(());
             }
             entry => entry?,

@@ -36,7 +36,7 @@ impl Post {
 
 fn run_on(processors: &CpuSet) {
     if let Err(errno) = sched_setaffinity(None, processors) {
-        log::debug!("a queue's thread stays where it is: {errno}");
+        tracing::debug!("a queue's thread stays where it is: {errno}");
     }
 }
 

@@ -36,7 +36,7 @@ impl Reclaimer {
     pub(super) fn note_absent(&self, zone: &dyn Zone, error: &Error) -> bool {
         let is_absent = zone.is_replicated() && matches!(error, Error::NoMajority(_) | Error::Unavailable(_));
         if is_absent {
-            log::debug!("a zone takes no changes now, so its content waits: {error}");
+            tracing::debug!("a zone takes no changes now, so its content waits: {error}");
             self.absent.0.lock().insert(zone.info().id, self.now_ms() + REST_MS);
         }
         is_absent

@@ -173,7 +173,7 @@ impl Reclaimer {
                 && blob_extents(&**zone, blob, 1)?.0.is_empty()
                 && memory.wrong.insert(blob)
             {
-                log::error!("blob {:016x} has live bytes, but no file has extents in it; run fsck", blob.0);
+                tracing::error!("blob {:016x} has live bytes, but no file has extents in it; run fsck", blob.0);
             }
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl Reclaimer {
                 break;
             }
             if !zone.is_entitled(blob, chunk.start, chunk.end - chunk.start) {
-                log::error!("a file of a zone claims bytes of blob {:016x} that were never the zone's", blob.0);
+                tracing::error!("a file of a zone claims bytes of blob {:016x} that were never the zone's", blob.0);
                 memory.wrong.insert(blob);
                 break;
             }
@@ -214,7 +214,7 @@ impl Reclaimer {
                     return Ok(());
                 }
                 if memory.wrong.insert(blob) && self.is_own(blob) {
-                    log::error!("blob {:016x} can't be read, so its space can't be given back: {error}", blob.0);
+                    tracing::error!("blob {:016x} can't be read, so its space can't be given back: {error}", blob.0);
                 }
                 // Of another node's blob, some parts may have a copy and others none.
                 if error == Error::NotFound && !self.is_own(blob) {

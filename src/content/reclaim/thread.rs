@@ -52,7 +52,7 @@ impl Reclaimer {
                 Err(error) => {
                     // The same failure again and again is told once.
                     if complaint.as_ref() != Some(&error) {
-                        log::warn!("collecting content stopped early and will be tried again: {error}");
+                        tracing::warn!("collecting content stopped early and will be tried again: {error}");
                     }
                     complaint = Some(error);
                 }
@@ -98,7 +98,7 @@ impl ReclaimHandle {
         if let Some(thread) = self.thread.take() {
             self.wake.stop();
             if thread.join().is_err() {
-                log::error!("the collector's thread had panicked");
+                tracing::error!("the collector's thread had panicked");
             }
         }
     }

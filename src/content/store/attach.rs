@@ -70,7 +70,7 @@ impl SegmentStore {
             match list_sealed(&*store.objects) {
                 Ok(listed) => sealed.extend(listed),
                 Err(Error::Unavailable(why)) => {
-                    log::warn!("{why}; what is sealed there is taken to be there, and can't be read until it answers");
+                    tracing::warn!("{why}; what is sealed there is taken to be there, and can't be read until it answers");
                     sealed.extend(self.presumed(store.id, &known));
                 }
                 Err(error) => return Err(error),
@@ -83,12 +83,12 @@ impl SegmentStore {
             match self.check_there(*id, blob, sealed.get(id).copied()) {
                 // Backups go on without a store that is away.
                 Err(error) if self.was_restored(*id) && id.store() != StoreId(0) => {
-                    log::error!("lost with the disk that the volume was on: {error}");
+                    tracing::error!("lost with the disk that the volume was on: {error}");
                     never_sent.insert(*id);
                 }
                 // Other members may have copies, and the rest of the volume is not to go without its files for that.
                 Err(error) if local.get(id).is_none_or(|blob| blob.live == 0) => {
-                    log::error!("of a zone: {error}");
+                    tracing::error!("of a zone: {error}");
                     missing.insert(*id);
                 }
                 other => other?,
@@ -264,7 +264,7 @@ impl SegmentStore {
     fn condemn_unknown(&self, known: &BTreeMap<BlobId, KnownBlob>, sealed: &BTreeMap<BlobId, u64>) -> Result<()> {
         let unknown = self.unknown(known, sealed)?;
         if !unknown.is_empty() {
-            log::info!("{} blobs belong to no file any more and will be deleted", unknown.len());
+            tracing::info!("{} blobs belong to no file any more and will be deleted", unknown.len());
         }
         self.condemn(unknown);
         Ok(())

@@ -101,7 +101,7 @@ impl SegmentStore {
         if !is_left_over || self.verify(piece)? {
             return Ok(());
         }
-        log::error!(
+        tracing::error!(
             "{} bytes at {} of blob {:016x} were lost with the power: they are taken from other members",
             piece.len,
             piece.blob_offset,

@@ -318,7 +318,7 @@ impl SegmentStore {
             Ok(_) | Err(Error::Corrupt(_)) => {}
             Err(error) => return Err(error),
         }
-        log::warn!("the store has other bytes in the place of blob {:016x}; they are replaced", blob.0);
+        tracing::warn!("the store has other bytes in the place of blob {:016x}; they are replaced", blob.0);
         block_on(store.delete(blob))?;
         let expected = Some(PassingCheck::of(self.sums(blob)?));
         block_on(store.put(blob, &mut SegmentSource { at: 0, whole: Bytes::new(), expected, ..source }))?;

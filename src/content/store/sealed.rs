@@ -112,7 +112,7 @@ impl SegmentStore {
     /// Makes checksums anew of what the store has, which may not be what was to be sent; answers its bytes.
     pub(super) fn renew_sums(&self, blob: BlobId) -> Result<u64> {
         let len = self.sealed_len(blob)?;
-        log::info!("what the store has of blob {:016x} is read once, for its checksums", blob.0);
+        tracing::info!("what the store has of blob {:016x} is read once, for its checksums", blob.0);
         self.sum_sealed(blob, len).map(|sums| sums.len)
     }
 

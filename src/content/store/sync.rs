@@ -67,7 +67,7 @@ pub struct Poison(Mutex<Option<String>>);
 impl Poison {
     /// Notes a failure after which the medium's state is unknown; answers it.
     pub fn set(&self, error: Error) -> Error {
-        log::error!("content can no longer be made durable, refusing writes from now on: {error}");
+        tracing::error!("content can no longer be made durable, refusing writes from now on: {error}");
         self.0.lock().get_or_insert_with(|| error.to_string());
         error
     }

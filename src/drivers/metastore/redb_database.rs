@@ -232,7 +232,7 @@ impl Drop for RedbDatabase {
     fn drop(&mut self) {
         let Some(database) = self.take() else { return };
         if catch_unwind(AssertUnwindSafe(|| drop(database))).is_err() {
-            log::error!("{}", self.facts.damaged(&"closing it failed"));
+            tracing::error!("{}", self.facts.damaged(&"closing it failed"));
         }
     }
 }

@@ -245,7 +245,7 @@ impl Inner {
             Ok(tables) => self.publish(tables, number),
             // The commit stands; that its state can't be read is the readers' trouble.
             Err(error) => {
-                log::error!("metastore {}: {error}", self.path.display());
+                tracing::error!("metastore {}: {error}", self.path.display());
                 let _ = self.recover(writer, None);
             }
         }
@@ -264,7 +264,7 @@ impl Inner {
             writer.refuse(&self.path, &error);
         }
         if let Err(other) = self.recover(writer, Some(number)) {
-            log::error!("metastore {} could not be opened again: {other}", self.path.display());
+            tracing::error!("metastore {} could not be opened again: {other}", self.path.display());
             return Err(error);
         }
         match &writer.database {
@@ -308,7 +308,7 @@ impl Inner {
                 if writer.stand_in.is_none()
                     && let Err(other) = self.read_on(writer)
                 {
-                    log::error!("metastore {} can't be read: {other}", self.path.display());
+                    tracing::error!("metastore {} can't be read: {other}", self.path.display());
                 }
                 Err(error)
             }
@@ -383,7 +383,7 @@ impl Inner {
 
 impl Writer {
     fn refuse(&mut self, path: &Path, why: &Error) {
-        log::error!("metastore {}: {why}; it takes no more changes", path.display());
+        tracing::error!("metastore {}: {why}; it takes no more changes", path.display());
         self.refused.get_or_insert(why.clone());
     }
 

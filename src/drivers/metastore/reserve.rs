@@ -57,7 +57,7 @@ impl Reserve {
         match made {
             Ok(()) => self.held = true,
             Err(error) => {
-                log::debug!("no space is kept back in {}: {error}", self.path.display());
+                tracing::debug!("no space is kept back in {}: {error}", self.path.display());
                 self.release();
             }
         }
@@ -75,7 +75,7 @@ impl Reserve {
             Ok(()) => true,
             Err(Error::NotFound) => false,
             Err(error) => {
-                log::warn!("{} can't be removed: {error}", self.path.display());
+                tracing::warn!("{} can't be removed: {error}", self.path.display());
                 false
             }
         }

@@ -196,7 +196,7 @@ impl Drop for Transaction<'_> {
         if !self.connection.is_autocommit()
             && let Err(error) = self.store.own(|connection| connection.execute_batch("ROLLBACK"))
         {
-            log::error!("{error}: while rolling back; the store refuses all use until it is opened again");
+            tracing::error!("{error}: while rolling back; the store refuses all use until it is opened again");
         }
     }
 }

@@ -318,7 +318,7 @@ impl NexusFs {
             let zone = self.router.zone(node.zone());
             let given = zone.and_then(|zone| self.change_lock(&*zone, node.ino(), lock, LockChange::Release).map(drop));
             if let Err(error) = given {
-                log::warn!("a lock of inode {} is lost rather than given back: {error}", node.ino());
+                tracing::warn!("a lock of inode {} is lost rather than given back: {error}", node.ino());
             }
         }
     }

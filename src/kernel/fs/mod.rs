@@ -305,7 +305,7 @@ impl NexusFs {
         if policy.is_due(inode, now)
             && let Err(error) = zone.propose(&crate::Command::SetAtime { ino, atime: now })
         {
-            log::debug!("access time of inode {ino} not noted: {error}");
+            tracing::debug!("access time of inode {ino} not noted: {error}");
         }
     }
 }

@@ -190,7 +190,7 @@ impl Drop for Reaper {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            log::error!("the reaper's thread has panicked");
+            tracing::error!("the reaper's thread has panicked");
         }
     }
 }
@@ -214,7 +214,7 @@ impl Shared {
         if len > QUEUE_LIMIT
             && let Err(error) = self.reap_batch()
         {
-            log::warn!("orphans were not freed: {error}");
+            tracing::warn!("orphans were not freed: {error}");
         }
     }
 
@@ -239,7 +239,7 @@ impl Shared {
                     let mut queue = self.queue.lock();
                     let _ = self.filled.wait_while_for(&mut queue, |queue| !queue.stopping, NO_SPACE_PAUSE);
                 }
-                Err(error) => log::warn!("orphans stay until the next start: {error}"),
+                Err(error) => tracing::warn!("orphans stay until the next start: {error}"),
             }
         }
     }

@@ -52,7 +52,7 @@ impl Inner {
         let no_space = matches!(drained, Err(Error::NoSpace | Error::QuotaExceeded));
         if let Err(error) = &drained {
             if no_space {
-                log::warn!("the metastore's disk is full; {} changes wait in memory and in the log", frozen.len());
+                tracing::warn!("the metastore's disk is full; {} changes wait in memory and in the log", frozen.len());
             } else {
                 self.fail(error);
             }
@@ -106,7 +106,7 @@ impl Inner {
 
     /// Takes no more commands.
     pub fn fail(&self, error: &Error) {
-        log::error!("zone {} can't be checkpointed: {error}; no more changes are taken", self.zone);
+        tracing::error!("zone {} can't be checkpointed: {error}; no more changes are taken", self.zone);
         let mut writer = self.writer.lock();
         if matches!(*writer, Writing::Open) {
             *writer = Writing::Failed(error.clone());

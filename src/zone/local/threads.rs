@@ -90,7 +90,7 @@ impl Drop for Threads {
         self.inner.wake.stop();
         for handle in self.handles.drain(..) {
             if handle.join().is_err() {
-                log::error!("a thread of zone {} has panicked", self.inner.zone);
+                tracing::error!("a thread of zone {} has panicked", self.inner.zone);
             }
         }
     }
@@ -120,7 +120,7 @@ fn run_drain(inner: &Inner) {
         if wanted || idle || stuck {
             match inner.checkpoint() {
                 Ok(()) | Err(Error::NoSpace | Error::QuotaExceeded | Error::Unavailable(_)) => {}
-                Err(error) => log::error!("the checkpoint of zone {} has failed: {error}", inner.zone),
+                Err(error) => tracing::error!("the checkpoint of zone {} has failed: {error}", inner.zone),
             }
         }
     }

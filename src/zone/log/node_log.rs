@@ -431,7 +431,7 @@ impl NodeLog {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            log::error!("the thread that makes log segments has panicked");
+            tracing::error!("the thread that makes log segments has panicked");
         }
     }
 
@@ -441,7 +441,7 @@ impl NodeLog {
     }
 
     fn complain(&self, error: &Error) {
-        log::error!("the log in {} can't go on: {error}; no more changes are taken", self.dir.display());
+        tracing::error!("the log in {} can't go on: {error}; no more changes are taken", self.dir.display());
     }
 
     /// The state, ready for records.

@@ -144,7 +144,7 @@ impl Pool {
             }
             Err(error) => {
                 if state.failure.is_none() {
-                    log::warn!("no segment can be made for the log in {}: {error}", self.dir.display());
+                    tracing::warn!("no segment can be made for the log in {}: {error}", self.dir.display());
                 }
                 state.failure = Some(error);
             }

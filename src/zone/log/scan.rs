@@ -384,7 +384,7 @@ fn cut_unverified(scan: &mut Scan, disk: &dyn Disk, dir: &Path, content: &dyn Co
         let bytes = read_file(disk, &path, segment.header.segment_bytes)?;
         for (record, payload) in Records::new(&bytes, &segment.header, segment.end) {
             if record.lsn > scan.durable && record.kind == RecordKind::Command && !is_content_there(payload, content)? {
-                log::warn!(
+                tracing::warn!(
                     "{}: the content that record {} points at did not reach the disk before the crash; the last {} changes, which nobody had synced, are gone",
                     path.display(),
                     record.lsn,

@@ -171,7 +171,7 @@ impl MirrorFile {
             state.end = end;
         }
         if state.end < durable {
-            log::error!("the copy of blob {:016x} is damaged from byte {} on; it is fetched again", blob.0, state.end);
+            tracing::error!("the copy of blob {:016x} is damaged from byte {} on; it is fetched again", blob.0, state.end);
         }
         if state.end < len {
             file.set_len(state.end)?;
@@ -254,7 +254,7 @@ impl MirrorFile {
                 }
             }
             let Some(record) = damaged else { return Ok(true) };
-            log::error!("the copy of blob {:016x} is damaged behind byte {}", blob.0, record.offset);
+            tracing::error!("the copy of blob {:016x} is damaged behind byte {}", blob.0, record.offset);
             self.state.lock().forget(record);
         }
     }

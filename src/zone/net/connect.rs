@@ -198,7 +198,7 @@ impl Connector {
 pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     let Some(tls) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) else { return error.to_string() };
-    log::debug!("TLS with another node failed: {tls}");
+    tracing::debug!("TLS with another node failed: {tls}");
     let reason = match tls {
         rustls::Error::InvalidCertificate(_) => {
             "its certificate is not valid for this zone and member: check the address, and both machines' clocks"

@@ -98,6 +98,6 @@ impl Refusals {
         let more = std::mem::take(&mut logged.since);
         logged.at = Some(Instant::now());
         drop(logged);
-        log::warn!("refused {who}: {}: {text} ({more} more since the last)", reason.as_str());
+        tracing::warn!("refused {who}: {}: {text} ({more} more since the last)", reason.as_str());
     }
 }

@@ -215,7 +215,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::
             taken = listener.accept() => match taken {
                 Ok(taken) => taken,
                 Err(error) => {
-                    log::warn!("cannot take a connection: {error}");
+                    tracing::warn!("cannot take a connection: {error}");
                     // Out of descriptors, most likely: let some be closed.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;

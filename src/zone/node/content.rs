@@ -169,7 +169,7 @@ impl SharedContent {
         match own(&node.mirror, blob, offset, buf) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            Err(error) => log::error!("the copy of blob {:016x} can't be read: {error}", blob.0),
+            Err(error) => tracing::error!("the copy of blob {:016x} can't be read: {error}", blob.0),
         }
         let (first, rest) = buf.split_at_mut(buf.len().min((CHUNK - offset % CHUNK) as usize));
         let mut at = offset;

@@ -227,7 +227,7 @@ impl Shared {
             Ok(())
         });
         if let Err(error) = looked {
-            log::warn!("how many copies the zone asks for can't be read: {error}");
+            tracing::warn!("how many copies the zone asks for can't be read: {error}");
         }
         wanted.unwrap_or(DEFAULT_REPLICAS) as usize
     }
@@ -353,7 +353,7 @@ impl Shared {
         if self.alone.swap(true, Ordering::AcqRel) {
             return;
         }
-        log::warn!("no other member that keeps content answers: what is written now has no copies until one does");
+        tracing::warn!("no other member that keeps content answers: what is written now has no copies until one does");
         let shared = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
@@ -392,7 +392,7 @@ impl Shared {
                 Some((_, Err(Failure::Here(error)))) => return Err(error),
                 Some((id, Err(Failure::There(text)))) => {
                     if self.away.lock().insert(id, Instant::now()).is_none_or(|since| since.elapsed() > AWAY) {
-                        log::warn!("member {id} keeps no copies now: {text}");
+                        tracing::warn!("member {id} keeps no copies now: {text}");
                     }
                     failure = Some(text);
                     if let Some((id, member)) = left.next() {

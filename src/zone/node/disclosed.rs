@@ -61,7 +61,7 @@ impl Disclosed {
                 disclosed.lines.write().extend(lines);
             }
             None => {
-                log::warn!("{} is missing or damaged: it tells only of what is written from now on", path.display());
+                tracing::warn!("{} is missing or damaged: it tells only of what is written from now on", path.display());
                 disclosed.lines.write().insert((BlobId::NONE, 0, made));
                 disclosed.rewrite(&mut disclosed.records.lock())?;
             }

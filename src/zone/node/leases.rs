@@ -352,7 +352,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if seen != Some(count) {
             match leases.sessions() {
                 Ok(found) => (seen, sessions) = (Some(count), found),
-                Err(error) => log::warn!("the locks of zone {} can't be read: {error}", joined.name()),
+                Err(error) => tracing::warn!("the locks of zone {} can't be read: {error}", joined.name()),
             }
         }
         let me = leases.me();
@@ -361,7 +361,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if let Due::Renew(number) = due
             && let Err(error) = leases.renew(number, QUESTION).await
         {
-            log::warn!("zone {}: locks of this node are soon lost: {error}", joined.name());
+            tracing::warn!("zone {}: locks of this node are soon lost: {error}", joined.name());
         }
         let over = leases.over(&sessions).await;
         if !over.is_empty() && !leases.ending.swap(true, Ordering::AcqRel) {
@@ -373,8 +373,8 @@ pub async fn run(zone: Weak<JoinedZone>) {
 fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
     for &session in over {
         match joined.zone().propose(&Command::EndLocks { session }) {
-            Ok(_) => log::info!("zone {}: locks of member {} have ended", joined.name(), MemberId(session.member)),
-            Err(error) => log::warn!("locks in zone {} can't be ended yet: {error}", joined.name()),
+            Ok(_) => tracing::info!("zone {}: locks of member {} have ended", joined.name(), MemberId(session.member)),
+            Err(error) => tracing::warn!("locks in zone {} can't be ended yet: {error}", joined.name()),
         }
     }
     joined.leases().ending.store(false, Ordering::Release);

@@ -249,7 +249,7 @@ impl Link for ClientLink {
                 let mut outgoing = outgoing?;
                 // What can't be read ends the stream before its time, and so voids the snapshot.
                 let piece = tokio::task::block_in_place(|| outgoing.piece());
-                let piece = piece.inspect_err(|error| log::error!("a zone's state can't be read: {error}")).ok()??;
+                let piece = piece.inspect_err(|error| tracing::error!("a zone's state can't be read: {error}")).ok()??;
                 Some((frame(&piece), Some(outgoing)))
             });
             client.install_snapshot(head, pieces, SNAPSHOT).await.map_err(failed)

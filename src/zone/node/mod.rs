@@ -233,12 +233,12 @@ impl ZoneNode {
         if self.closed.read().is_empty()
             && let Err(error) = self.forget_gone(&listed)
         {
-            log::warn!("something is left of zones that this node has left: {error}");
+            tracing::warn!("something is left of zones that this node has left: {error}");
         }
         for (index, files) in listed {
             if let Err(error) = files.and_then(|files| self.start(index, &files)) {
                 let closed = ClosedZone::new(&self.folder, index, &error);
-                log::error!("zone {} can't be opened: {}", closed.title(), closed.why);
+                tracing::error!("zone {} can't be opened: {}", closed.title(), closed.why);
                 self.closed.write().push(closed);
             }
         }

@@ -49,7 +49,7 @@ impl Greeted {
         let mut newest = self.newest.lock();
         let heard = newest.get(&(joined.id(), member)).copied();
         if told.into_iter().chain(heard).any(|known| !openings.contains(&known)) {
-            log::warn!("zone {}: {}: refused member {member}", joined.name(), copied());
+            tracing::warn!("zone {}: {}: refused member {member}", joined.name(), copied());
             return Ok(false);
         }
         newest.insert((joined.id(), member), last);
@@ -102,7 +102,7 @@ pub fn tell(joined: &JoinedZone) -> Result<()> {
     match told {
         Some(told) if told == last => return Ok(()),
         Some(told) if !openings.contains(&told) => {
-            log::error!("zone {}: {}; this node takes no more part", joined.name(), copied());
+            tracing::error!("zone {}: {}; this node takes no more part", joined.name(), copied());
             joined.zone().stop_waiting();
             joined.block_on(joined.zone().group().shut_down());
             return Ok(());

@@ -133,7 +133,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         match free(&joined, &mut watch, applied).await {
             Ok(()) => watch.seen = Some(applied),
             Err(error) => {
-                log::warn!("files without a name in zone {} can't be freed yet: {error}", joined.name());
+                tracing::warn!("files without a name in zone {} can't be freed yet: {error}", joined.name());
                 tokio::time::sleep(ASK_AGAIN.1).await;
             }
         }
@@ -157,7 +157,7 @@ async fn free(joined: &Arc<JoinedZone>, watch: &mut Watch, applied: u64) -> Resu
     if by_silence {
         // The others may have heard of who is silent to this node, if it does not lead them any more.
         joined.zone().group().read_index().await.map_err(|_| Error::Unavailable("another member leads".into()))?;
-        log::info!(
+        tracing::info!(
             "zone {}: {} files without a name are freed that a silent member may use",
             joined.name(),
             free.len()

@@ -88,7 +88,7 @@ async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
     });
     let answers: Option<Vec<_>> = answers.collect();
     if group.rest().agreed((me, vote), membership, answers, Instant::now()) {
-        log::debug!("zone {} rests", joined.name());
+        tracing::debug!("zone {} rests", joined.name());
     }
 }
 
@@ -110,7 +110,7 @@ async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
     for some in led.chunks(MAX_RESTING) {
         let zones = some.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
         let Some(awake) = tell_some(&Alive { process, zones }, some).await else {
-            log::debug!("the node {peer:?} can't be told that this one lives");
+            tracing::debug!("the node {peer:?} can't be told that this one lives");
             return;
         };
         let now = Instant::now();

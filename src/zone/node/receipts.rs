@@ -41,7 +41,7 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
         seen = applied;
         match pass.await {
             Ok(Ok(looked)) => pause = PAUSE.max(looked * REST),
-            Ok(Err(error)) => log::debug!("a zone is not told now what is in buckets: {error}"),
+            Ok(Err(error)) => tracing::debug!("a zone is not told now what is in buckets: {error}"),
             Err(_) => return,
         }
     }

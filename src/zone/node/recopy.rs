@@ -71,7 +71,7 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
                     inherited + left == 0
                 }
                 Err(error) => {
-                    log::warn!("copies of zone {}'s content can't be looked at now: {error}", joined.name());
+                    tracing::warn!("copies of zone {}'s content can't be looked at now: {error}", joined.name());
                     false
                 }
             };
@@ -88,7 +88,7 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
             });
             let swept = swept.await;
             if let Ok(Err(error)) = swept {
-                log::warn!("copies that zone {} has forgotten can't be deleted: {error}", joined.name());
+                tracing::warn!("copies that zone {} has forgotten can't be deleted: {error}", joined.name());
             }
         }
     }
@@ -110,7 +110,7 @@ fn inherit(joined: &JoinedZone) -> Result<u64> {
         let live = left()?.into_iter().filter(|(_, blob)| blob.live > 0);
         for writer in live.map(|(id, _)| id.origin().0).collect::<BTreeSet<u32>>() {
             if let Err(error) = joined.listeners().adopt(joined.index(), writer) {
-                log::debug!("content of a former member of zone {} is not taken over yet: {error}", joined.name());
+                tracing::debug!("content of a former member of zone {} is not taken over yet: {error}", joined.name());
             }
         }
         for (id, blob) in left()?.into_iter().filter(|(_, blob)| blob.live == 0) {
@@ -145,7 +145,7 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
             let client = copies.client(*id, member)?;
             match joined.block_on(client.kept_content(blobs, QUESTION)) {
                 Ok(ranges) => kept.push((client, ranges)),
-                Err(error) => log::debug!("member {id} does not say which copies it keeps: {error}"),
+                Err(error) => tracing::debug!("member {id} does not say which copies it keeps: {error}"),
             }
         }
         for (at, blob) in blobs.iter().enumerate() {
@@ -165,7 +165,7 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
                     Ok(()) => done += 1,
                     // Gone since, with those who had it.
                     Err(Error::NotFound) if !is_live(zone, *blob)? => done = needed,
-                    Err(error) => log::warn!("a copy of blob {:016x} can't be made: {error}", blob.0),
+                    Err(error) => tracing::warn!("a copy of blob {:016x} can't be made: {error}", blob.0),
                 }
             }
             if done < needed {

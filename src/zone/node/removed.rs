@@ -27,7 +27,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         let asked = joined.clone();
         if tokio::task::spawn_blocking(move || asked.is_turned_away()).await.unwrap_or(false) {
-            log::warn!("this node was removed from zone {} by another member", joined.name());
+            tracing::warn!("this node was removed from zone {} by another member", joined.name());
             joined.removed.store(true, Ordering::Release);
             // Nobody will take its changes.
             joined.zone().stop_waiting();

@@ -54,14 +54,14 @@ pub fn at_opening(
     let renewed = sign(replica, files, key, clock).and_then(|signed| {
         let Some((identity, der)) = signed else { return Ok(None) };
         node.folder.renew(index, &der)?;
-        log::info!("the certificate for zone {} was renewed", files.record.name);
+        tracing::info!("the certificate for zone {} was renewed", files.record.name);
         Ok(Some(identity))
     });
     match renewed {
         Ok(Some(identity)) => Ok(identity),
         Ok(None) => kept,
         Err(error) => {
-            log::warn!("the certificate for zone {} can't be renewed: {error}", files.record.name);
+            tracing::warn!("the certificate for zone {} can't be renewed: {error}", files.record.name);
             kept
         }
     }
@@ -105,8 +105,8 @@ pub async fn run(zone: Weak<JoinedZone>, with: Renewal) {
         let (name, with) = (joined.name().to_owned(), with.clone());
         let renewed = tokio::task::spawn_blocking(move || with.renew(&joined)).await;
         match renewed.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
-            Ok(()) => log::info!("the certificate for zone {name} was renewed"),
-            Err(error) => log::warn!("the certificate for zone {name} can't be renewed yet: {error}"),
+            Ok(()) => tracing::info!("the certificate for zone {name} was renewed"),
+            Err(error) => tracing::warn!("the certificate for zone {name} can't be renewed yet: {error}"),
         }
     }
 }

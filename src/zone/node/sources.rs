@@ -106,7 +106,7 @@ impl Sources {
             && *error != Error::NotFound
             && self.is_there(self.store_holder())
         {
-            log::warn!("blob {:016x} is not read from its store, but from its writer: {error}", self.blob.0);
+            tracing::warn!("blob {:016x} is not read from its store, but from its writer: {error}", self.blob.0);
             self.absences.0.lock().insert(self.store_holder(), Instant::now() + STORE_AWAY);
         }
         stored.ok()

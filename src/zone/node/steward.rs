@@ -66,11 +66,11 @@ pub async fn run(zone: Weak<JoinedZone>) {
             if joined.zone().group().status().role == Role::Leader
                 && let Err(error) = witness::note(&joined).await
             {
-                log::debug!("how far all members are is not noted yet: {error}");
+                tracing::debug!("how far all members are is not noted yet: {error}");
             }
             let relief = tokio::task::spawn_blocking(move || log.relieve()).await;
             if let Ok(Err(error)) = relief {
-                log::warn!("the log of zone {} can't be relieved: {error}", joined.name());
+                tracing::warn!("the log of zone {} can't be relieved: {error}", joined.name());
             }
         }
         let status = joined.zone().group().status();
@@ -88,13 +88,13 @@ pub async fn run(zone: Weak<JoinedZone>) {
             continue;
         }
         if let Err(error) = mark.end_left_behind(&joined).await {
-            log::warn!("zone {} stays paused: {error}", joined.name());
+            tracing::warn!("zone {} stays paused: {error}", joined.name());
         }
         let due = leadership.due(joined.member(), joined.zone().replica().made(), Instant::now());
         if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
             && joined.zone().group().transfer(next).await.is_ok()
         {
-            log::info!("zone {}: member {next} is to lead, as it makes most of the changes", joined.name());
+            tracing::info!("zone {}: member {next} is to lead, as it makes most of the changes", joined.name());
         }
         let applied = joined.zone().replica().applied();
         if seen == Some(applied) {
@@ -103,7 +103,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         match tend(&joined).await {
             Ok(all) => seen = all.then_some(applied),
             Err(error) => {
-                log::warn!("the members of zone {} can't be changed yet: {error}", joined.name());
+                tracing::warn!("the members of zone {} can't be changed yet: {error}", joined.name());
                 tokio::time::sleep(PAUSE * 5).await;
             }
         }
@@ -143,7 +143,7 @@ impl Watched {
             }
         }
         self.0 = None;
-        log::info!("zone {} goes on: who has paused it is gone", joined.name());
+        tracing::info!("zone {} goes on: who has paused it is gone", joined.name());
         match propose(joined, Command::Pause { expect: Some(mark.to_vec()), mark: None }).await {
             Err(Error::Conflict) => Ok(()),
             other => other,
@@ -167,7 +167,7 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
             all = false;
             continue;
         }
-        log::info!("{} is a member of zone {}, found at {}", member.name, joined.name(), member.addresses.join(", "));
+        tracing::info!("{} is a member of zone {}, found at {}", member.name, joined.name(), member.addresses.join(", "));
         joined.copies().shortfall().recheck.notify_one();
         set(joined, format!("{JOINING}{id}"), None).await?;
     }
@@ -193,13 +193,13 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
             // That it can't be kept here does not say that it is lost.
             Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
             // Who is removed may be gone for good, with what it had.
-            Err(error) => log::error!("content of member {id} is lost, unless one with a copy comes back: {error}"),
+            Err(error) => tracing::error!("content of member {id} is lost, unless one with a copy comes back: {error}"),
             Ok(()) => {}
         }
     }
     parting::leaves_majority(joined, id).await?;
     group.remove(id).await?;
-    log::info!("member {id} is no member of zone {} any more", joined.name());
+    tracing::info!("member {id} is no member of zone {} any more", joined.name());
     propose(joined, Secrets::here(joined.zone().replica())?.renewed()?).await?;
     propose_all(joined, farewell(id)?).await
 }

@@ -22,7 +22,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             let done = tokio::task::spawn_blocking(move || announce(&joined)).await;
             match done.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
                 Ok(()) => return,
-                Err(error) => log::debug!("what this node's build knows is not announced yet: {error}"),
+                Err(error) => tracing::debug!("what this node's build knows is not announced yet: {error}"),
             }
         }
         tokio::time::sleep(AGAIN).await;

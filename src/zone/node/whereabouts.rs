@@ -73,8 +73,8 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         let name = joined.name().to_owned();
         let told = tokio::task::spawn_blocking(move || tell(&joined, &about)).await;
         match told {
-            Ok(Ok(())) => log::info!("the members of zone {name} are told of this node's new addresses"),
-            Ok(Err(error)) => log::warn!("the members of zone {name} can't be told of new addresses yet: {error}"),
+            Ok(Ok(())) => tracing::info!("the members of zone {name} are told of this node's new addresses"),
+            Ok(Err(error)) => tracing::warn!("the members of zone {name} can't be told of new addresses yet: {error}"),
             Err(_) => return,
         }
         // Who leads may be of a build that takes no notice.

@@ -28,7 +28,7 @@ pub async fn cut_off(joined: &JoinedZone) {
     let everywhere = match noted(joined) {
         Ok(noted) => noted.filter(|index| log.bytes() >= STEP_BYTES + log.bytes_after(*index)),
         Err(error) => {
-            log::warn!("how far the members of zone {} are can't be read: {error}", joined.name());
+            tracing::warn!("how far the members of zone {} are can't be read: {error}", joined.name());
             None
         }
     };
@@ -53,7 +53,7 @@ pub async fn hand_on(joined: &JoinedZone) -> bool {
     };
     let Some(id) = status.membership.keepers().find(has_all) else { return false };
     if let Err(error) = joined.zone().group().transfer(id).await {
-        log::debug!("a witness leads zone {} for now: {error}", joined.name());
+        tracing::debug!("a witness leads zone {} for now: {error}", joined.name());
     }
     true
 }

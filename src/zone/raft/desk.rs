@@ -140,7 +140,7 @@ impl Desk {
                 (seen, heard) = (now, Instant::now());
             }
             if heard.elapsed() >= SILENCE {
-                log::warn!("member {member} had a part of a zone to itself and does not answer: it is taken from it");
+                tracing::warn!("member {member} had a part of a zone to itself and does not answer: it is taken from it");
                 let (key, expect) = (holder_key(member), Some(holder.encode()?));
                 match self.propose(&Command::CompareSys { key, expect, value: None }) {
                     Ok(_) | Err(Error::Conflict) => continue,
@@ -215,7 +215,7 @@ impl Desk {
 
     fn check_version(&self, command: &Command) -> Result<()> {
         if command.version() > self.replica.commands() {
-            log::debug!("a command of version {} has to wait until all members know it", command.version());
+            tracing::debug!("a command of version {} has to wait until all members know it", command.version());
             return Err(Error::NotSupported);
         }
         Ok(())

@@ -81,7 +81,7 @@ impl Flusher {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            log::error!("the thread that syncs the log has panicked");
+            tracing::error!("the thread that syncs the log has panicked");
         }
     }
 }

@@ -95,7 +95,7 @@ impl Drop for Pause {
         match self.shared.zone.propose(&end) {
             // Its end may be what has been proposed last.
             Ok(_) | Err(Error::Conflict) => {}
-            Err(error) => log::warn!("a zone stays paused for {LEASE:?} more: {error}"),
+            Err(error) => tracing::warn!("a zone stays paused for {LEASE:?} more: {error}"),
         }
     }
 }

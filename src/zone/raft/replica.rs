@@ -275,7 +275,7 @@ impl Replica {
         }
         let applied = self.apply_in_turn(&mut applying, entry);
         if let Err(error) = &applied {
-            log::error!(
+            tracing::error!(
                 "entry {} of a zone can't be applied here: {error}; this node takes no more part",
                 entry.position
             );

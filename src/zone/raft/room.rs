@@ -61,7 +61,7 @@ impl Room {
 impl<'a> Waiting<'a> {
     fn new(room: &'a Room) -> Waiting<'a> {
         if room.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
-            log::warn!("this disk is full: a zone falls behind its other members here, until there is space");
+            tracing::warn!("this disk is full: a zone falls behind its other members here, until there is space");
         }
         Waiting(room)
     }
@@ -70,7 +70,7 @@ impl<'a> Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if self.0.waiting.fetch_sub(1, Ordering::AcqRel) == 1 {
-            log::info!("a zone that waited for space on this disk goes on");
+            tracing::info!("a zone that waited for space on this disk goes on");
         }
     }
 }

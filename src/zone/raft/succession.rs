@@ -52,14 +52,14 @@ impl Succession {
         let newest = self.others(&status.membership, from).await.into_iter().max();
         // A witness has no files to lead with: the clock decides when it votes for who has less.
         let Some(Other { id: Reverse(heir), has_files: true, .. }) = newest else { return };
-        log::info!("member {leader}, which led, has ended: member {heir} takes over");
+        tracing::info!("member {leader}, which led, has ended: member {heir} takes over");
         let request = TransferLeader { from, to: heir, last: None };
         let asked = match status.membership.members.get(&heir) {
             Some(about) if heir != self.me => self.links.link(heir, about).transfer_leader(request).await,
             _ => self.group.on_transfer_leader(request).await,
         };
         if let Err(error) = asked {
-            log::debug!("member {heir} can't take over: {error}");
+            tracing::debug!("member {heir} can't take over: {error}");
         }
     }
 

@@ -210,7 +210,7 @@ impl RaftZone {
         if let Some(thread) = self.drain.lock().take()
             && thread.join().is_err()
         {
-            log::error!("the drain of a zone has panicked");
+            tracing::error!("the drain of a zone has panicked");
         }
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().checkpoint()
@@ -281,7 +281,7 @@ impl Shared {
             let is_idle = seen.1.elapsed() >= idle && self.replica.drained() != self.replica.mark();
             let drained = if is_idle { self.replica.checkpoint() } else { self.replica.drain() };
             if let Err(error) = drained {
-                log::warn!("a zone's changes can't be brought into its metastore; they wait in memory: {error}");
+                tracing::warn!("a zone's changes can't be brought into its metastore; they wait in memory: {error}");
             }
         }
     }
@@ -357,7 +357,7 @@ impl Zone for RaftZone {
             && self.outage.begin(&self.group().status())
         {
             let id = u128::from_be_bytes(self.info().id);
-            log::warn!("zone {id:032x}: {error}; reads use the local replica until the leader responds");
+            tracing::warn!("zone {id:032x}: {error}; reads use the local replica until the leader responds");
             let outage = self.outage.clone();
             self.desk.proposer().when_current(move || outage.end());
         }

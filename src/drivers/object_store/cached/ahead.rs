@@ -86,7 +86,7 @@ impl Shared {
                 self.fetch(&Fetch { id, life, len, units: &units, ahead: true, reserved: true, read: 0 })
             {
                 // Who reads it will be told.
-                log::debug!("blob {:016x} could not be fetched ahead: {error}", id.0);
+                tracing::debug!("blob {:016x} could not be fetched ahead: {error}", id.0);
             }
         }
     }

@@ -287,7 +287,7 @@ impl Shared {
                 return match in_file.then(|| self.file(&mut state, id)).transpose() {
                     Ok(file) => Ok((parts, file)),
                     Err(error) => {
-                        log::warn!("the cached part of blob {:016x} can't be opened: {error}", id.0);
+                        tracing::warn!("the cached part of blob {:016x} can't be opened: {error}", id.0);
                         self.remove(&mut state, id);
                         drop(state);
                         direct()
@@ -342,7 +342,7 @@ impl Shared {
                 (Part::Memory(bytes), _) => to.copy_from_slice(bytes),
                 (Part::File(range), Some(file)) => {
                     if let Err(error) = file.read_exact_at(to, range.start) {
-                        log::warn!("the cached part of blob {:016x} can't be read: {error}", id.0);
+                        tracing::warn!("the cached part of blob {:016x} can't be read: {error}", id.0);
                         self.forget(id);
                         let bytes = wait(self.store.get(id, offset..offset + out.len() as u64))?;
                         if bytes.len() != out.len() {
@@ -368,7 +368,7 @@ impl Shared {
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).create(true).truncate(true).mode(0o600);
                 let made = options.open(path).and_then(|file| file.set_len(len).map(|()| file));
-                let file = made.inspect_err(|error| log::debug!("blob {:016x} is not cached: {error}", id.0)).ok()?;
+                let file = made.inspect_err(|error| tracing::debug!("blob {:016x} is not cached: {error}", id.0)).ok()?;
                 opened = Some(file);
             }
             place.insert(Cached::new(now, None, len, Frames::none(len, self.unit)));
@@ -472,7 +472,7 @@ impl Shared {
         if state.remove(id) {
             match self.path(id).map(fs::remove_file) {
                 Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
-                    log::warn!("the cached part of blob {:016x} can't be removed: {error}", id.0);
+                    tracing::warn!("the cached part of blob {:016x} can't be removed: {error}", id.0);
                 }
                 _ => {}
             }
@@ -496,7 +496,7 @@ impl Shared {
                 state.blobs.insert(id, cached);
                 self.make_room(&mut state, Some(id));
             }
-            Err(error) => log::debug!("blob {:016x} is not kept in the cache: {error}", id.0),
+            Err(error) => tracing::debug!("blob {:016x} is not kept in the cache: {error}", id.0),
         }
     }
 }

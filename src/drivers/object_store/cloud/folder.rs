@@ -61,7 +61,7 @@ impl FolderStore {
                 if is_left_over(&name)
                     && let Err(error) = fs::remove_file(entry.path())
                 {
-                    log::warn!("{} is left over, and can't be removed: {error}", entry.path().display());
+                    tracing::warn!("{} is left over, and can't be removed: {error}", entry.path().display());
                 }
             }
         }

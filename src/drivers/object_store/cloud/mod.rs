@@ -225,14 +225,14 @@ impl CloudStore {
         let begun = match self.run(async move { theirs.list().await }) {
             Ok(begun) if begun.is_empty() => return,
             Ok(begun) => begun,
-            Err(error) => return log::debug!("{error}"),
+            Err(error) => return tracing::debug!("{error}"),
         };
-        log::info!("{name}: {} uploads that were cut short are given up", begun.len());
+        tracing::info!("{name}: {} uploads that were cut short are given up", begun.len());
         self.handle.spawn(async move {
             for begun in begun {
                 counters.deletes.fetch_add(1, Ordering::Relaxed);
                 if let Err(error) = unfinished.abort(&begun).await {
-                    log::warn!("{error}");
+                    tracing::warn!("{error}");
                 }
             }
         });

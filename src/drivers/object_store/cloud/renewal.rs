@@ -78,7 +78,7 @@ impl Cached {
             (Ok(keys), _) => (keys.validity.renew_at(now), Ok(keys)),
             // A file may be half written, or a service briefly down.
             (Err(error), Some(previous)) => {
-                log::warn!("cannot renew the credentials, using the previous ones: {error}");
+                tracing::warn!("cannot renew the credentials, using the previous ones: {error}");
                 (now + RETRY_PAUSE, Ok(previous))
             }
             (Err(error), None) => (SystemTime::UNIX_EPOCH, Err(error)),

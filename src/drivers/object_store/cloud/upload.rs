@@ -82,7 +82,7 @@ impl Remote {
         self.counters.puts.fetch_add(1, Ordering::Relaxed);
         self.objects.put_opts(key, body, options()).await?;
         if light.is_some() && !self.is_light_refused.swap(true, Ordering::Relaxed) {
-            log::info!("{}: bodies are signed from now on, as it does not take them otherwise", self.name);
+            tracing::info!("{}: bodies are signed from now on, as it does not take them otherwise", self.name);
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ async fn put_begun(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource, 
         if done.is_err()
             && let Err(left) = upload.abort().await
         {
-            log::warn!("parts of blob {:016x} stay behind: {}", id.0, explain(&remote.name, &left));
+            tracing::warn!("parts of blob {:016x} stay behind: {}", id.0, explain(&remote.name, &left));
         }
         done
     });
@@ -132,7 +132,7 @@ async fn begin(remote: Arc<Remote>, id: BlobId) -> Result<Upload> {
     if let Ok(mut upload) = begun
         && let Err(left) = upload.abort().await
     {
-        log::warn!("an upload of blob {:016x} stays behind: {}", id.0, explain(&remote.name, &left));
+        tracing::warn!("an upload of blob {:016x} stays behind: {}", id.0, explain(&remote.name, &left));
     }
     Err(refused)
 }

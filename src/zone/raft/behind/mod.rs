@@ -251,7 +251,7 @@ impl Behind {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            log::error!("the thread that proposes writes has panicked");
+            tracing::error!("the thread that proposes writes has panicked");
         }
     }
 }
@@ -300,7 +300,7 @@ impl WriteBehind for Behind {
 
     fn released(&self, ino: Ino, handle: u64) {
         if let Some(error) = self.shared.state.lock().lost.remove(&(ino, handle)) {
-            log::debug!("nobody has asked what became of writes to inode {ino}: {error}");
+            tracing::debug!("nobody has asked what became of writes to inode {ino}: {error}");
         }
     }
 }
@@ -516,9 +516,9 @@ impl Shared {
         }
         if let Err(error) = &result {
             match error {
-                Error::Stale => log::debug!("writes to inode {ino} came after its end"),
-                _ if layer.is_touch() => log::debug!("a change of inode {ino}'s ctime is lost: {error}"),
-                error => log::error!("writes to inode {ino} that were not synced are lost: {error}"),
+                Error::Stale => tracing::debug!("writes to inode {ino} came after its end"),
+                _ if layer.is_touch() => tracing::debug!("a change of inode {ino}'s ctime is lost: {error}"),
+                error => tracing::error!("writes to inode {ino} that were not synced are lost: {error}"),
             }
             state.lost.extend(handles.into_iter().map(|handle| ((ino, handle), error.clone())));
         }

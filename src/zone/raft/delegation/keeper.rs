@@ -150,7 +150,7 @@ impl Shared {
                 Todo::Renew => {
                     self.state.lock().times.renewed = Some(Instant::now());
                     if let Err(error) = self.renew(Instant::now() + RENEWAL) {
-                        log::debug!("a zone's pledge can't be renewed: {error}");
+                        tracing::debug!("a zone's pledge can't be renewed: {error}");
                     }
                 }
                 Todo::Wait(at_most) => self.bell.wait(seen, at_most),
@@ -211,7 +211,7 @@ impl Shared {
             if self.is_ending() {
                 return;
             }
-            log::debug!("what was answered before waits for the zone: {error}");
+            tracing::debug!("what was answered before waits for the zone: {error}");
             std::thread::sleep(AGAIN);
         }
         let is_left = |holder: &Holder| left.iter().any(|kept| holder.session == kept.session);
@@ -219,7 +219,7 @@ impl Shared {
         let mut held = held_by_it();
         if held.is_none() {
             let count: usize = left.iter().map(|kept| kept.commands.len()).sum();
-            log::error!(
+            tracing::error!(
                 "another member has taken over what this node had to itself: {count} changes that were not synced may be lost"
             );
         }
@@ -229,7 +229,7 @@ impl Shared {
             let commands = next.map_or(&[][..], |next| &next.commands);
             let whole = commands.iter().take_while(|command| self.desk.has_content(command)).count();
             if whole < commands.len() {
-                log::error!(
+                tracing::error!(
                     "{} changes that were not synced are lost: the power took their content",
                     commands.len() - whole
                 );
@@ -246,9 +246,9 @@ impl Shared {
             match self.desk.carry(&holder, commands) {
                 Ok(answers) => {
                     if let Some(error) = answers.iter().find_map(|answer| answer.as_ref().err()) {
-                        log::error!("changes that were not synced are lost: {error}");
+                        tracing::error!("changes that were not synced are lost: {error}");
                     }
-                    log::info!("{whole} changes were done that an earlier process had answered");
+                    tracing::info!("{whole} changes were done that an earlier process had answered");
                     (last, held) = (Some(whole as u64), held_by_it());
                 }
                 Err(_) if self.is_ending() => return,
@@ -260,7 +260,7 @@ impl Shared {
         }
         let mut state = self.state.lock();
         if let Err(error) = self.begin_journal(&mut state) {
-            log::warn!("{error}");
+            tracing::warn!("{error}");
         }
         self.is_restoring.store(false, Ordering::Release);
         self.turn(&mut state, Mode::All);
@@ -365,12 +365,12 @@ impl Shared {
                 if was == Mode::All {
                     (state.times.recall, state.leaves) = (recall, false);
                 }
-                log::debug!("this node has to itself: {:?}", ours.cover);
+                tracing::debug!("this node has to itself: {:?}", ours.cover);
                 state.cover = ours.cover;
                 self.turn(&mut state, Mode::Alone);
             }
             Err(error) => {
-                log::debug!("this node does not have more to itself: {error}");
+                tracing::debug!("this node does not have more to itself: {error}");
                 state.times.not_before = now.map(|now| now + QUIET);
                 self.turn(&mut state, was);
             }
@@ -410,7 +410,7 @@ impl Shared {
         let mut state = self.state.lock();
         state.stuck = None;
         if is_cut_off {
-            log::warn!("{} changes of a zone have to wait until it is mounted again", commands.len());
+            tracing::warn!("{} changes of a zone have to wait until it is mounted again", commands.len());
             self.draft.arrive();
             state.settled += commands.len() as u64;
             self.moved.notify_all();
@@ -434,11 +434,11 @@ impl Shared {
         let behind = std::mem::take(&mut state.queue);
         let count = failed.len() + behind.len();
         match error {
-            Error::Paused => log::error!(
+            Error::Paused => tracing::error!(
                 "{count} changes of a zone that were not synced are lost: this node did not answer, and another member \
                  has taken over what they are about"
             ),
-            error => log::error!("{count} changes of a zone that were not synced are lost: {error}"),
+            error => tracing::error!("{count} changes of a zone that were not synced are lost: {error}"),
         }
         let commands = failed.iter().map(|(command, _)| *command).chain(&behind);
         let inodes: BTreeSet<Ino> =
@@ -472,7 +472,7 @@ impl Shared {
                 match self.compare(Some(&held), None) {
                     Ok(()) | Err(Error::Conflict) => break,
                     Err(error) if self.is_ending() => {
-                        log::debug!("a zone is not given back: {error}");
+                        tracing::debug!("a zone is not given back: {error}");
                         break;
                     }
                     Err(_) => std::thread::sleep(AGAIN),
@@ -490,12 +490,12 @@ impl Shared {
         if self.held().is_none()
             && let Some(Err(error)) = state.journal.as_mut().map(Journal::clear)
         {
-            log::warn!("{error}");
+            tracing::warn!("{error}");
         }
         (state.leaves, state.wants, state.made) = (false, false, 0);
         state.cover = Cover::default();
         state.recent.clear();
-        log::debug!("this node has nothing to itself{}", if recalled { ", as another wants it" } else { "" });
+        tracing::debug!("this node has nothing to itself{}", if recalled { ", as another wants it" } else { "" });
         self.turn(&mut state, Mode::All);
     }
 
@@ -509,7 +509,7 @@ impl Shared {
             }
             last = Instant::now();
             if let Err(error) = self.desk.mark_recall(self.replica.me(), &Concern::Everything) {
-                log::debug!("the others do not hear that a zone is being given back: {error}");
+                tracing::debug!("the others do not hear that a zone is being given back: {error}");
             }
         }
     }

@@ -306,7 +306,7 @@ impl Delegate {
         if thread.is_none() && !self.shared.state.lock().stopping {
             let shared = self.shared.clone();
             let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
-            *thread = spawned.map_err(|error| log::warn!("no zone can be this node's alone: {error}")).ok();
+            *thread = spawned.map_err(|error| tracing::warn!("no zone can be this node's alone: {error}")).ok();
         }
         self.shared.bell.ring();
     }
@@ -336,7 +336,7 @@ impl Delegate {
         }
         drop(state);
         if thread.join().is_err() {
-            log::error!("the thread that has a zone for this node has panicked");
+            tracing::error!("the thread that has a zone for this node has panicked");
         }
     }
 

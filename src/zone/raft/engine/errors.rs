@@ -14,7 +14,7 @@ const NOT_LEADER: &str = "this member of the zone does not lead it (any more); a
 
 /// Logs the library's own text, and returns `what` with a pointer to the log.
 pub(super) fn logged(what: &str, error: &dyn Display) -> String {
-    log::warn!("{what}: {error}");
+    tracing::warn!("{what}: {error}");
     format!("{what} (the daemon's log has the details)")
 }
 
@@ -30,7 +30,7 @@ pub(super) fn fatal_reason(error: &Fatal<TypeConfig>) -> &'static str {
 }
 
 pub(super) fn stopped(error: Fatal<TypeConfig>) -> Error {
-    log::debug!("a zone's Raft group has stopped: {error}");
+    tracing::debug!("a zone's Raft group has stopped: {error}");
     Error::Unavailable(fatal_reason(&error).to_owned())
 }
 

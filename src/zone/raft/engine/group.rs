@@ -409,7 +409,7 @@ impl Consensus for Group {
         let appends = appends.inspect(move |_| rest.hear(std::time::Instant::now()));
         // What can't be read ends the stream, and with it the connection.
         let appends = appends.map(their_append).scan((), |(), one| {
-            futures_util::future::ready(one.inspect_err(|error| log::warn!("entries were refused: {error}")).ok())
+            futures_util::future::ready(one.inspect_err(|error| tracing::warn!("entries were refused: {error}")).ok())
         });
         let replies = self.raft.stream_append(appends);
         let replies = replies.map(|reply| match reply {
@@ -494,7 +494,7 @@ impl Consensus for Group {
         let raft = self.raft.clone();
         async move {
             if raft.shutdown().await.is_err() {
-                log::error!("a zone's group has panicked");
+                tracing::error!("a zone's group has panicked");
             }
         }
         .boxed()

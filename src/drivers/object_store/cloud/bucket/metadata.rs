@@ -114,13 +114,13 @@ impl Inner {
         match tags {
             Ok(tags) => Ok(tags),
             Err(error) if reported.is_none_or(|reported| reported == "0") => {
-                log::debug!("no tags were read: {}", explain(&self.name, &error));
+                tracing::debug!("no tags were read: {}", explain(&self.name, &error));
                 Ok(Vec::new())
             }
             Err(error) => match self.failed(&error) {
                 Error::AccessDenied => {
                     let key = self.relative(key);
-                    log::warn!("{}: {} loses its tags: the credentials may not read them", self.name, printable(&key));
+                    tracing::warn!("{}: {} loses its tags: the credentials may not read them", self.name, printable(&key));
                     Ok(Vec::new())
                 }
                 error => Err(error),

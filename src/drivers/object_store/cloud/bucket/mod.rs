@@ -315,7 +315,7 @@ impl Bucket {
             if done.is_err()
                 && let Err(left) = inner.call(&key, Amendment::default(), upload.abort()).await
             {
-                log::warn!("{}: parts of an upload stay behind: {left}", inner.name);
+                tracing::warn!("{}: parts of an upload stay behind: {left}", inner.name);
             }
             done
         })
