@@ -61,7 +61,10 @@ pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<En
             let size = bulk.size() as usize;
             if size > buffer.len() && matches!(bulk, Bulk::Read { .. }) {
                 // Linux would take a short read for the end of the file, and shrink the file's size to match.
-                tracing::error!("a READ of {size} bytes exceeds the buffer of {} bytes; mount with max_read", buffer.len());
+                tracing::error!(
+                    "a READ of {size} bytes exceeds the buffer of {} bytes; mount with max_read",
+                    buffer.len()
+                );
                 return Some(Encoded::failed(Errno::EIO));
             }
             let len = size.min(buffer.len());

@@ -4,18 +4,18 @@
 //! is known here.
 
 pub mod backup;
+pub mod cluster;
+mod compat;
 mod digest;
 mod export;
 mod local;
 mod log;
-pub mod mirror;
-pub mod net;
-pub mod node;
-pub mod raft;
 mod replica;
 #[cfg(test)]
 mod testing;
 
+#[allow(deprecated, reason = "these are the deprecated names")]
+pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};

@@ -50,7 +50,10 @@ impl Volume {
                 && joined.zone().group().status().role == Role::Leader
                 && let Err(error) = self.fs.empty_detached(joined.index())
             {
-                tracing::warn!("what was shared of zone {} is not removed from its old place yet: {error}", joined.name());
+                tracing::warn!(
+                    "what was shared of zone {} is not removed from its old place yet: {error}",
+                    joined.name()
+                );
             }
         }
         all

@@ -70,7 +70,9 @@ impl SegmentStore {
             match list_sealed(&*store.objects) {
                 Ok(listed) => sealed.extend(listed),
                 Err(Error::Unavailable(why)) => {
-                    tracing::warn!("{why}; what is sealed there is taken to be there, and can't be read until it answers");
+                    tracing::warn!(
+                        "{why}; what is sealed there is taken to be there, and can't be read until it answers"
+                    );
                     sealed.extend(self.presumed(store.id, &known));
                 }
                 Err(error) => return Err(error),

@@ -368,7 +368,8 @@ impl Shared {
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).create(true).truncate(true).mode(0o600);
                 let made = options.open(path).and_then(|file| file.set_len(len).map(|()| file));
-                let file = made.inspect_err(|error| tracing::debug!("blob {:016x} is not cached: {error}", id.0)).ok()?;
+                let file =
+                    made.inspect_err(|error| tracing::debug!("blob {:016x} is not cached: {error}", id.0)).ok()?;
                 opened = Some(file);
             }
             place.insert(Cached::new(now, None, len, Frames::none(len, self.unit)));

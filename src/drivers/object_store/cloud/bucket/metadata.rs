@@ -120,7 +120,11 @@ impl Inner {
             Err(error) => match self.failed(&error) {
                 Error::AccessDenied => {
                     let key = self.relative(key);
-                    tracing::warn!("{}: {} loses its tags: the credentials may not read them", self.name, printable(&key));
+                    tracing::warn!(
+                        "{}: {} loses its tags: the credentials may not read them",
+                        self.name,
+                        printable(&key)
+                    );
                     Ok(Vec::new())
                 }
                 error => Err(error),

@@ -1,0 +1,447 @@
+//! Has other members keep what this node writes, before they are told of it: the zone's
+//! setting says how many nodes are to have each byte. Who writes at the same time shares messages.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt};
+use nexus_kernel::model;
+use nexus_kernel::{BlobId, ContentStore, Error, Result};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use super::disclosed::Disclosed;
+use super::links::ClientLinks;
+use super::pace::Pace;
+use super::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
+use super::shortfall::{Shortfall, Target};
+use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, Patience, Replica, Span};
+use crate::cluster::replica_store::Part;
+use crate::cluster::rpc::PeerClient;
+
+/// Bytes that are copied together, for whoever writes at the same time.
+const TOGETHER: u64 = 4 << 20;
+/// Bytes that one message carries: few, so that both ends, the network and the disk have work at the same time.
+const MESSAGE: RangeInclusive<u64> = 16 << 10..=1 << 20;
+/// Messages on their way to one member at once.
+const AHEAD: usize = 4;
+/// Copies on their way at once.
+const IN_FLIGHT: usize = 4;
+/// How long few bytes wait for those on their way to be kept, so that more share the next message and its sync.
+const GATHERING: Duration = Duration::from_millis(5);
+const FEW: u64 = 256 << 10;
+/// What waits to be sent; who comes then waits for room.
+const QUEUE: usize = 1024;
+/// How long a member may take to keep a message, before others are asked: at first, and once all were asked.
+const FIRST: Duration = Duration::from_secs(2);
+const AGAIN: Duration = Duration::from_secs(10);
+/// How long a member that failed is asked after all others.
+const AWAY: Duration = Duration::from_secs(10);
+/// Where a majority may be there without any other member that keeps content: how long one may take at first, and
+/// how long it then has to show that it lives.
+const FIRST_BESIDE_WITNESS: Duration = Duration::from_millis(1500);
+const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+/// How often those are asked for it that are taken to be lost.
+const PROBE: Duration = Duration::from_secs(1);
+
+/// Why a member does not keep bytes.
+enum Failure {
+    /// They can't be read on this node.
+    Here(Error),
+    There(String),
+}
+
+struct Request {
+    spans: Vec<Span>,
+    done: oneshot::Sender<Result<()>>,
+}
+
+/// Copies of one zone's content, as its writer sees them.
+pub struct ZoneCopies {
+    sender: mpsc::Sender<Request>,
+    runtime: Handle,
+    shared: Arc<Shared>,
+}
+
+/// What a zone's copies work with.
+pub struct CopyParts {
+    /// The zone's state here.
+    pub replica: Arc<Replica>,
+    /// Its group.
+    pub group: Arc<dyn Consensus>,
+    /// Ways to its members.
+    pub links: Arc<ClientLinks>,
+    /// What is copied.
+    pub content: Arc<dyn ContentStore>,
+    /// What of it the zone may have.
+    pub disclosed: Arc<Disclosed>,
+    /// How long a writer waits for somebody to keep a copy.
+    pub patience: Arc<Patience>,
+}
+
+struct Shared {
+    parts: CopyParts,
+    places: Arc<Semaphore>,
+    /// Bytes of a message, for each member.
+    paces: Mutex<HashMap<MemberId, Arc<Pace>>>,
+    away: Mutex<HashMap<MemberId, Instant>>,
+    /// Nobody else keeps content now: what is written is on this node alone, until one is there again.
+    alone: AtomicBool,
+    /// Less was copied than the zone asks for, since this was looked at.
+    behind: AtomicBool,
+    shortfall: Arc<Shortfall>,
+}
+
+impl ZoneCopies {
+    /// Copies for a zone.
+    pub fn start(parts: CopyParts, runtime: Handle) -> ZoneCopies {
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        let shared = Arc::new(Shared {
+            parts,
+            places: Arc::new(Semaphore::new(IN_FLIGHT)),
+            paces: Mutex::default(),
+            away: Mutex::default(),
+            alone: AtomicBool::new(false),
+            behind: AtomicBool::new(true),
+            shortfall: Arc::default(),
+        });
+        // Ends with the last sender.
+        runtime.spawn(run(shared.clone(), receiver));
+        ZoneCopies { sender, runtime, shared }
+    }
+
+    /// On how many nodes each byte is to be, the writer among them.
+    pub fn wanted(&self) -> usize {
+        self.shared.wanted()
+    }
+
+    /// The members that can keep copies, those to be asked first in front.
+    pub fn keepers(&self) -> Vec<(MemberId, Member)> {
+        self.shared.keepers()
+    }
+
+    /// Whether less was copied than is asked for, since the last call.
+    pub fn take_behind(&self) -> bool {
+        self.shared.behind.swap(false, Ordering::AcqRel)
+    }
+
+    /// Where copies can go now, and how many are required.
+    pub fn target(&self) -> Target {
+        let keepers = self.keepers().into_iter().map(|(id, _)| id).collect();
+        Target { keepers, copies: self.wanted().saturating_sub(1) }
+    }
+
+    /// The count of bytes that have too few copies.
+    pub fn shortfall(&self) -> &Arc<Shortfall> {
+        &self.shared.shortfall
+    }
+
+    /// A way to a member.
+    pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
+        self.shared.parts.links.client(id, member)
+    }
+
+    /// Has one member keep these bytes durably.
+    pub async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
+        self.shared.send(client, spans, AGAIN).await.map_err(|failure| match failure {
+            Failure::Here(error) => error,
+            Failure::There(text) => Error::Unavailable(text),
+        })
+    }
+}
+
+impl Copies for ZoneCopies {
+    fn begin(&self, spans: Vec<Span>) -> Copying {
+        if let Err(error) = self.shared.parts.disclosed.note(&spans) {
+            return Box::new(|| Err(error));
+        }
+        if self.shared.wanted() < 2 || self.shared.keepers().is_empty() {
+            return Box::new(|| Ok(()));
+        }
+        let (done, copied) = oneshot::channel();
+        let gone = || Error::Unavailable("the zone is closed".into());
+        let sent = self.sender.blocking_send(Request { spans, done });
+        let runtime = self.runtime.clone();
+        Box::new(move || {
+            sent.map_err(|_| gone())?;
+            runtime.block_on(copied).unwrap_or_else(|_| Err(gone()))
+        })
+    }
+
+    fn is_disclosed(&self, span: &Span) -> bool {
+        self.shared.parts.disclosed.has(span)
+    }
+}
+
+async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
+    let (mut next, turns) = (None, Arc::new(Semaphore::new(1)));
+    loop {
+        let first = match next.take() {
+            Some(first) => first,
+            None => match queue.recv().await {
+                Some(first) => first,
+                None => return,
+            },
+        };
+        // While it waits for its turn, others join it.
+        let turn = match bytes(&first.spans) < FEW {
+            true => tokio::time::timeout(GATHERING, turns.clone().acquire_owned()).await.ok(),
+            false => None,
+        };
+        let Ok(place) = shared.places.clone().acquire_owned().await else { return };
+        let (mut spans, mut waiting) = (first.spans, vec![first.done]);
+        while let Ok(more) = queue.try_recv() {
+            if bytes(&spans) + bytes(&more.spans) > TOGETHER {
+                next = Some(more);
+                break;
+            }
+            spans.extend(more.spans);
+            waiting.push(more.done);
+        }
+        let shared = shared.clone();
+        tokio::spawn(async move {
+            let copied = shared.copy(&spans).await;
+            drop((turn, place));
+            for done in waiting {
+                // Who waited may have given up.
+                let _ = done.send(copied.clone());
+            }
+        });
+    }
+}
+
+fn bytes(spans: &[Span]) -> u64 {
+    spans.iter().map(|span| span.len).sum()
+}
+
+impl Shared {
+    fn wanted(&self) -> usize {
+        let mut wanted = None;
+        let looked = self.parts.replica.state().read(&mut |state| {
+            wanted = read::<u32>(state, REPLICAS_KEY)?;
+            Ok(())
+        });
+        if let Err(error) = looked {
+            tracing::warn!("how many copies the zone asks for can't be read: {error}");
+        }
+        wanted.unwrap_or(DEFAULT_REPLICAS) as usize
+    }
+
+    fn keepers(&self) -> Vec<(MemberId, Member)> {
+        let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
+        let votes: BTreeSet<MemberId> = membership.voters.iter().flatten().copied().collect();
+        let others =
+            membership.members.into_iter().filter(|(id, about)| *id != me && votes.contains(id) && !about.witness);
+        let mut others: Vec<(MemberId, Member)> = others.collect();
+        let away = self.away.lock();
+        // The same ones each time, so that a blob's copies are not strewn about.
+        others
+            .sort_by_key(|(id, _)| (away.get(id).is_some_and(|since| since.elapsed() < AWAY), id.0.wrapping_sub(me.0)));
+        others
+    }
+
+    /// The bytes of a message.
+    fn read(&self, spans: &[Span]) -> Result<Vec<Part>> {
+        let part = |span: &Span| {
+            let mut buf = vec![0; span.len as usize];
+            self.parts.content.read_to_copy(span.blob, span.offset, &mut buf)?;
+            Ok(Part { blob: span.blob, offset: span.offset, bytes: buf.into() })
+        };
+        tokio::task::block_in_place(|| spans.iter().map(part).collect())
+    }
+
+    /// Has a member keep these bytes: several messages at once, and once it has the others the last, which makes all durable.
+    async fn send(&self, client: &PeerClient, spans: &[Span], limit: Duration) -> std::result::Result<(), Failure> {
+        let blobs: BTreeSet<BlobId> = spans.iter().map(|span| span.blob).collect();
+        let pace = self.paces.lock().entry(client.member()).or_insert_with(|| Arc::new(Pace::within(MESSAGE))).clone();
+        let (pace, mut running) = (&*pace, FuturesUnordered::new());
+        let mut left: VecDeque<Span> = spans.iter().copied().collect();
+        while !left.is_empty() {
+            let message = next_message(&mut left, pace.get());
+            let parts = self.read(&message).map_err(Failure::Here)?;
+            let (beside, durable) = match left.front() {
+                Some(_) => (AHEAD - 1, Vec::new()),
+                None => (0, blobs.iter().copied().collect()),
+            };
+            while running.len() > beside {
+                running.try_next().await?;
+            }
+            running.push(async move {
+                let began = Instant::now();
+                let kept = client.keep_content(parts, &durable, limit).await;
+                // What is refused at once tells nothing of the line.
+                if kept.is_ok() || began.elapsed() >= SIGN_OF_LIFE {
+                    pace.took(bytes(&message), began.elapsed());
+                }
+                kept.map_err(|error| Failure::There(error.to_string()))
+            });
+        }
+        while running.try_next().await?.is_some() {}
+        Ok(())
+    }
+
+    /// Has as many others keep these bytes as the zone asks for. Where not so many answer, one
+    /// must, and the rest is made up for later. Only where the others could go on without all that keep content, as
+    /// witnesses are among them, none has to if none lives.
+    async fn copy(self: &Arc<Self>, spans: &[Span]) -> Result<()> {
+        let until = Instant::now() + self.parts.patience.get();
+        let may_be_alone = self.may_be_alone();
+        if may_be_alone && self.alone.load(Ordering::Acquire) {
+            self.note_too_few(spans);
+            return Ok(());
+        }
+        let mut limit =
+            if may_be_alone { FIRST_BESIDE_WITNESS } else { FIRST } + Duration::from_millis(bytes(spans) / 5_000);
+        loop {
+            let (keepers, wanted) = (self.keepers(), self.wanted());
+            let needed = wanted.saturating_sub(1).min(keepers.len());
+            if needed == 0 {
+                return Ok(());
+            }
+            let (kept, failure) = self.round(&keepers, needed, spans, limit).await?;
+            if kept > 0 {
+                if kept < needed {
+                    self.note_too_few(spans);
+                }
+                return Ok(());
+            }
+            if may_be_alone && !self.any_lives(&keepers).await {
+                self.note_too_few(spans);
+                self.go_on_alone();
+                return Ok(());
+            }
+            if Instant::now() >= until {
+                let why = failure.unwrap_or_default();
+                return Err(Error::NoMajority(format!(
+                    "no other member of the zone keeps a copy of what was written ({why})"
+                )));
+            }
+            limit = AGAIN;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Records that these bytes got fewer copies than required, and schedules a repair pass.
+    fn note_too_few(&self, spans: &[Span]) {
+        self.shortfall.add(bytes(spans));
+        self.behind.store(true, Ordering::Release);
+    }
+
+    /// Whether a majority can be there without any other member that keeps content.
+    fn may_be_alone(&self) -> bool {
+        let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
+        let stays = |id: &MemberId| *id == me || membership.members.get(id).is_some_and(|about| about.witness);
+        let is_majority = |voters: &BTreeSet<MemberId>| 2 * voters.iter().filter(|id| stays(id)).count() > voters.len();
+        membership.has_witness() && membership.voters.iter().all(is_majority)
+    }
+
+    /// Whether any of these members answers at all.
+    async fn any_lives(&self, keepers: &[(MemberId, Member)]) -> bool {
+        let until = Instant::now() + SIGN_OF_LIFE;
+        let asked: FuturesUnordered<_> =
+            keepers.iter().map(|(id, member)| self.parts.links.lives(*id, member, until)).collect();
+        asked.any(|lives| async move { lives }).await
+    }
+
+    /// From now on nobody is waited for, until one of the others is there again.
+    fn go_on_alone(self: &Arc<Self>) {
+        if self.alone.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        tracing::warn!("no other member that keeps content answers: what is written now has no copies until one does");
+        let shared = Arc::downgrade(self);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(PROBE).await;
+                let Some(shared) = shared.upgrade() else { return };
+                let keepers = shared.keepers();
+                if shared.any_lives(&keepers).await || !shared.may_be_alone() {
+                    shared.away.lock().clear();
+                    shared.alone.store(false, Ordering::Release);
+                    // What was written meanwhile is made up for.
+                    shared.behind.store(true, Ordering::Release);
+                    return;
+                }
+            }
+        });
+    }
+
+    /// How many members keep these bytes, and why another does not.
+    async fn round(
+        &self,
+        keepers: &[(MemberId, Member)],
+        needed: usize,
+        spans: &[Span],
+        limit: Duration,
+    ) -> Result<(usize, Option<String>)> {
+        let mut left = keepers.iter();
+        let mut running: FuturesUnordered<_> =
+            left.by_ref().take(needed).map(|(id, member)| self.keep(*id, member, spans, limit)).collect();
+        let (mut kept, mut failure) = (0, None);
+        while kept < needed {
+            match running.next().await {
+                Some((id, Ok(()))) => {
+                    self.away.lock().remove(&id);
+                    kept += 1;
+                }
+                Some((_, Err(Failure::Here(error)))) => return Err(error),
+                Some((id, Err(Failure::There(text)))) => {
+                    if self.away.lock().insert(id, Instant::now()).is_none_or(|since| since.elapsed() > AWAY) {
+                        tracing::warn!("member {id} keeps no copies now: {text}");
+                    }
+                    failure = Some(text);
+                    if let Some((id, member)) = left.next() {
+                        running.push(self.keep(*id, member, spans, limit));
+                    }
+                }
+                None => break,
+            }
+        }
+        Ok((kept, failure))
+    }
+
+    async fn keep(
+        &self,
+        id: MemberId,
+        member: &Member,
+        spans: &[Span],
+        limit: Duration,
+    ) -> (MemberId, std::result::Result<(), Failure>) {
+        let client = match self.parts.links.client(id, member) {
+            Ok(client) => client,
+            Err(error) => return (id, Err(Failure::There(error.to_string()))),
+        };
+        let sent = self.send(&client, spans, limit).await;
+        let named = |failure| match failure {
+            Failure::There(text) => Failure::There(format!("{}: {text}", member.name)),
+            here => here,
+        };
+        (id, sent.map_err(named))
+    }
+}
+
+/// Takes what the next message carries, up to `room` bytes.
+fn next_message(left: &mut VecDeque<Span>, mut room: u64) -> Vec<Span> {
+    let mut message = Vec::new();
+    while room > 0
+        && let Some(span) = left.pop_front()
+    {
+        let len = span.len.min(room);
+        message.push(Span { len, ..span });
+        if len < span.len {
+            left.push_front(Span { offset: span.offset + len, len: span.len - len, ..span });
+        }
+        room -= len;
+    }
+    message
+}
+
+/// The setting's value, as it stands in the zone's state.
+pub fn encode_replicas(replicas: u32) -> Result<Vec<u8>> {
+    Ok(model::encode(&replicas)?.to_vec())
+}

@@ -1,0 +1,100 @@
+//! Asks the other members how they are. Raft alone cannot say: only the leader hears from followers, and not at all
+//! while a zone is idle.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use nexus_kernel::Result;
+use parking_lot::Mutex;
+
+use super::ZoneNode;
+use super::joined::JoinedZone;
+use crate::cluster::raft::{Member, MemberId, Role};
+use crate::cluster::rpc::{CallError, PeerHealth};
+
+/// How long a member has to respond. Covers a new connection (three round trips) at the longest supported latency.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a result is included in reports.
+const MAX_AGE: Duration = Duration::from_secs(5);
+
+/// The result of probing a member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Probe {
+    /// It responded. Older builds do not report their health.
+    Reachable(Option<PeerHealth>),
+    /// It did not respond, or refused this node, for this reason.
+    Unreachable(String),
+}
+
+/// The results of the latest probe of a zone's members.
+#[derive(Clone, Default)]
+pub(super) struct Round {
+    /// Entries that this node had applied before it sent the probes. Members are measured against this, so that
+    /// entries committed meanwhile do not count as lag.
+    pub applied: u64,
+    pub members: BTreeMap<MemberId, Probe>,
+}
+
+/// Keeps the latest [`Round`] until it expires.
+#[derive(Default)]
+pub(super) struct Probes(Mutex<Option<(Instant, Round)>>);
+
+impl Probes {
+    pub fn latest(&self) -> Round {
+        let latest = self.0.lock();
+        latest.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE).map(|(_, round)| round.clone()).unwrap_or_default()
+    }
+}
+
+impl ZoneNode {
+    /// Probes the members of all zones in parallel, for at most two seconds. [`JoinedZone::report`] includes the
+    /// results for the next five. Idle zones stay idle. Blocks, so it must not be called from a task.
+    pub fn probe_members(&self) {
+        let zones = self.zones();
+        if !zones.is_empty() {
+            self.handle.block_on(join_all(zones.iter().map(|joined| probe_zone(joined))));
+        }
+    }
+
+    /// What this node tells a member that probes it.
+    pub(super) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
+        let replica = joined.zone().replica();
+        Ok(PeerHealth {
+            applied: replica.applied(),
+            disk_full: replica.room.is_short() || self.parts.content.check_space(1).is_err(),
+            stopped: joined.zone().group().status().role == Role::Stopped,
+            under_replicated_bytes: joined.under_replicated_bytes()?,
+        })
+    }
+}
+
+async fn probe_zone(joined: &JoinedZone) {
+    let (applied, members) = (joined.zone().replica().applied(), joined.zone().group().status().membership.members);
+    let others = members.iter().filter(|(id, _)| **id != joined.member());
+    let results = join_all(others.map(async |(id, about)| (*id, probe(joined, *id, about).await))).await;
+    *joined.probes.0.lock() = Some((Instant::now(), Round { applied, members: results.into_iter().collect() }));
+}
+
+async fn probe(joined: &JoinedZone, id: MemberId, about: &Member) -> Probe {
+    let client = match joined.links().client(id, about) {
+        Ok(client) => client,
+        Err(error) => return Probe::Unreachable(error.to_string()),
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    let mut result = client.health(TIMEOUT).await;
+    // A stale connection or the reconnect backoff says nothing about the member now. The channel may also hold one
+    // error from an earlier attempt.
+    for _ in 0..2 {
+        if matches!(result, Err(CallError::Unreachable(_))) {
+            client.end_pause();
+            result = client.health(deadline.saturating_duration_since(Instant::now())).await;
+        }
+    }
+    match result {
+        Ok(health) => Probe::Reachable(health),
+        Err(CallError::Unreachable(why)) => Probe::Unreachable(why),
+        Err(CallError::TimedOut) => Probe::Unreachable(format!("no response within {} s", TIMEOUT.as_secs())),
+        Err(error) => Probe::Unreachable(error.to_string()),
+    }
+}

@@ -1,0 +1,180 @@
+//! Content that several zones name.
+
+use nexus_kernel::content::{Audience, ContentSync, Staged, WriteHint};
+use nexus_kernel::disk::DiskSpace;
+use nexus_kernel::model::Piece;
+use nexus_kernel::{BlobId, ContentStore, StoreId};
+
+use super::*;
+use crate::cluster::replica_store::Part;
+
+/// Has all blobs of one writer, full of one byte; they may not fit their checksums.
+struct Full(u32, u8, bool);
+
+impl ContentSync for Full {
+    fn sync(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn verify(&self, _piece: &Piece) -> Result<bool> {
+        Ok(true)
+    }
+}
+
+impl ContentStore for Full {
+    fn write(&self, hint: WriteHint, _data: &[u8]) -> Result<Staged> {
+        let store = Some(hint.store).filter(|store| self.has_store(*store)).ok_or(Error::NoStore)?;
+        Ok(Staged { pieces: Default::default(), store, pin: Box::new(()) })
+    }
+
+    fn read(&self, blob: BlobId, _offset: u64, buf: &mut [u8]) -> Result<()> {
+        if blob.origin().0 != self.0 {
+            return Err(Error::NotFound);
+        }
+        buf.fill(self.1);
+        Ok(())
+    }
+
+    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        self.read(blob, offset, buf)?;
+        if self.2 { Err(Error::Corrupt("damaged".into())) } else { Ok(()) }
+    }
+
+    fn closed(&self, _ino: Ino) {}
+
+    fn scattered(&self, _ino: Ino, _range: std::ops::Range<u64>) {}
+
+    fn check_space(&self, _len: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        Ok(DiskSpace::default())
+    }
+}
+
+/// Makes a file that has a hundred bytes of a blob, which nobody is asked to copy.
+fn refer(joined: &JoinedZone, blob: BlobId) {
+    joined.set_replicas(1).unwrap();
+    let zone = &**joined.zone();
+    create(zone, "file").unwrap();
+    let (_, dentry) = zone.lookup(Ino::ROOT, Name::new(b"file").unwrap()).unwrap().unwrap();
+    let piece = Piece { len: 100, blob, blob_offset: 0, crc: 0 };
+    let (ino, store, now) = (dentry.ino, StoreId(0), zone.now());
+    let pieces = [piece].into_iter().collect();
+    zone.propose(&Command::Write { ino, offset: 0, pieces, store, kill_privileges: false, now }).unwrap();
+}
+
+#[test]
+fn what_is_damaged_at_its_writer_comes_from_a_copy() {
+    let content = |writer| -> Arc<dyn ContentStore> { Arc::new(Full(writer, 7, writer == 1)) };
+    let machines = [1, 2, 3].map(|writer| Machine { content: content(writer), ..Machine::new(writer) });
+    let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
+    let blob = BlobId::new(1, 9);
+    let a = nodes[0].found("project", ROOT).unwrap();
+    refer(&a, blob);
+    let [b, _] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());
+    let part = Part { blob, offset: 0, bytes: vec![9; 100].into() };
+    nodes[1].mirror.put(b.index(), &[part], &[blob]).unwrap();
+    for (node, writer) in [(0, 1), (2, 3)] {
+        let shared = SharedContent::new(content(writer), writer);
+        shared.connect(&nodes[node]);
+        let mut bytes = [0; 100];
+        shared.read_to_copy(blob, 0, &mut bytes).unwrap();
+        assert_eq!(bytes, [9; 100]);
+    }
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+/// Members with content of their own, the first of which has founded the zone.
+fn members<const N: usize>() -> ([Machine; N], [Arc<ZoneNode>; N], [Arc<JoinedZone>; N]) {
+    let machine = |writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) };
+    let machines = std::array::from_fn(|n| machine(n as u32 + 1));
+    let nodes = machines.each_ref().map(Machine::started);
+    let first = nodes[0].found("project", ROOT).unwrap();
+    let join = |n: usize| nodes[n].join(&nodes[0].invite(&first, Duration::from_secs(60)).unwrap()).unwrap();
+    let joined = std::array::from_fn(|n| if n == 0 { first.clone() } else { join(n) });
+    (machines, nodes, joined)
+}
+
+#[test]
+fn copies_that_members_have_a_part_of_each_are_read_as_one() {
+    let (machines, nodes, joined) = members::<4>();
+    let blob = BlobId::new(4, 9);
+    refer(&joined[3], blob);
+    nodes[3].close().unwrap();
+    for (n, (offset, len)) in [(0, 30), (30, 30), (50, 50)].into_iter().enumerate() {
+        assert!(has(&**joined[n].zone(), "file"));
+        let part = Part { blob, offset, bytes: (offset as u8..).take(len).collect() };
+        nodes[n].mirror.put(joined[n].index(), &[part], &[blob]).unwrap();
+    }
+    let shared = SharedContent::new(machines[0].content.clone(), 1);
+    shared.connect(&nodes[0]);
+    let mut bytes = [0; 100];
+    shared.read(blob, 0, &mut bytes).unwrap();
+    assert_eq!(bytes, std::array::from_fn(|at| at as u8));
+    nodes[..3].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn who_may_have_the_last_copy_does_not_leave() {
+    let (_machines, nodes, joined) = members::<4>();
+    let blob = BlobId::new(4, 9);
+    refer(&joined[3], blob);
+    nodes[3].close().unwrap();
+    assert!(has(&**joined[1].zone(), "file"));
+    nodes[1].mirror.put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob]).unwrap();
+    let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
+    assert!(refused.contains("last copy of what node 4 has written"), "{refused}");
+    nodes[..3].iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn a_member_gets_nothing_by_making_a_file_of_what_is_not_the_zones() {
+    let (machines, nodes, joined) = members::<2>();
+    let blob = BlobId::new(1, 9);
+    refer(&joined[1], blob);
+    assert!(has(&**joined[0].zone(), "file"));
+    let shared = SharedContent::new(machines[1].content.clone(), 2);
+    shared.connect(&nodes[1]);
+    assert!(shared.read(blob, 0, &mut [0; 100]).is_err());
+    assert!(!joined[0].zone().is_entitled(blob, 0, 100), "nor would the collector copy it");
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+#[test]
+fn a_file_placed_in_a_store_of_another_member_can_be_written() {
+    let content = SharedContent::new(Arc::new(Full(1, 7, false)), 1);
+    let hint = |audience| WriteHint { ino: Ino(2), offset: 0, size: 0, store: StoreId(3), audience };
+    assert_eq!(content.write(hint(Audience::Zone([1; 16])), b"x").map(|staged| staged.store), Ok(StoreId(0)));
+    assert_eq!(content.write(hint(Audience::Private), b"x").map(|staged| staged.store), Err(Error::NoStore));
+}
+
+#[test]
+fn what_one_zone_has_done_with_is_fetched_by_another() {
+    let machines =
+        [1, 2, 3].map(|writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) });
+    let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
+    let blob = BlobId::new(1, 9);
+    let mut zones = Vec::new();
+    for name in ["outer", "inner"] {
+        let a = nodes[0].found(name, ROOT).unwrap();
+        refer(&a, blob);
+        let others =
+            [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());
+        zones.push((a, others));
+    }
+    // One member does not hear that the outer zone has no use for it any more.
+    let (a, others) = &zones[0];
+    nodes[1].handle.block_on(others[0].zone().group().shut_down());
+    let name = SmallBytes::from_slice(b"file");
+    a.zone().propose(&Command::Unlink { parent: Ino::ROOT, name, keep: false, now: a.zone().now() }).unwrap();
+    a.zone().propose(&Command::SealBlob { blob, len: 100 }).unwrap();
+    a.zone().propose(&Command::DropBlob { blob }).unwrap();
+    let shared = SharedContent::new(machines[1].content.clone(), 2);
+    shared.connect(&nodes[1]);
+    let mut bytes = [0; 100];
+    shared.read(blob, 0, &mut bytes).unwrap();
+    assert_eq!(bytes, [7; 100]);
+    nodes.iter().for_each(|node| node.close().unwrap());
+}

@@ -1,0 +1,165 @@
+//! A [`GroupLog`] as the library's log.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use nexus_kernel::{Lsn, Result as KernelResult};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
+
+use super::types::{
+    RaftEntry, RaftLogId, RaftVote, TypeConfig, entry, io_error, log_id, position, raft_entry, raft_vote, vote,
+};
+use crate::cluster::raft::entry::{Entry, Payload};
+use crate::cluster::raft::group_log::GroupLog;
+use crate::cluster::raft::room::Room;
+
+/// Bytes of entries at which a message takes no more. What does not arrive whole is sent anew, and none may have 16 MiB.
+const MESSAGE_BYTES: usize = 256 << 10;
+
+/// The log of one member. The library ends a group whose log fails, so where the disk is full it has to wait.
+#[derive(Clone)]
+pub struct LogStore {
+    log: Arc<GroupLog>,
+    room: Arc<Room>,
+}
+
+impl LogStore {
+    /// The log, and who is told that it waits.
+    pub fn new(log: Arc<GroupLog>, room: Arc<Room>) -> LogStore {
+        LogStore { log, room }
+    }
+
+    async fn write<T>(&self, write: impl FnMut() -> KernelResult<T>) -> Result<T, io::Error> {
+        self.room.find_in_task(write).await.map_err(|error| io_error(&error))
+    }
+}
+
+/// Waits until something is durable.
+async fn durable(told: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Result<(), io::Error> {
+    match told.await {
+        Ok(done) => done.map_err(|error| io_error(&error)),
+        Err(_) => Err(io::Error::other("the log has gone away")),
+    }
+}
+
+/// The first entries, one at least, as many as go into a message.
+fn message_of(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
+    let mut bytes = 0;
+    entries.into_iter().take_while(move |entry| {
+        let has_room = bytes < MESSAGE_BYTES;
+        if let Payload::Proposals(batch) = &entry.payload {
+            bytes += batch.len();
+        }
+        has_room
+    })
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        let start = match range.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(before) => before.saturating_add(1),
+            Bound::Unbounded => self.log.state().purged.map_or(0, |purged| purged.index + 1),
+        };
+        let end = match range.end_bound() {
+            Bound::Included(last) => last.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => u64::MAX,
+        };
+        let entries = self.log.entries(start..end).into_iter().map(raft_entry);
+        entries.collect::<KernelResult<_>>().map_err(|error| io_error(&error))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+        let entries = message_of(self.log.entries(start..end)).map(raft_entry);
+        entries.collect::<KernelResult<_>>().map_err(|error| io_error(&error))
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
+        Ok(self.log.state().vote.map(raft_vote))
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = LogStore;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let state = self.log.state();
+        Ok(LogState { last_purged_log_id: state.purged.map(log_id), last_log_id: state.last.map(log_id) })
+    }
+
+    async fn get_log_reader(&mut self) -> LogStore {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, saved: &RaftVote) -> Result<(), io::Error> {
+        let saved = vote(saved);
+        let saving = || {
+            let (tell, told) = tokio::sync::oneshot::channel();
+            self.log.save_vote(saved, Box::new(move |done| drop(tell.send(done))))?;
+            Ok(told)
+        };
+        durable(self.write(saving).await?).await
+    }
+
+    async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
+        match committed {
+            Some(committed) => self.write(|| self.log.save_committed(position(&committed))).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
+        // Entries that are gone are in the state, which may be further than the note.
+        Ok(self.log.state().committed.map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = RaftEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<_> = entries.into_iter().map(|theirs| entry(&theirs)).collect();
+        let mut last = Lsn(0);
+        for entry in &entries {
+            last = self.write(|| self.log.add(entry)).await?;
+        }
+        let flushed = move |done: KernelResult<()>| callback.io_completed(done.map_err(|error| io_error(&error)));
+        self.log.flush(last, Box::new(flushed));
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
+        let cut = self.write(|| self.log.truncate_after(last.as_ref().map(position))).await?;
+        // A state may come in place of what is cut off, and is durable at once: were the old end there again after a power
+        // cut, the two would contradict each other.
+        let (tell, told) = tokio::sync::oneshot::channel();
+        self.log.flush(cut, Box::new(move |done| drop(tell.send(done))));
+        durable(told).await
+    }
+
+    async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
+        self.write(|| self.log.purge(position(&upto))).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::raft::Position;
+
+    #[test]
+    fn a_message_is_bounded_in_bytes_and_never_empty() {
+        let taken = |len: usize| {
+            let payload = Payload::Proposals(vec![0; len].into());
+            message_of(vec![Entry { position: Position { term: 1, index: 1 }, payload }; 256]).count()
+        };
+        assert_eq!([100, MESSAGE_BYTES / 4, 4 * MESSAGE_BYTES].map(taken), [256, 4, 1]);
+    }
+}

@@ -1,0 +1,63 @@
+//! Members that come into a group, and what the others know of them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use nexus_kernel::{Error, Result};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{ChangeMembers, ServerState};
+
+use super::errors::{changed, unconfirmed};
+use super::group::{Inner, confirm};
+use super::types::TypeConfig;
+use crate::cluster::raft::entry::{Member, MemberId};
+
+/// How long one call waits for a new member to have what the leader has.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// Takes a member in, first to learn; `false` while it has not got the log or the state.
+///
+/// The library takes a learner for up to date that has never answered, where the log is short. A vote for one that nobody
+/// reaches would leave the others without a majority.
+pub(super) async fn take_in(raft: &Inner, id: MemberId, member: Member) -> Result<bool> {
+    confirm(raft).await.map_err(unconfirmed)?;
+    let (known, votes, is_halfway, last) = {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let votes = membership.voter_ids().any(|voter| voter == id.0);
+        let is_halfway = membership.get_joint_config().len() > 1;
+        (membership.get_node(&id.0).cloned(), votes, is_halfway, metrics.last_log_index)
+    };
+    match known {
+        None => drop(raft.add_learner(id.0, member, false).await.map_err(changed)?),
+        Some(known) if known == member => {}
+        // That another node answers at the new addresses is no danger: whom one talks to, certificates tell.
+        Some(_) => {
+            let told = ChangeMembers::SetNodes([(id.0, member)].into());
+            raft.change_membership(told, true).await.map_err(changed)?;
+        }
+    }
+    if votes {
+        // Who gave it its vote may have died halfway. The library leaves it at that: a majority of those who voted before
+        // would have to be there from then on, beside one of those who do now.
+        if is_halfway {
+            let end = ChangeMembers::AddVoterIds(BTreeSet::new());
+            raft.change_membership(end, true).await.map_err(changed)?;
+        }
+        return Ok(true);
+    }
+    let has_it = |matched: Option<u64>| matched.is_some() && matched >= last;
+    let is_over = |metrics: &openraft::RaftMetrics<TypeConfig>| {
+        let matched = metrics.replication.as_ref().and_then(|all| all.get(&id.0)?.as_ref()).map(|at| at.index);
+        metrics.state != ServerState::Leader || has_it(matched)
+    };
+    match raft.wait(Some(CATCH_UP)).metrics(is_over, "a new member has what the leader has").await {
+        Ok(metrics) if metrics.state == ServerState::Leader => {}
+        Ok(_) => return Err(Error::Unavailable("this member of the zone does not lead it any more".into())),
+        Err(_) => return Ok(false),
+    }
+    let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
+    raft.change_membership(voter, true).await.map_err(changed)?;
+    Ok(true)
+}

@@ -1,0 +1,64 @@
+//! Proposals on their way into the library, by rounds.
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::raft::WriteResult;
+use tokio::sync::oneshot;
+
+use super::errors::write_reason;
+use super::group::{Inner, confirm};
+use super::types::{Proposals, TypeConfig, position};
+use crate::cluster::raft::entry::{MemberId, Position};
+use crate::cluster::raft::intake::Intake;
+use crate::cluster::raft::messages::Refusal;
+use crate::cluster::raft::proposal::Batch;
+
+/// A batch, and who waits for it; that one is dropped if the group has stopped.
+type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);
+
+/// Takes the proposals of all members while this one leads.
+pub struct Writes {
+    raft: Inner,
+    intake: Intake<Write>,
+}
+
+impl Writes {
+    /// To be called within a runtime.
+    pub fn start(raft: Inner) -> Writes {
+        Writes { raft: raft.clone(), intake: Intake::start(move |round| commit(raft.clone(), round)) }
+    }
+
+    /// Where a batch is in the log, once it is committed and applied here.
+    pub async fn propose(&self, batch: Bytes) -> Result<Position, Refusal> {
+        let member = Batch::proposer(&batch).unwrap_or_default();
+        let mut may_confirm = true;
+        loop {
+            let (tell, told) = oneshot::channel();
+            self.intake.add(member, (Proposals(batch.clone()), tell)).await;
+            match told.await.map_err(|_| Refusal::Unclear("the zone's group has stopped at its leader".into()))? {
+                Ok(done) => return Ok(position(&done.log_id)),
+                Err(ClientWriteError::ForwardToLeader(to))
+                    if may_confirm && to.reason == ForwardReason::LeaseExpired =>
+                {
+                    may_confirm = false;
+                    confirm(&self.raft).await?;
+                }
+                Err(ClientWriteError::ForwardToLeader(to)) => {
+                    return Err(Refusal::NotLeader(to.leader_id.map(MemberId)));
+                }
+                Err(error) => return Err(Refusal::Unclear(write_reason(&error))),
+            }
+        }
+    }
+}
+
+async fn commit(raft: Inner, round: Vec<Write>) {
+    let (batches, waiting): (Vec<_>, Vec<_>) = round.into_iter().unzip();
+    let Ok(mut answers) = raft.client_write_many(batches).await else { return };
+    for tell in waiting {
+        let Some(Ok(answer)) = answers.next().await else { return };
+        // Who waited may have given up.
+        let _ = tell.send(answer);
+    }
+}
