@@ -10,6 +10,7 @@ mod digest;
 mod export;
 mod local;
 mod log;
+mod ranges;
 mod replica;
 #[cfg(test)]
 mod testing;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nexus_kernel::{Command, Error, Ino, Result};
 use parking_lot::Mutex;
 
-use crate::cluster::replica_store::Ranges;
+use crate::ranges::Ranges;
 
 /// A directory that has become a zone.
 pub struct Subtree {

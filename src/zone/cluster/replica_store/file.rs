@@ -11,7 +11,7 @@ use nexus_kernel::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
 
-use super::ranges::Ranges;
+use crate::ranges::Ranges;
 
 const MAGIC: [u8; 4] = *b"NXM1";
 const HEAD: usize = 32;

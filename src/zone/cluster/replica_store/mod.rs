@@ -3,10 +3,9 @@
 //! which ranges of it are appended as they come; it goes when the zone has forgotten the blob.
 
 mod file;
-mod ranges;
 mod store;
 #[cfg(test)]
 mod tests;
 
-pub use ranges::Ranges;
+pub use crate::ranges::Ranges;
 pub use store::{MirrorStore, Part};

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::file::MirrorFile;
-use super::ranges::Ranges;
+use crate::ranges::Ranges;
 
 /// Files that stay open, and ranges of theirs that stay in memory, while nobody uses them.
 const MOST_OPEN: usize = 128;
