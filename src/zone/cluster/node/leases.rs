@@ -247,8 +247,8 @@ impl Leases {
                 let client = links.client(leader, about).map_err(|error| Refusal::Unclear(error.to_string()))?;
                 match client.renew_locks(number, QUESTION).await {
                     Ok(()) => Ok(true),
-                    Err(CallError::Refused(net::Refusal::Denied(_))) => Ok(false),
-                    Err(CallError::Refused(net::Refusal::NotLeader { leader, .. })) => Err(Refusal::NotLeader(leader)),
+                    Err(CallError::Refused(rpc::Refusal::Denied(_))) => Ok(false),
+                    Err(CallError::Refused(rpc::Refusal::NotLeader { leader, .. })) => Err(Refusal::NotLeader(leader)),
                     Err(error) => Err(Refusal::Unclear(error.to_string())),
                 }
             }

@@ -139,8 +139,8 @@ impl ClientLinks {
     pub fn turns_away(&self, id: MemberId, member: &Member) -> Option<bool> {
         let client = self.client(id, member).ok()?;
         match self.runtime.block_on(client.read_index(QUESTION)) {
-            Err(CallError::Refused(net::Refusal::Denied(_))) => Some(true),
-            Err(CallError::Refused(net::Refusal::NotFound(_))) => None,
+            Err(CallError::Refused(rpc::Refusal::Denied(_))) => Some(true),
+            Err(CallError::Refused(rpc::Refusal::NotFound(_))) => None,
             Ok(_) | Err(CallError::Refused(_)) => Some(false),
             Err(_) => None,
         }
@@ -169,7 +169,7 @@ fn failed(error: CallError) -> Error {
 
 fn refusal(error: CallError) -> Refusal {
     match error {
-        CallError::Refused(net::Refusal::NotLeader { leader, .. }) => Refusal::NotLeader(leader),
+        CallError::Refused(rpc::Refusal::NotLeader { leader, .. }) => Refusal::NotLeader(leader),
         other => Refusal::Unclear(other.to_string()),
     }
 }
@@ -222,13 +222,13 @@ impl Link for ClientLink {
                 let reply = reply.map_err(failed)?;
                 let (previous, last) = sent.lock().pop_front().ok_or_else(|| Error::Io("an answer too many".into()))?;
                 Ok(match reply {
-                    net::AppendReply::Success => AppendReply::Matched(last),
-                    net::AppendReply::Partial(at) => AppendReply::Matched(at),
-                    net::AppendReply::Conflict => {
+                    rpc::AppendReply::Success => AppendReply::Matched(last),
+                    rpc::AppendReply::Partial(at) => AppendReply::Matched(at),
+                    rpc::AppendReply::Conflict => {
                         let previous = previous.ok_or_else(|| Error::Io("a conflict with nothing".into()))?;
                         AppendReply::Conflict(previous)
                     }
-                    net::AppendReply::HigherVote(vote) => AppendReply::HigherVote(vote),
+                    rpc::AppendReply::HigherVote(vote) => AppendReply::HigherVote(vote),
                 })
             });
             Ok(replies.boxed())

@@ -42,15 +42,15 @@ impl ZoneNode {
         outer: &JoinedZone,
         child: ZoneId,
         ttl: Duration,
-    ) -> std::result::Result<Invite, net::Refusal> {
+    ) -> std::result::Result<Invite, rpc::Refusal> {
         let failed = |error: Error| refused(&error);
-        let unknown = || net::Refusal::NotFound("no zone of this node stands there".into());
+        let unknown = || rpc::Refusal::NotFound("no zone of this node stands there".into());
         if !stands_in(&**outer.zone(), &child.0).map_err(failed)? {
             return Err(unknown());
         }
         let joined = self.zone(child).ok_or_else(unknown)?;
         if !joined.is_open().map_err(failed)? {
-            return Err(net::Refusal::Denied("it is not open to members of the zone that it stands in".into()));
+            return Err(rpc::Refusal::Denied("it is not open to members of the zone that it stands in".into()));
         }
         self.invite(&joined, ttl.min(VALID)).map_err(failed)
     }
@@ -66,8 +66,8 @@ impl ZoneNode {
             let client = outer.links().client(*id, about)?;
             match outer.block_on(client.invite(Some(child), VALID, JOIN)) {
                 Ok(invite) if invite.zone == child => return Ok(invite),
-                Err(CallError::Refused(net::Refusal::Denied(_))) => denied = true,
-                Err(CallError::Refused(net::Refusal::NotFound(_))) => {}
+                Err(CallError::Refused(rpc::Refusal::Denied(_))) => denied = true,
+                Err(CallError::Refused(rpc::Refusal::NotFound(_))) => {}
                 Ok(_) | Err(_) => silent.push(about.name.clone()),
             }
         }

@@ -30,37 +30,37 @@ use crate::cluster::rpc::{
 /// Bytes of a blob that are sent at a time.
 const PIECE: usize = 128 << 10;
 
-pub(super) fn refused(error: &Error) -> net::Refusal {
+pub(super) fn refused(error: &Error) -> rpc::Refusal {
     match error {
-        Error::NotFound => net::Refusal::NotFound("there is no such thing here".into()),
-        Error::Invalid => net::Refusal::Invalid("the request makes no sense".into()),
-        other => net::Refusal::Unavailable(other.to_string()),
+        Error::NotFound => rpc::Refusal::NotFound("there is no such thing here".into()),
+        Error::Invalid => rpc::Refusal::Invalid("the request makes no sense".into()),
+        other => rpc::Refusal::Unavailable(other.to_string()),
     }
 }
 
 impl ZoneNode {
-    fn asked(&self, zone: ZoneId) -> std::result::Result<Arc<JoinedZone>, net::Refusal> {
-        self.zone(zone).ok_or_else(|| net::Refusal::NotFound("this node takes no part in the zone".into()))
+    fn asked(&self, zone: ZoneId) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
+        self.zone(zone).ok_or_else(|| rpc::Refusal::NotFound("this node takes no part in the zone".into()))
     }
 
     /// For calls beyond those of consensus, which a member that is being removed takes part in to the end.
-    fn asked_by(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, net::Refusal> {
+    fn asked_by(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
         let joined = self.asked(caller.zone)?;
         match is_revoked(&joined, caller.member).map_err(|error| refused(&error))? {
-            true => Err(net::Refusal::Denied("this member is being removed from the zone".into())),
+            true => Err(rpc::Refusal::Denied("this member is being removed from the zone".into())),
             false => Ok(joined),
         }
     }
 
-    fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> net::Refusal {
+    fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> rpc::Refusal {
         match refusal {
             raft::Refusal::NotLeader(leader) => {
                 let membership = joined.zone().group().status().membership;
                 let about = leader.and_then(|leader| membership.members.get(&leader).cloned());
                 let addresses = about.map(|about| about.addresses).unwrap_or_default();
-                net::Refusal::NotLeader { leader: *leader, addresses }
+                rpc::Refusal::NotLeader { leader: *leader, addresses }
             }
-            raft::Refusal::Unclear(text) => net::Refusal::Unavailable(text.clone()),
+            raft::Refusal::Unclear(text) => rpc::Refusal::Unavailable(text.clone()),
         }
     }
 }
@@ -93,22 +93,22 @@ impl Guard for ZoneNode {
 }
 
 impl Peer for ZoneNode {
-    fn vote(&self, caller: Caller, request: net::VoteRequest) -> Answer<'_, net::VoteReply> {
+    fn vote(&self, caller: Caller, request: rpc::VoteRequest) -> Answer<'_, rpc::VoteReply> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             joined.zone().group().on_vote(request).await.map_err(|error| refused(&error))
         })
     }
 
-    fn transfer_leader(&self, caller: Caller, request: net::TransferLeader) -> Answer<'_, ()> {
+    fn transfer_leader(&self, caller: Caller, request: rpc::TransferLeader) -> Answer<'_, ()> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             if joined.is_witness() && request.to == joined.member() {
-                return Err(net::Refusal::Denied("a witness does not lead".into()));
+                return Err(rpc::Refusal::Denied("a witness does not lead".into()));
             }
             match joined.zone().group().on_transfer_leader(request).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(net::Refusal::Unavailable("this member can't lead now".into())),
+                Ok(false) => Err(rpc::Refusal::Unavailable("this member can't lead now".into())),
                 Err(error) => Err(refused(&error)),
             }
         })
@@ -117,8 +117,8 @@ impl Peer for ZoneNode {
     fn replicate(
         &self,
         caller: Caller,
-        appends: BoxStream<net::Append>,
-    ) -> Answer<'_, BoxStream<std::result::Result<net::AppendReply, net::Refusal>>> {
+        appends: BoxStream<rpc::Append>,
+    ) -> Answer<'_, BoxStream<std::result::Result<rpc::AppendReply, rpc::Refusal>>> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             let last = Arc::new(parking_lot::Mutex::new(std::collections::VecDeque::new()));
@@ -130,10 +130,10 @@ impl Peer for ZoneNode {
             let replies = replies.map(move |reply| {
                 let sent = last.lock().pop_front().flatten();
                 match reply.map_err(|error| refused(&error))? {
-                    raft::AppendReply::Matched(at) if at == sent => Ok(net::AppendReply::Success),
-                    raft::AppendReply::Matched(at) => Ok(net::AppendReply::Partial(at)),
-                    raft::AppendReply::Conflict(_) => Ok(net::AppendReply::Conflict),
-                    raft::AppendReply::HigherVote(vote) => Ok(net::AppendReply::HigherVote(vote)),
+                    raft::AppendReply::Matched(at) if at == sent => Ok(rpc::AppendReply::Success),
+                    raft::AppendReply::Matched(at) => Ok(rpc::AppendReply::Partial(at)),
+                    raft::AppendReply::Conflict(_) => Ok(rpc::AppendReply::Conflict),
+                    raft::AppendReply::HigherVote(vote) => Ok(rpc::AppendReply::HigherVote(vote)),
                 }
             });
             Ok(Box::pin(replies) as BoxStream<_>)
@@ -150,9 +150,9 @@ impl Peer for ZoneNode {
             let joined = self.asked(caller.zone)?;
             // It has none of the files.
             if joined.is_another_witness(caller.member) {
-                return Err(net::Refusal::Denied("a witness has no state to give".into()));
+                return Err(rpc::Refusal::Denied("a witness has no state to give".into()));
             }
-            let mark = Mark::decode(&head.membership).map_err(|error| net::Refusal::Invalid(error.to_string()))?;
+            let mark = Mark::decode(&head.membership).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
             let work = |work: &mut dyn FnMut() -> Result<()>| {
                 tokio::task::block_in_place(work).map_err(|error| refused(&error))
             };
@@ -164,7 +164,7 @@ impl Peer for ZoneNode {
             let mut incoming = incoming.ok_or_else(|| refused(&Error::Invalid))?;
             let mut frames = Frames::default();
             while let Some(chunk) = chunks.next().await {
-                frames.feed(&chunk.map_err(net::Refusal::Invalid)?);
+                frames.feed(&chunk.map_err(rpc::Refusal::Invalid)?);
                 work(&mut || {
                     while let Some(piece) = frames.next()? {
                         incoming.take(&piece)?;
@@ -173,7 +173,7 @@ impl Peer for ZoneNode {
                 })?;
             }
             if !frames.is_empty() {
-                return Err(net::Refusal::Invalid("the snapshot ends within a piece".into()));
+                return Err(rpc::Refusal::Invalid("the snapshot ends within a piece".into()));
             }
             let staged = tokio::task::block_in_place(|| incoming.finish()).map_err(|error| refused(&error))?;
             joined.zone().group().on_snapshot(head.vote, mark, staged).await.map_err(|error| refused(&error))
@@ -192,7 +192,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked_by(&caller)?;
             if joined.is_witness() {
-                return Err(net::Refusal::Denied("a witness keeps no content".into()));
+                return Err(rpc::Refusal::Denied("a witness keeps no content".into()));
             }
             tokio::task::block_in_place(|| {
                 let mut blobs = parts.iter().map(|part| part.blob).chain(durable.iter().copied());
@@ -204,7 +204,7 @@ impl Peer for ZoneNode {
                 looked.map_err(|error| refused(&error))?;
                 // A new member's record may not have come yet; the others' blobs are theirs alone.
                 if record.is_some_and(|record| blobs.any(|blob| blob.origin().0 != record.writer)) {
-                    return Err(net::Refusal::Denied("a member has copies made of its own content alone".into()));
+                    return Err(rpc::Refusal::Denied("a member has copies made of its own content alone".into()));
                 }
                 let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
                 let kept = self.parts.content.check_space(bytes);
@@ -224,7 +224,7 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn health(&self, caller: Caller) -> Answer<'_, Option<net::PeerHealth>> {
+    fn health(&self, caller: Caller) -> Answer<'_, Option<rpc::PeerHealth>> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             tokio::task::block_in_place(|| self.own_health(&joined)).map(Some).map_err(|error| refused(&error))
@@ -235,7 +235,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             if offer.vote.candidate != caller.member {
-                return Err(net::Refusal::Denied("a member asks others to rest under itself alone".into()));
+                return Err(rpc::Refusal::Denied("a member asks others to rest under itself alone".into()));
             }
             Ok(joined.zone().group().on_rest(&offer).then_some(self.process))
         })
@@ -252,7 +252,7 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn alive(&self, _caller: Caller, alive: net::Alive) -> Answer<'_, Vec<ZoneId>> {
+    fn alive(&self, _caller: Caller, alive: rpc::Alive) -> Answer<'_, Vec<ZoneId>> {
         Box::pin(async move { Ok(self.heard(&alive)) })
     }
 
@@ -262,9 +262,9 @@ impl Peer for ZoneNode {
             let mut last = Position::default();
             for proposal in proposals {
                 let batch =
-                    raft::Batch::decode(&proposal.bytes).map_err(|error| net::Refusal::Invalid(error.to_string()))?;
+                    raft::Batch::decode(&proposal.bytes).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
                 if batch.member != caller.member {
-                    return Err(net::Refusal::Denied("a member proposes for itself alone".into()));
+                    return Err(rpc::Refusal::Denied("a member proposes for itself alone".into()));
                 }
                 let proposed = joined.zone().group().propose(proposal.bytes).await;
                 last = proposed.map_err(|refusal| Self::not_leader(&joined, &refusal))?;
@@ -295,7 +295,7 @@ impl Peer for ZoneNode {
             let session = LockSession { member: caller.member.0, number: session };
             match joined.leases().hear(session).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(net::Refusal::Denied("the locks of this session are over".into())),
+                Ok(false) => Err(rpc::Refusal::Denied("the locks of this session are over".into())),
                 Err(refusal) => Err(Self::not_leader(&joined, &refusal)),
             }
         })
@@ -305,19 +305,19 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         range: BlobRange,
-    ) -> Answer<'_, BoxStream<std::result::Result<Bytes, net::Refusal>>> {
+    ) -> Answer<'_, BoxStream<std::result::Result<Bytes, rpc::Refusal>>> {
         Box::pin(async move {
             let joined = self.asked_by(&caller)?;
             let (index, end) = (joined.index(), range.offset.saturating_add(range.len));
             // Of this zone's content, and no other's.
             let known = find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?;
             let Some(hidden) = known.and_then(|_| joined.disclosed().hidden(range.blob, &(range.offset..end))) else {
-                return Err(net::Refusal::NotFound("the zone has no such blob".into()));
+                return Err(rpc::Refusal::NotFound("the zone has no such blob".into()));
             };
             let (content, mirror, hidden) = (self.parts.content.clone(), self.mirror.clone(), Arc::new(hidden));
             let is_own = range.blob.origin().0 == self.parts.writer;
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
-                return Err(net::Refusal::NotFound("it is in its store alone".into()));
+                return Err(rpc::Refusal::NotFound("it is in its store alone".into()));
             }
             let chunks = stream::unfold(Some(range.offset), move |at| {
                 let (content, mirror, hidden) = (content.clone(), mirror.clone(), hidden.clone());
@@ -369,7 +369,7 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn query(&self, caller: Caller, at_least: u64, query: net::Query) -> Answer<'_, net::QueryAnswer> {
+    fn query(&self, caller: Caller, at_least: u64, query: rpc::Query) -> Answer<'_, rpc::QueryAnswer> {
         Box::pin(async move {
             let joined = self.asked_by(&caller)?;
             tokio::task::block_in_place(|| joined.query(at_least, &query))
@@ -380,7 +380,7 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         from: Option<u64>,
-    ) -> Answer<'_, BoxStream<std::result::Result<net::WatchEvent, net::Refusal>>> {
+    ) -> Answer<'_, BoxStream<std::result::Result<rpc::WatchEvent, rpc::Refusal>>> {
         Box::pin(async move {
             let events = self.asked_by(&caller)?.watch(from)?;
             Ok(Box::pin(events.map(Ok)) as BoxStream<_>)
@@ -398,8 +398,8 @@ impl Peer for ZoneNode {
 
 impl ZoneNode {
     /// Makes whoever has a token that was not used yet a member, to be taken in by the leader.
-    fn let_in(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, net::Refusal> {
-        let denied = |why: &str| net::Refusal::Denied(why.to_owned());
+    fn let_in(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, rpc::Refusal> {
+        let denied = |why: &str| rpc::Refusal::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
         let zone = joined.zone();
         zone.be_current(Interest::Anything).map_err(failed)?;
@@ -452,11 +452,11 @@ impl ZoneNode {
             )));
         }
         let ca = ca.ok_or_else(|| refused(&Error::NotFound))?;
-        let ca = ZoneCa::from_pem(&ca).map_err(|error| net::Refusal::Unavailable(error.to_string()))?;
+        let ca = ZoneCa::from_pem(&ca).map_err(|error| rpc::Refusal::Unavailable(error.to_string()))?;
         let id = MemberId(u64::from_be_bytes(super::random().map_err(failed)?));
         let secrets = Secrets::here(zone.replica()).map_err(failed)?;
         let certificate = ca.sign_vouched(&request.csr, id, |key| secrets.vouch(id, key), &*self.parts.clock);
-        let certificate = certificate.map_err(|error| net::Refusal::Invalid(error.to_string()))?;
+        let certificate = certificate.map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
         // Works once: of two that come with it at the same time, one is refused here.
         let used = Command::CompareSys { key, expect: Some(invite.to_vec()), value: None };
         zone.propose(&used).map_err(|error| match error {
@@ -472,7 +472,7 @@ impl ZoneNode {
             name: request.member.name.clone(),
         };
         let shown =
-            net::PeerCertificate::parse(&certificate).map_err(|error| net::Refusal::Invalid(error.to_string()))?;
+            rpc::PeerCertificate::parse(&certificate).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
         let settings = [
             (version_key(id), model::encode(&request.commands).map_err(failed)?),
             (pin_key(id), model::encode(&shown.key.0).map_err(failed)?),

@@ -240,14 +240,14 @@ impl Listener for Overheard {
 
 impl JoinedZone {
     /// Answers a query, as of now. Waits; not to be called by a task.
-    pub(super) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, net::Refusal> {
+    pub(super) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, rpc::Refusal> {
         if self.is_witness() {
-            return Err(net::Refusal::Denied("a witness has none of the zone's files".into()));
+            return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
         }
         let replica = self.zone().replica();
         self.zone().be_current(Interest::Anything).map_err(|error| refused(&error))?;
         if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP) {
-            return Err(net::Refusal::Unavailable("this member is behind".into()));
+            return Err(rpc::Refusal::Unavailable("this member is behind".into()));
         }
         let (index, mut records) = (replica.applied(), Vec::new());
         let read = self.zone().read(&mut |state| {
@@ -262,11 +262,11 @@ impl JoinedZone {
     }
 
     /// Watches the zone here.
-    pub(super) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, net::Refusal> {
+    pub(super) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, rpc::Refusal> {
         if self.is_witness() {
-            return Err(net::Refusal::Denied("a witness has none of the zone's files".into()));
+            return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
         }
-        self.hub().watch(from).ok_or_else(|| net::Refusal::Unavailable("too many watch this zone here".into()))
+        self.hub().watch(from).ok_or_else(|| rpc::Refusal::Unavailable("too many watch this zone here".into()))
     }
 
     /// The next changes from `from` on, or from now on, as this member or another tells them. Waits so long for
