@@ -1,0 +1,18 @@
+//! The harness of the mount suites: it starts real daemons, servers and clusters, and cleans up after them.
+//!
+//! It depends on no other Nexus crate, so a suite sees exactly what a user sees.
+
+pub mod close;
+pub mod cluster;
+pub mod failure;
+pub mod hosts;
+pub mod lab;
+pub mod mount;
+pub mod ports;
+pub mod random;
+pub mod report;
+pub mod s3;
+pub mod scratch;
+pub mod tool;
+pub mod transport;
+pub mod tree;

@@ -1,0 +1,271 @@
+//! Crashes under load: SIGKILL of the daemon, and power loss of the disk under its data
+//! folder, at random moments; after some of them the metastore is lost, too. After each the data folder must pass fsck
+//! and show a prefix of what was done that holds all that was promised (I1, I2, I3). The same happens to a member of a
+//! zone, and then the others must show the same.
+
+mod shadow;
+mod verdict;
+mod worker;
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nexus_harness::cluster::Cluster;
+use nexus_harness::failure::{Check, During, Stop, ensure, fail};
+use nexus_harness::lab::{ASYNC, Lab};
+use nexus_harness::mount::Mount;
+use nexus_harness::random::Random;
+use nexus_harness::report::Case;
+use nexus_harness::scratch::{Image, ImageKind, Scratch};
+use nexus_harness::tool::wait_until;
+use nexus_harness::transport::Transport;
+use nexus_harness::tree;
+use shadow::Shadow;
+use verdict::Promise;
+use worker::{Shared, Step};
+
+const WORKERS: usize = 4;
+/// Cases that run at a time: they wait for disks, and for nodes to start.
+pub const LANES: usize = 2;
+/// Within this all members of a zone have the same state.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A round of each kind of crash, with a few seeds; each kind over one transport, then over the other.
+pub fn cases(lab: &Lab) -> Vec<Case> {
+    let mut cases = Vec::new();
+    let rounds = lab.scale(14, 60);
+    for seed in lab.seed..lab.seed + lab.scale(3, 6) {
+        let by_turns = |index| if (seed + index) % 2 == 0 { Transport::Device } else { Transport::Ring };
+        let transport = lab.transport.unwrap_or(by_turns(0));
+        let name = format!("sigkill seed={seed} {transport}");
+        cases.push(Case::new(name, move |lab| sigkill(&lab.or_over(transport), seed, rounds)));
+        for (index, kind) in (0..).zip([ImageKind::Ext4, ImageKind::Xfs]) {
+            let transport = lab.transport.unwrap_or(by_turns(index));
+            let name = format!("power-loss-{} seed={seed} {transport}", kind.name());
+            cases.push(Case::new(name, move |lab| power_loss(&lab.or_over(transport), kind, seed, rounds / 2)));
+        }
+    }
+    for options in ["", ASYNC] {
+        for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
+            let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
+            cases.push(Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3)));
+        }
+    }
+    cases
+}
+
+/// What happens to the members of a zone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Crash {
+    /// The daemon of the one that is worked on is killed.
+    Kill,
+    /// It loses power.
+    Power,
+    /// All lose power.
+    AllPower,
+}
+
+impl Crash {
+    fn name(self) -> &'static str {
+        match self {
+            Crash::Kill => "zone-sigkill",
+            Crash::Power => "zone-power-loss",
+            Crash::AllPower => "zone-power-loss-everywhere",
+        }
+    }
+}
+
+/// A member of a zone, on which all the work is done.
+fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Check {
+    lab.needs_mount()?;
+    let (worker, members) = (2, 3);
+    let has_disk = |number| crash == Crash::AllPower || crash == Crash::Power && number == worker;
+    let zone = Cluster::on_disks(lab, members, options, |number| has_disk(number).then_some(2048))?;
+    // A majority has each change on its disks before it is answered, but where one member answers by itself.
+    let promise = if crash == Crash::Kill || options.is_empty() { Promise::EveryAction } else { Promise::EverySync };
+    let mut load = Load::new(seed);
+    for round in 0..rounds {
+        let trail = || format!("round {round}");
+        let result = load.crash_under_load(&zone.zone(worker), |moment| {
+            moment()?;
+            if crash == Crash::AllPower { zone.fail_all() } else { zone.fail(worker) }
+        });
+        let work = result.during(trail())?;
+        zone.recover(if crash == Crash::AllPower { 0..members } else { worker..worker + 1 })?;
+        // What was on its way may come still; nothing comes behind a later change.
+        fs::write(zone.zone(worker).join("later"), format!("{round}")).during(trail())?;
+        zone.agree(PATIENCE)?;
+        load.judge(&zone.zone(worker), work, promise).during(trail())?;
+        for (here, there) in folders(&zone.zone(worker)).iter().zip(folders(&zone.zone(0))) {
+            let differences = tree::differences(&tree::read(here)?, &tree::read(&there)?, |_, _| true);
+            ensure!(differences.is_empty(), "{}: another member has it otherwise: {differences:?}", trail());
+        }
+    }
+    zone.finish()
+}
+
+fn sigkill(lab: &Lab, seed: u64, rounds: u64) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "sigkill")?;
+    let mut mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
+    let point = mount.point().to_owned();
+    let mut load = Load::new(seed);
+    for round in 0..rounds {
+        mount.start()?;
+        let result = load.crash_under_load(&point, |moment| {
+            moment()?;
+            mount.kill()
+        });
+        let trail = || format!("round {round}");
+        let work = result.during(trail())?;
+        if load.random.one_in(2) {
+            start_and_kill(&mut mount, Duration::from_micros(load.random.below(60_000)))?;
+        }
+        if load.random.one_in(3) {
+            lose_metadata(&mount, &mut load.random).during(trail())?;
+        }
+        mount.fsck().during(trail())?;
+        mount.start()?;
+        load.judge(mount.point(), work, Promise::EveryAction).during(trail())?;
+        if load.random.one_in(2) { mount.kill()? } else { mount.stop()? }
+    }
+    Ok(())
+}
+
+fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
+    lab.needs_mount()?;
+    let scratch = Scratch::new(&lab.scratch, "power-loss")?;
+    let image = Image::new(&scratch, kind, 2048)?;
+    let mut mount = lab.mount_on(&image.path().join("data"), &scratch)?;
+    let point = mount.point().to_owned();
+    let mut load = Load::new(seed);
+    for round in 0..rounds {
+        mount.start()?;
+        let trail = || format!("round {round}");
+        let result = load.crash_under_load(&point, |moment| {
+            moment()?;
+            image.cut_power()?;
+            mount.kill()
+        });
+        let work = result.during(trail())?;
+        image.restore_power()?;
+        if load.random.one_in(3) {
+            lose_metadata(&mount, &mut load.random).during(trail())?;
+        }
+        mount.fsck().during(trail())?;
+        mount.start()?;
+        load.judge(mount.point(), work, Promise::EverySync).during(trail())?;
+        mount.stop()?;
+    }
+    drop(mount);
+    drop(image);
+    Ok(())
+}
+
+/// The workers' folders, as they must look when nothing is under way.
+struct Load {
+    random: Random,
+    folders: Vec<Shadow>,
+}
+
+type Work = Vec<Vec<Step>>;
+
+impl Load {
+    fn new(seed: u64) -> Load {
+        Load { random: Random::new(seed), folders: Vec::new() }
+    }
+
+    /// Lets the workers loose on the mount and calls `crash` with a function that returns
+    /// when the moment has come. Answers what the workers did.
+    fn crash_under_load(
+        &mut self,
+        point: &Path,
+        crash: impl FnOnce(&mut dyn FnMut() -> Check) -> Check,
+    ) -> Check<Work> {
+        if self.folders.is_empty() {
+            for folder in folders(point) {
+                fs::create_dir(&folder)?;
+                self.folders.push(Shadow::new());
+            }
+            // They are part of what must be there after the first power loss.
+            fs::File::open(point)?.sync_all()?;
+        }
+        let shared = Shared::default();
+        let goal = if self.random.one_in(6) { self.random.below(40) } else { 100 + self.random.below(2500) };
+        let seeds: Vec<u64> = (0..WORKERS).map(|_| self.random.next()).collect();
+        let (crashed, done) = std::thread::scope(|scope| {
+            let workers: Vec<_> = folders(point)
+                .into_iter()
+                .zip(self.folders.clone())
+                .zip(seeds)
+                .enumerate()
+                .map(|(index, ((folder, shadow), seed))| {
+                    let max_bytes = if index == 0 { 500_000 } else { 60_000 };
+                    let shared = &shared;
+                    scope.spawn(move || worker::run(&folder, shadow, seed, max_bytes, shared))
+                })
+                .collect();
+            let mut moment = || {
+                let running = || workers.iter().all(|worker| !worker.is_finished());
+                wait_until("the workers get far enough", Duration::from_secs(120), || {
+                    Ok(shared.acked.load(Ordering::Acquire) >= goal || !running())
+                })?;
+                shared.cut.store(true, Ordering::Release);
+                Ok(())
+            };
+            let crashed = crash(&mut moment);
+            shared.stop.store(true, Ordering::Release);
+            let done: Vec<_> = workers.into_iter().map(|worker| worker.join()).collect();
+            (crashed, done)
+        });
+        crashed?;
+        let mut work = Work::new();
+        for (index, done) in done.into_iter().enumerate() {
+            let (steps, error) = done.map_err(|_| Stop::Failed("a worker panicked".to_owned()))?;
+            if let Some(error) = error {
+                let action = steps.last().map(|step| &step.action);
+                fail!("before the crash, worker {index} got \"{error}\" from {action:?}");
+            }
+            work.push(steps);
+        }
+        Ok(work)
+    }
+
+    /// Holds what is there now against what was done, and goes on from it.
+    fn judge(&mut self, point: &Path, work: Work, promise: Promise) -> Check {
+        let mut judged = Vec::new();
+        for (index, ((folder, base), steps)) in folders(point).iter().zip(&mut self.folders).zip(work).enumerate() {
+            let found = tree::read(folder)?;
+            let (survived, now) = verdict::judge(base, &steps, &found, promise).during(format!("worker {index}"))?;
+            *base = now;
+            judged.push((steps, survived));
+        }
+        verdict::judge_order(&judged)
+    }
+}
+
+fn folders(point: &Path) -> Vec<PathBuf> {
+    (0..WORKERS).map(|index| point.join(format!("worker{index}"))).collect()
+}
+
+/// Starts the daemon and kills it after `delay`, wherever it is then.
+fn start_and_kill(mount: &mut Mount, delay: Duration) -> Check {
+    mount.launch()?;
+    std::thread::sleep(delay);
+    mount.kill()
+}
+
+/// Has the disk lose the metastore, or a part of it, and what is left repaired.
+fn lose_metadata(mount: &Mount, random: &mut Random) -> Check {
+    let path = mount.data().join("meta/root.redb");
+    if random.one_in(2) {
+        fs::remove_file(&path)?;
+    } else {
+        let file = fs::File::options().write(true).open(&path)?;
+        let pages = file.metadata()?.len() / 4096;
+        (0..pages).step_by(2).try_for_each(|page| file.write_all_at(&[0xa5; 512], page * 4096))?;
+    }
+    mount.program().args(["fsck", "--repair"]).arg(mount.data()).run()?.check().during("repairing lost metadata")
+}

@@ -1,0 +1,46 @@
+//! Sizes at the edge: many files, many open files, large and sparse files, long and odd
+//! names, a full disk; and the daemon's memory under them (I7).
+
+mod directory;
+mod disk_full;
+mod files;
+mod space;
+
+use nexus_harness::failure::{Check, ensure};
+use nexus_harness::lab::Place;
+use nexus_harness::report::Case;
+
+/// All of them.
+pub fn cases() -> Vec<Case> {
+    vec![
+        Case::new("many-files", directory::many_files),
+        Case::new("listing-while-changing", directory::listing_while_changing),
+        Case::new("names", directory::names),
+        Case::new("open-files", files::open_files),
+        Case::new("large-write", files::large_write),
+        Case::new("written-at-random", files::written_at_random),
+        Case::new("sparse-8-tib", files::sparse),
+        Case::new("disk-full", disk_full::run),
+        Case::new("disk-full-beside-a-store", disk_full::beside_a_store),
+        Case::new("overwrite-on-a-small-disk", space::overwrite),
+        Case::new("fallocate-holds-space", space::fallocate),
+        Case::new("full-xfs-after-a-reflink-copy", space::reflink_copy),
+    ]
+}
+
+/// The memory limit that the daemon is given here, in MiB.
+const MEMORY_MIB: u64 = 128;
+
+/// Its mount option.
+fn memory_option() -> String {
+    format!("memory={MEMORY_MIB}M")
+}
+
+/// The daemon keeps its own memory under its limit.
+fn check_memory(place: &mut Place) -> Check {
+    if let Some(mount) = place.mount() {
+        let mib = mount.memory_kib()? >> 10;
+        ensure!(mib <= MEMORY_MIB, "the daemon takes {mib} MiB of memory, its limit is {MEMORY_MIB}");
+    }
+    Ok(())
+}

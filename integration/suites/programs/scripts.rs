@@ -1,0 +1,47 @@
+//! Mapped files and locks: what only a program with raw memory and raw system calls can
+//! ask, and so is asked in Python. And programs that run with their owner's rights, by the shell.
+
+use nexus_harness::failure::Check;
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::Tool;
+
+/// Shared and private mappings, against each other and against read and write.
+pub fn mmap(lab: &Lab) -> Check {
+    let mut place = lab.place("mmap")?;
+    Tool::python(include_str!("mmap.py")).arg("write").arg(place.root()).ok()?;
+    place.remount()?;
+    Tool::python(include_str!("mmap.py")).arg("check").arg(place.root()).ok()?;
+    place.finish()
+}
+
+/// `cp` and `tar --sparse` copy dirty mapped pages of a sparse file, and keep its holes.
+pub fn mapped_copy(lab: &Lab) -> Check {
+    let place = lab.place("mapped-copy")?;
+    Tool::python(include_str!("mapped_copy.py")).arg(place.root()).arg(place.outside()).ok()?;
+    place.finish()
+}
+
+/// flock, fcntl and OFD locks, between processes and within one.
+pub fn locks(lab: &Lab) -> Check {
+    let place = lab.place("locks")?;
+    Tool::python(include_str!("locks.py")).arg(place.root()).ok()?;
+    place.finish()
+}
+
+/// Who changes a program takes its owner's rights from it, for whoever runs it next.
+pub fn setuid(lab: &Lab) -> Check {
+    let place = lab.place("setuid")?;
+    let line = r#"
+        chmod 755 .
+        user() { setpriv --reuid 1234 --regid 1234 --clear-groups "$@"; }
+        for change in 'echo >> id' 'fallocate -l 1M id'; do
+            cp "$(command -v id)" id
+            chmod 4777 id
+            test "$(user ./id -u)" = 0
+            test "$(user sh -c "$change; ./id -u")" = 1234
+            rm id
+        done
+    "#;
+    Tool::shell(line).within(place.root()).ok()?;
+    place.finish()
+}

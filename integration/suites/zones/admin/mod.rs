@@ -1,0 +1,7 @@
+//! Creating, nesting, configuring, inspecting and destroying zones.
+
+pub mod failed;
+pub mod lifecycle;
+pub mod nested;
+pub mod options;
+pub mod reports;

@@ -1,0 +1,79 @@
+//! Mount options: what they say of a zone in the mount, and of one without a majority.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use nexus_harness::failure::{Check, ensure};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
+
+fn remount(node: &Node, options: &str) -> Check {
+    let options = format!("remount,{options}");
+    node.mount.program().args(["mount", "-o", &options]).arg(node.mount.point()).ok().map(drop)
+}
+
+/// A directory can't be made, by this errno after these seconds.
+fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
+    let began = Instant::now();
+    let failed = errno(fs::create_dir(path));
+    let took = began.elapsed();
+    ensure!(failed == Some(by.raw_os_error()), "a change failed with {failed:?}, not with {by:?}");
+    let least = Duration::from_secs(seconds);
+    ensure!(took >= least && took < least + Duration::from_secs(4), "it took {took:?}, not {seconds} s");
+    Ok(())
+}
+
+/// What other nodes put into a zone is allowed no more here than what is in the mount around it.
+pub fn within(lab: &Lab) -> Check {
+    use rustix::fs::StatVfsMountFlags as Flags;
+    let nodes = Nodes::made(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
+    let node = nodes.at(0)?;
+    let safe = Flags::NOSUID | Flags::NODEV;
+    for (change, expected) in
+        [(None, safe | Flags::NOEXEC), (Some("ro,exec"), safe | Flags::RDONLY), (Some("rw"), safe)]
+    {
+        change.map_or(Ok(()), |options| remount(node, options))?;
+        let flags = rustix::fs::statvfs(&node.zone)?.f_flag & (safe | Flags::NOEXEC | Flags::RDONLY);
+        ensure!(flags == expected, "after {change:?} the zone is mounted with {flags:?}");
+    }
+    fs::write(node.path("new"), "written")?;
+    nodes.finish()
+}
+
+/// Changes wait as long as the options say, and fail as they say, also after a remount; reads go on but where
+/// the mount is strict.
+pub fn majority_lost(lab: &Lab) -> Check {
+    use rustix::io::Errno;
+    let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
+    fs::write(nodes.at(0)?.path("kept"), "kept")?;
+    nodes.agree()?;
+    nodes.at_mut(1)?.mount.kill()?;
+    let alone = nodes.at(0)?;
+    refused(&alone.path("a"), Errno::ROFS, 2)?;
+    expect(&alone.path("kept"), b"kept")?;
+    fs::write(alone.mount.point().join("outside"), "x")?;
+    remount(alone, "zone_timeout=5,zone_errno=EIO")?;
+    refused(&alone.path("b"), Errno::IO, 5)?;
+    remount(alone, "zone_timeout=1")?;
+    refused(&alone.path("c"), Errno::IO, 1)?;
+    remount(alone, "consistency=strict")?;
+    ensure!(errno(fs::read(alone.path("kept")).map(drop)) == Some(Errno::IO.raw_os_error()), "a strict mount reads");
+    remount(alone, "consistency=close-to-open")?;
+    expect(&alone.path("kept"), b"kept")?;
+    nodes.at_mut(1)?.mount.start()?;
+    let (alone, back) = (nodes.at(0)?, nodes.at(1)?);
+    wait_until("changes are made again", PATIENCE, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
+    wait_until("the zone is mounted again", PATIENCE, || Ok(back.path("with both").exists()))?;
+    nodes.agree()?;
+    // A zone that can't be left is unmounted all the same, and not lost.
+    nodes.at_mut(1)?.mount.kill()?;
+    let alone = nodes.at(0)?;
+    let said = alone.mount.program().args(["zone", "unmount"]).arg(&alone.zone).run()?;
+    ensure!(said.code != 0 && said.err.contains("in the trash"), "{said:?}");
+    let trash = alone.zone(&["ls", "--trash"]).ok()?;
+    ensure!(trash.contains("zone  "), "{trash}");
+    nodes.at_mut(1)?.mount.start()?;
+    nodes.finish()
+}

@@ -1,0 +1,68 @@
+//! What commands report about a zone: paths, listings, health, and advice once the quorum is lost.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use crate::zones::{Nodes, PATIENCE};
+use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::wait_until;
+
+/// Zone commands take paths and print JSON, listings are current, and `watch` prints escaped paths.
+pub fn paths(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 2)?;
+    let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
+    for number in 0..100 {
+        let name = format!("n{number}");
+        fs::create_dir(a.path(&name))?;
+        ensure!(fs::read_dir(&b.zone)?.flatten().any(|entry| entry.file_name() == *name), "a listing lacks {name}");
+    }
+    let json = b.mount.program().args(["zone", "status", "--json"]).arg(b.path("n0")).ok()?;
+    ensure!(json.contains("\"name\": \"zone\""), "{json}");
+    ensure!(a.zone(&["replicas", "2"]).ok()?.contains("content of zone"), "the only zone is not the default");
+    let inside = a.mount.program().args(["zone", "destroy", "--yes"]).arg(a.path("n0"));
+    for unsafe_form in [a.zone(&["destroy", "--yes"]), inside] {
+        let said = unsafe_form.run()?;
+        ensure!(said.code != 0 && said.err.contains("give the zone's name"), "{said:?}");
+    }
+    let digest = a.digest()?;
+    let from = digest.rsplit(' ').next().unwrap_or_default();
+    fs::set_permissions(a.path("before"), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+    fs::create_dir(a.path("n0/two\nlines\x1b"))?;
+    fs::remove_dir_all(a.path("n0"))?;
+    let seen = b.zone(&["watch", "--from", from, "--count", "2"]).ok()?;
+    let seen: Vec<_> = seen.lines().filter_map(|line| Some(line.split_once("  ")?.1)).collect();
+    ensure!(seen == ["changed  before", r"made  n0/two\nlines\x1b"], "{seen:?}");
+    nodes.finish()
+}
+
+/// Every report shows a lost quorum, errors point to `zone recover`, and local reads do not stall.
+pub fn quorum_lost(lab: &Lab) -> Check {
+    let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=2"))?;
+    let status = |nodes: &Nodes, words: &[&str]| {
+        let mount = &nodes.at(0)?.mount;
+        mount.program().args(words).arg(mount.point()).run()
+    };
+    wait_until("the zone is healthy", PATIENCE, || Ok(status(&nodes, &["status"])?.code == 0))?;
+    nodes.at_mut(1)?.mount.kill()?;
+    let text = status(&nodes, &["status"])?;
+    ensure!(text.code == 1 && text.out.contains("has no quorum") && text.out.contains("is unreachable"), "{text:?}");
+    let json = status(&nodes, &["status", "--json"])?.out;
+    ensure!(json.contains("\"ok\": false") && json.contains("\"kind\": \"zone_no_quorum\""), "{json}");
+    let metrics = status(&nodes, &["metrics"])?.out;
+    for name in ["nexus_healthy{", "nexus_zone_has_quorum{", "nexus_zone_member_up{"] {
+        ensure!(metrics.lines().any(|line| line.starts_with(name) && line.ends_with(" 0")), "{name}: {metrics}");
+    }
+    let alone = nodes.at(0)?;
+    let said = alone.zone(&["invite"]).run()?;
+    ensure!(said.err.contains("zone recover zone") && !said.err.contains('{'), "{said:?}");
+    // Only the first read waits for the leader, for three seconds.
+    fs::read(alone.path("before"))?;
+    std::thread::sleep(Duration::from_millis(1500));
+    let began = Instant::now();
+    fs::read(alone.path("before"))?;
+    ensure!(began.elapsed() < Duration::from_millis(2900), "a later read took {:?}", began.elapsed());
+    nodes.at_mut(1)?.mount.start()?;
+    wait_until("the zone is healthy again", PATIENCE, || Ok(status(&nodes, &["status"])?.code == 0))?;
+    nodes.finish()
+}

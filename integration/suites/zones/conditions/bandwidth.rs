@@ -1,0 +1,38 @@
+//! Members at the ends of slow lines, which whatever is large fills for many seconds.
+
+use std::fs;
+
+use crate::zones::{Node, Nodes, expect};
+use nexus_harness::failure::{Check, Stop, ensure};
+use nexus_harness::hosts::Hosts;
+use nexus_harness::lab::Lab;
+use nexus_harness::random::Random;
+
+/// Files from before, whose names take some seconds.
+const FILES: usize = 6000;
+
+/// At 2 Mbit/s a zone is joined, written to and read.
+pub fn lines(lab: &Lab) -> Check {
+    let hosts = Hosts::new(2)?;
+    let on_host = |name, host| {
+        let address = format!("{}:7420", Hosts::address(host));
+        Node::at_address(lab, name, &address, |mount| mount.within_network(&hosts.namespace(host)))
+    };
+    let (alice, bob) = (on_host("alice", 0)?, on_host("bob", 1)?);
+    if !hosts.slow_down("2mbit")? {
+        return Err(Stop::Skipped("this kernel can't slow a line down (sch_tbf)".to_owned()));
+    }
+    fs::create_dir(&alice.zone)?;
+    (0..FILES).try_for_each(|number| fs::write(alice.path(&format!("{number:0200}")), ""))?;
+    let invite = alice.mount.program().arg("share").arg(&alice.zone).ok()?;
+    bob.mount.program().arg("join").arg(invite.trim()).arg(&bob.zone).limit_s(90).ok()?;
+    ensure!(fs::read_dir(&bob.zone)?.count() == FILES, "files are missing");
+
+    let bytes = Random::new(lab.seed).bytes(3 << 20);
+    for (name, replicas) in [("copied", "2"), ("fetched", "1")] {
+        alice.zone(&["replicas", "zone", replicas]).ok()?;
+        fs::write(alice.path(name), &bytes)?;
+        expect(&bob.path(name), &bytes)?;
+    }
+    Nodes(vec![alice, bob]).finish()
+}

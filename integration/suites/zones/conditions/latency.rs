@@ -1,0 +1,89 @@
+//! Members on different continents: whatever one sends arrives late.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::zones::{Node, Nodes, expect};
+use nexus_harness::failure::Check;
+use nexus_harness::lab::Lab;
+use nexus_harness::ports;
+
+/// Half of a round trip.
+const ONE_WAY: Duration = Duration::from_millis(125);
+
+/// The way to a node. Its connections end with the daemons.
+struct Way {
+    address: String,
+    /// Takes connections while this is there.
+    open: Option<Arc<()>>,
+}
+
+impl Way {
+    fn to(target: String) -> Check<Way> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let (address, open) = (listener.local_addr()?.to_string(), Arc::new(()));
+        let watched = Arc::downgrade(&open);
+        thread::spawn(move || {
+            for near in listener.incoming().flatten().take_while(|_| watched.strong_count() > 0) {
+                // A node that is not there is the caller's to notice.
+                let _ = TcpStream::connect(&target).and_then(|far| carry(&near, &far).and(carry(&far, &near)));
+            }
+        });
+        Ok(Way { address, open: Some(open) })
+    }
+}
+
+impl Drop for Way {
+    fn drop(&mut self) {
+        drop(self.open.take());
+        // Wakes the thread that accepts.
+        let _ = TcpStream::connect(&self.address);
+    }
+}
+
+/// Passes bytes on, each as late as all others.
+fn carry(from: &TcpStream, to: &TcpStream) -> std::io::Result<()> {
+    let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+    to.set_nodelay(true)?;
+    let (send, under_way) = mpsc::channel::<(Instant, Vec<u8>)>();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(len @ 1..) = from.read(&mut buffer)
+            && send.send((Instant::now(), buffer.get(..len).unwrap_or_default().to_vec())).is_ok()
+        {}
+    });
+    thread::spawn(move || {
+        let _ = under_way.iter().try_for_each(|(sent, bytes)| {
+            thread::sleep(ONE_WAY.saturating_sub(sent.elapsed()));
+            to.write_all(&bytes)
+        });
+        let _ = to.shutdown(Shutdown::Both);
+    });
+    Ok(())
+}
+
+/// With a quarter of a second there and back between any two, a zone is joined, used, and outlives its leader.
+pub fn apart(lab: &Lab) -> Check {
+    let (mut ways, mut nodes) = (Vec::new(), Vec::new());
+    for name in ["alice", "bob", "carol"] {
+        let address = ports::address()?;
+        let way = Way::to(address.clone())?;
+        nodes
+            .push(Node::at_address(lab, name, &address, |mount| mount.with_arguments(&["--advertise", &way.address]))?);
+        ways.push(way);
+    }
+    let mut nodes = Nodes::of(nodes, &[])?;
+    let bytes = vec![7; 100_000];
+    fs::write(nodes.at(1)?.path("file"), &bytes)?;
+    nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &bytes))?;
+    let leader = nodes.leader()?;
+    nodes.0.remove(leader).mount.kill()?;
+    fs::write(nodes.at(0)?.path("after"), "after")?;
+    nodes.agree()?;
+    expect(&nodes.at(1)?.path("after"), b"after")?;
+    nodes.finish()
+}

@@ -1,0 +1,6 @@
+//! Zones on slow networks, under heavy load, and idle.
+
+pub mod bandwidth;
+pub mod latency;
+pub mod quiescence;
+pub mod stress;

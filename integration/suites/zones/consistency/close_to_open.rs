@@ -1,0 +1,100 @@
+//! What another node has written is read as it is, at once.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use crate::zones::{Nodes, PATIENCE};
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::tool::{Tool, wait_until};
+
+const FILES: usize = 600;
+const BLOCK: usize = 128 << 10;
+const BLOCKS: usize = 24;
+
+/// A file that was closed is whole for whoever opens it elsewhere, who may be hearing of its name at that moment.
+pub fn closed(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    let content = vec![b'n'; 5000];
+    for number in 0..FILES {
+        let name = format!("file {number}");
+        // Long enough with each for it to lead, and for another to.
+        let writer = number * nodes.0.len() / FILES;
+        for (place, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
+            let path = node.zone.join(&name);
+            if place == writer {
+                fs::write(path, &content).during("write")?;
+                continue;
+            }
+            // Without a look at its size, which would have the kernel ask for that.
+            let (open, mut read) = (File::open(path).during("open elsewhere")?, vec![0; content.len()]);
+            let len = open.read_at(&mut read, 0).during("read what was closed elsewhere")?;
+            ensure!(read == content, "{name} has {len} bytes elsewhere instead of {}", content.len());
+        }
+    }
+    Ok(())
+}
+
+/// Every other block of a file is read elsewhere before those in between are written, which come to lie among them.
+pub fn out_of_order(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    let [writer, readers @ ..] = nodes.0.as_slice() else { fail!("there are no nodes") };
+    for round in 0..6 {
+        let name = format!("file {round}");
+        let file = File::create(writer.zone.join(&name)).during("create")?;
+        for place in (0..BLOCKS).step_by(2).chain((1..BLOCKS).step_by(2)) {
+            let (block, at) = (vec![1 + place as u8; BLOCK], (place * BLOCK) as u64);
+            file.write_all_at(&block, at).and_then(|()| file.sync_all()).during("write a block")?;
+            for reader in readers {
+                let mut read = vec![0; BLOCK];
+                let open = File::open(reader.zone.join(&name)).during("open elsewhere")?;
+                open.read_exact_at(&mut read, at).during("read a block elsewhere")?;
+                ensure!(read == block, "block {place} of {name} is not what was written");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A log that a program has open is rotated on another node. Whoever opens it by its name then, where that program runs,
+/// has the new one.
+pub fn renamed_while_open(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 2)?;
+    let [here, there] = nodes.0.as_slice() else { fail!("there are not two nodes") };
+    for round in 0..40 {
+        let (name, is_replaced) = (format!("log {round}"), round % 2 == 0);
+        let (log, other, mark) = (here.zone.join(&name), there.zone.join(&name), format!("mark {round}"));
+        fs::write(&log, "old").during("write")?;
+        let held = File::open(&log).during("open")?;
+        if is_replaced {
+            let new = there.zone.join("new");
+            fs::write(&new, "new").and_then(|()| fs::rename(&new, &other)).during("replace elsewhere")?;
+        } else {
+            fs::rename(&other, there.zone.join(format!("{name}.1"))).during("rename elsewhere")?;
+            fs::write(&other, "new").during("make another one elsewhere")?;
+        }
+        fs::write(there.zone.join(&mark), "").during("write a mark")?;
+        wait_until("the mark is seen", PATIENCE, || Ok(here.zone.join(&mark).exists()))?;
+
+        let mut again = OpenOptions::new().append(true).open(&log).during("open by its name")?;
+        again.write_all(b" line").during("append")?;
+        drop(again);
+        let found = fs::read_to_string(&other).during("read elsewhere")?;
+        ensure!(found == "new line", "round {round}: what was appended by its name is not there, but {found:?}");
+        let mut old = vec![0; 10];
+        let len = held.read_at(&mut old, 0).during("read the old one")?;
+        ensure!(old.get(..len) == Some(b"old"), "round {round}: the file that was open has changed");
+        // By no name at all, it is still to be had.
+        let same = File::open(format!("/proc/self/fd/{}", held.as_raw_fd())).during("open what is open once more")?;
+        ensure!(same.metadata()?.ino() == held.metadata()?.ino(), "round {round}: that is another file");
+    }
+    Ok(())
+}
+
+/// Directories and links are replaced as releases are, and used elsewhere right away.
+pub fn paths(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    Tool::python(include_str!("paths.py")).args(nodes.0.iter().map(|node| &node.zone)).ok().map(drop)
+}

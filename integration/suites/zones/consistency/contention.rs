@@ -1,0 +1,109 @@
+//! Programs that get in each other's way, and those that are killed while they wait.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::process::Signal;
+
+use crate::zones::{Nodes, PATIENCE, PROMPT, expect};
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::mount::signal;
+use nexus_harness::tool::{Tool, wait_until};
+
+/// One of those of `crowd.py`, on three nodes.
+pub fn together(lab: &Lab, what: &str) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    Tool::python(include_str!("crowd.py")).arg(what).args(nodes.0.iter().map(|node| &node.zone)).ok()?;
+    nodes.finish()
+}
+
+/// Without a majority, whoever waits for a change ends by a signal, and leaves no lock or open file behind.
+pub fn killed(lab: &Lab) -> Check {
+    const CALLS: [&str; 6] = [
+        "os.mkdir('new')",
+        "os.open('new', os.O_CREAT)",
+        "os.write(f, b'x'); os.fsync(f)",
+        "os.write(f, b'x'); signal.pause()",
+        "fcntl.flock(f, fcntl.LOCK_EX)",
+        "fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB)",
+    ];
+    let nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=100,consistency=relaxed"))?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let mut programs = Vec::new();
+    for (number, call) in CALLS.iter().enumerate() {
+        let dir = alice.path(&number.to_string());
+        fs::create_dir(&dir)?;
+        let program = format!(
+            "import fcntl, os, signal; f = os.open('f', os.O_CREAT | os.O_RDWR); signal.alarm(120)\n\
+             print(flush=True); os.read(0, 1); {call}"
+        );
+        let mut python = Command::new("python3");
+        let python = python.args(["-c", &program]).current_dir(dir);
+        let mut child = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let Some(out) = child.stdout.take() else { fail!("no stdout") };
+        BufReader::new(out).read_line(&mut String::new())?;
+        programs.push(child);
+    }
+    signal(bob.mount.pid()?, Signal::STOP)?;
+    programs.iter_mut().for_each(|child| drop(child.stdin.take()));
+    // Readers wait for nobody's writes.
+    let read = Tool::shell("until grep x 2/f && grep x 3/f; do :; done").within(&alice.zone);
+    read.limit_s(2 * PROMPT.as_secs()).ok()?;
+    programs.iter().try_for_each(|child| signal(child.id(), Signal::TERM))?;
+    for (child, call) in programs.iter_mut().zip(CALLS) {
+        wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
+    }
+    let next = Tool::shell("printf y 1<> 2/f").within(&alice.zone);
+    let next = std::thread::spawn(|| next.ok());
+    signal(bob.mount.pid()?, Signal::CONT)?;
+    ensure!(matches!(next.join(), Ok(Ok(_))), "the next program could not write");
+    let locks = "import fcntl; fcntl.flock(open('4/f'), fcntl.LOCK_EX); fcntl.lockf(open('5/f', 'w'), fcntl.LOCK_EX)";
+    Tool::python(locks).within(&bob.zone).limit_s(PATIENCE.as_secs()).ok()?;
+    nodes.agree()?;
+    expect(&bob.path("2/f"), b"y")?;
+    expect(&bob.path("3/f"), b"x")?;
+    nodes.finish()
+}
+
+/// Who has a file open that `share` does not see, as it is another user's or was opened just now, is refused or has the share
+/// refused; what is moved into the directory meanwhile is in one of its two places.
+pub fn shared_meanwhile(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 1)?;
+    let node = nodes.at(0)?;
+    for (around, name) in [(node.mount.point(), "outer"), (&node.zone, "inner")] {
+        let dir = around.join(name);
+        fs::create_dir_all(dir.join("sub"))?;
+        let mut file = fs::File::create(dir.join("sub/open"))?;
+        let stop = AtomicBool::new(false);
+        let bring = || -> Check<u32> {
+            let mut count = 0;
+            while !stop.load(Ordering::Relaxed) {
+                let from = around.join(count.to_string());
+                fs::create_dir(&from)?;
+                // Across a zone's edge it stays where it is.
+                let _ = fs::rename(from, dir.join(format!("sub/{count}")));
+                count += 1;
+            }
+            Ok(count)
+        };
+        let (shared, brought) = std::thread::scope(|scope| {
+            let bringing = scope.spawn(bring);
+            let blind = Tool::new("unshare").args(["--pid", "--fork", "--mount-proc"]).arg(&lab.binary);
+            let shared = blind.arg("share").arg(&dir).run();
+            stop.store(true, Ordering::Relaxed);
+            (shared, bringing.join())
+        });
+        let (shared, Ok(brought)) = (shared?, brought) else { fail!("a thread has panicked") };
+        ensure!(shared.code == 0 || shared.err.contains("open on this node"), "{shared:?}");
+        if file.write_all(b"late").and_then(|()| file.sync_all()).is_ok() {
+            expect(&dir.join("sub/open"), b"late")?;
+        }
+        for name in (0..brought?).map(|number| number.to_string()) {
+            ensure!(around.join(&name).exists() != dir.join("sub").join(&name).exists(), "{name} is lost or doubled");
+        }
+    }
+    nodes.finish()
+}

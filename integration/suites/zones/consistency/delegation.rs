@@ -1,0 +1,236 @@
+//! A node that has a zone to itself is answered before the others have its changes: nobody can tell, but by the
+//! speed; and a killed daemon takes nothing with it.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use rustix::io::Errno;
+
+use super::write_behind::entries;
+use crate::zones::{FAILOVER, Nodes, PATIENCE, errno, expect};
+use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::lab::{ASYNC, Lab};
+use nexus_harness::tool::{Tool, wait_until};
+
+const FILES: u64 = 1500;
+
+fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
+    Nodes::made(lab, count, |mount| mount.with_options(ASYNC))
+}
+
+/// Makes files until the node has the zone to itself: many changes then share an entry.
+fn warm_up(nodes: &Nodes, place: usize) -> Check {
+    let node = nodes.at(place)?;
+    let mut round = 0;
+    wait_until("the node has the zone to itself", PATIENCE, || {
+        round += 1;
+        let before = entries(node)?;
+        for number in 0..100 {
+            File::create(node.path(&format!("warm {place} {round} {number}")))?;
+        }
+        let said = node.zone(&["status", "zone"]).ok()?;
+        Ok(entries(node)?.saturating_sub(before) < 50 && said.contains("to itself for now"))
+    })
+}
+
+/// Others see at once what it was told is done, and it sees theirs.
+pub fn seen(lab: &Lab) -> Check {
+    let nodes = nodes(lab, 3)?;
+    for (place, other) in [(1, 2), (2, 0), (0, 1)] {
+        warm_up(&nodes, place)?;
+        let (node, other) = (nodes.at(place)?, nodes.at(other)?);
+        let folder = format!("of {place}");
+        fs::create_dir(node.path(&folder))?;
+        let (began, before) = (Instant::now(), entries(node)?);
+        for number in 0..FILES {
+            fs::write(node.path(&folder).join(format!("{number}")), format!("file {number}"))?;
+        }
+        println!("    {FILES} files in {:.1?}, in {} entries", began.elapsed(), entries(node)? - before);
+        let last = other.path(&folder).join(format!("{}", FILES - 1));
+        expect(&last, format!("file {}", FILES - 1).as_bytes())?;
+        let listed = fs::read_dir(other.path(&folder))?.count() as u64;
+        ensure!(listed == FILES, "another node lists {listed} of {FILES} files");
+        // What is there by the word of one can't be made by another.
+        let again = OpenOptions::new().write(true).create_new(true).open(&last);
+        ensure!(again.is_err(), "a file was made that was there");
+        fs::write(other.path(&folder).join("answer"), "seen")?;
+        expect(&node.path(&folder).join("answer"), b"seen")?;
+    }
+    // Programs that lock, link and rename, and a directory that becomes a zone of its own.
+    warm_up(&nodes, 1)?;
+    let node = nodes.at(1)?;
+    Tool::shell(
+        "git init -q repo && cd repo && git config user.email a@b && git config user.name a && \
+         seq 2000 > file && git add file && git commit -qm one && git gc -q && \
+         flock file git log --oneline && mkdir inner && printf x > inner/x",
+    )
+    .within(&node.zone)
+    .ok()?;
+    node.mount.program().arg("share").arg(node.path("repo/inner")).ok()?;
+    expect(&node.path("repo/inner/x"), b"x")?;
+    Tool::shell("git -c safe.directory='*' -C repo fsck --strict").within(&nodes.at(0)?.zone).ok()?;
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// Its daemon is killed while programs work, and started again: all is there that they were told is.
+pub fn killed(lab: &Lab) -> Check {
+    let mut nodes = nodes(lab, 3)?;
+    for round in 0..4u64 {
+        let place = (1 + round % 2) as usize;
+        warm_up(&nodes, place)?;
+        let folder = nodes.at(place)?.path(&format!("round {round}"));
+        fs::create_dir(&folder)?;
+        let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for number in 0.. {
+                    let written = fs::write(folder.join(format!("{number}")), content(number)).and_then(|()| {
+                        fs::rename(folder.join(format!("{number}")), folder.join(format!("done {number}")))
+                    });
+                    if written.is_err() || stop.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    done.store(number + 1, Ordering::Relaxed);
+                }
+            });
+            let killed = wait_until("it works", PATIENCE, || Ok(done.load(Ordering::Relaxed) > 100 + 170 * round))
+                .and_then(|()| nodes.at_mut(place)?.mount.kill());
+            stop.store(true, Ordering::Relaxed);
+            killed
+        })?;
+        nodes.at_mut(place)?.mount.start()?;
+        let done = done.into_inner();
+        println!("    {done} files before its daemon was killed");
+        for place in [place, 0] {
+            let folder = nodes.at(place)?.path(&format!("round {round}"));
+            wait_until("the zone is mounted again", PATIENCE, || Ok(folder.exists()))?;
+            let (began, last) = (Instant::now(), folder.join(format!("done {}", done - 1)));
+            // As long as nobody leads, what is here is read after three seconds: a busy machine may take longer to elect.
+            wait_until("what it was told is there again", PATIENCE, || Ok(last.exists()))?;
+            println!("    there again after {:.1?}", began.elapsed());
+            for number in 0..done {
+                expect(&folder.join(format!("done {number}")), &content(number)).during(format!("at node {place}"))?;
+            }
+        }
+    }
+    nodes.agree()?;
+    nodes.finish()
+}
+
+fn content(number: u64) -> Vec<u8> {
+    number.to_be_bytes().repeat(1 + number as usize % 300)
+}
+
+/// It does not come back: the others go on without what it had not synced. Who syncs then is told.
+pub fn replaced(lab: &Lab) -> Check {
+    let mut nodes = nodes(lab, 3)?;
+    warm_up(&nodes, 1)?;
+    let path = nodes.at(1)?.path("synced");
+    let file = File::create(&path)?;
+    file.write_all_at(b"synced", 0)?;
+    file.sync_all()?;
+    drop(file);
+    let pid = nodes.at(1)?.mount.pid()?;
+    // Open while its daemon is away.
+    let mut open = File::create(nodes.at(1)?.path("open"))?;
+    warm_up(&nodes, 1)?;
+    open.write_all(b"written")?;
+    nexus_harness::mount::signal(pid, rustix::process::Signal::STOP)?;
+    let began = Instant::now();
+    let (first, third) = (nodes.at(0)?, nodes.at(2)?);
+    expect(&first.path("synced"), b"synced")?;
+    fs::write(first.path("after"), "after")?;
+    let took = began.elapsed();
+    println!("    the others went on after {took:.1?}");
+    expect(&third.path("after"), b"after")?;
+    nexus_harness::mount::signal(pid, rustix::process::Signal::CONT)?;
+    ensure!(took < FAILOVER, "the others waited for {took:?}");
+    let back = nodes.at(1)?.path("after");
+    wait_until("it hears of the others", PATIENCE, || Ok(back.exists()))?;
+    // Either the others had it by then, or it is told.
+    let told = errno(open.sync_all());
+    let seen = fs::read(nodes.at(0)?.path("open"));
+    let is_there = seen.as_ref().is_ok_and(|bytes| bytes == b"written");
+    ensure!(told.is_some() != is_there, "fsync told {told:?}, and others read {seen:?}");
+    drop(open);
+    nodes.agree()?;
+    // Killed for good.
+    warm_up(&nodes, 2)?;
+    let synced = make_synced(&nodes.at(2)?.path("last"))?;
+    nodes.at_mut(2)?.mount.kill()?;
+    expect(&nodes.at(0)?.path("last"), &synced)?;
+    fs::write(nodes.at(0)?.path("without it"), "x")?;
+    nodes.at_mut(2)?.mount.start()?;
+    let back = nodes.at(2)?.path("without it");
+    wait_until("it is back", PATIENCE, || Ok(back.exists()))?;
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// Whoever makes all the changes leads after some seconds, with the option or without.
+pub fn leads(lab: &Lab) -> Check {
+    let nodes = Nodes::new(lab, 3)?;
+    for place in [1, 2] {
+        let (node, mut number) = (nodes.at(place)?, 0);
+        wait_until("who works leads", PATIENCE, || {
+            for _ in 0..20 {
+                File::create(node.path(&format!("{place} {number}")))?;
+                number += 1;
+            }
+            node.leads()
+        })?;
+    }
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// The others are gone for a while: it is told so soon, and what it was told before is there afterwards.
+pub fn without_majority(lab: &Lab) -> Check {
+    let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
+    warm_up(&nodes, 0)?;
+    let (began, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
+    // It is at work all the time: for how long it is answered then depends on when it last heard of the others.
+    let work = || {
+        let mut made = 0;
+        while began.elapsed() < PATIENCE {
+            match fs::write(zone.join(format!("alone {made}")), content(made)) {
+                Ok(()) => made += 1,
+                Err(error) => return Some((made, error)),
+            }
+        }
+        None
+    };
+    let refused = std::thread::scope(|scope| {
+        let working = scope.spawn(work);
+        let killed = [1, 2].into_iter().try_for_each(|place| nodes.at_mut(place)?.mount.kill());
+        let refused = working.join();
+        killed.map(|()| refused)
+    })?;
+    let Ok(Some((made, refused))) = refused else { fail!("a node without the others goes on for ever") };
+    println!("    {made} files, and after {:.1?}: {refused}", began.elapsed());
+    ensure!(refused.raw_os_error() == Some(Errno::IO.raw_os_error()), "it is refused by {refused}");
+    ensure!(made > 0, "nothing was done without the others");
+    nodes.at_mut(1)?.mount.start()?;
+    nodes.at_mut(2)?.mount.start()?;
+    wait_until("changes are made again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
+    for node in &nodes.0 {
+        wait_until("the zone is mounted", PATIENCE, || Ok(node.path("with them").exists()))?;
+        // Nobody has looked what the last one's close has said.
+        (0..made - 1).try_for_each(|number| expect(&node.path(&format!("alone {number}")), &content(number)))?;
+    }
+    nodes.agree()?;
+    nodes.finish()
+}
+
+fn make_synced(path: &Path) -> Check<Vec<u8>> {
+    let mut file = File::create(path)?;
+    let bytes = content(299);
+    file.write_all(&bytes)?;
+    file.sync_all()?;
+    Ok(bytes)
+}

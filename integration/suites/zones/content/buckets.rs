@@ -1,0 +1,228 @@
+//! Zones whose members have their content in buckets.
+
+use std::fs;
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::Instant;
+
+use rustix::process::Signal;
+
+use crate::zones::{FAILOVER, Node, Nodes, PATIENCE, errno, expect, expect_cached};
+use nexus_harness::failure::{Check, ensure, fail};
+use nexus_harness::lab::Lab;
+use nexus_harness::random::Random;
+use nexus_harness::s3::Server;
+use nexus_harness::scratch::Scratch;
+use nexus_harness::tool::{Tool, wait_until};
+
+/// Bytes of a file: several chunks, the last one short.
+const LEN: usize = 3_000_000;
+
+fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
+    let (url, endpoint) = (server.url(name), server.endpoint());
+    let store = ["--store", &url, "--endpoint", &endpoint, "--store-backup", "none"];
+    Node::made(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))
+}
+
+/// The first shares its directory with the others, who keep no copies.
+fn share(nodes: Vec<Node>) -> Check<Nodes> {
+    Nodes::of(nodes, &["--replicas", "1"])
+}
+
+/// Writes a file, which is an object of its own in its store then.
+fn stored(node: &Node, name: &str, seed: u64) -> Check<Vec<u8>> {
+    let bytes = Random::new(seed).bytes(LEN);
+    fs::write(node.path(name), &bytes)?;
+    node.mount.program().arg("flush").arg(node.mount.point()).ok()?;
+    Ok(bytes)
+}
+
+fn knows_of(node: &Node, objects: usize) -> Check {
+    wait_until(&format!("a member knows of {objects} objects"), PATIENCE, || {
+        Ok(node.zone(&["status", "zone"]).ok()?.contains(&format!("in buckets {objects} ")))
+    })
+}
+
+/// Members with the same bucket read there what nobody has on its disk, also without its writer; others ask the writer.
+pub fn shared(lab: &Lab) -> Check {
+    shared_with(lab, &[])
+}
+
+/// The same, compressed and encrypted.
+pub fn shared_coded(lab: &Lab) -> Check {
+    let key = format!("command:echo k:{}", "0f".repeat(32));
+    shared_with(lab, &["--store-compression", "lz4", "--store-key", &key])
+}
+
+fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let alice = in_bucket(lab, &server, "alice", coding)?;
+    fs::create_dir(&alice.zone)?;
+    stored(&alice, "damaged", 1)?;
+    let objects = server.blobs("alice")?;
+    let before = stored(&alice, "before", 2)?;
+    let mut nodes = share(vec![alice, in_bucket(lab, &server, "bob", coding)?, Node::new(lab, "carol")?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let (cached, evicted) = (stored(alice, "cached", 3)?, stored(alice, "evicted", 4)?);
+    knows_of(bob, server.blobs("alice")?.len())?;
+    let fetched = |node: &Node| node.mount.told("bytes_down");
+
+    expect(&bob.path("cached"), &cached)?;
+    ensure!(fetched(bob)? == 0, "the store was asked for what a member has cached");
+    nodes.at_mut(0)?.stop()?;
+    // Who has tried in vain pauses before it connects again, but not for a read.
+    for _ in 0..8 {
+        let read = errno(fs::read(nodes.at(2)?.path("cached")).map(drop));
+        ensure!(read == Some(5), "what nobody can give was read with {read:?}, not EIO");
+    }
+    let alice = nodes.at_mut(0)?;
+    fs::remove_dir_all(alice.mount.data().join("cache"))?;
+    alice.mount.start()?;
+    expect(&nodes.at(2)?.path("cached"), &cached)?;
+    nodes.agree()?;
+    let by_then = fetched(nodes.at(0)?)?;
+    let [alice, bob, carol] = nodes.0.as_slice() else { fail!("three nodes") };
+    expect(&bob.path("evicted"), &evicted)?;
+    let (by_alice, by_bob) = (fetched(alice)? - by_then, fetched(bob)?);
+    ensure!(by_alice == 0 && by_bob >= LEN as u64, "the writer has fetched {by_alice} bytes, the reader {by_bob}");
+    expect(&carol.path("evicted"), &evicted)?;
+
+    nodes.at_mut(0)?.mount.kill()?;
+    expect(&nodes.at(1)?.path("before"), &before)?;
+    let Some(object) = objects.first() else { fail!("no object") };
+    let sound = fs::read(object)?;
+    fs::write(object, sound.iter().zip(0..).map(|(byte, at)| byte ^ u8::from(at == 1000)).collect::<Vec<u8>>())?;
+    let read = errno(fs::read(nodes.at(1)?.path("damaged")).map(drop));
+    ensure!(read == Some(5), "a damaged object was read with {read:?}, not EIO");
+    fs::write(object, sound)?;
+    expect(&nodes.at(1)?.path("damaged"), &Random::new(1).bytes(LEN))?;
+
+    nodes.at_mut(0)?.mount.start()?;
+    for name in ["before", "cached", "evicted"] {
+        fs::remove_file(nodes.at(1)?.path(name))?;
+    }
+    knows_of(nodes.at(1)?, objects.len())?;
+    nodes.agree()?;
+    nodes.finish()
+}
+
+/// Who reads a large file of another member has its next objects fetched before it comes to them, but not all.
+pub fn ahead(lab: &Lab) -> Check {
+    const MIB: usize = 1 << 20;
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let alice = in_bucket(lab, &server, "alice", &[])?;
+    fs::create_dir(&alice.zone)?;
+    let bytes = Random::new(5).bytes(64 * MIB);
+    fs::write(alice.path("large"), &bytes)?;
+    alice.mount.program().arg("flush").arg(alice.mount.point()).ok()?;
+    alice.mount.program().arg("evict").arg(alice.path("large")).ok()?;
+    let nodes = share(vec![alice, in_bucket(lab, &server, "bob", &[])?])?;
+    let bob = nodes.at(1)?;
+    knows_of(bob, server.blobs("alice")?.len())?;
+    // Past the kernel's own reading ahead, up to the end of the second object.
+    let direct = rustix::fs::OFlags::DIRECT.bits().cast_signed();
+    fs::File::options()
+        .read(true)
+        .custom_flags(direct)
+        .open(bob.path("large"))
+        .and_then(|mut file| (0..64).try_for_each(|_| file.read_exact(&mut vec![0; MIB / 4])))?;
+    let fetched = || bob.mount.told("bytes_down").map(|bytes| bytes as usize / MIB);
+    wait_until("the third object is being fetched", PATIENCE, || Ok(fetched()? > 16))?;
+    ensure!(fetched()? <= 48, "{} MiB were fetched for 16", fetched()?);
+    expect_cached(&bob.path("large"), &bytes)?;
+    ensure!(fetched()? <= 96, "{} MiB were fetched: some was let go of before it was read", fetched()?);
+    nodes.finish()
+}
+
+/// What others have written is read without a word to the reader's own store.
+pub fn own_store_away(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let nodes = share(vec![Node::new(lab, "alice")?, in_bucket(lab, &server, "bob", &[])?])?;
+    let bytes = stored(nodes.at(0)?, "file", 1)?;
+    server.signal(Signal::STOP)?;
+    let began = Instant::now();
+    expect(&nodes.at(1)?.path("file"), &bytes)?;
+    ensure!(began.elapsed() < FAILOVER, "reading took {:?}", began.elapsed());
+    server.signal(Signal::CONT)?;
+    nodes.finish()
+}
+
+/// A directory is shared whose content is in a store that its node alone has.
+pub fn added_store(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "folder")?;
+    let alice = Node::new(lab, "alice")?;
+    let url = format!("file://{}/store", scratch.path().display());
+    alice.mount.program().args(["store", "add", "disk", &url, "--mount"]).arg(alice.mount.point()).ok()?;
+    fs::create_dir(&alice.zone)?;
+    alice.mount.program().arg("place").arg(&alice.zone).arg("disk").ok()?;
+    let bytes = stored(&alice, "file", 1)?;
+    let nodes = share(vec![alice, Node::new(lab, "bob")?])?;
+    expect(&nodes.at(1)?.path("file"), &bytes)?;
+    nodes.finish()
+}
+
+/// Objects go that only the zone had a use for; one that it shares with the volume stays.
+pub fn given_back(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let nodes = share(vec![in_bucket(lab, &server, "alice", &[])?, in_bucket(lab, &server, "bob", &[])?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let has = |node: &Node, name, objects| {
+        wait_until(&format!("{name} has {objects} objects"), PATIENCE, || {
+            node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
+            Ok(server.blobs(name)?.len() == objects)
+        })
+    };
+    let outside = alice.mount.point().join("outside");
+    fs::write(&outside, [7; 50_000])?;
+    fs::write(alice.path("small"), "small")?;
+    stored(alice, "a", 1)?;
+    let bytes = stored(bob, "b", 2)?;
+    bob.zone(&["leave", "zone"]).ok()?;
+    has(bob, "bob", 0)?;
+    expect(&alice.path("b"), &bytes)?;
+    alice.zone(&["destroy", "zone", "--yes"]).ok()?;
+    has(alice, "alice", 1)?;
+    expect(&outside, &[7; 50_000])?;
+    nodes.finish()
+}
+
+/// The commands about what is on this disk work in a zone, and a file keeps its pages until it is changed.
+pub fn warmed(lab: &Lab) -> Check {
+    let scratch = Scratch::new(&lab.scratch, "bucket")?;
+    let server = Server::start(lab, &scratch)?;
+    let mut nodes = share(vec![in_bucket(lab, &server, "alice", &[])?, Node::new(lab, "bob")?])?;
+    let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
+    let run = |node: &Node, command: &[&str]| node.mount.program().args(command).arg(node.path("warm")).ok();
+    let has = |node: &Node, expected: &str| -> Check {
+        let said = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(said.contains(&format!("only here 2 MiB {expected} 0 B")), "not {expected} are here: {said}");
+        Ok(())
+    };
+    let warm = Random::new(lab.seed).bytes(2 << 20);
+    fs::write(alice.path("warm"), &warm)?;
+    run(alice, &["flush"])?;
+    run(alice, &["evict"])?;
+    for node in [alice, bob] {
+        has(node, "0 B")?;
+        run(node, &["warmup"])?;
+        has(node, "2 MiB")?;
+    }
+    for content in ["one", "two"] {
+        // Of the same size and time as before, which is all that the kernel looks at.
+        Tool::shell(&format!("printf {content} 1<> same; touch -d @1 same")).within(&alice.zone).ok()?;
+        (0..2).try_for_each(|_| expect(&bob.path("same"), content.as_bytes()))?;
+    }
+    // More than the daemon keeps in its own memory.
+    let large = vec![7; 40 << 20];
+    fs::write(alice.path("large"), &large)?;
+    expect(&bob.path("large"), &large)?;
+    nodes.at_mut(0)?.mount.kill()?;
+    expect(&nodes.at(1)?.path("warm"), &warm)?;
+    expect_cached(&nodes.at(1)?.path("large"), &large)?;
+    nodes.at_mut(0)?.mount.start()?;
+    nodes.finish()
+}

@@ -1,0 +1,8 @@
+//! Who belongs to a zone: joining, identity, witnesses, upgrades and recovery from a lost quorum.
+
+pub mod certificates;
+pub mod cloned;
+pub mod open_join;
+pub mod recover;
+pub mod upgrade;
+pub mod witness;
