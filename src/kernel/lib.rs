@@ -1,50 +1,53 @@
-//! The kernel tier: traits of the storage pillars, the file metadata model and its state
-//! machine, the VFS router and the syscalls. It imports no other nexus crate and names no
-//! driver; what it needs to start is one [`Metastore`].
+//! The kernel of Nexus: the metadata model, its state machine, the storage traits and the file operations.
+//!
+//! This crate depends on no other Nexus crate and on no driver. One [`Metastore`] is enough to start a file system:
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use nexus_kernel::command::NewKind;
+//! use nexus_kernel::fs::Caller;
+//! use nexus_kernel::{NodeId, Metastore, NexusFs, Result};
+//!
+//! fn make_directory(metastore: Arc<dyn Metastore>) -> Result<NodeId> {
+//!     let fs = NexusFs::builder(metastore).build()?;
+//!     fs.make(&Caller::ROOT, NodeId::ROOT, b"docs", NewKind::Directory, 0o755)?;
+//!     Ok(fs.lookup(NodeId::ROOT, b"docs")?.node)
+//! }
+//! ```
+//!
+//! - [`model`], [`command`] and [`machine`] are the pure core: the stored records, the commands that change them, and
+//!   the deterministic function that applies a command.
+//! - [`ports`] holds the traits that other crates implement.
+//! - [`fs`] holds [`NexusFs`], which turns file operations into reads and commands.
+//! - [`query`] and [`util`] hold helpers that other crates share.
 
-pub mod behind;
-pub mod block_on;
-pub mod cache_store;
-pub mod checksum;
-pub mod clock;
 pub mod command;
+mod compat;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
-pub mod content;
-pub mod coverage;
-pub mod direct_zone;
-pub mod disk;
 pub mod error;
-pub mod failpoint;
-#[cfg(test)]
-mod fixtures;
 pub mod fs;
 pub mod ids;
-pub mod interrupt;
-pub mod locks;
 pub mod machine;
-pub mod metastore;
 pub mod model;
-pub mod name;
-pub mod object_store;
-pub mod overlay;
+pub mod ports;
 pub mod protocol;
-pub mod readers;
-pub mod record_store;
+pub mod query;
 pub mod router;
-pub mod scan;
-pub mod text;
-pub mod zone;
+pub mod util;
 
-pub use block_on::block_on;
-pub use clock::{Clock, SystemClock, Timestamp};
 pub use command::{Command, Interest, Outcome};
-pub use content::ContentStore;
+#[doc(hidden)]
+pub use compat::root::*;
 pub use error::{Error, Result};
 pub use fs::NexusFs;
 pub use ids::{BlobId, Ino, Lsn, NodeId, StoreId, ZoneIndex};
-pub use metastore::{MetaRead, Metastore, Table, WriteBatch};
-pub use name::Name;
-pub use object_store::ObjectStore;
+pub use model::Name;
+pub use ports::clock::{Clock, SystemClock, Timestamp};
+pub use ports::content::ContentStore;
+pub use ports::metastore::{MetaRead, Metastore, Table, WriteBatch};
+pub use ports::object_store::ObjectStore;
+pub use ports::zone::Zone;
 pub use router::VfsRouter;
-pub use zone::Zone;
+pub use util::block_on::block_on;

@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 
 use crate::error::{Error, Result};
 use crate::ids::{Ino, NodeId, ZoneIndex};
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
 
 /// The mount table. Index 0 is the root zone, there from the start.
 pub struct VfsRouter {

@@ -21,7 +21,7 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// The steps that `src/kernel/failpoint.rs` names.
+/// The steps that `src/kernel/util/failpoint.rs` names.
 const STEPS: [&str; 11] = [
     "seal.summed",
     "seal.stored",

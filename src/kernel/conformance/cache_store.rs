@@ -1,4 +1,4 @@
-//! Suite of [`crate::cache_store::CacheStore`]. Any value may vanish early, so a store that
+//! Suite of [`crate::ports::cache_store::CacheStore`]. Any value may vanish early, so a store that
 //! keeps nothing passes what [`run`] asks; [`run_keeping`] is for those that keep.
 
 use std::sync::mpsc::TryRecvError;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache_store::{CacheStore, SUBSCRIBER_QUEUE};
+use crate::ports::cache_store::{CacheStore, SUBSCRIBER_QUEUE};
 
 const LONG: Duration = Duration::from_secs(3600);
 

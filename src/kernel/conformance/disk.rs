@@ -1,10 +1,10 @@
-//! Suite of [`crate::disk::Disk`], without power cuts.
+//! Suite of [`crate::ports::disk::Disk`], without power cuts.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
+use crate::ports::disk::{Disk, DiskFile};
 
 /// Runs the suite in `folder`, which exists and is empty.
 pub fn run(disk: &dyn Disk, folder: &Path) {

@@ -1,4 +1,4 @@
-//! Suite of [`crate::metastore::Metastore`]. A durable driver gives media that can be opened
+//! Suite of [`crate::ports::metastore::Metastore`]. A durable driver gives media that can be opened
 //! again, killed and cut off from power; any other gives a fresh store each time.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::metastore::{Durability, Key, MetaRead, Metastore, Table, WriteBatch};
+use crate::ports::metastore::{Durability, Key, MetaRead, Metastore, Table, WriteBatch};
 
 /// Where a store lives. Each medium is one store's own.
 pub trait Medium {

@@ -16,4 +16,4 @@ pub mod record_store;
 pub(crate) mod records;
 pub mod zone;
 
-pub use crate::block_on::block_on;
+pub use crate::util::block_on::block_on;

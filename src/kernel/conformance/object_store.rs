@@ -1,4 +1,4 @@
-//! Suite of [`crate::object_store::ObjectStore`].
+//! Suite of [`crate::ports::object_store::ObjectStore`].
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::block_on;
 use crate::error::{Error, Result};
 use crate::ids::BlobId;
-use crate::object_store::{BlobInfo, BlobSource, Listed, ObjectStore};
+use crate::ports::object_store::{BlobInfo, BlobSource, Listed, ObjectStore};
 
 /// A source of bytes in memory, which may fail half way.
 pub struct Memory {

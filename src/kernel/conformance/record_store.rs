@@ -1,11 +1,11 @@
-//! Suite of [`crate::record_store::RecordStore`]. Its statements are plain SQL with the
+//! Suite of [`crate::ports::record_store::RecordStore`]. Its statements are plain SQL with the
 //! column types INTEGER, REAL, TEXT and BLOB.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::{Error, Result};
-use crate::record_store::{RecordStore, RecordTransaction, Row, Value};
+use crate::ports::record_store::{RecordStore, RecordTransaction, Row, Value};
 
 /// How often each of two threads adds to a counter.
 const ADDITIONS: i64 = 100;

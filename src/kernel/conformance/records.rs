@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::metastore::{Key, MetaRead, Table, Visitor};
+use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
 
 pub(crate) type Map = BTreeMap<(Table, Key), Bytes>;
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::{FsOptions, NexusFs};
-use crate::clock::{Clock, SystemClock};
-use crate::content::{ContentStore, NoContent};
-use crate::direct_zone::DirectZone;
 use crate::error::Result;
-use crate::metastore::Metastore;
+use crate::ports::clock::{Clock, SystemClock};
+use crate::ports::content::{ContentStore, NoContent};
+use crate::ports::direct_zone::DirectZone;
+use crate::ports::metastore::Metastore;
 
 /// See [`NexusFs::builder`].
 pub struct FsBuilder {

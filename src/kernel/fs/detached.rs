@@ -1,14 +1,14 @@
 //! Removes what a zone was put in place of: it is out of sight already, and goes in steps.
 
 use super::NexusFs;
-use super::directory::entries;
+use super::ops::directory::entries;
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::{Ino, NodeId, ZoneIndex};
 use crate::machine::DETACHED_PREFIX;
 use crate::model::{FileKind, Protection};
-use crate::scan::detached;
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
+use crate::query::scan::detached;
 
 /// Names that are read at once.
 const PAGE: usize = 256;

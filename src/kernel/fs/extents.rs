@@ -6,8 +6,8 @@ use smallvec::SmallVec;
 
 use crate::error::{Error, Result};
 use crate::ids::Ino;
-use crate::metastore::{MetaRead, Table};
 use crate::model::{self, Extent, keys};
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Extents of a part of a file.
 pub(super) struct Plan {

@@ -1,33 +1,23 @@
 //! `NexusFs`: the syscalls. Each finds its zone, turns the call into reads and commands,
 //! and answers; rules of what a command does live in [`crate::machine`], bytes in
-//! [`crate::content`]. The syscalls themselves are in the files of this folder, by theme.
+//! [`crate::ports::content`]. The syscalls themselves are in the files of this folder, by theme.
 
-mod ahead;
-mod attributes;
 mod builder;
-mod clients;
-mod data;
 mod detached;
-mod directory;
 mod extents;
 mod handles;
+mod invalidation;
 mod locks;
-mod mount_points;
-mod namespace;
-mod open;
+mod ops;
 mod options;
-mod placement;
-mod protection;
-mod ranges;
+mod prefetch;
 mod reaper;
-mod releases;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod types;
-mod undone;
-mod xattr;
+mod writeback_errors;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,25 +25,25 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, RwLock};
 
 use crate::command::{Interest, Outcome};
-use crate::content::ContentStore;
 use crate::error::{Errno, Error, Result};
 use crate::ids::{Ino, NodeId, ZoneIndex};
-use crate::metastore::Metastore;
 use crate::model::{FileKind, Inode, InodeFlags};
+use crate::ports::content::ContentStore;
+use crate::ports::metastore::Metastore;
+use crate::ports::zone::Zone;
 use crate::router::VfsRouter;
-use crate::zone::Zone;
 
-use ahead::ReadAhead;
-use clients::Clients;
 use handles::OpenCounts;
+use invalidation::Clients;
 use locks::HeldLocks;
+use prefetch::ReadAhead;
 use reaper::{Holder, Reaper};
-use undone::Undone;
+use writeback_errors::Undone;
 
 pub use builder::FsBuilder;
-pub use clients::{Client, Notice};
+pub use invalidation::{Client, Notice};
 pub use locks::{LockAsk, LockFound, LockTicket};
-pub use mount_points::ZoneMount;
+pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
 
@@ -319,7 +309,7 @@ fn live(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
 fn directory_inode(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Result<Inode> {
     let inode = live(zone, ino)?;
     match inode.is_dir() {
-        true if inode.flags.has(InodeFlags::MOUNT) => Err(mount_points::not_entered(router, zone, ino)),
+        true if inode.flags.has(InodeFlags::MOUNT) => Err(ops::mount_points::not_entered(router, zone, ino)),
         true => Ok(inode),
         false => Err(Error::NotDirectory),
     }

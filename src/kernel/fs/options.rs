@@ -1,7 +1,7 @@
 //! What a `NexusFs` is told when it starts.
 
-use crate::clock::Timestamp;
 use crate::model::Inode;
+use crate::ports::clock::Timestamp;
 
 const DAY_SEC: i64 = 24 * 60 * 60;
 

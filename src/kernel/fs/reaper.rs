@@ -14,9 +14,9 @@ use super::handles::OpenCounts;
 use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ports::zone::Zone;
+use crate::query::scan::orphans;
 use crate::router::VfsRouter;
-use crate::scan::orphans;
-use crate::zone::Zone;
 
 /// Inodes that one command frees at most.
 const BATCH: usize = 64;

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::clock::{Clock, Timestamp};
 use crate::conformance::records::Records;
-use crate::content::{ContentStore, ContentSync, Staged, WriteHint};
-use crate::disk::DiskSpace;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::metastore::{Durability, MetaSnapshot, Metastore, MetastoreStats, WriteBatch};
 use crate::model::Piece;
+use crate::ports::clock::{Clock, Timestamp};
+use crate::ports::content::{ContentStore, ContentSync, Staged, WriteHint};
+use crate::ports::disk::DiskSpace;
+use crate::ports::metastore::{Durability, MetaSnapshot, Metastore, MetastoreStats, WriteBatch};
 
 /// A metastore in memory, copied when a snapshot is held.
 #[derive(Default)]

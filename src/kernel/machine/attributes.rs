@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 
-use crate::clock::Timestamp;
 use crate::command::{AttrChange, Outcome, XattrMode};
 use crate::error::{Error, Result};
 use crate::ids::{Ino, StoreId};
 use crate::machine::txn::Txn;
-use crate::metastore::{MetaRead, Table};
 use crate::model::{
     Acl, FileKind, Inode, InodeFlags, MAX_FILE_BYTES, Placement, Usage, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT, ZoneInfo,
     keys, mode,
 };
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Longest value of an extended attribute, as Linux has it.
 pub const MAX_XATTR_BYTES: usize = 65_536;
@@ -173,7 +173,10 @@ impl Txn<'_> {
     }
 
     pub(super) fn set_sys(&mut self, key: &str, value: Option<&[u8]>) -> Result<Outcome> {
-        if key.is_empty() || key.len() > 255 || [Usage::KEY, ZoneInfo::KEY, crate::zone::APPLIED_KEY].contains(&key) {
+        if key.is_empty()
+            || key.len() > 255
+            || [Usage::KEY, ZoneInfo::KEY, crate::ports::zone::APPLIED_KEY].contains(&key)
+        {
             return Err(Error::Invalid);
         }
         match value {

@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 
 use smallvec::SmallVec;
 
-use crate::clock::Timestamp;
 use crate::command::{FileRange, Outcome, RangeOp, Relocation};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::machine::txn::Txn;
-use crate::metastore::{MetaRead, Table};
 use crate::model::{self, Blob, BlobState, Extent, FileKind, Inode, MAX_FILE_BYTES, Piece, Placement, keys};
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Collapse and insert take multiples of this, as ext4 does with its blocks.
 const BLOCK_BYTES: u64 = 4096;

@@ -9,10 +9,10 @@ use crate::command::{Command, Outcome};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine::txn::Txn;
-use crate::metastore::{MetaRead, Table};
 use crate::model::{
     self, FileKind, FileLock, FileLocks, LAST_BYTE, LockChange, LockOwner, LockSession, LockWait, keys,
 };
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Names in the `sys` table of files' locks begin so.
 const LOCK_PREFIX: &str = "lock/";

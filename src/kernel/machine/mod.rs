@@ -4,8 +4,6 @@
 
 mod attributes;
 mod content;
-#[cfg(test)]
-mod lock_tests;
 mod locks;
 mod mounts;
 mod namespace;
@@ -21,8 +19,8 @@ use smallvec::SmallVec;
 use crate::command::{Command, Outcome};
 use crate::error::Result;
 use crate::ids::Ino;
-use crate::metastore::{Key, MetaRead, Table};
 use crate::model::Inode;
+use crate::ports::metastore::{Key, MetaRead, Table};
 
 pub use attributes::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 pub use content::extents;

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::clock::Timestamp;
 use crate::command::Outcome;
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine::txn::Txn;
-use crate::metastore::{Key, MetaRead, Table};
+use crate::model::Name;
 use crate::model::{self, Dentry, FileKind, InodeFlags, MountTarget, keys};
-use crate::name::Name;
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{Key, MetaRead, Table};
 
 /// Name in the `sys` table of a zone that is still being filled.
 pub const FILLING_KEY: &str = "filling";

@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 
-use crate::clock::Timestamp;
 use crate::command::{Command, NewKind, Outcome, Removed, RenameMode};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine::protection::unprotected;
 use crate::machine::txn::Txn;
-use crate::metastore::{MetaRead, Table};
+use crate::model::Name;
 use crate::model::{
     self, Acl, Dentry, FileKind, Inode, InodeFlags, MAX_LINKS, Usage, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT, ZoneInfo,
     keys, mode, name_hash,
 };
-use crate::name::Name;
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Most extents that an unlink frees at once; a bigger file becomes an orphan and is reaped.
 const FREE_INLINE_EXTENTS: u32 = 64;

@@ -3,13 +3,13 @@
 //! They are enforced here because only the state machine orders a change against a concurrent `chattr` on
 //! another member, and because Linux does not enforce them for FUSE file systems.
 
-use crate::clock::Timestamp;
 use crate::command::{AttrChange, Command, Outcome, RangeOp};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine::txn::Txn;
-use crate::metastore::{MetaRead, Table};
 use crate::model::{self, FileKind, Inode, Protection, keys};
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
 
 /// Key in the `sys` table: the command version that a build needs to apply this zone's commands correctly.
 const REQUIRED_VERSION_KEY: &str = "required-version";

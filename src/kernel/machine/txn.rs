@@ -11,9 +11,9 @@ use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
 use crate::machine::Applied;
 use crate::machine::writes::Writes;
-use crate::metastore::{Key, MetaRead, Table, Visitor};
 use crate::model::{self, Blob, Dentry, Inode, InodeFlags, SLOT_BITS, Usage, ZoneInfo, keys, name_hash};
-use crate::overlay::{self, Direction};
+use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
+use crate::query::overlay::{self, Direction};
 
 /// A decoded record, with whether it has to be written back.
 struct Slot<T> {

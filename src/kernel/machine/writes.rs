@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::metastore::{Key, Table};
+use crate::ports::metastore::{Key, Table};
 
 /// One change: a put, or a delete.
 pub(super) type Write = (Table, Key, Option<Bytes>);

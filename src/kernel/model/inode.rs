@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::Timestamp;
 use crate::ids::Ino;
+use crate::ports::clock::Timestamp;
 
 /// Largest file in bytes.
 pub const MAX_FILE_BYTES: u64 = i64::MAX as u64;

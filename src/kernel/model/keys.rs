@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
-use crate::metastore::Key;
+use crate::ports::metastore::Key;
 
 /// Key of an inode, symlink or orphan.
 pub fn ino(ino: Ino) -> Key {

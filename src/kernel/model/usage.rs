@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::Timestamp;
 use crate::ids::Ino;
+use crate::ports::clock::Timestamp;
 
 /// Value at `sys/usage`: what the zone holds now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Random commands of every kind, from a seed, on few enough files that they meet.
 
-use crate::clock::Timestamp;
 use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{FileKind, FsyncLevel, Piece, Placement};
-use crate::zone::Zone;
+use crate::ports::clock::Timestamp;
+use crate::ports::zone::Zone;
 
 const NAMES: u64 = 12;
 const PAGE: u64 = 4096;

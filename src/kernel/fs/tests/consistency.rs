@@ -7,10 +7,10 @@ use crate::command::{Interest, Outcome};
 use crate::error::Error;
 use crate::fs::Consistency;
 use crate::ids::Ino;
-use crate::metastore::MetaRead;
+use crate::model::Name;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
-use crate::name::Name;
-use crate::zone::{Zone, ZoneStats};
+use crate::ports::metastore::MetaRead;
+use crate::ports::zone::{Zone, ZoneStats};
 
 /// A zone that others have, too; what they did is seen once they are asked.
 struct Shared {

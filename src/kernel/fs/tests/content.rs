@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::command::{AttrChange, RangeOp, Relocation};
-use crate::content::{Audience, ContentStore, WriteHint};
 use crate::error::Error;
 use crate::fs::Seek;
 use crate::fs::testing::Rng;
 use crate::ids::StoreId;
 use crate::model::MAX_FILE_BYTES;
-use crate::zone::Zone;
+use crate::ports::content::{Audience, ContentStore, WriteHint};
+use crate::ports::zone::Zone;
 
 const PAGE: u64 = 4096;
 

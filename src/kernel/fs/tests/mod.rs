@@ -1,6 +1,5 @@
 //! Tests of the syscalls, on a zone straight over a metastore in memory.
 
-mod ahead;
 mod consistency;
 mod content;
 mod directories;
@@ -8,6 +7,7 @@ mod mounts;
 mod names;
 mod orphans;
 mod path;
+mod prefetch;
 mod protection;
 mod threads;
 mod truncation;
@@ -19,10 +19,10 @@ use super::testing::{TestClock, TestContent, TestMetastore};
 use super::{Attr, Caller, FsOptions, NexusFs, OpenOptions};
 use crate::Timestamp;
 use crate::command::{Command, NewKind};
-use crate::direct_zone::DirectZone;
 use crate::error::Result;
 use crate::ids::NodeId;
-use crate::metastore::{Metastore, Table};
+use crate::ports::direct_zone::DirectZone;
+use crate::ports::metastore::{Metastore, Table};
 
 const ROOT: NodeId = NodeId::ROOT;
 const USER: Caller = Caller { uid: 1000, gid: 100, umask: 0o022 };

@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::fs::XattrFlags;
 use crate::ids::NodeId;
 use crate::machine::required_version;
-use crate::metastore::Metastore;
 use crate::model::Protection;
+use crate::ports::metastore::Metastore;
 
 const IMMUTABLE: Protection = Protection { immutable: true, append_only: false };
 const APPEND_ONLY: Protection = Protection { immutable: false, append_only: true };

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::*;
 use crate::command::{AttrChange, Outcome, RangeOp};
 use crate::ids::Ino;
-use crate::metastore::MetaRead;
+use crate::model::Name;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
-use crate::name::Name;
-use crate::zone::{Zone, ZoneStats};
+use crate::ports::metastore::MetaRead;
+use crate::ports::zone::{Zone, ZoneStats};
 
 /// A zone that notes how many extents one command removed at most.
 struct Watched {

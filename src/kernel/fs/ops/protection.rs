@@ -1,8 +1,8 @@
 //! Calls that set the immutable and append-only attributes, or exist because of them.
 
-use super::{Attr, NexusFs, answered, live};
 use crate::command::{AttrChange, Command, Interest};
 use crate::error::Result;
+use crate::fs::{Attr, NexusFs, answered, live};
 use crate::ids::NodeId;
 use crate::model::Protection;
 

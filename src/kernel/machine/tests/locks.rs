@@ -1,13 +1,13 @@
 //! Locks in a zone's state: who gets them, who waits, who would wait for ever, and how they end.
 
-use super::tests::State;
-use super::{lock_sessions, locks_ended, locks_of};
-use crate::clock::Timestamp;
+use super::State;
 use crate::command::{AttrChange, Command, NewKind, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
-use crate::metastore::{MetaRead, Table};
+use crate::machine::{lock_sessions, locks_ended, locks_of};
 use crate::model::{FileLock, LAST_BYTE, LockChange, LockOwner, LockSession, keys};
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{MetaRead, Table};
 
 const NOW: Timestamp = Timestamp { sec: 1, nsec: 0 };
 const FILE: Ino = Ino(2);

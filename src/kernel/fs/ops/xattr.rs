@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Caller, NexusFs, XattrFlags, live};
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
+use crate::fs::{Caller, NexusFs, XattrFlags, live};
 use crate::ids::NodeId;
 use crate::machine::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
-use crate::metastore::Table;
 use crate::model::{FileKind, Inode, InodeFlags, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT, keys};
+use crate::ports::metastore::Table;
 
 /// Bytes of a file that are not in their store yet; not in lists, as other file systems keep
 /// what they compute out of them.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::error::Result;
 use crate::ids::{BlobId, Ino};
 use crate::machine;
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
 
 /// Extents read at a time, so that the zone's state is never held for long.
 const STEP_EXTENTS: usize = 2048;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{NexusFs, live};
 use crate::command::Command;
 use crate::error::{Error, Result};
+use crate::fs::{NexusFs, live};
 use crate::ids::{BlobId, Ino, NodeId};
 use crate::machine;
 use crate::model::{FileKind, Placement};
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
 
 /// Extents that are looked at with one read.
 const EXTENTS: usize = 4096;
@@ -48,7 +48,7 @@ impl NexusFs {
 
     /// Brings what a file has only on this machine to its store, where its placement has
     /// fsync wait for that.
-    pub(super) fn upload_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
+    pub(crate) fn upload_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
         let Some(inode) = zone.inode(ino)? else { return Ok(()) };
         if inode.kind != FileKind::Regular || !self.content.fsync_uploads(inode.flags.placement()) {
             return Ok(());
@@ -67,7 +67,7 @@ impl NexusFs {
 
     /// Has names and attributes outlive this machine, too, where fsync waits for a store. Those of zones are on other
     /// nodes already.
-    pub(super) fn back_up_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
+    pub(crate) fn back_up_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
         let Some(backup) = self.backup.get().filter(|_| !zone.is_replicated()) else { return Ok(()) };
         match zone.inode(ino)? {
             Some(inode) if self.content.fsync_uploads(inode.flags.placement()) => backup(),

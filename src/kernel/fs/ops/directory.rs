@@ -7,13 +7,13 @@
 use std::ops::ControlFlow;
 
 use super::namespace::child;
-use super::{Attr, DirEntry, NexusFs, directory_inode};
 use crate::command::Interest;
 use crate::error::Result;
+use crate::fs::{Attr, DirEntry, NexusFs, directory_inode};
 use crate::ids::{Ino, NodeId};
-use crate::metastore::Table;
 use crate::model::{self, Dentry, FileKind, keys};
-use crate::zone::Zone;
+use crate::ports::metastore::Table;
+use crate::ports::zone::Zone;
 
 /// Cookie after ".".
 const DOT: u64 = 1;
@@ -95,7 +95,7 @@ fn dots(cookie: u64, node: NodeId, name: &'static [u8]) -> DirEntry {
 }
 
 /// At most `limit` entries of a directory with positions above `after`.
-pub(super) fn entries(zone: &dyn Zone, dir: Ino, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
+pub(crate) fn entries(zone: &dyn Zone, dir: Ino, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
     let mut page = Vec::new();
     let (start, end) = (keys::dentry(dir, after.saturating_add(1)), keys::prefix(dir.0).1);
     zone.read(&mut |state| {

@@ -6,17 +6,16 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{apply, extents, find_dentry, find_dentry_in};
-use crate::clock::Timestamp;
 use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::metastore::{Key, MetaRead, Table, Visitor};
+use crate::machine::{apply, extents, find_dentry, find_dentry_in};
 use crate::model::{self, Acl, Blob, Dentry, Extent, FileKind, Inode, Piece, keys};
+use crate::ports::clock::Timestamp;
+use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
 
-#[path = "attribute_tests.rs"]
 mod attributes;
-#[path = "orphan_tests.rs"]
+mod locks;
 mod orphans;
 
 /// A state in ordinary maps.
@@ -561,7 +560,7 @@ fn a_scan_of_a_transaction_sees_its_own_changes() {
     for n in [1, 3, 5] {
         state.0.insert((Table::Sys, key(n)), Bytes::from_static(b"old"));
     }
-    let mut txn = super::Txn::new(&state);
+    let mut txn = crate::machine::Txn::new(&state);
     txn.delete(Table::Sys, key(3));
     for n in [0, 5, 7] {
         txn.put(Table::Sys, key(n), Bytes::from_static(b"new"));

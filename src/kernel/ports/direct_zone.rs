@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::clock::{Clock, Timestamp};
 use crate::command::{Command, Outcome};
-use crate::content::ContentSync;
 use crate::error::{Error, Result};
 use crate::ids::{Ino, Lsn};
 use crate::machine;
-use crate::metastore::{Durability, MetaRead, Metastore, WriteBatch};
+use crate::model::Name;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
-use crate::name::Name;
-use crate::zone::{Zone, ZoneStats};
+use crate::ports::clock::{Clock, Timestamp};
+use crate::ports::content::ContentSync;
+use crate::ports::metastore::{Durability, MetaRead, Metastore, WriteBatch};
+use crate::ports::zone::{Zone, ZoneStats};
 
 /// Permission bits of a new zone's root directory.
 const ROOT_MODE: u32 = 0o755;

@@ -1,22 +1,23 @@
 //! Syscalls on locks that hold on all nodes of a zone: which open file has taken which, how
 //! one is waited for, and what becomes of files whose locks are lost.
 
+mod releases;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
+use self::releases::Releases;
 use super::NexusFs;
-use super::releases::Releases;
 use crate::command::{Command, Interest};
 use crate::error::{Error, Result};
 use crate::ids::{Ino, NodeId};
-use crate::locks::{LockSessions, LockSignal};
 use crate::machine::{locks_ended, locks_of};
 use crate::model::{FileLock, LAST_BYTE, LockChange, LockOwner, LockSession};
-use crate::zone::Zone;
+use crate::ports::lock_sessions::{LockSessions, LockSignal};
+use crate::ports::zone::Zone;
+use parking_lot::Mutex;
 
 /// How often who waits looks whether its session still holds.
 const LOOK: Duration = Duration::from_secs(1);

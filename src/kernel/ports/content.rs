@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::disk::DiskSpace;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{Piece, Placement, Receipt};
-use crate::object_store::ObjectStore;
-use crate::zone::Zone;
+use crate::ports::disk::DiskSpace;
+use crate::ports::object_store::ObjectStore;
+use crate::ports::zone::Zone;
 
 /// Who may read content. A blob is handed to other nodes as a whole, so all that is in one has the same.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 
-use super::{Attr, Caller, NexusFs, answered, directory_inode, live};
 use crate::command::{Command, Interest, NewKind, RenameMode, SmallBytes};
 use crate::error::{Error, Result};
+use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
 use crate::ids::{Ino, NodeId, ZoneIndex};
 use crate::machine;
-use crate::metastore::Table;
+use crate::model::Name;
 use crate::model::{Dentry, FileKind, keys};
-use crate::name::Name;
-use crate::zone::Zone;
+use crate::ports::metastore::Table;
+use crate::ports::zone::Zone;
 
 /// Longest target of a symbolic link in bytes.
-pub(super) const MAX_TARGET_BYTES: usize = 4095;
+pub(crate) const MAX_TARGET_BYTES: usize = 4095;
 
 impl NexusFs {
     /// Finds a name. "." and ".." are understood.
@@ -208,11 +208,11 @@ impl NexusFs {
 }
 
 /// The node that an entry names. Where a zone is mounted, that is the directory below it.
-pub(super) fn child(index: ZoneIndex, dentry: &Dentry) -> NodeId {
+pub(crate) fn child(index: ZoneIndex, dentry: &Dentry) -> NodeId {
     NodeId::new(index, dentry.ino)
 }
 
 /// A checked name, as commands carry it.
-pub(super) fn small(name: &[u8]) -> Result<SmallBytes> {
+pub(crate) fn small(name: &[u8]) -> Result<SmallBytes> {
     Ok(SmallBytes::from_slice(Name::new(name)?.as_bytes()))
 }

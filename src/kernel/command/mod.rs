@@ -4,15 +4,17 @@
 //! Its encoding is a version byte and postcard; variants and fields are only ever added at
 //! the end, under a new version, and golden fixtures hold each version that ever landed.
 
+#[cfg(test)]
+mod tests;
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::clock::Timestamp;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{FileLock, Inode, InodeFlags, LockChange, LockSession, Piece, Placement, Protection, mode};
+use crate::ports::clock::Timestamp;
 
 /// Newest version of commands that this build knows. A command is written under the oldest
 /// version that has it, so that older builds read on as long as they can. No command came with 8 to 10: who knows

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use super::NexusFs;
 use super::extents::plan;
 use crate::ids::{BlobId, Ino, NodeId};
-use crate::readers::Readers;
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
+use crate::util::stream_detector::Readers;
 
 /// Bytes of a frame, as [`Readers`] count.
 const FRAME: u64 = 64 << 10;

@@ -1,15 +1,15 @@
 //! Syscalls on ranges of a file: fallocate, seek, copy_file_range.
 
-use super::extents::{plan, step_end};
-use super::locks::Fence;
-use super::{NexusFs, Seek, regular_inode};
 use crate::command::{Command, RangeOp};
-use crate::coverage::Coverage;
 use crate::error::{Error, Result};
+use crate::fs::extents::{plan, step_end};
+use crate::fs::locks::Fence;
+use crate::fs::{NexusFs, Seek, regular_inode};
 use crate::ids::{BlobId, Ino, NodeId};
 use crate::machine;
 use crate::model::MAX_FILE_BYTES;
-use crate::zone::Zone;
+use crate::ports::zone::Zone;
+use crate::query::coverage::Coverage;
 
 /// Extents that one command changes at most, so that none gets huge.
 const STEP_EXTENTS: usize = 2048;

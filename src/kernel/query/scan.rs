@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use crate::error::Result;
 use crate::ids::{BlobId, Ino};
 use crate::machine::{DETACHED_PREFIX, MOUNT_PREFIX};
-use crate::metastore::{MetaRead, Table, TryVisitor};
 use crate::model::{self, Blob, Extent, MountTarget, Receipt, keys};
-use crate::zone::Zone;
+use crate::ports::metastore::{MetaRead, Table, TryVisitor};
+use crate::ports::zone::Zone;
 
 /// Records read in one go, so that a read is short.
 const PAGE: usize = 2048;

@@ -2,14 +2,14 @@
 
 use std::ops::ControlFlow;
 
-use super::locks::Fence;
-use super::{Attr, Caller, FsStats, NexusFs, answered, live, regular};
 use crate::command::{AttrChange, Command, Interest, RangeOp};
 use crate::error::{Error, Result};
+use crate::fs::locks::Fence;
+use crate::fs::{Attr, Caller, FsStats, NexusFs, answered, live, regular};
 use crate::ids::{Ino, NodeId};
-use crate::metastore::Table;
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
-use crate::zone::Zone;
+use crate::ports::metastore::Table;
+use crate::ports::zone::Zone;
 
 /// Extents that one step of a truncation frees at most, so that no command gets huge.
 const STEP_EXTENTS: usize = 4096;

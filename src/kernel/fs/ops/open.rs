@@ -1,9 +1,9 @@
 //! Syscalls on handles: open, create, flush, release, fsync.
 
-use super::OpenOptions;
-use super::{Attr, Caller, NexusFs, answered, directory_inode, live};
 use crate::command::{AttrChange, Command, Interest, NewKind};
 use crate::error::{Error, Result};
+use crate::fs::OpenOptions;
+use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
 use crate::ids::NodeId;
 use crate::model::{FileKind, Inode};
 use std::sync::atomic::Ordering;

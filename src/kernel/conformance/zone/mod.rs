@@ -14,10 +14,10 @@ use crate::command::{Command, NewKind, SmallBytes};
 use crate::error::{Error, Result};
 use crate::ids::Ino;
 use crate::machine;
-use crate::metastore::{Key, MetaRead, Table};
+use crate::model::Name;
 use crate::model::{self, Dentry, keys};
-use crate::name::Name;
-use crate::zone::{APPLIED_KEY, Zone};
+use crate::ports::metastore::{Key, MetaRead, Table};
+use crate::ports::zone::{APPLIED_KEY, Zone};
 
 use super::records::{Map, Records};
 use commands::Commands;

@@ -3,10 +3,10 @@
 
 use smallvec::SmallVec;
 
-use crate::clock::Timestamp;
 use crate::error::Result;
 use crate::ids::{Ino, StoreId};
 use crate::model::{Inode, Piece};
+use crate::ports::clock::Timestamp;
 
 /// Bytes that were written to a file, with their content in its place.
 pub struct FileWrite {

@@ -1,15 +1,15 @@
 //! A zone: the unit of isolation and of order. Every change of its metadata is a command
 //! proposed here; every read sees a prefix of the commands.
 
-use crate::behind::WriteBehind;
-use crate::clock::Timestamp;
 use crate::command::{Command, Interest, Outcome};
 use crate::error::Result;
 use crate::ids::{BlobId, Ino, Lsn};
-use crate::locks::LockSessions;
-use crate::metastore::MetaRead;
+use crate::model::Name;
 use crate::model::{Dentry, Inode, Usage, ZoneInfo};
-use crate::name::Name;
+use crate::ports::clock::Timestamp;
+use crate::ports::lock_sessions::LockSessions;
+use crate::ports::metastore::MetaRead;
+use crate::ports::write_behind::WriteBehind;
 
 /// Name in the `sys` table of a node's own note of how far its metastore has come. Not part
 /// of the zone's state: digests leave it out.

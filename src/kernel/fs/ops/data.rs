@@ -1,15 +1,15 @@
 //! Syscalls on content: read and write.
 
-use super::extents::plan;
-use super::locks::Fence;
-use super::{Consistency, NexusFs, regular, regular_inode};
-use crate::behind::{FileWrite, WriteBehind};
 use crate::command::{Command, Outcome};
-use crate::content::{Audience, Staged, WriteHint};
 use crate::error::{Error, Result};
+use crate::fs::extents::plan;
+use crate::fs::locks::Fence;
+use crate::fs::{Consistency, NexusFs, regular, regular_inode};
 use crate::ids::{BlobId, Ino, NodeId};
 use crate::model::{Inode, MAX_FILE_BYTES};
-use crate::zone::Zone;
+use crate::ports::content::{Audience, Staged, WriteHint};
+use crate::ports::write_behind::{FileWrite, WriteBehind};
+use crate::ports::zone::Zone;
 
 /// Extents that are resolved at once.
 const PLAN_EXTENTS: usize = 128;

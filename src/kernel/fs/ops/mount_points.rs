@@ -4,16 +4,16 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::NexusFs;
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
+use crate::fs::NexusFs;
 use crate::ids::{Ino, NodeId, ZoneIndex};
 use crate::machine::MOUNT_PREFIX;
-use crate::metastore::{MetaRead, Table};
+use crate::model::Name;
 use crate::model::{self, Dentry, InodeFlags, MountTarget, keys};
-use crate::name::Name;
+use crate::ports::metastore::{MetaRead, Table};
+use crate::ports::zone::Zone;
 use crate::router::VfsRouter;
-use crate::zone::Zone;
 
 /// Deepest directory that is looked for on the way to the root.
 const MAX_DEPTH: usize = 4096;
@@ -104,7 +104,7 @@ impl NexusFs {
 }
 
 /// Why a directory that a zone is mounted on can't be looked into.
-pub(super) fn not_entered(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Error {
+pub(crate) fn not_entered(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Error {
     match target_at(zone, ino) {
         Err(error) => error,
         Ok(Some(target)) if router.is_closed(&target.zone) => {

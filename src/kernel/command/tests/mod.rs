@@ -1,13 +1,13 @@
 //! Golden bytes of every format version that ever landed: a command or record written by
 //! an older build must decode for ever, to the same meaning.
 
-use crate::clock::Timestamp;
 use crate::command::{AttrChange, Command, FileRange, NewKind, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{
     self, Blob, BlobState, Dentry, Extent, FileKind, FileLock, FsyncLevel, Inode, InodeFlags, LAST_BYTE, LockChange,
     LockOwner, LockSession, Piece, Placement, Usage, ZoneInfo,
 };
+use crate::ports::clock::Timestamp;
 
 const NOW: Timestamp = Timestamp { sec: -5, nsec: 999_999_999 };
 

@@ -1,0 +1,8 @@
+//! Small utilities that several crates share. None of them depends on the metadata model.
+
+pub mod block_on;
+pub mod checksum;
+pub mod failpoint;
+pub mod interrupt;
+pub mod stream_detector;
+pub mod text;
