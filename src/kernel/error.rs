@@ -164,7 +164,7 @@ impl Error {
     }
 
     /// Whether it is not known if a change was made that this is the answer to.
-    pub fn is_unclear(&self) -> bool {
+    pub fn is_indeterminate(&self) -> bool {
         matches!(self, Error::Io(_) | Error::Unavailable(_) | Error::NoMajority(_))
     }
 

@@ -4,6 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::ids::*;
+
 /// Declares a newtype over an unsigned integer, with big-endian key bytes.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($int:ty)) => {
@@ -43,13 +46,13 @@ id!(
 id!(
     /// What the kernel's FUSE client calls a file: zone index in the high 16 bits, inode
     /// number in the low 48.
-    NodeId(u64)
+    FileId(u64)
 );
 
 impl Ino {
     /// The root directory of every zone.
     pub const ROOT: Ino = Ino(1);
-    /// Largest inode number that a [`NodeId`] can carry.
+    /// Largest inode number that a [`FileId`] can carry.
     pub const MAX: Ino = Ino((1 << 48) - 1);
 }
 
@@ -97,13 +100,13 @@ impl BlobId {
     }
 }
 
-impl NodeId {
+impl FileId {
     /// The root of the root zone; equal to FUSE's root id.
-    pub const ROOT: NodeId = NodeId(1);
+    pub const ROOT: FileId = FileId(1);
 
     /// The node of `ino` in the zone at `zone`.
-    pub fn new(zone: ZoneIndex, ino: Ino) -> NodeId {
-        NodeId((u64::from(zone.0) << 48) | (ino.0 & Ino::MAX.0))
+    pub fn new(zone: ZoneIndex, ino: Ino) -> FileId {
+        FileId((u64::from(zone.0) << 48) | (ino.0 & Ino::MAX.0))
     }
 
     /// The zone that this node lives in.

@@ -11,7 +11,7 @@
 //!
 //! fn make_directory(metastore: Arc<dyn Metastore>) -> Result<NodeId> {
 //!     let fs = NexusFs::builder(metastore).build()?;
-//!     fs.make(&Caller::ROOT, NodeId::ROOT, b"docs", NewKind::Directory, 0o755)?;
+//!     fs.mknod(&Caller::ROOT, NodeId::ROOT, b"docs", NewKind::Directory, 0o755)?;
 //!     Ok(fs.lookup(NodeId::ROOT, b"docs")?.node)
 //! }
 //! ```
@@ -37,12 +37,12 @@ pub mod query;
 pub mod router;
 pub mod util;
 
-pub use command::{Command, Interest, Outcome};
+pub use command::{Command, Outcome, ReadSet};
 #[doc(hidden)]
 pub use compat::root::*;
 pub use error::{Error, Result};
 pub use fs::NexusFs;
-pub use ids::{BlobId, Ino, Lsn, NodeId, StoreId, ZoneIndex};
+pub use ids::{BlobId, FileId, Ino, Lsn, StoreId, ZoneIndex};
 pub use model::Name;
 pub use ports::clock::{Clock, SystemClock, Timestamp};
 pub use ports::content::ContentStore;

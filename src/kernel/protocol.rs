@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use crate::command::AttrChange;
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, DirEntry, NexusFs, XattrFlags};
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::model::FileKind;
 
 /// Symbolic links that are followed on the way of one path, as Linux has it.
@@ -31,7 +31,7 @@ pub trait FileMetadataProtocol: Send + Sync {
     /// The node that a path means. [`Error::NotFound`], [`Error::NotDirectory`] where a
     /// component before the last is no directory, [`Error::LinkLoop`] after
     /// [`MAX_LINKS_FOLLOWED`] symbolic links, [`Error::NameTooLong`].
-    fn resolve(&self, path: &[u8], last: LastLink) -> Result<NodeId>;
+    fn resolve(&self, path: &[u8], last: LastLink) -> Result<FileId>;
 
     /// Attributes of what a path means.
     fn stat(&self, path: &[u8], last: LastLink) -> Result<Attr>;
@@ -63,7 +63,7 @@ pub trait FileMetadataProtocol: Send + Sync {
 }
 
 impl FileMetadataProtocol for NexusFs {
-    fn resolve(&self, path: &[u8], last: LastLink) -> Result<NodeId> {
+    fn resolve(&self, path: &[u8], last: LastLink) -> Result<FileId> {
         Ok(walk(self, path, last)?.node)
     }
 
@@ -132,7 +132,7 @@ fn walk(fs: &NexusFs, path: &[u8], last: LastLink) -> Result<Attr> {
     if path.len() > MAX_PATH_BYTES {
         return Err(Error::NameTooLong);
     }
-    let mut at = fs.getattr(NodeId::ROOT)?;
+    let mut at = fs.getattr(FileId::ROOT)?;
     let mut followed = 0;
     // What is still to be gone, the next component last. Bounded, as each link adds at most
     // the components of one target.
@@ -158,7 +158,7 @@ fn walk(fs: &NexusFs, path: &[u8], last: LastLink) -> Result<Attr> {
         }
         let target = fs.readlink(found.node)?;
         if target.starts_with(b"/") {
-            at = fs.getattr(NodeId::ROOT)?;
+            at = fs.getattr(FileId::ROOT)?;
         }
         push_components(&mut ahead, &target);
     }

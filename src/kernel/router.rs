@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use crate::error::{Error, Result};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::ports::zone::Zone;
 
 /// The mount table. Index 0 is the root zone, there from the start.
@@ -65,7 +65,7 @@ impl VfsRouter {
     }
 
     /// The zone and inode number that a node id means.
-    pub fn resolve(&self, node: NodeId) -> Result<(Arc<dyn Zone>, Ino)> {
+    pub fn resolve(&self, node: FileId) -> Result<(Arc<dyn Zone>, Ino)> {
         Ok((self.zone(node.zone())?, node.ino()))
     }
 

@@ -11,9 +11,11 @@ use std::sync::OnceLock;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+#[doc(hidden)]
+pub use crate::compat::command::*;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{FileLock, Inode, InodeFlags, LockChange, LockSession, Piece, Placement, Protection, mode};
+use crate::model::{BlobSlice, FileLock, Inode, InodeFlags, LockChange, LockSession, Placement, Protection, mode};
 use crate::ports::clock::Timestamp;
 
 /// Newest version of commands that this build knows. A command is written under the oldest
@@ -36,7 +38,7 @@ pub fn known_version() -> u8 {
 
 /// What a reader is about to rely on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Interest<'a> {
+pub enum ReadSet<'a> {
     /// Whatever there is.
     Anything,
     /// What a name in a directory stands for, but not the state of that.
@@ -100,7 +102,7 @@ pub struct AttrChange {
 
 impl AttrChange {
     /// Whether it certainly succeeds, and leaves all of an inode as it is but `ctime`.
-    pub fn spares(&self, inode: &Inode) -> bool {
+    pub fn changes_only_ctime(&self, inode: &Inode) -> bool {
         let kills = self.kill_privileges || ((self.uid.is_some() || self.gid.is_some()) && !inode.is_dir());
         let has_privileges =
             inode.mode & (mode::S_ISUID | mode::S_ISGID) != 0 || inode.flags.has(InodeFlags::CAPABILITY);
@@ -156,7 +158,7 @@ pub struct Relocation {
     /// Offset in the blob that is being emptied.
     pub from_offset: u64,
     /// The new place, of the same length.
-    pub to: Piece,
+    pub to: BlobSlice,
 }
 
 /// A change of a zone.
@@ -203,7 +205,14 @@ pub enum Command {
     SetAtime { ino: Ino, atime: Timestamp },
     /// Makes bytes that are in blobs the content from `offset` on. Blobs seen for the first
     /// time become known, in `store`.
-    Write { ino: Ino, offset: u64, pieces: SmallVec<[Piece; 2]>, store: StoreId, kill_privileges: bool, now: Timestamp },
+    Write {
+        ino: Ino,
+        offset: u64,
+        pieces: SmallVec<[BlobSlice; 2]>,
+        store: StoreId,
+        kill_privileges: bool,
+        now: Timestamp,
+    },
     /// Changes ranges without new content.
     Range { ino: Ino, op: RangeOp, offset: u64, len: u64, kill_privileges: bool, now: Timestamp },
     /// Makes a range share the content of another (copy_file_range); cut at the source's end.
@@ -245,7 +254,7 @@ pub enum Command {
     UnmountZone { parent: Ino, name: SmallBytes, now: Timestamp },
     /// As `Write`, at the end of the file, wherever that is by then: O_APPEND of several nodes.
     /// Since version 4.
-    Append { ino: Ino, pieces: SmallVec<[Piece; 2]>, store: StoreId, kill_privileges: bool, now: Timestamp },
+    Append { ino: Ino, pieces: SmallVec<[BlobSlice; 2]>, store: StoreId, kill_privileges: bool, now: Timestamp },
     /// Sets or removes the mark at [`crate::machine::PAUSED_KEY`] if it is `expect`;
     /// [`Error::Conflict`] if it is not. While there is one, a replicated zone answers
     /// [`Error::Paused`] to what changes files. Since version 5.
@@ -270,7 +279,7 @@ pub struct FileRange {
     /// Where in the file it begins.
     pub offset: u64,
     /// Where it is.
-    pub pieces: SmallVec<[Piece; 2]>,
+    pub pieces: SmallVec<[BlobSlice; 2]>,
 }
 
 /// An inode that lost a name.
@@ -437,22 +446,22 @@ impl Command {
     }
 
     /// Whether it is certain, whatever the state, that applying the command changes nothing of `interest`.
-    pub fn spares(&self, interest: Interest<'_>) -> bool {
+    pub fn is_disjoint_from(&self, interest: ReadSet<'_>) -> bool {
         match (self, interest) {
-            (_, Interest::Anything) => false,
-            (Command::Fenced { command, .. }, _) => command.spares(interest),
+            (_, ReadSet::Anything) => false,
+            (Command::Fenced { command, .. }, _) => command.is_disjoint_from(interest),
             (Command::ReserveInos { .. }, _) => true,
-            (Command::Create { parent, name, .. }, Interest::Name(dir, looked)) => {
+            (Command::Create { parent, name, .. }, ReadSet::Name(dir, looked)) => {
                 *parent != dir || name.as_slice() != looked
             }
-            (Command::Create { parent, ino, .. }, Interest::Inode(looked)) => *parent != looked && *ino != looked,
+            (Command::Create { parent, ino, .. }, ReadSet::Inode(looked)) => *parent != looked && *ino != looked,
             (
                 Command::SetAttr { .. }
                 | Command::SetAtime { .. }
                 | Command::Write { .. }
                 | Command::Append { .. }
                 | Command::WriteMany { .. },
-                Interest::Name(..),
+                ReadSet::Name(..),
             ) => true,
             (
                 Command::SetAttr { ino, .. }
@@ -460,7 +469,7 @@ impl Command {
                 | Command::Write { ino, .. }
                 | Command::Append { ino, .. }
                 | Command::WriteMany { ino, .. },
-                Interest::Inode(looked),
+                ReadSet::Inode(looked),
             ) => *ino != looked,
             _ => false,
         }
@@ -488,13 +497,13 @@ impl Command {
     }
 
     /// Whether the command looks after content, which is done again later if it is refused now.
-    pub fn is_upkeep(&self) -> bool {
+    pub fn is_maintenance(&self) -> bool {
         matches!(self, Command::SealBlob { .. } | Command::DropBlob { .. } | Command::Relocate { .. })
     }
 
     /// The pieces of new content that the command makes the metadata point at.
-    pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
-        let (written, ranges, moved): (&[Piece], &[FileRange], &[Relocation]) = match self.unfenced() {
+    pub fn pieces(&self) -> impl Iterator<Item = &BlobSlice> {
+        let (written, ranges, moved): (&[BlobSlice], &[FileRange], &[Relocation]) = match self.unfenced() {
             Command::Write { pieces, .. } | Command::Append { pieces, .. } => (pieces, &[], &[]),
             Command::WriteMany { writes, .. } => (&[], writes, &[]),
             Command::Relocate { moves, .. } => (&[], &[], moves),

@@ -4,7 +4,7 @@ use super::NexusFs;
 use super::ops::directory::entries;
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine::DETACHED_PREFIX;
 use crate::model::{FileKind, Protection};
 use crate::ports::zone::Zone;
@@ -25,7 +25,7 @@ impl NexusFs {
             Ok(())
         })?;
         for dir in dirs {
-            let node = NodeId::new(index, dir);
+            let node = FileId::new(index, dir);
             self.let_go_of_names(&*zone, node)?;
             // One may have to wait for another that is below it.
             let emptied = self.empty(index, &*zone, dir);
@@ -44,7 +44,7 @@ impl NexusFs {
     }
 
     /// Who keeps names would see them again once the zone is taken away, and write to files that are gone.
-    fn let_go_of_names(&self, zone: &dyn Zone, dir: NodeId) -> Result<()> {
+    fn let_go_of_names(&self, zone: &dyn Zone, dir: FileId) -> Result<()> {
         let mut after = 0;
         loop {
             let page = entries(zone, dir.ino(), after, PAGE)?;
@@ -112,7 +112,7 @@ impl NexusFs {
                 self.after_removal(index, zone, &outcome);
                 self.clients.removed(index, &outcome);
                 // What no client has, none will tell the end of.
-                let removed = outcome.removed.map(|removed| NodeId::new(index, removed.ino));
+                let removed = outcome.removed.map(|removed| FileId::new(index, removed.ino));
                 if let Some(node) = removed.filter(|node| !self.clients.have(*node)) {
                     self.reaper.forgotten(&[node]);
                 }

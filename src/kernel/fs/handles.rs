@@ -5,13 +5,13 @@ use std::collections::hash_map::Entry;
 
 use parking_lot::Mutex;
 
-use crate::ids::NodeId;
+use crate::ids::FileId;
 
 const SHARDS: usize = 64;
 
 /// Open counts, in shards so that threads seldom meet. Holds an entry for open inodes only.
 pub(super) struct OpenCounts {
-    shards: Vec<Mutex<HashMap<NodeId, u32>>>,
+    shards: Vec<Mutex<HashMap<FileId, u32>>>,
 }
 
 impl OpenCounts {
@@ -20,12 +20,12 @@ impl OpenCounts {
     }
 
     /// Counts one more handle.
-    pub(super) fn open(&self, node: NodeId) {
+    pub(super) fn open(&self, node: FileId) {
         self.with(node, |counts| *counts.entry(node).or_insert(0) += 1);
     }
 
     /// Counts one handle less; answers whether it was the last. A close too many is ignored.
-    pub(super) fn close(&self, node: NodeId) -> bool {
+    pub(super) fn close(&self, node: FileId) -> bool {
         self.with(node, |counts| match counts.entry(node) {
             Entry::Occupied(entry) if *entry.get() <= 1 => {
                 entry.remove();
@@ -40,11 +40,11 @@ impl OpenCounts {
     }
 
     /// Whether any handle is open.
-    pub(super) fn is_open(&self, node: NodeId) -> bool {
+    pub(super) fn is_open(&self, node: FileId) -> bool {
         self.with(node, |counts| counts.contains_key(&node))
     }
 
-    fn with<T>(&self, node: NodeId, f: impl FnOnce(&mut HashMap<NodeId, u32>) -> T) -> T {
+    fn with<T>(&self, node: FileId, f: impl FnOnce(&mut HashMap<FileId, u32>) -> T) -> T {
         let index = (node.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 58) as usize;
         match self.shards.get(index) {
             Some(shard) => f(&mut shard.lock()),
@@ -62,15 +62,15 @@ mod tests {
     fn counts_handles_and_tells_the_last() {
         let counts = OpenCounts::new();
         for n in 0..1000 {
-            counts.open(NodeId(n));
-            counts.open(NodeId(n));
+            counts.open(FileId(n));
+            counts.open(FileId(n));
         }
         for n in 0..1000 {
-            assert!(!counts.close(NodeId(n)));
-            assert!(counts.is_open(NodeId(n)));
-            assert!(counts.close(NodeId(n)));
-            assert!(!counts.is_open(NodeId(n)));
-            assert!(!counts.close(NodeId(n)), "one too many");
+            assert!(!counts.close(FileId(n)));
+            assert!(counts.is_open(FileId(n)));
+            assert!(counts.close(FileId(n)));
+            assert!(!counts.is_open(FileId(n)));
+            assert!(!counts.close(FileId(n)), "one too many");
         }
         assert!(counts.shards.iter().all(|shard| shard.lock().is_empty()));
     }

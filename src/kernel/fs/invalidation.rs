@@ -9,28 +9,28 @@ use smallvec::SmallVec;
 
 use super::NexusFs;
 use crate::command::{Command, Outcome};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 
 /// A client of one zone.
-pub trait Client: Send + Sync {
+pub trait InvalidationSink: Send + Sync {
     /// Its zone.
     fn zone(&self) -> ZoneIndex;
 
     /// Whether it has the node.
-    fn has(&self, node: NodeId) -> bool;
+    fn has(&self, node: FileId) -> bool;
 
     /// Waits until calls have ended that are under way now and that may give it nodes; `false` if some
     /// have not by then.
     fn settle(&self, until: Instant) -> bool;
 
     /// Nodes have other attributes. Must not wait.
-    fn changed(&self, nodes: &[NodeId]);
+    fn changed(&self, nodes: &[FileId]);
 
     /// Nodes may have lost a name, so that it need not keep them unless they are used. Must not wait.
-    fn renamed(&self, nodes: &[NodeId]);
+    fn renamed(&self, nodes: &[FileId]);
 
     /// A name in a directory that no program is in is out of sight for good, with all that is below it. May wait.
-    fn unnamed(&self, dir: NodeId, name: &[u8]);
+    fn unnamed(&self, dir: FileId, name: &[u8]);
 
     /// Everything may have changed. Must not wait.
     fn replaced(&self);
@@ -40,7 +40,7 @@ pub trait Client: Send + Sync {
 }
 
 /// What a command has changed.
-pub struct Notice<'a> {
+pub struct ChangeEvent<'a> {
     /// The command.
     pub command: &'a Command,
     /// What came of it.
@@ -53,10 +53,10 @@ pub struct Notice<'a> {
 
 /// All that there are.
 #[derive(Default)]
-pub(super) struct Clients(RwLock<Vec<Weak<dyn Client>>>);
+pub(super) struct InvalidationSinks(RwLock<Vec<Weak<dyn InvalidationSink>>>);
 
-impl Clients {
-    fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn Client>> {
+impl InvalidationSinks {
+    fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
         let all = self.0.read();
         all.iter().filter_map(Weak::upgrade).filter(|client| client.zone() == index).collect()
     }
@@ -64,22 +64,22 @@ impl Clients {
     /// Tells them of what a command has removed.
     pub(super) fn removed(&self, index: ZoneIndex, outcome: &Outcome) {
         let Some(removed) = &outcome.removed else { return };
-        let node = NodeId::new(index, removed.ino);
+        let node = FileId::new(index, removed.ino);
         self.of(index).iter().for_each(|client| client.renamed(&[node]));
     }
 
     /// Whether any of them has the node.
-    pub(super) fn have(&self, node: NodeId) -> bool {
+    pub(super) fn have(&self, node: FileId) -> bool {
         self.of(node.zone()).iter().any(|client| client.has(node))
     }
 
     /// Tells them that a node has other attributes.
-    pub(super) fn changed(&self, node: NodeId) {
+    pub(super) fn changed(&self, node: FileId) {
         self.of(node.zone()).iter().for_each(|client| client.changed(&[node]));
     }
 
     /// Tells them that a name in a directory that no program is in is out of sight for good.
-    pub(super) fn unnamed(&self, dir: NodeId, name: &[u8]) {
+    pub(super) fn unnamed(&self, dir: FileId, name: &[u8]) {
         self.of(dir.zone()).iter().for_each(|client| client.unnamed(dir, name));
     }
 
@@ -93,7 +93,7 @@ impl Clients {
 
 impl NexusFs {
     /// Asks and tells this client, too, as long as it is there.
-    pub fn add_client(&self, client: Weak<dyn Client>) {
+    pub fn add_invalidation_sink(&self, client: Weak<dyn InvalidationSink>) {
         let mut all = self.clients.0.write();
         all.retain(|other| other.strong_count() > 0);
         if let Some(new) = client.upgrade() {
@@ -114,7 +114,7 @@ impl NexusFs {
             return None;
         }
         let is_used = |ino: &&Ino| {
-            let node = NodeId::new(index, **ino);
+            let node = FileId::new(index, **ino);
             let has = clients.iter().filter(|client| client.has(node));
             // When it was told of the removal a program used it, which may have ended: the next time it is
             // asked, a client has let go of it.
@@ -125,14 +125,14 @@ impl NexusFs {
     }
 
     /// A command was applied in a zone. Where this node has proposed it for its only client, that knows.
-    pub fn noticed(&self, index: ZoneIndex, notice: &Notice<'_>) {
+    pub fn notify_change(&self, index: ZoneIndex, notice: &ChangeEvent<'_>) {
         let clients = self.clients.of(index);
         // What is mounted where is no work of a client.
         if clients.is_empty() || notice.ours && clients.len() == 1 && !notice.command.moves_mounts() {
             return;
         }
-        let nodes = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[NodeId; 4]> {
-            inodes.map(|ino| NodeId::new(index, ino)).collect()
+        let nodes = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {
+            inodes.map(|ino| FileId::new(index, ino)).collect()
         };
         if notice.command.takes_names() {
             // Of what it changes, the directories that it names keep their names.
@@ -148,11 +148,11 @@ impl NexusFs {
 
     /// A file is not what was told of it, as writes to it were lost.
     pub fn writes_lost(&self, index: ZoneIndex, ino: Ino) {
-        self.clients.changed(NodeId::new(index, ino));
+        self.clients.changed(FileId::new(index, ino));
     }
 
     /// The state of a zone was replaced.
-    pub fn replaced(&self, index: ZoneIndex) {
+    pub fn invalidate_zone(&self, index: ZoneIndex) {
         self.clients.replaced(Some(index));
     }
 }

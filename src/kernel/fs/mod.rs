@@ -24,9 +24,9 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::command::{Interest, Outcome};
+use crate::command::{Outcome, ReadSet};
 use crate::error::{Errno, Error, Result};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::model::{FileKind, Inode, InodeFlags};
 use crate::ports::content::ContentStore;
 use crate::ports::metastore::Metastore;
@@ -34,15 +34,17 @@ use crate::ports::zone::Zone;
 use crate::router::VfsRouter;
 
 use handles::OpenCounts;
-use invalidation::Clients;
+use invalidation::InvalidationSinks;
 use locks::HeldLocks;
 use prefetch::ReadAhead;
 use reaper::{Holder, Reaper};
 use writeback_errors::Undone;
 
+#[doc(hidden)]
+pub use crate::compat::fs::*;
 pub use builder::FsBuilder;
-pub use invalidation::{Client, Notice};
-pub use locks::{LockAsk, LockFound, LockTicket};
+pub use invalidation::{ChangeEvent, InvalidationSink};
+pub use locks::{LockFound, LockRequest, LockTicket};
 pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
@@ -69,7 +71,7 @@ pub struct NexusFs {
     handles: Arc<OpenCounts>,
     next_handle: AtomicU64,
     held: HeldLocks,
-    clients: Clients,
+    clients: InvalidationSinks,
     undone: Undone,
     ahead: ReadAhead,
     read_only: Arc<AtomicBool>,
@@ -104,7 +106,7 @@ impl NexusFs {
             handles,
             next_handle: AtomicU64::new(1),
             held: HeldLocks::default(),
-            clients: Clients::default(),
+            clients: InvalidationSinks::default(),
             undone: Undone::default(),
             ahead: ReadAhead::default(),
             read_only,
@@ -139,7 +141,7 @@ impl NexusFs {
     }
 
     /// Whether a file is open.
-    pub fn is_open(&self, node: NodeId) -> bool {
+    pub fn is_open(&self, node: FileId) -> bool {
         self.handles.is_open(node)
     }
 
@@ -207,7 +209,7 @@ impl NexusFs {
 
     /// Before what a program relies on being as others left it: opens, names that are not there. Answers
     /// whether anything may have changed by waiting.
-    fn freshen(&self, zone: &dyn Zone, interest: Interest<'_>) -> Result<bool> {
+    fn freshen(&self, zone: &dyn Zone, interest: ReadSet<'_>) -> Result<bool> {
         match self.consistency() {
             Consistency::CloseToOpen => zone.catch_up(interest),
             Consistency::Strict => zone.be_current(interest).map(|()| zone.is_replicated()),
@@ -216,19 +218,19 @@ impl NexusFs {
     }
 
     /// Before a name or attributes that are here are told: only where nothing may be missed.
-    fn freshen_if_strict(&self, zone: &dyn Zone, interest: Interest<'_>) -> Result<bool> {
+    fn freshen_if_strict(&self, zone: &dyn Zone, interest: ReadSet<'_>) -> Result<bool> {
         if self.is_strict() && zone.is_replicated() { self.freshen(zone, interest) } else { Ok(false) }
     }
 
     /// Waits for all that others have done in a node's zone, as far as the mount's consistency asks for it.
-    pub fn catch_up(&self, node: NodeId) -> Result<()> {
-        self.freshen(&*self.router.zone(node.zone())?, Interest::Anything).map(drop)
+    pub fn catch_up(&self, node: FileId) -> Result<()> {
+        self.freshen(&*self.router.zone(node.zone())?, ReadSet::Anything).map(drop)
     }
 
     /// The same only if word has come of a rename, after which the path to the node may be another.
-    pub fn await_renames(&self, node: NodeId) -> Result<()> {
+    pub fn await_renames(&self, node: FileId) -> Result<()> {
         let (zone, ino) = self.router.resolve(node)?;
-        if zone.is_renaming(None) { self.freshen(&*zone, Interest::Inode(ino)).map(drop) } else { Ok(()) }
+        if zone.is_renaming(None) { self.freshen(&*zone, ReadSet::Inode(ino)).map(drop) } else { Ok(()) }
     }
 
     /// Whether readers of zones miss nothing that was acknowledged anywhere before they asked.
@@ -243,7 +245,7 @@ impl NexusFs {
     }
 
     /// The client let go of all its references to these nodes.
-    pub fn forget(&self, nodes: &[NodeId]) {
+    pub fn forget(&self, nodes: &[FileId]) {
         // A client that opens files by itself tells of their end in no other way.
         for node in nodes {
             self.content.closed(node.ino());
@@ -280,7 +282,7 @@ impl NexusFs {
             && !zone.is_replicated()
         {
             let holder = if self.caching_client { Holder::Client } else { Holder::Handles };
-            self.reaper.orphaned(NodeId::new(index, removed.ino), holder);
+            self.reaper.orphaned(FileId::new(index, removed.ino), holder);
         }
     }
 
@@ -336,5 +338,5 @@ fn regular(inode: &Inode) -> Result<()> {
 /// The inode that a command answered with.
 fn answered(index: ZoneIndex, outcome: &Outcome) -> Result<Attr> {
     let (ino, inode) = outcome.inode.ok_or_else(|| Error::Corrupt("a command answered without its inode".into()))?;
-    Ok(Attr { node: NodeId::new(index, ino), inode })
+    Ok(Attr { node: FileId::new(index, ino), inode })
 }

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 
 use super::NexusFs;
 use super::extents::plan;
-use crate::ids::{BlobId, Ino, NodeId};
+use crate::ids::{BlobId, FileId, Ino};
 use crate::ports::zone::Zone;
-use crate::util::stream_detector::Readers;
+use crate::util::stream_detector::StreamDetector;
 
-/// Bytes of a frame, as [`Readers`] count.
+/// Bytes of a frame, as [`StreamDetector`] count.
 const FRAME: u64 = 64 << 10;
 /// Files whose readers are remembered; the one not read for longest makes room.
 const FILES: usize = 64;
@@ -24,23 +24,23 @@ const EXTENTS: usize = 1024;
 pub(super) struct ReadAhead(Mutex<VecDeque<File>>);
 
 struct File {
-    node: NodeId,
+    node: FileId,
     frames: u64,
-    readers: Readers,
+    readers: StreamDetector,
 }
 
 impl ReadAhead {
     /// Notes that bytes of a file of `size` are read; answers which to fetch for what will be, up to `depth` ahead.
-    fn note(&self, node: NodeId, read: &Range<u64>, size: u64, depth: u64) -> Vec<Range<u64>> {
+    fn note(&self, node: FileId, read: &Range<u64>, size: u64, depth: u64) -> Vec<Range<u64>> {
         let frames = size.div_ceil(FRAME);
         let mut files = self.0.lock();
         // A file that has grown or was cut is another one.
         let known = files.iter().position(|file| file.node == node && file.frames == frames);
         let mut file = match known.and_then(|at| files.remove(at)) {
             Some(file) => file,
-            None => File { node, frames, readers: Readers::none(frames) },
+            None => File { node, frames, readers: StreamDetector::new(frames) },
         };
-        file.readers.allow(depth / FRAME);
+        file.readers.set_max_window(depth / FRAME);
         let wanted = file.readers.read(&(read.start / FRAME..read.end.min(size).div_ceil(FRAME)));
         files.push_back(file);
         if files.len() > FILES {
@@ -50,10 +50,10 @@ impl ReadAhead {
     }
 
     /// Notes that bytes are not fetched after all.
-    fn refused(&self, node: NodeId, range: &Range<u64>) {
+    fn refused(&self, node: FileId, range: &Range<u64>) {
         let mut files = self.0.lock();
         if let Some(file) = files.iter_mut().find(|file| file.node == node) {
-            file.readers.refused(&(range.start / FRAME..range.end.div_ceil(FRAME)));
+            file.readers.retry_later(&(range.start / FRAME..range.end.div_ceil(FRAME)));
         }
     }
 }
@@ -63,7 +63,7 @@ impl NexusFs {
     pub(super) fn read_ahead(
         &self,
         zone: &dyn Zone,
-        (node, ino): (NodeId, Ino),
+        (node, ino): (FileId, Ino),
         read: &Range<u64>,
         size: u64,
         blob: BlobId,

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use super::handles::OpenCounts;
 use crate::command::Command;
 use crate::error::{Error, Result};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::ports::zone::Zone;
 use crate::query::scan::orphans;
 use crate::router::VfsRouter;
@@ -41,7 +41,7 @@ pub(super) enum Holder {
 }
 
 struct Queue {
-    nodes: VecDeque<NodeId>,
+    nodes: VecDeque<FileId>,
     stopping: bool,
 }
 
@@ -50,7 +50,7 @@ struct Shared {
     handles: Arc<OpenCounts>,
     read_only: Arc<AtomicBool>,
     /// Inodes without a name that are still in use. `count` is its size, readable without the lock.
-    orphans: Mutex<HashMap<NodeId, Holder>>,
+    orphans: Mutex<HashMap<FileId, Holder>>,
     count: AtomicUsize,
     queue: Mutex<Queue>,
     filled: Condvar,
@@ -89,7 +89,7 @@ impl Reaper {
     }
 
     /// An inode lost its last name.
-    pub(super) fn orphaned(&self, node: NodeId, holder: Holder) {
+    pub(super) fn orphaned(&self, node: FileId, holder: Holder) {
         let shared = &self.shared;
         let mut orphans = shared.orphans.lock();
         orphans.insert(node, holder);
@@ -102,7 +102,7 @@ impl Reaper {
     }
 
     /// An inode that had no name has got one.
-    pub(super) fn named(&self, node: NodeId) {
+    pub(super) fn named(&self, node: FileId) {
         let shared = &self.shared;
         if shared.count.load(Ordering::Acquire) == 0 {
             return;
@@ -113,7 +113,7 @@ impl Reaper {
     }
 
     /// The client has let go of these.
-    pub(super) fn forgotten(&self, nodes: &[NodeId]) {
+    pub(super) fn forgotten(&self, nodes: &[FileId]) {
         let shared = &self.shared;
         for &node in nodes {
             if shared.count.load(Ordering::Acquire) == 0 {
@@ -131,7 +131,7 @@ impl Reaper {
     }
 
     /// The last handle of an inode was released; the count says so already.
-    pub(super) fn closed(&self, node: NodeId) {
+    pub(super) fn closed(&self, node: FileId) {
         let shared = &self.shared;
         if shared.count.load(Ordering::Acquire) == 0 {
             return;
@@ -146,20 +146,20 @@ impl Reaper {
 
     /// Queues the orphans that a zone holds from an earlier run, at most `limit`. To be called before the
     /// zone takes changes from this run.
-    pub(super) fn left_over(&self, index: ZoneIndex, zone: &dyn Zone, after: Ino, limit: usize) -> Result<Vec<NodeId>> {
+    pub(super) fn left_over(&self, index: ZoneIndex, zone: &dyn Zone, after: Ino, limit: usize) -> Result<Vec<FileId>> {
         let mut found = Vec::new();
         let mut from = Ino(after.0.saturating_add(1));
         while found.len() < limit {
             let page = orphans(zone, from, ADOPT_PAGE.min(limit - found.len()))?;
             let Some(last) = page.last() else { break };
             from = Ino(last.0.saturating_add(1));
-            found.extend(page.iter().map(|&ino| NodeId::new(index, ino)));
+            found.extend(page.iter().map(|&ino| FileId::new(index, ino)));
         }
         Ok(found)
     }
 
     /// Queues nodes to be freed.
-    pub(super) fn enqueue_all(&self, nodes: Vec<NodeId>) {
+    pub(super) fn enqueue_all(&self, nodes: Vec<FileId>) {
         for node in nodes {
             self.shared.enqueue(node);
         }
@@ -197,13 +197,13 @@ impl Drop for Reaper {
 
 impl Shared {
     /// Takes an orphan out of the set unless a handle is open.
-    fn take_if_unused(&self, orphans: &mut HashMap<NodeId, Holder>, node: NodeId) -> bool {
+    fn take_if_unused(&self, orphans: &mut HashMap<FileId, Holder>, node: FileId) -> bool {
         let free = !self.handles.is_open(node) && orphans.remove(&node).is_some();
         self.count.store(orphans.len(), Ordering::Release);
         free
     }
 
-    fn enqueue(&self, node: NodeId) {
+    fn enqueue(&self, node: FileId) {
         let mut queue = self.queue.lock();
         queue.nodes.push_back(node);
         let len = queue.nodes.len();
@@ -251,7 +251,7 @@ impl Shared {
         if self.read_only.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let mut batch: Vec<NodeId> = {
+        let mut batch: Vec<FileId> = {
             let mut queue = self.queue.lock();
             let len = queue.nodes.len().min(BATCH);
             queue.nodes.drain(..len).collect()
@@ -270,7 +270,7 @@ impl Shared {
     }
 
     /// Frees nodes of one zone.
-    fn reap(&self, nodes: &[NodeId]) -> Result<()> {
+    fn reap(&self, nodes: &[FileId]) -> Result<()> {
         let Some(first) = nodes.first() else { return Ok(()) };
         let zone = self.router.zone(first.zone())?;
         let command = Command::Reap { inos: nodes.iter().map(|node| node.ino()).collect(), budget: EXTENT_BUDGET };

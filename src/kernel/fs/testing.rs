@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::conformance::records::Records;
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::Piece;
+use crate::model::BlobSlice;
 use crate::ports::clock::{Clock, Timestamp};
 use crate::ports::content::{ContentStore, ContentSync, Staged, WriteHint};
 use crate::ports::disk::DiskSpace;
@@ -102,7 +102,7 @@ impl ContentSync for TestContent {
         Ok(())
     }
 
-    fn verify(&self, piece: &Piece) -> Result<bool> {
+    fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         let mut buf = vec![0; piece.len as usize];
         Ok(self.read(piece.blob, piece.blob_offset, &mut buf).is_ok() && crc32c::crc32c(&buf) == piece.crc)
     }
@@ -122,7 +122,7 @@ impl ContentStore for TestContent {
             let blob = inner.open;
             let bytes = inner.blobs.entry(blob).or_default();
             let (now, later) = data.split_at(data.len().min(Self::BLOB_BYTES - bytes.len()));
-            pieces.push(Piece {
+            pieces.push(BlobSlice {
                 len: now.len() as u64,
                 blob,
                 blob_offset: bytes.len() as u64,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::model::{FileKind, Inode};
 
 /// Who asks.
@@ -25,7 +25,7 @@ impl Caller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attr {
     /// Node id; also `st_ino`.
-    pub node: NodeId,
+    pub node: FileId,
     /// The inode.
     pub inode: Inode,
 }
@@ -62,7 +62,7 @@ pub struct DirEntry {
     /// Where to go on after this entry.
     pub cookie: u64,
     /// The node it names.
-    pub node: NodeId,
+    pub node: FileId,
     /// Its kind.
     pub kind: FileKind,
     /// Its name.

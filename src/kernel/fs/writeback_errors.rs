@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::NexusFs;
 use crate::error::{Error, Result};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 
 /// Files that are remembered one by one; beyond that, all of a zone have lost something.
 const MOST: usize = 65_536;
@@ -28,21 +28,21 @@ struct Loss {
 #[derive(Default)]
 pub(super) struct Undone {
     is_some: AtomicBool,
-    nodes: Mutex<HashMap<NodeId, Loss>>,
+    nodes: Mutex<HashMap<FileId, Loss>>,
 }
 
 impl Undone {
-    fn note(&self, node: NodeId, before: u64) {
+    fn note(&self, node: FileId, before: u64) {
         let mut nodes = self.nodes.lock();
-        let node = if nodes.len() < MOST { node } else { NodeId::new(node.zone(), ALL) };
+        let node = if nodes.len() < MOST { node } else { FileId::new(node.zone(), ALL) };
         nodes.insert(node, Loss { before, ..Loss::default() });
         self.is_some.store(true, Ordering::Release);
     }
 
-    fn tell(&self, node: NodeId, handle: u64) -> bool {
+    fn tell(&self, node: FileId, handle: u64) -> bool {
         let mut nodes = self.nodes.lock();
         let mut is_new = false;
-        for node in [node, NodeId::new(node.zone(), ALL)] {
+        for node in [node, FileId::new(node.zone(), ALL)] {
             let Some(loss) = nodes.get_mut(&node) else { continue };
             if !loss.is_told || handle < loss.before {
                 is_new |= loss.told.insert(handle);
@@ -55,14 +55,14 @@ impl Undone {
 
 impl NexusFs {
     /// Changes of these inodes of a zone were acknowledged here, and are lost.
-    pub fn changes_undone(&self, index: ZoneIndex, inodes: &[Ino]) {
+    pub fn record_writeback_errors(&self, index: ZoneIndex, inodes: &[Ino]) {
         let before = self.next_handle.load(Ordering::Relaxed);
-        inodes.iter().for_each(|ino| self.undone.note(NodeId::new(index, *ino), before));
+        inodes.iter().for_each(|ino| self.undone.note(FileId::new(index, *ino), before));
     }
 
     /// Fails if acknowledged changes of the file or directory were lost that its opener was not told of yet. To be
     /// asked after a sync.
-    pub fn check_undone(&self, node: NodeId, handle: u64) -> Result<()> {
+    pub fn check_writeback_errors(&self, node: FileId, handle: u64) -> Result<()> {
         match self.undone.is_some.load(Ordering::Acquire) && self.undone.tell(node, handle) {
             true => Err(Error::Io("changes were lost that had not been synced".into())),
             false => Ok(()),
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn each_who_had_it_open_is_told_once_and_later_ones_if_nobody_was() {
-        let (undone, node) = (Undone::default(), |ino| NodeId::new(ZoneIndex(1), Ino(ino)));
+        let (undone, node) = (Undone::default(), |ino| FileId::new(ZoneIndex(1), Ino(ino)));
         assert!(!undone.tell(node(5), 1));
         undone.note(node(5), 10);
         assert!(!undone.tell(node(6), 1), "another file");

@@ -9,7 +9,7 @@ use crate::command::{FileRange, Outcome, RangeOp, Relocation};
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::machine::txn::Txn;
-use crate::model::{self, Blob, BlobState, Extent, FileKind, Inode, MAX_FILE_BYTES, Piece, Placement, keys};
+use crate::model::{self, Blob, BlobSlice, BlobState, Extent, FileKind, Inode, MAX_FILE_BYTES, Placement, keys};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
@@ -58,7 +58,7 @@ impl Txn<'_> {
         &mut self,
         ino: Ino,
         offset: u64,
-        pieces: &[Piece],
+        pieces: &[BlobSlice],
         store: StoreId,
         kill: bool,
         now: Timestamp,
@@ -102,7 +102,7 @@ impl Txn<'_> {
     pub(super) fn append(
         &mut self,
         ino: Ino,
-        pieces: &[Piece],
+        pieces: &[BlobSlice],
         store: StoreId,
         kill: bool,
         now: Timestamp,

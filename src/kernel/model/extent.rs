@@ -31,7 +31,7 @@ impl Extent {
 
 /// A run of freshly written bytes in a blob, as a `Write` command carries it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Piece {
+pub struct BlobSlice {
     /// Bytes; never zero.
     pub len: u64,
     /// Where they are.

@@ -15,13 +15,15 @@ mod placement;
 mod protection;
 mod usage;
 
+#[doc(hidden)]
+pub use crate::compat::model::*;
 pub use acl::{Acl, AclEntry, AclTag, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 pub use blob::{Blob, BlobState};
 pub use codec::{decode, encode};
 pub use dentry::{Dentry, SLOT_BITS, name_hash};
-pub use extent::{Extent, Piece};
+pub use extent::{BlobSlice, Extent};
 pub use inode::{FileKind, Inode, InodeFlags, MAX_FILE_BYTES, MAX_LINKS, mode};
-pub use locator::Receipt;
+pub use locator::BlobLocator;
 pub use lock::{FileLock, FileLocks, LAST_BYTE, LockChange, LockOwner, LockSession, LockWait};
 pub use mount::MountTarget;
 pub use name::Name;

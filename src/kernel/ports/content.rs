@@ -8,24 +8,24 @@ use smallvec::SmallVec;
 
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{Piece, Placement, Receipt};
+use crate::model::{BlobLocator, BlobSlice, Placement};
 use crate::ports::disk::DiskSpace;
 use crate::ports::object_store::ObjectStore;
 use crate::ports::zone::Zone;
 
 /// Who may read content. A blob is handed to other nodes as a whole, so all that is in one has the same.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Audience {
+pub enum SecurityDomain {
     /// This node alone.
     Private,
     /// The members of the zone with this id.
     Zone([u8; 16]),
 }
 
-impl Audience {
+impl SecurityDomain {
     /// That of a zone's files.
-    pub fn of(zone: &dyn Zone) -> Audience {
-        if zone.is_replicated() { Audience::Zone(zone.info().id) } else { Audience::Private }
+    pub fn of(zone: &dyn Zone) -> SecurityDomain {
+        if zone.is_replicated() { SecurityDomain::Zone(zone.info().id) } else { SecurityDomain::Private }
     }
 }
 
@@ -41,14 +41,14 @@ pub struct WriteHint {
     /// The store that the content goes to once it is sealed.
     pub store: StoreId,
     /// Who has the file; other nodes are sent the bytes soon.
-    pub audience: Audience,
+    pub audience: SecurityDomain,
 }
 
 /// Content that is written but that no metadata points at yet. Until it is dropped, the
 /// blobs of its pieces stay open for it; drop it once the command is proposed, or failed.
 pub struct Staged {
     /// The bytes' places, in order, covering all that was written.
-    pub pieces: SmallVec<[Piece; 2]>,
+    pub pieces: SmallVec<[BlobSlice; 2]>,
     /// The store for the command.
     pub store: StoreId,
     /// Keeps the blobs from being sealed or dropped.
@@ -57,7 +57,7 @@ pub struct Staged {
 
 /// Bytes of a blob, as a log keeps them until the blob itself is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Image<'a> {
+pub struct JournaledData<'a> {
     /// The blob.
     pub blob: BlobId,
     /// Where in it the bytes belong.
@@ -68,7 +68,7 @@ pub struct Image<'a> {
 
 /// How much content a log takes in at once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ImageLimits {
+pub struct JournalLimits {
     /// Most bytes in all.
     pub total: u64,
     /// Most bytes of one image.
@@ -92,18 +92,18 @@ pub trait ContentSync: Send + Sync {
     }
 
     /// Whether the bytes of `piece` are there and unharmed. A missing blob is `Ok(false)`.
-    fn verify(&self, piece: &Piece) -> Result<bool>;
+    fn verify(&self, piece: &BlobSlice) -> Result<bool>;
 
     /// The same for what an earlier run of this process has written and others of a zone know of: where the disk has lost it
     /// with its power, reading it fails from then on, so that it is taken from them.
-    fn doubt(&self, piece: &Piece) -> Result<()> {
+    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
         let _ = piece;
         Ok(())
     }
 
     /// Files are about to have `piece`, which another node has written; `None`: any. What was read of its blob before
     /// may be from when it was not there yet.
-    fn published(&self, piece: Option<&Piece>) {
+    fn published(&self, piece: Option<&BlobSlice>) {
         let _ = piece;
     }
 
@@ -112,7 +112,7 @@ pub trait ContentSync: Send + Sync {
     /// without [`ContentSync::sync`] for the time being. `Ok(false)` if it is too much, or
     /// can't be told: only `sync` helps then. The same after an error, which is `keep`'s own.
     /// One caller at a time; waits for no disk.
-    fn images(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         let _ = (limits, keep);
         Ok(false)
     }
@@ -120,7 +120,7 @@ pub trait ContentSync: Send + Sync {
     /// Puts an image back that `images` gave away before a crash, for all reads and checks
     /// from now on; on the medium it is once `sync` has returned, and no file is changed
     /// before. An image of a blob that is sealed, or gone, is not needed any more.
-    fn restore(&self, image: Image<'_>) -> Result<()> {
+    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         let _ = image;
         Err(Error::NotSupported)
     }
@@ -173,7 +173,7 @@ pub trait ContentStore: ContentSync {
     }
 
     /// For other nodes, once a blob of this one is in a store that they may reach.
-    fn receipt(&self, blob: BlobId) -> Option<Receipt> {
+    fn receipt(&self, blob: BlobId) -> Option<BlobLocator> {
         let _ = blob;
         None
     }
@@ -248,7 +248,7 @@ impl ContentSync for NoContent {
         Ok(())
     }
 
-    fn verify(&self, _piece: &Piece) -> Result<bool> {
+    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
         Ok(false)
     }
 }

@@ -35,7 +35,7 @@ pub struct LockSignal {
 
 impl LockSignal {
     /// Something has changed.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         *self.count.lock() += 1;
         self.rung.notify_all();
     }

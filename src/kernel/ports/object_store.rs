@@ -60,7 +60,7 @@ pub struct Listed {
 
 /// What a store was asked for, and how much went to and fro.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Traffic {
+pub struct StoreStats {
     /// Requests that store bytes: whole objects, parts, and what begins and ends an upload.
     pub puts: u64,
     /// Requests that read bytes.
@@ -202,7 +202,7 @@ pub trait ObjectStore: Send + Sync {
         None
     }
     /// What it was asked for since it was opened; nothing for a store that costs none.
-    fn traffic(&self) -> Option<Traffic> {
+    fn traffic(&self) -> Option<StoreStats> {
         None
     }
     /// Bytes to which reads are best rounded: a smaller one costs as much. A power of two, 4 KiB

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 
 use crate::error::Result;
 use crate::ids::{Ino, StoreId};
-use crate::model::{Inode, Piece};
+use crate::model::{BlobSlice, Inode};
 use crate::ports::clock::Timestamp;
 
 /// Bytes that were written to a file, with their content in its place.
@@ -17,7 +17,7 @@ pub struct FileWrite {
     /// Where in the file they begin.
     pub offset: u64,
     /// Where their content is; not empty.
-    pub pieces: SmallVec<[Piece; 2]>,
+    pub pieces: SmallVec<[BlobSlice; 2]>,
     /// The store of that.
     pub store: StoreId,
     /// The writer lacks the right to keep setuid and setgid bits.

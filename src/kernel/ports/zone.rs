@@ -1,7 +1,7 @@
 //! A zone: the unit of isolation and of order. Every change of its metadata is a command
 //! proposed here; every read sees a prefix of the commands.
 
-use crate::command::{Command, Interest, Outcome};
+use crate::command::{Command, Outcome, ReadSet};
 use crate::error::Result;
 use crate::ids::{BlobId, Ino, Lsn};
 use crate::model::Name;
@@ -86,7 +86,7 @@ pub trait Zone: Send + Sync {
     /// Waits until reads of `interest` see everything that was acknowledged to anybody, on any machine,
     /// before this call, or until it is clear that this can't be waited for. `false` where it is
     /// always so.
-    fn catch_up(&self, interest: Interest<'_>) -> Result<bool> {
+    fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
         let _ = interest;
         Ok(false)
     }
@@ -110,7 +110,7 @@ pub trait Zone: Send + Sync {
     }
 
     /// As [`Zone::catch_up`], but fails where it can't be known that nothing is missing.
-    fn be_current(&self, interest: Interest<'_>) -> Result<()> {
+    fn be_current(&self, interest: ReadSet<'_>) -> Result<()> {
         let _ = interest;
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use crate::error::Result;
 use crate::ids::{BlobId, Ino};
 use crate::machine::{DETACHED_PREFIX, MOUNT_PREFIX};
-use crate::model::{self, Blob, Extent, MountTarget, Receipt, keys};
+use crate::model::{self, Blob, BlobLocator, Extent, MountTarget, keys};
 use crate::ports::metastore::{MetaRead, Table, TryVisitor};
 use crate::ports::zone::Zone;
 
@@ -39,12 +39,12 @@ pub fn find_blob(zone: &dyn Zone, id: BlobId) -> Result<Option<Blob>> {
     Ok(found)
 }
 
-/// Blobs of which a zone has a [`Receipt`].
-pub fn receipts(zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
+/// Blobs of which a zone has a [`BlobLocator`].
+pub fn blobs_with_locators(zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
     let mut found = BTreeSet::new();
-    let end = Receipt::PREFIX.replace('/', "0");
-    pages_between(zone, Table::Sys, Receipt::PREFIX.into(), end.as_bytes(), &mut |key, _| {
-        let digits = key.get(Receipt::PREFIX.len()..).and_then(|text| std::str::from_utf8(text).ok());
+    let end = BlobLocator::PREFIX.replace('/', "0");
+    pages_between(zone, Table::Sys, BlobLocator::PREFIX.into(), end.as_bytes(), &mut |key, _| {
+        let digits = key.get(BlobLocator::PREFIX.len()..).and_then(|text| std::str::from_utf8(text).ok());
         found.extend(digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(BlobId));
         Ok(ControlFlow::Continue(()))
     })?;
@@ -75,7 +75,7 @@ pub fn detached(state: &dyn MetaRead) -> Result<Vec<Ino>> {
 }
 
 /// Whether the zone with the id `child` stands somewhere in `zone`.
-pub fn stands_in(zone: &dyn Zone, child: &[u8; 16]) -> Result<bool> {
+pub fn is_mounted_in(zone: &dyn Zone, child: &[u8; 16]) -> Result<bool> {
     let mut places = Vec::new();
     let end = MOUNT_PREFIX.replace('/', "0");
     pages_between(zone, Table::Sys, MOUNT_PREFIX.into(), end.as_bytes(), &mut |key, _| {

@@ -156,7 +156,7 @@ impl Slot {
     }
 
     /// Whether nobody waits for the answer any more.
-    fn is_given_up(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         if self.is_over.load(Ordering::SeqCst) {
             return true;
         }
@@ -189,7 +189,7 @@ impl Slot {
             }
             // Most waits are short, and a look into /proc would add to each.
             let is_due = self.is_told() || self.is_over.load(Ordering::SeqCst) || began.elapsed() >= LOOK;
-            if is_due && self.is_given_up() {
+            if is_due && self.is_cancelled() {
                 return None;
             }
             thread::park_timeout(LOOK);
@@ -225,8 +225,8 @@ fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Whether the request that this thread is at, if any, was given up.
-pub fn is_given_up() -> bool {
-    current().is_some_and(|slot| slot.is_given_up())
+pub fn is_cancelled() -> bool {
+    current().is_some_and(|slot| slot.is_cancelled())
 }
 
 struct Unpark(Thread, AtomicBool);
@@ -240,7 +240,7 @@ impl Wake for Unpark {
 
 /// Waits for a future, or until whoever made this thread's request gives up: then `None`, and the future
 /// is dropped. It must be one that may be.
-pub fn unless_given_up<T>(future: impl Future<Output = T>) -> Option<T> {
+pub fn unless_cancelled<T>(future: impl Future<Output = T>) -> Option<T> {
     let Some(slot) = current() else { return Some(crate::block_on(future)) };
     let woken = Arc::new(Unpark(thread::current(), AtomicBool::new(true)));
     let waker = Waker::from(woken.clone());
@@ -271,7 +271,7 @@ impl Drop for Working {
 /// Does `work`, which may take long, and must be ended once it is begun: on another thread, so that this
 /// one can go when its request is given up (`None`), and the work goes on. Where too much goes on so
 /// already, or for a thread that is at no request, it is done here.
-pub fn let_go_on<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub fn run_detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     if current().is_none() || WORKS.load(Ordering::Relaxed) >= MOST_WORKS {
         return Some(work());
     }
@@ -320,27 +320,27 @@ mod tests {
     fn what_nobody_waits_for_is_let_go() {
         const GONE: u32 = u32::MAX / 2;
         let requests = Arc::new(Requests::default());
-        assert_eq!(unless_given_up(async { 7 }), Some(7), "at no request");
+        assert_eq!(unless_cancelled(async { 7 }), Some(7), "at no request");
         {
             let _at = requests.enter(3, GONE);
-            assert_eq!(unless_given_up(async { 7 }), Some(7), "nothing is told");
-            assert!(!is_given_up(), "another thread may wait for what this one has asked for");
+            assert_eq!(unless_cancelled(async { 7 }), Some(7), "nothing is told");
+            assert!(!is_cancelled(), "another thread may wait for what this one has asked for");
             requests.interrupt(3);
-            assert_eq!(unless_given_up(std::future::pending::<u8>()), None);
+            assert_eq!(unless_cancelled(std::future::pending::<u8>()), None);
         }
         requests.interrupt(5);
         {
             let _at = requests.enter(5, GONE);
-            assert_eq!(unless_given_up(std::future::pending::<u8>()), None, "told before it was taken up");
+            assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "told before it was taken up");
         }
         {
             let _at = requests.enter(7, GONE);
-            assert_eq!(let_go_on(|| 8), Some(8));
+            assert_eq!(run_detached(|| 8), Some(8));
             let other = requests.clone();
             let (go, may_end) = mpsc::channel::<()>();
             let (ended, has_ended) = mpsc::channel();
             let told = thread::spawn(move || other.interrupt(7));
-            let left = let_go_on(move || {
+            let left = run_detached(move || {
                 let _ = may_end.recv();
                 let _ = ended.send(());
             });
@@ -351,14 +351,14 @@ mod tests {
         }
         requests.interrupt(9);
         let _at = requests.enter(9, std::process::id());
-        let value = unless_given_up(async {
+        let value = unless_cancelled(async {
             thread::sleep(Duration::from_millis(1));
             9
         });
         assert_eq!(value, Some(9), "whoever lives is answered");
         let other = requests.clone();
         let ends = thread::spawn(move || other.end());
-        assert_eq!(unless_given_up(std::future::pending::<u8>()), None, "its session has ended");
+        assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "its session has ended");
         ends.join().unwrap();
     }
 }

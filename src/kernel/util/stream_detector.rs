@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Frames of one request that fetches ahead, at the most.
-pub const PIECE: u64 = 64;
+pub const MAX_REQUEST_FRAMES: u64 = 64;
 /// Frames ahead of a reader when it is first found to be regular, and at the most unless more is allowed.
 const WINDOW: Range<u64> = 4..512;
 /// Readers of a blob that are told apart; the one not heard of for longest makes room.
@@ -27,7 +27,7 @@ const MOST_STEPS: u64 = 32;
 
 /// The regular readers of one blob.
 #[derive(Debug)]
-pub struct Readers {
+pub struct StreamDetector {
     total: u64,
     /// Most frames ahead of a reader.
     depth: u64,
@@ -72,14 +72,14 @@ struct Stream {
     used: u64,
 }
 
-impl Readers {
+impl StreamDetector {
     /// None yet, of a blob of so many frames.
-    pub fn none(total: u64) -> Readers {
-        Readers { total, depth: WINDOW.end, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
+    pub fn new(total: u64) -> StreamDetector {
+        StreamDetector { total, depth: WINDOW.end, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
     }
 
     /// Lets windows grow to so many frames from now on, if that is more than as a rule.
-    pub fn allow(&mut self, depth: u64) {
+    pub fn set_max_window(&mut self, depth: u64) {
         self.depth = depth.max(WINDOW.end);
     }
 
@@ -111,7 +111,7 @@ impl Readers {
 
     /// Says that somebody who came to the end of another blob with this window goes on with
     /// this one, of which nothing was read yet.
-    pub fn go_on(&mut self, window: u64) {
+    pub fn continue_stream(&mut self, window: u64) {
         let window = window.clamp(WINDOW.start, self.depth);
         let stream = Stream { window, used: self.clock, ..Stream::new(false, 0, 0..0) };
         self.add(stream);
@@ -130,7 +130,7 @@ impl Readers {
     }
 
     /// Notes that a range that was to be fetched ahead will not be, so that it is asked for again.
-    pub fn refused(&mut self, range: &Range<u64>) {
+    pub fn retry_later(&mut self, range: &Range<u64>) {
         for stream in &mut self.streams {
             let start = mirrored(range.clone(), self.total, stream.backward).start;
             if stream.at <= start {
@@ -285,15 +285,17 @@ impl Stream {
         let start = self.ahead.max(self.at);
         let mut end = (self.at + self.window).min(total);
         // Not a little at a time.
-        if start >= end || end - start < PIECE.min(self.window / 2) && end < total {
+        if start >= end || end - start < MAX_REQUEST_FRAMES.min(self.window / 2) && end < total {
             return Vec::new();
         }
         // Pieces begin at multiples of their size, as blobs do in a large file: else every other one is two requests.
-        if end < total && end - start >= PIECE {
-            end -= end % PIECE;
+        if end < total && end - start >= MAX_REQUEST_FRAMES {
+            end -= end % MAX_REQUEST_FRAMES;
         }
         self.ahead = end;
-        (start / PIECE..end.div_ceil(PIECE)).map(|n| (n * PIECE).max(start)..((n + 1) * PIECE).min(end)).collect()
+        (start / MAX_REQUEST_FRAMES..end.div_ceil(MAX_REQUEST_FRAMES))
+            .map(|n| (n * MAX_REQUEST_FRAMES).max(start)..((n + 1) * MAX_REQUEST_FRAMES).min(end))
+            .collect()
     }
 
     fn plan_steps(&mut self, total: u64) -> Vec<Range<u64>> {
@@ -303,7 +305,7 @@ impl Stream {
         let mut ranges = Vec::new();
         while next <= last && next < total {
             if next >= self.ahead {
-                ranges.push(next..(next + self.len.min(PIECE)).min(total));
+                ranges.push(next..(next + self.len.min(MAX_REQUEST_FRAMES)).min(total));
             }
             next += self.stride;
         }
@@ -324,7 +326,7 @@ mod tests {
     const TOTAL: u64 = 1024;
 
     /// What is fetched ahead of reads, and how many requests it takes.
-    fn feed(readers: &mut Readers, reads: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    fn feed(readers: &mut StreamDetector, reads: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
         reads.into_iter().flat_map(|read| readers.read(&read)).collect()
     }
 
@@ -341,26 +343,29 @@ mod tests {
     #[test]
     fn a_reader_in_order_is_served_ahead_once_and_in_few_requests() {
         for start in [0, 100] {
-            let mut readers = Readers::none(TOTAL);
+            let mut readers = StreamDetector::new(TOTAL);
             let ahead = feed(&mut readers, (start..TOTAL).flat_map(|frame| [one(frame), one(frame)]));
             let first = if start == 0 { 2 } else { start + 3 };
             assert_eq!(frames(&ahead), (first..TOTAL).collect::<Vec<_>>());
-            assert!(ahead.len() as u64 <= (TOTAL - start) / PIECE + 8, "{ahead:?}");
+            assert!(ahead.len() as u64 <= (TOTAL - start) / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
         }
     }
 
     #[test]
     fn pieces_cross_no_border_of_blobs_and_go_as_deep_as_is_allowed() {
-        let (mut readers, depth) = (Readers::none(100 * WINDOW.end), 4 * WINDOW.end);
-        readers.allow(depth);
+        let (mut readers, depth) = (StreamDetector::new(100 * WINDOW.end), 4 * WINDOW.end);
+        readers.set_max_window(depth);
         let ahead = feed(&mut readers, (3..depth).map(one));
-        assert!(ahead.iter().all(|piece| piece.start / PIECE == (piece.end - 1) / PIECE), "{ahead:?}");
+        assert!(
+            ahead.iter().all(|piece| piece.start / MAX_REQUEST_FRAMES == (piece.end - 1) / MAX_REQUEST_FRAMES),
+            "{ahead:?}"
+        );
         assert_eq!(ahead.last().map(|piece| piece.end), Some(2 * depth));
     }
 
     #[test]
     fn the_window_is_never_far_larger_than_what_was_read() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         for frame in 0..TOTAL {
             let end = readers.read(&one(frame)).iter().map(|range| range.end).max().unwrap_or_default();
             assert!(end <= frame + 1 + (8 * (frame + 1)).min(WINDOW.end), "{end} at {frame}");
@@ -369,10 +374,10 @@ mod tests {
 
     #[test]
     fn a_reader_that_goes_backward_is_served_before_it_comes() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         let ahead = feed(&mut readers, (0..TOTAL).rev().map(one));
         assert_eq!(frames(&ahead), (0..TOTAL - 3).collect::<Vec<_>>());
-        assert!(ahead.len() as u64 <= TOTAL / PIECE + 8, "{ahead:?}");
+        assert!(ahead.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
         assert!(ahead.first().unwrap().start > ahead.last().unwrap().start);
     }
 
@@ -384,7 +389,7 @@ mod tests {
             if backward {
                 order.reverse();
             }
-            let mut readers = Readers::none(TOTAL);
+            let mut readers = StreamDetector::new(TOTAL);
             let ahead = feed(&mut readers, order.iter().copied().map(one));
             let got = frames(&ahead);
             assert!(got.iter().all(|frame| steps.contains(frame)), "{got:?}");
@@ -394,7 +399,7 @@ mod tests {
 
     #[test]
     fn several_readers_do_not_disturb_each_other() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         let reads = (0..100).flat_map(|frame| (0..STREAMS as u64).map(move |reader| one(reader * 128 + frame)));
         let ahead = frames(&feed(&mut readers, reads));
         for reader in 0..STREAMS as u64 {
@@ -407,11 +412,11 @@ mod tests {
 
     #[test]
     fn requests_of_the_kernel_may_overtake_each_other() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         let order = [1, 0, 3, 2, 6, 7, 4, 5];
         let reads = (0..TOTAL / 16).flat_map(|group| order.map(|at| group * 16 + at * 2..group * 16 + at * 2 + 2));
         let ahead = feed(&mut readers, reads);
-        assert!(ahead.len() as u64 <= TOTAL / PIECE + 8, "{ahead:?}");
+        assert!(ahead.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
         let ahead = frames(&ahead);
         assert!((32..TOTAL).all(|frame| ahead.contains(&frame)));
         assert!(ahead.windows(2).all(|pair| pair[0] != pair[1]), "some are asked for twice");
@@ -419,7 +424,7 @@ mod tests {
 
     #[test]
     fn a_random_reader_is_left_alone() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         let mut random = 7_u64;
         for _ in 0..500 {
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -429,10 +434,10 @@ mod tests {
 
     #[test]
     fn one_that_leaves_is_forgotten_and_one_that_was_refused_asks_again() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         let ahead = feed(&mut readers, (100..120).map(one));
         let last = ahead.last().unwrap();
-        readers.refused(last);
+        readers.retry_later(last);
         let again = feed(&mut readers, (120..125).map(one));
         assert!(again.iter().any(|range| range.start == last.start), "{again:?} after {last:?} was refused");
         for hop in 0..FORGET + 1 {
@@ -443,13 +448,13 @@ mod tests {
 
     #[test]
     fn a_window_goes_on_into_the_next_blob() {
-        let mut readers = Readers::none(TOTAL);
+        let mut readers = StreamDetector::new(TOTAL);
         assert!(readers.is_new());
         feed(&mut readers, (0..TOTAL).map(one));
         let window = readers.take_finished().unwrap();
         assert_eq!((window, readers.take_finished()), (WINDOW.end, None));
-        let mut next = Readers::none(TOTAL);
-        next.go_on(window);
+        let mut next = StreamDetector::new(TOTAL);
+        next.continue_stream(window);
         let ahead = next.read(&(0..2));
         assert_eq!(frames(&ahead), (2..window).collect::<Vec<_>>());
     }

@@ -4,8 +4,8 @@
 use crate::command::{AttrChange, Command, FileRange, NewKind, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{
-    self, Blob, BlobState, Dentry, Extent, FileKind, FileLock, FsyncLevel, Inode, InodeFlags, LAST_BYTE, LockChange,
-    LockOwner, LockSession, Piece, Placement, Usage, ZoneInfo,
+    self, Blob, BlobSlice, BlobState, Dentry, Extent, FileKind, FileLock, FsyncLevel, Inode, InodeFlags, LAST_BYTE,
+    LockChange, LockOwner, LockSession, Placement, Usage, ZoneInfo,
 };
 use crate::ports::clock::Timestamp;
 
@@ -16,7 +16,7 @@ fn name(text: &str) -> SmallBytes {
 }
 
 fn commands() -> Vec<Command> {
-    let piece = Piece { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
+    let piece = BlobSlice { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
     vec![
         Command::Format { id: [1; 16], hash_seed: u64::MAX, mode: 0o755, uid: 0, gid: 0, now: NOW },
         Command::Create {
@@ -138,7 +138,7 @@ fn newest_commands() -> Vec<Command> {
 
 /// What came with version 4.
 fn appending_commands() -> Vec<Command> {
-    let piece = Piece { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
+    let piece = BlobSlice { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
     let pieces = [piece].into_iter().collect();
     vec![Command::Append { ino: Ino(2), pieces, store: StoreId(0), kill_privileges: true, now: NOW }]
 }
@@ -170,7 +170,7 @@ fn lock_commands() -> Vec<Command> {
 
 /// What came with version 7.
 fn writing_commands() -> Vec<Command> {
-    let piece = |at: u64| Piece { len: 4096, blob: BlobId(9), blob_offset: at, crc: 0x8000_0001 };
+    let piece = |at: u64| BlobSlice { len: 4096, blob: BlobId(9), blob_offset: at, crc: 0x8000_0001 };
     let writes = vec![
         FileRange { offset: 0, pieces: smallvec::smallvec![piece(0)] },
         FileRange { offset: 1 << 40, pieces: smallvec::smallvec![piece(1 << 20), piece(1 << 33)] },

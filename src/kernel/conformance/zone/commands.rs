@@ -2,7 +2,7 @@
 
 use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
-use crate::model::{FileKind, FsyncLevel, Piece, Placement};
+use crate::model::{BlobSlice, FileKind, FsyncLevel, Placement};
 use crate::ports::clock::Timestamp;
 use crate::ports::zone::Zone;
 
@@ -193,11 +193,11 @@ impl Commands {
     }
 
     /// Bytes that nobody wrote: no content is read in this suite.
-    fn piece(&mut self) -> Piece {
+    fn piece(&mut self) -> BlobSlice {
         if self.below(20) == 0 {
             self.blobs += 1;
         }
         let blob = BlobId(self.blobs);
-        Piece { len: 1 + self.below(3 * PAGE), blob, blob_offset: self.below(1 << 18), crc: 0 }
+        BlobSlice { len: 1 + self.below(3 * PAGE), blob, blob_offset: self.below(1 << 18), crc: 0 }
     }
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use self::releases::Releases;
 use super::NexusFs;
-use crate::command::{Command, Interest};
+use crate::command::{Command, ReadSet};
 use crate::error::{Error, Result};
-use crate::ids::{Ino, NodeId};
+use crate::ids::{FileId, Ino};
 use crate::machine::{locks_ended, locks_of};
 use crate::model::{FileLock, LAST_BYTE, LockChange, LockOwner, LockSession};
 use crate::ports::lock_sessions::{LockSessions, LockSignal};
@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// A lock that a program asks for or about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LockAsk {
+pub struct LockRequest {
     /// Process or open file, by the client's number.
     pub owner: u64,
     /// Of flock(2), not of fcntl(2).
@@ -39,15 +39,15 @@ pub struct LockAsk {
     pub end: u64,
 }
 
-impl LockAsk {
+impl LockRequest {
     fn of(&self, session: LockSession) -> FileLock {
         let owner = LockOwner { session, owner: self.owner, flock: self.flock };
-        let LockAsk { pid, exclusive, start, end, .. } = *self;
+        let LockRequest { pid, exclusive, start, end, .. } = *self;
         FileLock { owner, pid, exclusive, start, end: end.min(LAST_BYTE) }
     }
 
-    fn whole(owner: u64, flock: bool) -> LockAsk {
-        LockAsk { owner, flock, pid: 0, exclusive: false, start: 0, end: LAST_BYTE }
+    fn whole(owner: u64, flock: bool) -> LockRequest {
+        LockRequest { owner, flock, pid: 0, exclusive: false, start: 0, end: LAST_BYTE }
     }
 }
 
@@ -72,7 +72,7 @@ impl LockTicket {
     pub fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
         if let Some(signal) = &*self.signal.lock() {
-            signal.ring();
+            signal.notify();
         }
     }
 
@@ -85,7 +85,7 @@ impl LockTicket {
 /// What open files may have taken: at least what they have.
 #[derive(Default)]
 pub(super) struct HeldLocks {
-    nodes: Mutex<HashMap<NodeId, Vec<Held>>>,
+    nodes: Mutex<HashMap<FileId, Vec<Held>>>,
     /// Open files among them, readable without the lock.
     count: AtomicUsize,
     releases: Releases,
@@ -99,7 +99,7 @@ struct Held {
 }
 
 impl HeldLocks {
-    fn change<T>(&self, change: impl FnOnce(&mut HashMap<NodeId, Vec<Held>>) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut HashMap<FileId, Vec<Held>>) -> T) -> T {
         let mut nodes = self.nodes.lock();
         let changed = change(&mut nodes);
         self.count.store(nodes.values().map(Vec::len).sum(), Ordering::Release);
@@ -111,7 +111,7 @@ impl HeldLocks {
     }
 
     /// Notes that an owner may have a lock; fails if what was taken through the open file is lost.
-    fn note(&self, node: NodeId, handle: u64, owner: &LockOwner) -> Result<()> {
+    fn note(&self, node: FileId, handle: u64, owner: &LockOwner) -> Result<()> {
         self.change(|nodes| {
             let files = nodes.entry(node).or_default();
             let at = files.iter().position(|file| file.handle == handle).unwrap_or_else(|| {
@@ -132,7 +132,7 @@ impl HeldLocks {
     }
 
     /// Sessions by which an owner may have locks of a file.
-    fn sessions_of(&self, node: NodeId, key: (u64, bool)) -> Vec<LockSession> {
+    fn sessions_of(&self, node: FileId, key: (u64, bool)) -> Vec<LockSession> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -146,7 +146,7 @@ impl HeldLocks {
     }
 
     /// The owner has no locks of the file any more.
-    fn drop_owner(&self, node: NodeId, owner: &LockOwner) {
+    fn drop_owner(&self, node: FileId, owner: &LockOwner) {
         self.change(|nodes| {
             let Some(files) = nodes.get_mut(&node) else { return };
             for file in files.iter_mut().filter(|file| file.session == owner.session) {
@@ -160,7 +160,7 @@ impl HeldLocks {
     }
 
     /// An open file is gone; what it may still have.
-    fn close(&self, node: NodeId, handle: u64) -> Vec<LockOwner> {
+    fn close(&self, node: FileId, handle: u64) -> Vec<LockOwner> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -185,7 +185,7 @@ impl HeldLocks {
     }
 
     /// The newest session by which this node may have locks of a file.
-    fn newest(&self, node: NodeId) -> Option<LockSession> {
+    fn newest(&self, node: FileId) -> Option<LockSession> {
         if self.is_empty() {
             return None;
         }
@@ -194,7 +194,7 @@ impl HeldLocks {
     }
 
     /// By which session the open file has locks; fails if they are lost.
-    fn session(&self, node: NodeId, handle: u64) -> Result<Option<LockSession>> {
+    fn session(&self, node: FileId, handle: u64) -> Result<Option<LockSession>> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -234,7 +234,7 @@ fn sessions(zone: &dyn Zone) -> Result<&dyn LockSessions> {
 impl NexusFs {
     /// Takes a lock that holds on all nodes of the zone; where somebody else has it, waits until
     /// `wait` is cancelled, or fails with [`Error::Conflict`] if there is none.
-    pub fn lock(&self, node: NodeId, handle: u64, ask: &LockAsk, wait: Option<&LockTicket>) -> Result<()> {
+    pub fn lock(&self, node: FileId, handle: u64, ask: &LockRequest, wait: Option<&LockTicket>) -> Result<()> {
         let (zone, ino) = self.router.resolve(node)?;
         let sessions = sessions(&*zone)?;
         let lock = ask.of(sessions.begin()?);
@@ -253,7 +253,7 @@ impl NexusFs {
         }
     }
 
-    fn try_lock(&self, zone: &dyn Zone, node: NodeId, lock: FileLock) -> Result<()> {
+    fn try_lock(&self, zone: &dyn Zone, node: FileId, lock: FileLock) -> Result<()> {
         let try_once = || self.change_lock(zone, node.ino(), lock, LockChange::Try).map(drop);
         let seen = self.held.releases.ended();
         let tried = try_once();
@@ -270,7 +270,7 @@ impl NexusFs {
     }
 
     /// Gives a range back.
-    pub fn unlock(&self, node: NodeId, ask: &LockAsk) -> Result<()> {
+    pub fn unlock(&self, node: FileId, ask: &LockRequest) -> Result<()> {
         let sessions = self.held.sessions_of(node, (ask.owner, ask.flock));
         if sessions.is_empty() {
             return Ok(());
@@ -285,20 +285,20 @@ impl NexusFs {
     }
 
     /// A descriptor is closed: its process has no locks of fcntl(2) on the file any more.
-    pub fn unlock_closed(&self, node: NodeId, owner: u64) -> Result<()> {
-        self.unlock(node, &LockAsk::whole(owner, false))
+    pub fn unlock_closed(&self, node: FileId, owner: u64) -> Result<()> {
+        self.unlock(node, &LockRequest::whole(owner, false))
     }
 
     /// Whether programs of this node may have locks of a file.
-    pub fn has_locks(&self, node: NodeId) -> bool {
+    pub fn has_locks(&self, node: FileId) -> bool {
         self.held.newest(node).is_some()
     }
 
     /// The lock that would be in the way of one.
-    pub fn lock_in_way(&self, node: NodeId, ask: &LockAsk) -> Result<Option<LockFound>> {
+    pub fn test_lock(&self, node: FileId, ask: &LockRequest) -> Result<Option<LockFound>> {
         let (zone, ino) = self.router.resolve(node)?;
         let session = sessions(&*zone)?.begin()?;
-        zone.catch_up(Interest::Anything)?;
+        zone.catch_up(ReadSet::Anything)?;
         let (wanted, mut found) = (ask.of(session), None);
         zone.read(&mut |state| {
             found = locks_of(state, ino)?.first_blocker(&wanted);
@@ -309,13 +309,13 @@ impl NexusFs {
 
     /// The open file is gone. What was taken through it and is still held is an open file's, not a
     /// process's, which has closed its descriptors before.
-    pub(super) fn unlock_released(&self, node: NodeId, handle: u64) {
+    pub(super) fn unlock_released(&self, node: FileId, handle: u64) {
         if self.held.is_empty() {
             return;
         }
         let _going = self.held.releases.begin(node);
         for owner in self.held.close(node, handle) {
-            let lock = LockAsk::whole(owner.owner, owner.flock).of(owner.session);
+            let lock = LockRequest::whole(owner.owner, owner.flock).of(owner.session);
             let zone = self.router.zone(node.zone());
             let given = zone.and_then(|zone| self.change_lock(&*zone, node.ino(), lock, LockChange::Release).map(drop));
             if let Err(error) = given {
@@ -325,7 +325,7 @@ impl NexusFs {
     }
 
     /// Fails if locks that were taken through an open file are lost: nothing is to be done through it.
-    pub fn check_locks(&self, node: NodeId, handle: u64) -> Result<()> {
+    pub fn check_locks(&self, node: FileId, handle: u64) -> Result<()> {
         let Some(session) = self.held.session(node, handle)? else { return Ok(()) };
         let zone = self.router.zone(node.zone())?;
         if sessions(&*zone)?.holds(session) {
@@ -337,7 +337,7 @@ impl NexusFs {
 
     /// The condition for changes of a file of which this node has locks. Between a look at the clock
     /// and a command's turn any time can pass; this is looked at in the command's turn.
-    pub(super) fn fence(&self, node: NodeId) -> Fence {
+    pub(super) fn fence(&self, node: FileId) -> Fence {
         Fence(self.held.newest(node))
     }
 
@@ -357,7 +357,7 @@ impl NexusFs {
     }
 
     /// Forgets an owner that holds nothing.
-    fn let_go(&self, zone: &dyn Zone, node: NodeId, owner: &LockOwner) {
+    fn let_go(&self, zone: &dyn Zone, node: FileId, owner: &LockOwner) {
         let mut has = true;
         let read = zone.read(&mut |state| {
             has = locks_of(state, node.ino())?.has(owner);
@@ -377,7 +377,7 @@ impl NexusFs {
             let _ = behind.flush_all();
         }
         let changed = zone.propose(&Command::SetLock { ino, lock, change });
-        if changed.as_ref().is_err_and(|error| error.is_unclear() || *error == Error::LockLost) {
+        if changed.as_ref().is_err_and(|error| error.is_indeterminate() || *error == Error::LockLost) {
             self.lost(zone, lock.owner.session);
         }
         Ok(changed?.count == 1)
@@ -420,7 +420,7 @@ impl NexusFs {
 mod tests {
     use super::*;
 
-    const NODE: NodeId = NodeId(7);
+    const NODE: FileId = FileId(7);
 
     fn owner(number: u64, owner: u64, flock: bool) -> LockOwner {
         LockOwner { session: LockSession { member: 1, number }, owner, flock }

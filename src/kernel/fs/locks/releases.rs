@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::ids::NodeId;
+use crate::ids::FileId;
 
 /// How long word of a file's end may be on its way.
 const WORD: Duration = Duration::from_millis(20);
@@ -22,19 +22,19 @@ pub(super) struct Releases {
 
 #[derive(Default)]
 struct State {
-    going: HashMap<NodeId, usize>,
+    going: HashMap<FileId, usize>,
     ended: u64,
 }
 
 /// One of them, until this is dropped.
 pub(super) struct Release<'a> {
     releases: &'a Releases,
-    node: NodeId,
+    node: FileId,
 }
 
 impl Releases {
     /// An open file's locks are given back from now on.
-    pub(super) fn begin(&self, node: NodeId) -> Release<'_> {
+    pub(super) fn begin(&self, node: FileId) -> Release<'_> {
         *self.state.lock().going.entry(node).or_default() += 1;
         Release { releases: self, node }
     }
@@ -46,7 +46,7 @@ impl Releases {
 
     /// After a lock of `node`, which an open file of this node has, was in the way: whether one may have been
     /// given back since `seen` had ended. Waits for those on their way.
-    pub(super) fn settle(&self, node: NodeId, seen: u64) -> bool {
+    pub(super) fn settle(&self, node: FileId, seen: u64) -> bool {
         let began = Instant::now();
         let mut state = self.state.lock();
         loop {
@@ -80,7 +80,7 @@ impl Drop for Release<'_> {
 mod tests {
     use super::*;
 
-    const NODE: NodeId = NodeId(7);
+    const NODE: FileId = FileId(7);
 
     #[test]
     fn what_is_on_its_way_back_is_waited_for() {

@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use crate::command::{AttrChange, Command, Interest, RangeOp};
+use crate::command::{AttrChange, Command, RangeOp, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::locks::Fence;
 use crate::fs::{Attr, Caller, FsStats, NexusFs, answered, live, regular};
-use crate::ids::{Ino, NodeId};
+use crate::ids::{FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
@@ -19,14 +19,14 @@ const BYTES_PER_INODE: u64 = 400;
 
 impl NexusFs {
     /// Attributes.
-    pub fn getattr(&self, node: NodeId) -> Result<Attr> {
+    pub fn getattr(&self, node: FileId) -> Result<Attr> {
         let (zone, ino) = self.router.resolve(node)?;
-        self.freshen_if_strict(&*zone, Interest::Inode(ino))?;
+        self.freshen_if_strict(&*zone, ReadSet::Inode(ino))?;
         Ok(Attr { node, inode: live(&*zone, ino)? })
     }
 
     /// Changes attributes. That the caller may do so has been checked on its side.
-    pub fn setattr(&self, _caller: &Caller, node: NodeId, change: &AttrChange) -> Result<Attr> {
+    pub fn setattr(&self, _caller: &Caller, node: FileId, change: &AttrChange) -> Result<Attr> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(node)?;
         if change.mode.is_some_and(|bits| bits & !mode::PERMISSIONS != 0) {
@@ -56,14 +56,14 @@ impl NexusFs {
     fn set_again(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
         let Some(behind) = zone.behind().filter(|_| !self.is_strict()) else { return Ok(None) };
         // As they are with whatever others have been told of by now.
-        if !change.spares(&live(zone, ino)?) || zone.be_current(Interest::Inode(ino)).is_err() {
+        if !change.changes_only_ctime(&live(zone, ino)?) || zone.be_current(ReadSet::Inode(ino)).is_err() {
             return Ok(None);
         }
-        if change.spares(&live(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }
+        if change.changes_only_ctime(&live(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }
     }
 
     /// Numbers of the volume that holds `node`.
-    pub fn statfs(&self, node: NodeId) -> Result<FsStats> {
+    pub fn statfs(&self, node: FileId) -> Result<FsStats> {
         let (zone, _) = self.router.resolve(node)?;
         let (usage, space) = (zone.usage()?, self.content.space()?);
         let numbers_left = Ino::MAX.0.saturating_sub(usage.next_ino.0);

@@ -5,9 +5,9 @@ use crate::error::{Error, Result};
 use crate::fs::extents::plan;
 use crate::fs::locks::Fence;
 use crate::fs::{Consistency, NexusFs, regular, regular_inode};
-use crate::ids::{BlobId, Ino, NodeId};
+use crate::ids::{BlobId, FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES};
-use crate::ports::content::{Audience, Staged, WriteHint};
+use crate::ports::content::{SecurityDomain, Staged, WriteHint};
 use crate::ports::write_behind::{FileWrite, WriteBehind};
 use crate::ports::zone::Zone;
 
@@ -21,7 +21,7 @@ const WRITE_CHUNK: usize = 8 << 20;
 impl NexusFs {
     /// Fills `out` with the bytes from `offset` on and answers how many there were: fewer than
     /// fit only at the end of the file. Holes are zeros.
-    pub fn read(&self, node: NodeId, _handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
+    pub fn read(&self, node: FileId, _handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let (zone, ino) = self.router.resolve(node)?;
         let asked = !out.is_empty();
         let (inode, len) = self.read_into(&*zone, (node, ino), offset, out)?;
@@ -34,7 +34,7 @@ impl NexusFs {
     fn read_into(
         &self,
         zone: &dyn Zone,
-        (node, ino): (NodeId, Ino),
+        (node, ino): (FileId, Ino),
         offset: u64,
         out: &mut [u8],
     ) -> Result<(Inode, usize)> {
@@ -103,7 +103,7 @@ impl NexusFs {
     /// Writes; answers how many bytes, fewer than given only where the largest file ends or
     /// where an error stopped a very long write half-way. Where several nodes have the file, they are told
     /// later: an error can be that of an earlier write through the same open file.
-    pub fn write(&self, node: NodeId, handle: u64, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
+    pub fn write(&self, node: FileId, handle: u64, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
         self.check_locks(node, handle)?;
         let (zone, ino) = self.router.resolve(node)?;
@@ -126,7 +126,7 @@ impl NexusFs {
         let mut written = 0;
         for chunk in data.chunks(WRITE_CHUNK) {
             let at = offset + written as u64;
-            let hint = WriteHint { ino, offset: at, size: inode.size, store, audience: Audience::of(&*zone) };
+            let hint = WriteHint { ino, offset: at, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
             let fence = self.fence(node);
             let written_chunk = match self.behind(&*zone, fence).filter(|_| !takes_privileges) {
                 Some(behind) => self.put_off(&*zone, behind, (handle, hint), chunk, kill_privileges),
@@ -144,7 +144,7 @@ impl NexusFs {
 
     /// Writes at the end of the file, wherever that is by then: what O_APPEND promises, among several
     /// nodes too. Answers as [`NexusFs::write`] does; only what exceeds 8 MiB can be torn apart by others.
-    pub fn append(&self, node: NodeId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
+    pub fn append(&self, node: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
         self.check_locks(node, handle)?;
         let (zone, ino) = self.router.resolve(node)?;
@@ -154,7 +154,7 @@ impl NexusFs {
         for chunk in data.chunks(WRITE_CHUNK) {
             // Where it will be is only known later; for placing the bytes this is near enough.
             let offset = inode.size + written as u64;
-            let hint = WriteHint { ino, offset, size: inode.size, store, audience: Audience::of(&*zone) };
+            let hint = WriteHint { ino, offset, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
             let staged = self.content.write(hint, chunk)?;
             let (pieces, store) = (staged.pieces, staged.store);
             let command = Command::Append { ino, pieces, store, kill_privileges, now: zone.now() };
@@ -214,7 +214,7 @@ impl NexusFs {
 /// Proposes a command with content, which `pin` keeps.
 fn propose_content(zone: &dyn Zone, command: &Command, pin: Box<dyn Send>) -> Result<Outcome> {
     let proposed = zone.propose(command);
-    if zone.is_replicated() && proposed.as_ref().is_err_and(Error::is_unclear) {
+    if zone.is_replicated() && proposed.as_ref().is_err_and(Error::is_indeterminate) {
         // It may be taken after all, so its bytes must stay as long as this process knows.
         std::mem::forget(pin);
         return proposed;

@@ -7,10 +7,10 @@
 use std::ops::ControlFlow;
 
 use super::namespace::child;
-use crate::command::Interest;
+use crate::command::ReadSet;
 use crate::error::Result;
 use crate::fs::{Attr, DirEntry, NexusFs, directory_inode};
-use crate::ids::{Ino, NodeId};
+use crate::ids::{FileId, Ino};
 use crate::model::{self, Dentry, FileKind, keys};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
@@ -31,7 +31,7 @@ impl NexusFs {
     /// sink breaks was not taken: it comes again. "." has cookie 1, ".." 2, neither has `attr`.
     pub fn readdir(
         &self,
-        node: NodeId,
+        node: FileId,
         cookie: u64,
         with_attr: bool,
         sink: &mut dyn FnMut(DirEntry) -> ControlFlow<()>,
@@ -39,7 +39,7 @@ impl NexusFs {
         let (zone, dir) = self.router.resolve(node)?;
         if cookie == 0 {
             // Like an open, a new or rewound listing sees what other nodes did before.
-            self.freshen(&*zone, Interest::Inode(dir))?;
+            self.freshen(&*zone, ReadSet::Inode(dir))?;
         }
         let inode = directory_inode(&self.router, &*zone, dir)?;
         let broke = self.hand_out(node, &*zone, cookie, with_attr, sink);
@@ -49,7 +49,7 @@ impl NexusFs {
 
     fn hand_out(
         &self,
-        node: NodeId,
+        node: FileId,
         zone: &dyn Zone,
         cookie: u64,
         with_attr: bool,
@@ -90,7 +90,7 @@ impl NexusFs {
     }
 }
 
-fn dots(cookie: u64, node: NodeId, name: &'static [u8]) -> DirEntry {
+fn dots(cookie: u64, node: FileId, name: &'static [u8]) -> DirEntry {
     DirEntry { cookie, node, kind: FileKind::Directory, name: bytes::Bytes::from_static(name), attr: None }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
 use crate::fs::NexusFs;
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine::MOUNT_PREFIX;
 use crate::model::Name;
 use crate::model::{self, Dentry, InodeFlags, MountTarget, keys};
@@ -22,7 +22,7 @@ const MAX_DEPTH: usize = 4096;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZoneMount {
     /// The directory below it.
-    pub node: NodeId,
+    pub node: FileId,
     /// The names that lead there from the zone's root.
     pub path: Vec<Bytes>,
     /// The zone that stands there.
@@ -48,7 +48,7 @@ impl NexusFs {
             for (ino, _) in places {
                 let Some(target) = state.get(Table::Symlink, &keys::ino(ino))? else { continue };
                 let target = model::decode("mount target", &target)?;
-                found.push(ZoneMount { node: NodeId::new(index, ino), path: path_of(state, ino)?, target });
+                found.push(ZoneMount { node: FileId::new(index, ino), path: path_of(state, ino)?, target });
             }
             Ok(())
         })?;
@@ -56,19 +56,19 @@ impl NexusFs {
     }
 
     /// The directory and the name by which a directory is found.
-    pub fn place_of(&self, node: NodeId) -> Result<(NodeId, Bytes)> {
+    pub fn parent_and_name(&self, node: FileId) -> Result<(FileId, Bytes)> {
         let zone = self.router.zone(node.zone())?;
         let mut found = None;
         zone.read(&mut |state| {
             let parent = state.inode(node.ino())?.ok_or(Error::Stale)?.parent;
-            found = name_of(state, parent, node.ino())?.map(|name| (NodeId::new(node.zone(), parent), name));
+            found = name_of(state, parent, node.ino())?.map(|name| (FileId::new(node.zone(), parent), name));
             Ok(())
         })?;
         found.ok_or(Error::NotFound)
     }
 
     /// The names that lead to a directory from its zone's root.
-    pub fn path_in_zone(&self, dir: NodeId) -> Result<Vec<Bytes>> {
+    pub fn path_in_zone(&self, dir: FileId) -> Result<Vec<Bytes>> {
         let (zone, ino) = self.router.resolve(dir)?;
         let mut path = Vec::new();
         zone.read(&mut |state| {
@@ -79,13 +79,13 @@ impl NexusFs {
     }
 
     /// The zone that stands at a directory, if one does.
-    pub fn mounted_at(&self, dir: NodeId) -> Result<Option<MountTarget>> {
+    pub fn mounted_at(&self, dir: FileId) -> Result<Option<MountTarget>> {
         let (zone, ino) = self.router.resolve(dir)?;
         target_at(&*zone, ino)
     }
 
     /// Puts a zone in place of an empty directory.
-    pub fn mount_zone(&self, parent: NodeId, name: &[u8], target: &MountTarget) -> Result<()> {
+    pub fn mount_zone(&self, parent: FileId, name: &[u8], target: &MountTarget) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         let name = SmallBytes::from_slice(Name::new(name)?.as_bytes());
@@ -95,7 +95,7 @@ impl NexusFs {
     }
 
     /// Takes a zone out of its place, which becomes an empty directory.
-    pub fn unmount_zone(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub fn unmount_zone(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         let name = SmallBytes::from_slice(Name::new(name)?.as_bytes());

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::command::{Command, Interest, NewKind, RenameMode, SmallBytes};
+use crate::command::{Command, NewKind, ReadSet, RenameMode, SmallBytes};
 use crate::error::{Error, Result};
 use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
-use crate::ids::{Ino, NodeId, ZoneIndex};
+use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine;
 use crate::model::Name;
 use crate::model::{Dentry, FileKind, keys};
@@ -17,7 +17,7 @@ pub(crate) const MAX_TARGET_BYTES: usize = 4095;
 
 impl NexusFs {
     /// Finds a name. "." and ".." are understood.
-    pub fn lookup(&self, parent: NodeId, name: &[u8]) -> Result<Attr> {
+    pub fn lookup(&self, parent: FileId, name: &[u8]) -> Result<Attr> {
         let (zone, dir) = self.router.resolve(parent)?;
         if name == b"." {
             return Ok(Attr { node: parent, inode: directory_inode(&self.router, &*zone, dir)? });
@@ -27,17 +27,17 @@ impl NexusFs {
         }
         let name = Name::new(name)?;
         let index = parent.zone();
-        let is_fresh = self.freshen_if_strict(&*zone, Interest::Name(dir, name.as_bytes()))?;
+        let is_fresh = self.freshen_if_strict(&*zone, ReadSet::Name(dir, name.as_bytes()))?;
         let is_going = zone.is_renaming(Some((dir, name.as_bytes())));
         let mut found = zone.lookup(dir, name)?;
-        if (found.is_none() || is_going) && !is_fresh && self.freshen(&*zone, Interest::Name(dir, name.as_bytes()))? {
+        if (found.is_none() || is_going) && !is_fresh && self.freshen(&*zone, ReadSet::Name(dir, name.as_bytes()))? {
             // Somebody elsewhere may have made it, or been told that it is gone.
             found = zone.lookup(dir, name)?;
         }
         directory_inode(&self.router, &*zone, dir)?;
         let (_, dentry) = found.ok_or(Error::NotFound)?;
         let node = child(index, &dentry);
-        self.freshen_if_strict(&*zone, Interest::Inode(dentry.ino))?;
+        self.freshen_if_strict(&*zone, ReadSet::Inode(dentry.ino))?;
         match zone.inode(dentry.ino)? {
             Some(inode) => Ok(Attr { node, inode }),
             None => self.lookup_consistent(index, &*zone, dir, name),
@@ -65,17 +65,17 @@ impl NexusFs {
     }
 
     /// The directory that a directory stands in; the root's is itself.
-    pub fn parent_of(&self, node: NodeId) -> Result<NodeId> {
+    pub fn parent_of(&self, node: FileId) -> Result<FileId> {
         let (zone, ino) = self.router.resolve(node)?;
         let inode = live(&*zone, ino)?;
         if !inode.is_dir() {
             return Err(Error::NotDirectory);
         }
-        Ok(NodeId::new(node.zone(), if inode.parent == Ino(0) { ino } else { inode.parent }))
+        Ok(FileId::new(node.zone(), if inode.parent == Ino(0) { ino } else { inode.parent }))
     }
 
     /// Target of a symbolic link.
-    pub fn readlink(&self, node: NodeId) -> Result<Bytes> {
+    pub fn readlink(&self, node: FileId) -> Result<Bytes> {
         let (zone, ino) = self.router.resolve(node)?;
         let inode = live(&*zone, ino)?;
         if inode.kind != FileKind::Symlink {
@@ -92,7 +92,7 @@ impl NexusFs {
     }
 
     /// Makes a file of any kind: mknod, mkdir and symlink in one.
-    pub fn make(&self, caller: &Caller, parent: NodeId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+    pub fn mknod(&self, caller: &Caller, parent: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         directory_inode(&self.router, &*zone, dir)?;
@@ -120,18 +120,18 @@ impl NexusFs {
     }
 
     /// Takes a name from anything but a directory.
-    pub fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub fn unlink(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.remove(parent, name, |parent, name, keep, now| Command::Unlink { parent, name, keep, now })
     }
 
     /// Removes an empty directory.
-    pub fn rmdir(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub fn rmdir(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.remove(parent, name, |parent, name, keep, now| Command::RemoveDir { parent, name, keep, now })
     }
 
     fn remove(
         &self,
-        parent: NodeId,
+        parent: FileId,
         name: &[u8],
         command: impl FnOnce(Ino, SmallBytes, bool, crate::Timestamp) -> Command,
     ) -> Result<()> {
@@ -149,9 +149,9 @@ impl NexusFs {
     /// Moves a name. `whiteout` leaves a character device 0:0 at the source.
     pub fn rename(
         &self,
-        parent: NodeId,
+        parent: FileId,
         name: &[u8],
-        new_parent: NodeId,
+        new_parent: FileId,
         new_name: &[u8],
         mode: RenameMode,
         whiteout: bool,
@@ -183,7 +183,7 @@ impl NexusFs {
     }
 
     /// Gives a file one more name.
-    pub fn link(&self, node: NodeId, new_parent: NodeId, new_name: &[u8]) -> Result<Attr> {
+    pub fn link(&self, node: FileId, new_parent: FileId, new_name: &[u8]) -> Result<Attr> {
         self.writable()?;
         if node.zone() != new_parent.zone() {
             return Err(Error::CrossZone);
@@ -198,18 +198,18 @@ impl NexusFs {
     }
 
     /// Whether an inode that loses this name must stay for somebody who uses it, or may do so on another node.
-    fn keeps(&self, zone: &dyn Zone, parent: NodeId, name: &[u8]) -> Result<bool> {
+    fn keeps(&self, zone: &dyn Zone, parent: FileId, name: &[u8]) -> Result<bool> {
         if self.caching_client || zone.is_replicated() {
             return Ok(true);
         }
         let entry = zone.lookup(parent.ino(), Name::new(name)?)?;
-        Ok(entry.is_some_and(|(_, dentry)| self.handles.is_open(NodeId::new(parent.zone(), dentry.ino))))
+        Ok(entry.is_some_and(|(_, dentry)| self.handles.is_open(FileId::new(parent.zone(), dentry.ino))))
     }
 }
 
 /// The node that an entry names. Where a zone is mounted, that is the directory below it.
-pub(crate) fn child(index: ZoneIndex, dentry: &Dentry) -> NodeId {
-    NodeId::new(index, dentry.ino)
+pub(crate) fn child(index: ZoneIndex, dentry: &Dentry) -> FileId {
+    FileId::new(index, dentry.ino)
 }
 
 /// A checked name, as commands carry it.

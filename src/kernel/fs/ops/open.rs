@@ -1,10 +1,10 @@
 //! Syscalls on handles: open, create, flush, release, fsync.
 
-use crate::command::{AttrChange, Command, Interest, NewKind};
+use crate::command::{AttrChange, Command, NewKind, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::OpenOptions;
 use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::model::{FileKind, Inode};
 use std::sync::atomic::Ordering;
 
@@ -13,13 +13,13 @@ const CREATE_TRIES: usize = 16;
 
 impl NexusFs {
     /// Opens a regular file; answers the handle.
-    pub fn open(&self, node: NodeId, options: OpenOptions) -> Result<u64> {
+    pub fn open(&self, node: FileId, options: OpenOptions) -> Result<u64> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
         self.open_node(node, options)
     }
 
     /// Has `open` open a file for who may write to it, which has to wait while a directory of its zone is being shared.
-    pub fn open_to_write(&self, node: NodeId, open: impl Fn() -> Result<u64>) -> Result<u64> {
+    pub fn open_to_write(&self, node: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         loop {
             // Open first: either whoever shares finds it so, or the pause is found here.
@@ -32,10 +32,10 @@ impl NexusFs {
         }
     }
 
-    fn open_node(&self, node: NodeId, options: OpenOptions) -> Result<u64> {
+    fn open_node(&self, node: FileId, options: OpenOptions) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         let before = zone.inode(ino)?;
-        if self.freshen(&*zone, Interest::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
+        if self.freshen(&*zone, ReadSet::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
             // The client found the file by a name that has another meaning by now: it is to
             // look once more.
             let after = zone.inode(ino)?;
@@ -56,7 +56,7 @@ impl NexusFs {
         }
     }
 
-    fn truncate_on_open(&self, node: NodeId, options: OpenOptions) -> Result<()> {
+    fn truncate_on_open(&self, node: FileId, options: OpenOptions) -> Result<()> {
         if !options.truncate {
             return Ok(());
         }
@@ -68,14 +68,14 @@ impl NexusFs {
     pub fn create(
         &self,
         caller: &Caller,
-        parent: NodeId,
+        parent: FileId,
         name: &[u8],
         mode: u32,
         options: OpenOptions,
     ) -> Result<(Attr, u64)> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
         for _ in 0..CREATE_TRIES {
-            match self.make(caller, parent, name, NewKind::Regular, mode) {
+            match self.mknod(caller, parent, name, NewKind::Regular, mode) {
                 Ok(attr) => {
                     self.handles.open(attr.node);
                     return Ok((attr, self.next_handle.fetch_add(1, Ordering::Relaxed)));
@@ -103,7 +103,7 @@ impl NexusFs {
 
     /// Makes a regular file without a name and opens it, as O_TMPFILE does: it goes with its last
     /// user unless it is linked. `parent` is what it inherits from.
-    pub fn tmpfile(&self, caller: &Caller, parent: NodeId, mode: u32) -> Result<(Attr, u64)> {
+    pub fn tmpfile(&self, caller: &Caller, parent: FileId, mode: u32) -> Result<(Attr, u64)> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         let command = Command::CreateUnnamed {
@@ -125,19 +125,19 @@ impl NexusFs {
 
     /// A descriptor of the handle is being closed: what was put off of its file's writes is to be with
     /// the other nodes, and what was lost of them is told.
-    pub fn flush(&self, node: NodeId, handle: u64) -> Result<()> {
+    pub fn flush(&self, node: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(node.zone())?;
         zone.behind().map_or(Ok(()), |behind| behind.flush(node.ino(), handle))
     }
 
     /// As [`NexusFs::flush`], for who asks for it: what was lost of the handle's writes is told this once.
-    pub fn sync_writes(&self, node: NodeId, handle: u64) -> Result<()> {
+    pub fn sync_writes(&self, node: FileId, handle: u64) -> Result<()> {
         let zone = self.router.zone(node.zone())?;
         zone.behind().map_or(Ok(()), |behind| behind.sync(node.ino(), handle))
     }
 
     /// The handle is gone.
-    pub fn release(&self, node: NodeId, handle: u64) -> Result<()> {
+    pub fn release(&self, node: FileId, handle: u64) -> Result<()> {
         self.unlock_released(node, handle);
         if let Ok(zone) = self.router.zone(node.zone())
             && let Some(behind) = zone.behind()
@@ -148,7 +148,7 @@ impl NexusFs {
         Ok(())
     }
 
-    fn close(&self, node: NodeId) {
+    fn close(&self, node: FileId) {
         if self.handles.close(node) {
             self.content.closed(node.ino());
             self.reaper.closed(node);
@@ -156,7 +156,7 @@ impl NexusFs {
     }
 
     /// Makes the file durable, and with it all that its zone acknowledged before.
-    pub fn fsync(&self, node: NodeId, _datasync: bool) -> Result<()> {
+    pub fn fsync(&self, node: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(node.zone())?;
         zone.sync_file(node.ino())?;
         self.upload_if_asked(&*zone, node.ino())?;
@@ -164,20 +164,20 @@ impl NexusFs {
     }
 
     /// Opens a directory; answers the handle.
-    pub fn opendir(&self, node: NodeId) -> Result<u64> {
+    pub fn opendir(&self, node: FileId) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
-        self.freshen(&*zone, Interest::Inode(ino))?;
+        self.freshen(&*zone, ReadSet::Inode(ino))?;
         directory_inode(&self.router, &*zone, ino)?;
         Ok(self.next_handle.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The directory handle is gone.
-    pub fn releasedir(&self, _node: NodeId, _handle: u64) -> Result<()> {
+    pub fn releasedir(&self, _node: FileId, _handle: u64) -> Result<()> {
         Ok(())
     }
 
     /// Makes the directory durable, and with it all that its zone acknowledged before.
-    pub fn fsyncdir(&self, node: NodeId, _datasync: bool) -> Result<()> {
+    pub fn fsyncdir(&self, node: FileId, _datasync: bool) -> Result<()> {
         let zone = self.router.zone(node.zone())?;
         zone.sync_file(node.ino())?;
         self.back_up_if_asked(&*zone, node.ino())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::fs::{NexusFs, live};
-use crate::ids::{BlobId, Ino, NodeId};
+use crate::ids::{BlobId, FileId, Ino};
 use crate::machine;
 use crate::model::{FileKind, Placement};
 use crate::ports::zone::Zone;
@@ -16,7 +16,7 @@ const EXTENTS: usize = 4096;
 impl NexusFs {
     /// Says where new content goes: of the file, or of what is made in the directory from now
     /// on. What is there stays where it is. [`Error::NoStore`] if there is no such store.
-    pub fn place(&self, node: NodeId, placement: Placement) -> Result<()> {
+    pub fn place(&self, node: FileId, placement: Placement) -> Result<()> {
         self.writable()?;
         if !self.content.has_store(placement.store) {
             return Err(Error::NoStore);
@@ -29,13 +29,13 @@ impl NexusFs {
     }
 
     /// Where new content goes.
-    pub fn placement(&self, node: NodeId) -> Result<Placement> {
+    pub fn placement(&self, node: FileId) -> Result<Placement> {
         let (zone, ino) = self.router.resolve(node)?;
         Ok(live(&*zone, ino)?.flags.placement())
     }
 
     /// Bytes of a file that are nowhere but on this machine, though their store is elsewhere.
-    pub fn bytes_only_here(&self, node: NodeId) -> Result<u64> {
+    pub fn pending_upload_bytes(&self, node: FileId) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         let mut bytes = 0u64;
         self.each_blob(&*zone, ino, &mut |blob, len| {

@@ -1,18 +1,18 @@
 //! Calls that set the immutable and append-only attributes, or exist because of them.
 
-use crate::command::{AttrChange, Command, Interest};
+use crate::command::{AttrChange, Command, ReadSet};
 use crate::error::Result;
 use crate::fs::{Attr, NexusFs, answered, live};
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::model::Protection;
 
 impl NexusFs {
     /// Sets the restrictions of a regular file or directory. The caller has checked the privilege to do so. Fails with
     /// [`Error::NotSupported`](crate::Error::NotSupported) in a zone that has members of an older build.
-    pub fn set_protection(&self, node: NodeId, protection: Protection) -> Result<()> {
+    pub fn set_protection(&self, node: FileId, protection: Protection) -> Result<()> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(node)?;
-        zone.be_current(Interest::Inode(ino))?;
+        zone.be_current(ReadSet::Inode(ino))?;
         if live(&*zone, ino)?.protection() == protection {
             return Ok(());
         }
@@ -20,7 +20,7 @@ impl NexusFs {
     }
 
     /// Sets atime and mtime to the current time: the only change of times that an append-only inode allows.
-    pub fn set_times_to_now(&self, node: NodeId) -> Result<Attr> {
+    pub fn set_times_to_now(&self, node: FileId) -> Result<Attr> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(node)?;
         let now = zone.now();

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::fs::extents::{plan, step_end};
 use crate::fs::locks::Fence;
 use crate::fs::{NexusFs, Seek, regular_inode};
-use crate::ids::{BlobId, Ino, NodeId};
+use crate::ids::{BlobId, FileId, Ino};
 use crate::machine;
 use crate::model::MAX_FILE_BYTES;
 use crate::ports::zone::Zone;
@@ -21,7 +21,7 @@ const UNIT_BYTES: u64 = 4096;
 impl NexusFs {
     /// Allocates, punches, zeroes, collapses or inserts a range. Long ranges of files with very
     /// many extents are done in several steps; collapse and insert are always one.
-    pub fn fallocate(&self, node: NodeId, op: RangeOp, offset: u64, len: u64) -> Result<()> {
+    pub fn fallocate(&self, node: FileId, op: RangeOp, offset: u64, len: u64) -> Result<()> {
         self.writable()?;
         let (zone, ino) = self.router.resolve(node)?;
         let inode = regular_inode(&*zone, ino)?;
@@ -63,7 +63,7 @@ impl NexusFs {
 
     /// Finds the next data or hole at or after `offset`. As on local file systems, a block that holds any data
     /// counts as data in full; programs that use O_DIRECT rely on that. Reserved zeros count as a hole.
-    pub fn seek(&self, node: NodeId, offset: u64, what: Seek) -> Result<u64> {
+    pub fn seek(&self, node: FileId, offset: u64, what: Seek) -> Result<u64> {
         let (zone, ino) = self.router.resolve(node)?;
         let size = regular_inode(&*zone, ino)?.size;
         if offset >= size {
@@ -99,7 +99,7 @@ impl NexusFs {
     /// Shares a range of one file with another, which copies no bytes; answers how many bytes,
     /// fewer at the source's end or where an error stopped it half-way. [`Error::CrossZone`] where the bytes are to
     /// be copied: they lie in another store than the one that new content of the target goes to.
-    pub fn copy_file_range(&self, from: NodeId, from_offset: u64, to: NodeId, to_offset: u64, len: u64) -> Result<u64> {
+    pub fn copy_file_range(&self, from: FileId, from_offset: u64, to: FileId, to_offset: u64, len: u64) -> Result<u64> {
         self.writable()?;
         if from.zone() != to.zone() {
             return Err(Error::CrossZone);
@@ -130,7 +130,7 @@ impl NexusFs {
         Ok(copied)
     }
 
-    fn clone_step(&self, zone: &dyn Zone, from: (NodeId, u64), to: (NodeId, u64), len: u64) -> Result<u64> {
+    fn clone_step(&self, zone: &dyn Zone, from: (FileId, u64), to: (FileId, u64), len: u64) -> Result<u64> {
         let in_source = bounded_end(zone, from.0.ino(), from.1, from.1 + len)? - from.1;
         let in_target = bounded_end(zone, to.0.ino(), to.1, to.1 + in_source)? - to.1;
         if !zone.is_replicated() && lies_elsewhere(zone, (from.0.ino(), from.1, in_target), to.0.ino())? {

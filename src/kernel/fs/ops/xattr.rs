@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
 use crate::fs::{Caller, NexusFs, XattrFlags, live};
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::machine::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 use crate::model::{FileKind, Inode, InodeFlags, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT, keys};
 use crate::ports::metastore::Table;
@@ -84,7 +84,7 @@ impl Namespace {
 
 impl NexusFs {
     /// Sets an extended attribute.
-    pub fn setxattr(&self, node: NodeId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
+    pub fn setxattr(&self, node: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
         self.writable()?;
         let namespace = Namespace::of(name)?;
         if value.len() > MAX_XATTR_BYTES {
@@ -108,9 +108,9 @@ impl NexusFs {
     }
 
     /// Value of an extended attribute.
-    pub fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Bytes> {
+    pub fn getxattr(&self, node: FileId, name: &[u8]) -> Result<Bytes> {
         if name == XATTR_PENDING {
-            return Ok(self.bytes_only_here(node)?.to_string().into());
+            return Ok(self.pending_upload_bytes(node)?.to_string().into());
         }
         let namespace = Namespace::of(name)?;
         let (zone, ino) = self.router.resolve(node)?;
@@ -131,7 +131,7 @@ impl NexusFs {
 
     /// Names of all extended attributes, each followed by NUL, as listxattr(2) answers them;
     /// `trusted.` ones only for the superuser.
-    pub fn listxattr(&self, caller: &Caller, node: NodeId) -> Result<Vec<u8>> {
+    pub fn listxattr(&self, caller: &Caller, node: FileId) -> Result<Vec<u8>> {
         let (zone, ino) = self.router.resolve(node)?;
         let mut names = Vec::new();
         if live(&*zone, ino)?.flags.0 & ANY == 0 {
@@ -153,7 +153,7 @@ impl NexusFs {
     }
 
     /// Removes an extended attribute.
-    pub fn removexattr(&self, node: NodeId, name: &[u8]) -> Result<()> {
+    pub fn removexattr(&self, node: FileId, name: &[u8]) -> Result<()> {
         self.writable()?;
         let namespace = Namespace::of(name)?;
         let (zone, ino) = self.router.resolve(node)?;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::*;
-use crate::command::{Interest, Outcome};
+use crate::command::{Outcome, ReadSet};
 use crate::error::Error;
 use crate::fs::Consistency;
 use crate::ids::Ino;
@@ -23,7 +23,7 @@ struct Shared {
 
 impl Zone for Shared {
     fn propose(&self, command: &Command) -> crate::Result<Outcome> {
-        self.be_current(Interest::Anything)?;
+        self.be_current(ReadSet::Anything)?;
         self.here.propose(command)
     }
 
@@ -43,12 +43,12 @@ impl Zone for Shared {
         self.here.sync()
     }
 
-    fn catch_up(&self, interest: Interest<'_>) -> crate::Result<bool> {
+    fn catch_up(&self, interest: ReadSet<'_>) -> crate::Result<bool> {
         let _ = self.be_current(interest);
         Ok(true)
     }
 
-    fn be_current(&self, _: Interest<'_>) -> crate::Result<()> {
+    fn be_current(&self, _: ReadSet<'_>) -> crate::Result<()> {
         self.asked.fetch_add(1, Ordering::SeqCst);
         if self.is_cut_off.load(Ordering::SeqCst) {
             return Err(Error::Unavailable("cut off".into()));
@@ -123,7 +123,7 @@ fn unlink(name: &str) -> Command {
 fn strictly_nothing_is_missed_and_relaxed_nobody_is_asked() {
     let (zone, fs) = shared();
     for name in [b"a", b"b", b"c"] {
-        fs.make(&USER, ROOT, name, NewKind::Regular, 0o644).unwrap();
+        fs.mknod(&USER, ROOT, name, NewKind::Regular, 0o644).unwrap();
     }
     zone.elsewhere(unlink("a"));
     let found = fs.lookup(ROOT, b"a");
@@ -151,7 +151,7 @@ fn strictly_nothing_is_missed_and_relaxed_nobody_is_asked() {
 #[test]
 fn who_is_cut_off_reads_what_is_here_but_not_where_nothing_may_be_missed() {
     let (zone, fs) = shared();
-    let node = fs.make(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
+    let node = fs.mknod(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
     zone.is_cut_off.store(true, Ordering::SeqCst);
     fs.open(node, OpenOptions::default()).unwrap();
     assert_eq!(fs.lookup(ROOT, b"b").unwrap_err(), Error::NotFound);

@@ -9,7 +9,7 @@ use crate::fs::Seek;
 use crate::fs::testing::Rng;
 use crate::ids::StoreId;
 use crate::model::MAX_FILE_BYTES;
-use crate::ports::content::{Audience, ContentStore, WriteHint};
+use crate::ports::content::{ContentStore, SecurityDomain, WriteHint};
 use crate::ports::zone::Zone;
 
 const PAGE: u64 = 4096;
@@ -30,7 +30,7 @@ fn reads_what_was_written_and_stops_at_the_end() {
     let mut buf = [0; 2];
     let dir = rig.dir(ROOT, "d");
     assert_eq!(rig.fs.read(dir, 0, 0, &mut buf), Err(Error::IsDirectory));
-    assert_eq!(rig.fs.read(NodeId(99), 0, 0, &mut buf), Err(Error::Stale));
+    assert_eq!(rig.fs.read(FileId(99), 0, 0, &mut buf), Err(Error::Stale));
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn relocate(zone: &dyn Zone, content: &TestContent, ino: crate::Ino) {
     for (offset, extent) in found.into_iter().filter(|(_, extent)| extent.blob == from) {
         let part = &bytes[extent.blob_offset as usize..][..extent.len as usize];
         let staged = content
-            .write(WriteHint { ino, offset, size: 0, store: StoreId(0), audience: Audience::Private }, part)
+            .write(WriteHint { ino, offset, size: 0, store: StoreId(0), audience: SecurityDomain::Private }, part)
             .unwrap();
         let mut done = 0;
         for to in &staged.pieces {
@@ -377,7 +377,7 @@ fn random_content_calls_match_a_byte_array() {
 }
 
 /// Seek agrees with the bytes. Patterns are never zero, so a block is data exactly if it has a byte that is not.
-fn check_seek(rig: &Rig, file: NodeId, model: &[u8], at: u64) {
+fn check_seek(rig: &Rig, file: FileId, model: &[u8], at: u64) {
     let size = model.len() as u64;
     let next = |wanted: bool| {
         let blocks = (0..).zip(model.chunks(PAGE as usize)).skip((at / PAGE) as usize);

@@ -10,7 +10,7 @@ use crate::fs::testing::Rng;
 use crate::model::FileKind;
 
 /// At most `limit` entries after `cookie`.
-fn page(rig: &Rig, dir: NodeId, cookie: u64, limit: usize) -> Vec<DirEntry> {
+fn page(rig: &Rig, dir: FileId, cookie: u64, limit: usize) -> Vec<DirEntry> {
     let mut entries = Vec::new();
     let listed = rig.fs.readdir(dir, cookie, false, &mut |entry| {
         if entries.len() == limit {
@@ -23,7 +23,7 @@ fn page(rig: &Rig, dir: NodeId, cookie: u64, limit: usize) -> Vec<DirEntry> {
     entries
 }
 
-fn all(rig: &Rig, dir: NodeId, limit: usize) -> Vec<DirEntry> {
+fn all(rig: &Rig, dir: FileId, limit: usize) -> Vec<DirEntry> {
     let (mut entries, mut cookie) = (Vec::new(), 0);
     loop {
         let page = page(rig, dir, cookie, limit);
@@ -37,7 +37,7 @@ fn all(rig: &Rig, dir: NodeId, limit: usize) -> Vec<DirEntry> {
 fn a_listing_has_the_dots_and_every_entry_once() {
     let rig = Rig::plain();
     let dir = rig.dir(ROOT, "d");
-    let made: BTreeMap<Vec<u8>, NodeId> =
+    let made: BTreeMap<Vec<u8>, FileId> =
         (0..3_000u32).map(|n| (format!("name-{n}").into_bytes(), rig.file(dir, &format!("name-{n}")))).collect();
     for limit in [1, 7, 100, usize::MAX] {
         if limit == 1 {
@@ -51,7 +51,7 @@ fn a_listing_has_the_dots_and_every_entry_once() {
         assert_eq!(entries.len(), made.len() + 2);
         assert!(entries.is_sorted_by(|a, b| a.cookie < b.cookie), "no cookie twice");
         assert!(entries[2..].iter().all(|entry| (256..1 << 63).contains(&entry.cookie)));
-        let listed: BTreeMap<Vec<u8>, NodeId> =
+        let listed: BTreeMap<Vec<u8>, FileId> =
             entries[2..].iter().map(|entry| (entry.name.to_vec(), entry.node)).collect();
         assert!(listed == made);
     }
@@ -89,7 +89,7 @@ fn only_directories_are_listed() {
     let mut none = |_| ControlFlow::Continue(());
     assert_eq!(rig.fs.readdir(file, 0, false, &mut none), Err(Error::NotDirectory));
     assert_eq!(rig.fs.opendir(file), Err(Error::NotDirectory));
-    assert_eq!(rig.fs.readdir(NodeId(99), 0, false, &mut none), Err(Error::Stale));
+    assert_eq!(rig.fs.readdir(FileId(99), 0, false, &mut none), Err(Error::Stale));
     let handle = rig.fs.opendir(ROOT).unwrap();
     rig.fs.fsyncdir(ROOT, false).unwrap();
     rig.fs.releasedir(ROOT, handle).unwrap();

@@ -20,11 +20,11 @@ use super::{Attr, Caller, FsOptions, NexusFs, OpenOptions};
 use crate::Timestamp;
 use crate::command::{Command, NewKind};
 use crate::error::Result;
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::ports::direct_zone::DirectZone;
 use crate::ports::metastore::{Metastore, Table};
 
-const ROOT: NodeId = NodeId::ROOT;
+const ROOT: FileId = FileId::ROOT;
 const USER: Caller = Caller { uid: 1000, gid: 100, umask: 0o022 };
 
 /// Always the same, so that names always have the same positions.
@@ -65,31 +65,31 @@ impl Rig {
         Rig::new(FsOptions { caching_client: true, ..FsOptions::default() })
     }
 
-    fn make(&self, parent: NodeId, name: &str, kind: NewKind) -> Result<Attr> {
-        self.fs.make(&USER, parent, name.as_bytes(), kind, 0o755)
+    fn make(&self, parent: FileId, name: &str, kind: NewKind) -> Result<Attr> {
+        self.fs.mknod(&USER, parent, name.as_bytes(), kind, 0o755)
     }
 
-    fn file(&self, parent: NodeId, name: &str) -> NodeId {
+    fn file(&self, parent: FileId, name: &str) -> FileId {
         self.make(parent, name, NewKind::Regular).unwrap().node
     }
 
-    fn dir(&self, parent: NodeId, name: &str) -> NodeId {
+    fn dir(&self, parent: FileId, name: &str) -> FileId {
         self.make(parent, name, NewKind::Directory).unwrap().node
     }
 
-    fn lookup(&self, parent: NodeId, name: &str) -> Result<NodeId> {
+    fn lookup(&self, parent: FileId, name: &str) -> Result<FileId> {
         self.fs.lookup(parent, name.as_bytes()).map(|attr| attr.node)
     }
 
-    fn open(&self, node: NodeId) -> u64 {
+    fn open(&self, node: FileId) -> u64 {
         self.fs.open(node, OpenOptions::default()).unwrap()
     }
 
-    fn write(&self, node: NodeId, offset: u64, data: &[u8]) {
+    fn write(&self, node: FileId, offset: u64, data: &[u8]) {
         assert_eq!(self.fs.write(node, 0, offset, data, false), Ok(data.len()));
     }
 
-    fn read(&self, node: NodeId, offset: u64, len: usize) -> Vec<u8> {
+    fn read(&self, node: FileId, offset: u64, len: usize) -> Vec<u8> {
         // Rubbish before, as a buffer that is used again has it: holes must overwrite it.
         let mut buf = vec![0xa5; len.min(1 << 20)];
         let len = self.fs.read(node, 0, offset, &mut buf).unwrap();
@@ -97,7 +97,7 @@ impl Rig {
         buf
     }
 
-    fn size(&self, node: NodeId) -> u64 {
+    fn size(&self, node: FileId) -> u64 {
         self.fs.getattr(node).unwrap().inode.size
     }
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::command::{RenameMode, SmallBytes};
 use crate::error::Error;
-use crate::fs::Client;
+use crate::fs::InvalidationSink;
 use crate::ids::{Ino, ZoneIndex};
 use crate::model::{self, MountTarget};
 
@@ -28,19 +28,19 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
     let rig = Rig::plain();
     let fs = &rig.fs;
     let zone = fs.router().zone(ZoneIndex(0)).unwrap();
-    let dir = fs.make(&Caller::ROOT, NodeId::ROOT, b"dir", NewKind::Directory, 0o755).unwrap();
-    let sub = fs.make(&Caller::ROOT, dir.node, b"sub", NewKind::Directory, 0o755).unwrap();
-    fs.make(&Caller::ROOT, sub.node, b"deep", NewKind::Regular, 0o644).unwrap();
-    fs.make(&Caller::ROOT, dir.node, b"file", NewKind::Regular, 0o644).unwrap();
+    let dir = fs.mknod(&Caller::ROOT, FileId::ROOT, b"dir", NewKind::Directory, 0o755).unwrap();
+    let sub = fs.mknod(&Caller::ROOT, dir.node, b"sub", NewKind::Directory, 0o755).unwrap();
+    fs.mknod(&Caller::ROOT, sub.node, b"deep", NewKind::Regular, 0o644).unwrap();
+    fs.mknod(&Caller::ROOT, dir.node, b"file", NewKind::Regular, 0o644).unwrap();
     assert_eq!(zone.propose(&mount(Ino::ROOT, "absent", false)).unwrap_err(), Error::NotFound);
     assert_eq!(zone.propose(&mount(Ino::ROOT, "dir", false)).unwrap_err(), Error::NotEmpty);
     zone.propose(&mount(Ino::ROOT, "dir", true)).unwrap();
     assert_eq!(zone.propose(&mount(Ino::ROOT, "dir", true)).unwrap_err(), Error::Busy);
-    let seen = fs.lookup(NodeId::ROOT, b"dir").unwrap();
+    let seen = fs.lookup(FileId::ROOT, b"dir").unwrap();
     assert!(seen.node == dir.node && seen.inode.is_dir());
     assert_eq!(fs.lookup(dir.node, b"file").unwrap_err(), Error::Remote);
     assert_eq!(fs.opendir(dir.node).unwrap_err(), Error::Remote);
-    let made = fs.make(&Caller::ROOT, dir.node, b"new", NewKind::Regular, 0o644);
+    let made = fs.mknod(&Caller::ROOT, dir.node, b"new", NewKind::Regular, 0o644);
     assert_eq!(made.unwrap_err(), Error::Remote);
     // A zone of this node that can't be opened is an error, and no other zone's.
     fs.router().set_closed(vec![Some([8; 16])]);
@@ -51,8 +51,8 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
         assert!(matches!(fs.opendir(dir.node).unwrap_err(), Error::Io(_)), "{closed:?}");
     }
     fs.router().set_closed(Vec::new());
-    assert_eq!(fs.rmdir(NodeId::ROOT, b"dir").unwrap_err(), Error::Busy);
-    let moved = fs.rename(NodeId::ROOT, b"dir", NodeId::ROOT, b"other", RenameMode::Replace, false);
+    assert_eq!(fs.rmdir(FileId::ROOT, b"dir").unwrap_err(), Error::Busy);
+    let moved = fs.rename(FileId::ROOT, b"dir", FileId::ROOT, b"other", RenameMode::Replace, false);
     assert_eq!(moved.unwrap_err(), Error::Busy);
     // What was there is not to come back by unmounting.
     assert_eq!(zone.propose(&unmount(Ino::ROOT, "dir")).unwrap_err(), Error::Busy);
@@ -64,22 +64,22 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
     zone.propose(&unmount(Ino::ROOT, "dir")).unwrap();
     assert_eq!(zone.propose(&unmount(Ino::ROOT, "dir")).unwrap_err(), Error::Invalid);
     assert_eq!(fs.lookup(dir.node, b"file").unwrap_err(), Error::NotFound);
-    fs.rmdir(NodeId::ROOT, b"dir").unwrap();
+    fs.rmdir(FileId::ROOT, b"dir").unwrap();
 }
 
 /// A client whose programs use one node.
 struct Programs {
-    used: NodeId,
-    changed: Mutex<Vec<NodeId>>,
-    unnamed: Mutex<Vec<(NodeId, Vec<u8>)>>,
+    used: FileId,
+    changed: Mutex<Vec<FileId>>,
+    unnamed: Mutex<Vec<(FileId, Vec<u8>)>>,
 }
 
-impl Client for Programs {
+impl InvalidationSink for Programs {
     fn zone(&self) -> ZoneIndex {
         ZoneIndex(0)
     }
 
-    fn has(&self, node: NodeId) -> bool {
+    fn has(&self, node: FileId) -> bool {
         node == self.used
     }
 
@@ -87,13 +87,13 @@ impl Client for Programs {
         true
     }
 
-    fn changed(&self, nodes: &[NodeId]) {
+    fn changed(&self, nodes: &[FileId]) {
         self.changed.lock().extend(nodes);
     }
 
-    fn renamed(&self, _nodes: &[NodeId]) {}
+    fn renamed(&self, _nodes: &[FileId]) {}
 
-    fn unnamed(&self, dir: NodeId, name: &[u8]) {
+    fn unnamed(&self, dir: FileId, name: &[u8]) {
         self.unnamed.lock().push((dir, name.to_vec()));
     }
 
@@ -109,8 +109,8 @@ fn what_a_zone_was_put_in_place_of_is_freed_but_for_what_is_used_and_its_names_a
     let sub = rig.dir(dir, "sub");
     let (used, unknown) = (rig.file(dir, "used"), rig.file(sub, "unknown"));
     let client = Arc::new(Programs { used, changed: Mutex::default(), unnamed: Mutex::default() });
-    let told: Arc<dyn Client> = client.clone();
-    rig.fs.add_client(Arc::downgrade(&told));
+    let told: Arc<dyn InvalidationSink> = client.clone();
+    rig.fs.add_invalidation_sink(Arc::downgrade(&told));
     rig.fs.router().zone(ZoneIndex(0)).unwrap().propose(&mount(Ino::ROOT, "dir", true)).unwrap();
     assert_eq!(rig.fs.empty_detached(ZoneIndex(0)), Ok(3));
     rig.fs.reap_now().unwrap();

@@ -51,11 +51,11 @@ fn dots_and_bad_names() {
     assert_eq!(rig.fs.parent_of(f), Err(Error::NotDirectory));
     assert_eq!(rig.lookup(f, "x"), Err(Error::NotDirectory));
     assert_eq!(rig.lookup(f, "."), Err(Error::NotDirectory));
-    assert_eq!(rig.lookup(NodeId(77), "x"), Err(Error::Stale));
+    assert_eq!(rig.lookup(FileId(77), "x"), Err(Error::Stale));
     assert_eq!(rig.fs.lookup(ROOT, &[b'x'; 256]), Err(Error::NameTooLong));
     assert_eq!(rig.make(ROOT, "a/b", NewKind::Regular), Err(Error::Invalid));
     assert_eq!(rig.make(ROOT, "", NewKind::Regular), Err(Error::Invalid));
-    let longest = rig.fs.make(&USER, ROOT, &[0xff; 255], NewKind::Regular, 0o600).unwrap();
+    let longest = rig.fs.mknod(&USER, ROOT, &[0xff; 255], NewKind::Regular, 0o600).unwrap();
     assert_eq!(rig.fs.lookup(ROOT, &[0xff; 255]), Ok(longest));
 }
 
@@ -92,7 +92,7 @@ fn hard_links_are_one_file() {
 #[test]
 fn renames_replace_refuse_swap_and_leave_whiteouts() {
     let rig = Rig::plain();
-    let rename = |from: (NodeId, &str), to: (NodeId, &str), mode| {
+    let rename = |from: (FileId, &str), to: (FileId, &str), mode| {
         rig.fs.rename(from.0, from.1.as_bytes(), to.0, to.1.as_bytes(), mode, false)
     };
     let (a, b) = (rig.dir(ROOT, "a"), rig.dir(ROOT, "b"));
@@ -212,7 +212,7 @@ fn attributes_change_and_statfs_counts() {
     assert_eq!(rig.fs.setattr(&USER, ROOT, &size), Err(Error::IsDirectory));
     let huge = AttrChange { size: Some(1 << 63), ..AttrChange::default() };
     assert_eq!(rig.fs.setattr(&USER, file, &huge), Err(Error::FileTooLarge));
-    assert_eq!(rig.fs.setattr(&USER, NodeId(99), &change), Err(Error::Stale));
+    assert_eq!(rig.fs.setattr(&USER, FileId(99), &change), Err(Error::Stale));
     let stats = rig.fs.statfs(ROOT).unwrap();
     assert_eq!((stats.used_inodes, stats.total_bytes, stats.available_bytes), (2, 1 << 30, 1 << 28));
     assert!(stats.free_inodes > 100_000);

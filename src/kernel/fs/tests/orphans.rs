@@ -69,7 +69,7 @@ fn a_caching_client_keeps_inodes_until_it_forgets_them() {
     assert_eq!(rig.fs.getattr(file).unwrap().inode.nlink, 0);
     assert_eq!(rig.fs.getattr(dir).unwrap().inode.nlink, 0, "somebody's current directory");
     assert_eq!(rig.make(dir, "x", NewKind::Regular), Err(Error::NotFound));
-    rig.fs.forget(&[NodeId(4711), file, dir]);
+    rig.fs.forget(&[FileId(4711), file, dir]);
     rig.fs.forget(&[file, dir]);
     rig.fs.reap_now().unwrap();
     assert_eq!(rig.fs.getattr(file), Err(Error::Stale));
@@ -120,7 +120,7 @@ fn the_thread_reaps_without_being_asked() {
 #[test]
 fn orphans_of_an_earlier_run_are_freed_at_the_start() {
     let rig = Rig::caching();
-    let files: Vec<NodeId> = (0..300).map(|n| rig.file(ROOT, &n.to_string())).collect();
+    let files: Vec<FileId> = (0..300).map(|n| rig.file(ROOT, &n.to_string())).collect();
     for (n, file) in files.iter().enumerate() {
         rig.write(*file, 0, b"content");
         rig.fs.unlink(ROOT, n.to_string().as_bytes()).unwrap();

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::fs::XattrFlags;
 use crate::protocol::{FileMetadataProtocol, LastLink, MAX_LINKS_FOLLOWED};
 
-fn link(rig: &Rig, parent: NodeId, name: &str, target: &str) -> NodeId {
+fn link(rig: &Rig, parent: FileId, name: &str, target: &str) -> FileId {
     rig.make(parent, name, NewKind::Symlink(target.into())).unwrap().node
 }
 

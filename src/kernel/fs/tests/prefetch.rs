@@ -11,7 +11,7 @@ const FRAME: u64 = 64 << 10;
 const FRAMES: u64 = 64;
 
 /// A file that is in a store that has to be asked.
-fn far() -> (Rig, NodeId) {
+fn far() -> (Rig, FileId) {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     rig.write(file, 0, &pattern(1, (FRAMES * FRAME) as usize));
@@ -19,7 +19,7 @@ fn far() -> (Rig, NodeId) {
     (rig, file)
 }
 
-fn read(rig: &Rig, file: NodeId, frame: u64) {
+fn read(rig: &Rig, file: FileId, frame: u64) {
     assert_eq!(
         rig.read(file, frame * FRAME, FRAME as usize),
         pattern(1, ((frame + 1) * FRAME) as usize)[(frame * FRAME) as usize..]
@@ -27,7 +27,7 @@ fn read(rig: &Rig, file: NodeId, frame: u64) {
 }
 
 /// The frames of the file of which all bytes were wanted, and how many bytes were in all.
-fn wanted(rig: &Rig, file: NodeId) -> (BTreeSet<u64>, u64) {
+fn wanted(rig: &Rig, file: FileId) -> (BTreeSet<u64>, u64) {
     let mut extents: Vec<(u64, Extent)> = Vec::new();
     rig.fs
         .router()

@@ -5,7 +5,7 @@ use crate::Timestamp;
 use crate::command::{AttrChange, NewKind, RangeOp, RenameMode, XattrMode};
 use crate::error::{Error, Result};
 use crate::fs::XattrFlags;
-use crate::ids::NodeId;
+use crate::ids::FileId;
 use crate::machine::required_version;
 use crate::model::Protection;
 use crate::ports::metastore::Metastore;
@@ -14,7 +14,7 @@ const IMMUTABLE: Protection = Protection { immutable: true, append_only: false }
 const APPEND_ONLY: Protection = Protection { immutable: false, append_only: true };
 const SET: XattrFlags = XattrFlags { mode: XattrMode::Set, kill_setgid: false };
 
-fn rename(rig: &Rig, from: (NodeId, &str), to: (NodeId, &str), mode: RenameMode) -> Result<()> {
+fn rename(rig: &Rig, from: (FileId, &str), to: (FileId, &str), mode: RenameMode) -> Result<()> {
     rig.fs.rename(from.0, from.1.as_bytes(), to.0, to.1.as_bytes(), mode, false)
 }
 

@@ -85,7 +85,7 @@ impl Zone for Watched {
 
 const EXTENTS: u64 = 10_000;
 
-fn watched() -> (NexusFs, Arc<Watched>, NodeId) {
+fn watched() -> (NexusFs, Arc<Watched>, FileId) {
     let (store, content, clock) = (Arc::new(TestMetastore::default()), TestContent::new(), TestClock::new());
     let zone = DirectZone::open_or_format_as(store.clone(), content.clone(), clock, &FORMAT).unwrap();
     let watched = Arc::new(Watched { zone, store, most: AtomicU64::new(0) });

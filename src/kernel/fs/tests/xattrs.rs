@@ -51,7 +51,7 @@ fn names_and_values_have_their_limits() {
         assert_eq!(rig.fs.getxattr(file, name), Err(Error::NotSupported));
         assert_eq!(rig.fs.removexattr(file, name), Err(Error::NotSupported));
     }
-    assert_eq!(rig.fs.getxattr(NodeId(99), b"user.a"), Err(Error::Stale));
+    assert_eq!(rig.fs.getxattr(FileId(99), b"user.a"), Err(Error::Stale));
 }
 
 #[test]

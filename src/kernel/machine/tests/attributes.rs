@@ -38,7 +38,7 @@ fn a_change_that_spares_an_inode_leaves_all_but_its_ctime() {
         state.run(set(change)).unwrap();
         let expected = Inode { ctime: at(12 + case as i64), ..before.node(2) };
         let is_same = state.node(2) == expected && state.0.len() == before.0.len();
-        if change.spares(&before.node(2)) {
+        if change.changes_only_ctime(&before.node(2)) {
             assert!(is_same, "{change:?} of {:?} makes {:?}", before.node(2), state.node(2));
             spared += 1;
         }

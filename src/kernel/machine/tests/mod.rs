@@ -10,7 +10,7 @@ use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation,
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::machine::{apply, extents, find_dentry, find_dentry_in};
-use crate::model::{self, Acl, Blob, Dentry, Extent, FileKind, Inode, Piece, keys};
+use crate::model::{self, Acl, Blob, BlobSlice, Dentry, Extent, FileKind, Inode, keys};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
 
@@ -327,7 +327,7 @@ fn write(state: &mut State, ino: u64, offset: u64, len: u64, blob: BlobId, blob_
     state.run(Command::Write {
         ino: Ino(ino),
         offset,
-        pieces: [Piece { len, blob, blob_offset, crc: 0 }].into_iter().collect(),
+        pieces: [BlobSlice { len, blob, blob_offset, crc: 0 }].into_iter().collect(),
         store: StoreId(0),
         kill_privileges: false,
         now: at(40),
@@ -342,7 +342,7 @@ fn appends_go_to_the_end_wherever_it_is() {
     for i in 0..5 {
         let append = Command::Append {
             ino: Ino(2),
-            pieces: [Piece { len: 10, blob: BlobId(1), blob_offset: 100 * i, crc: 0 }].into_iter().collect(),
+            pieces: [BlobSlice { len: 10, blob: BlobId(1), blob_offset: 100 * i, crc: 0 }].into_iter().collect(),
             store: StoreId(0),
             kill_privileges: false,
             now: at(40),
@@ -507,7 +507,7 @@ fn relocation_moves_only_what_is_still_there() {
     state.make(1, "f", 2, NewKind::Regular).unwrap();
     write(&mut state, 2, 0, 300, BlobId(1), 0).unwrap();
     write(&mut state, 2, 100, 100, BlobId(2), 0).unwrap();
-    let to = Piece { len: 300, blob: BlobId(3), blob_offset: 50, crc: 0 };
+    let to = BlobSlice { len: 300, blob: BlobId(3), blob_offset: 50, crc: 0 };
     let moves = vec![Relocation { ino: Ino(2), offset: 0, from_offset: 0, to }];
     let moved = state.run(Command::Relocate { from: BlobId(1), store: StoreId(0), moves }).unwrap().count;
     assert_eq!(moved, 200);
