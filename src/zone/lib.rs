@@ -9,15 +9,18 @@ mod compat;
 mod digest;
 mod export;
 mod local;
-mod log;
 mod ranges;
 mod replica;
 #[cfg(test)]
 mod testing;
+mod wal;
 
 #[allow(deprecated, reason = "these are the deprecated names")]
 pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
-pub use crate::log::{Claim, Cut, LogConfig, LogStats, NodeLog, Preallocate};
+pub use crate::wal::{Claim, Cut, LogConfig, LogStats, NodeLog, Preallocate};
+
+// UNRELEASED
+use crate::wal as log;

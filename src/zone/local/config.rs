@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nexus_kernel::{Clock, Metastore, ZoneIndex};
 
-use crate::log::NodeLog;
+use crate::wal::NodeLog;
 
 /// The parts that a zone works with.
 #[derive(Clone)]

@@ -8,12 +8,12 @@ use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 
+use super::backpressure::Pressure;
 use super::config::{Access, Background, ZoneConfig};
 use super::moved::{Moved, Subtree};
-use super::pressure::Pressure;
 use super::threads::Wake;
-use crate::log::{Claim, NodeLog};
 use crate::replica::{Reader, State};
+use crate::wal::{Claim, NodeLog};
 
 /// A local zone without its threads.
 pub struct Inner {

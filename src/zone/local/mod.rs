@@ -4,12 +4,12 @@
 //! Locks, in the order in which they are taken: `drain`, `writer`, `view`. Caches have their
 //! own, and are taken last.
 
+mod backpressure;
 mod checkpoint;
 mod config;
 mod inner;
 mod moved;
 mod open;
-mod pressure;
 #[cfg(test)]
 mod tests;
 mod threads;

@@ -11,14 +11,14 @@ use nexus_kernel::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Error, Lsn, MetaRead, Metastore, Result, Table};
 use parking_lot::Mutex;
 
+use super::backpressure::Pressure;
 use super::checkpoint::read_applied;
 use super::config::{Access, Background, NewZone, ZoneConfig, ZoneParts};
 use super::inner::{Inner, Writing};
-use super::pressure::Pressure;
 use super::threads::{Threads, Wake};
 use super::zone::LocalZone;
-use crate::log::Claim;
 use crate::replica::{Base, Caches, Reader, State, View};
+use crate::wal::Claim;
 
 impl LocalZone {
     /// Makes a zone in an empty metastore; [`Error::Exists`] if there is one already. It is

@@ -8,11 +8,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use nexus_kernel::{Metastore, Result};
 
-use super::entry::{Member, MemberId, Membership, Position, Vote};
+use super::log::entry::{Member, MemberId, Membership, Position, Vote};
+use super::log::unapplied::Tail;
 use super::messages::{Append, AppendReply, Refusal, TransferLeader, VoteReply, VoteRequest};
-use super::replica::Mark;
-use super::rest::{ProcessId, Rest, RestOffer};
-use super::tail::Tail;
+use super::quiescence::{ProcessId, Rest, RestOffer};
+use super::state::replica::Mark;
 
 /// What a member does in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -8,8 +8,8 @@ use futures_util::stream::BoxStream;
 use nexus_kernel::Result;
 use nexus_kernel::metastore::MetaSnapshot;
 
-use super::entry::{Entry, Member, MemberId, Position, Vote};
-use super::replica::Mark;
+use super::log::entry::{Entry, Member, MemberId, Position, Vote};
+use super::state::replica::Mark;
 
 /// Asks for a vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,62 +1,54 @@
-//! Replicated zones: what a group of members agrees on, and in which order. Nothing outside
-//! the folder `engine` names the consensus library.
+//! Replicated zones: one Raft group per zone.
+//!
+//! [`RaftZone`] implements the kernel's `Zone` on top of these parts:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `proposal` | The write path: batches commands, sends them to the leader, retries and deduplicates. |
+//! | `read` | The read path: read leases and ReadIndex. |
+//! | `write_behind` | Buffers acknowledged file writes until they are proposed. |
+//! | `delegation` | Write delegations: a sole writer acknowledges changes before they commit. |
+//! | `log` | Log entries, and their storage in the WAL. |
+//! | `state` | The state machine, Raft snapshots and witnesses. |
+//! | `engine` | Implements [`Consensus`] with openraft, which no other module refers to. |
+//! | `quiescence`, `failover` | Stop an idle group's timers; replace an exited leader at once. |
 
-mod behind;
 mod consensus;
 mod copies;
 mod delegation;
-mod desk;
 mod engine;
-mod entry;
-mod flusher;
-mod group_log;
-mod intake;
-mod listener;
+mod failover;
+mod log;
 mod messages;
-mod outage;
-mod patience;
 mod pause;
-mod pending;
-mod pledges;
 mod proposal;
-mod proposer;
-mod questions;
-mod replica;
-mod rest;
-mod room;
-mod snapshot;
-mod succession;
-mod tail;
-mod vantage;
-mod versions;
-mod witness;
+mod quiescence;
+mod read;
+mod state;
+#[cfg(test)]
+mod tests;
+mod timeout;
+mod write_behind;
 mod zone;
 
 pub use consensus::{Consensus, GroupStatus, Role};
 pub use copies::{Copies, Copying, NoCopies, Span};
 pub use delegation::{holder_key, recall_key};
 pub use engine::{Group, GroupConfig, LogStore};
-pub use entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
-pub use flusher::{Flushed, Flusher};
-pub use group_log::{GroupLog, GroupState};
-pub use listener::{Change, Deaf, Listener};
+pub use failover::Succession;
+pub use log::disk_full::Room;
+pub use log::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
+pub use log::flusher::{Flushed, Flusher};
+pub use log::group_log::{GroupLog, GroupState};
+pub use log::unapplied::Tail;
 pub use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
-pub use patience::Patience;
 pub use pause::{LEASE as PAUSE_LEASE, Pause};
-pub use proposal::{Batch, Session};
-pub use replica::{Mark, Metastores, Replica, ReplicaConfig};
-pub use rest::{ProcessId, Rest, RestConfig, RestOffer, Timers};
-pub use room::Room;
-pub use snapshot::{Incoming, Outgoing};
-pub use succession::Succession;
-pub use tail::Tail;
-pub use versions::{BEFORE_ANNOUNCEMENTS, announced, version_key};
-pub use witness::{EVERYWHERE_KEY, WITNESS_VERSION};
+pub use proposal::batch::{Batch, Session};
+pub use quiescence::{ProcessId, Rest, RestConfig, RestOffer, Timers};
+pub use state::listener::{Change, Deaf, Listener};
+pub use state::replica::{Mark, Metastores, Replica, ReplicaConfig};
+pub use state::snapshot::{Incoming, Outgoing};
+pub use state::versions::{BEFORE_ANNOUNCEMENTS, announced, version_key};
+pub use state::witness::{EVERYWHERE_KEY, WITNESS_VERSION};
+pub use timeout::Patience;
 pub use zone::{RaftParts, RaftZone, RaftZoneConfig};
-
-#[cfg(test)]
-mod fuzz_tests;
-#[cfg(test)]
-mod sim;
-#[cfg(test)]
-mod tests;

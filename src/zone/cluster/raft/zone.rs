@@ -19,19 +19,19 @@ use nexus_kernel::{
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
-use super::behind::{Behind, DELAY, PARTING};
 use super::consensus::Consensus;
 use super::copies::{Copies, Span};
 use super::delegation::{Concern, Delegate};
-use super::desk::{Desk, unclear};
+use super::failover::Succession;
 use super::messages::{Links, Refusal};
-use super::outage::Outage;
-use super::patience::Patience;
 use super::pause::below_detached;
-use super::proposer::Proposer;
-use super::replica::Replica;
-use super::succession::Succession;
-use super::vantage::Standing;
+use super::proposal::proposer::Proposer;
+use super::proposal::queue::{Desk, unclear};
+use super::read::lease::Standing;
+use super::read::outage::Outage;
+use super::state::replica::Replica;
+use super::timeout::Patience;
+use super::write_behind::{Behind, DELAY, PARTING};
 
 /// Inode numbers that a member takes at once.
 pub(super) const INO_BLOCK: u64 = 4096;
@@ -451,7 +451,7 @@ impl Zone for RaftZone {
 }
 
 /// What a refusal tells to do.
-pub(super) fn next_leader(refusal: &Refusal) -> Option<super::entry::MemberId> {
+pub(super) fn next_leader(refusal: &Refusal) -> Option<super::log::entry::MemberId> {
     match refusal {
         Refusal::NotLeader(leader) => *leader,
         Refusal::Unclear(_) => None,

@@ -14,10 +14,10 @@
 //! - What it has answered outlives its process in a [`Journal`], unless another member takes what it had before it is
 //!   back. Those who sync wait until the others have it, and who later syncs a file that has lost changes is told.
 
-mod draft;
 mod journal;
-mod keeper;
-mod record;
+mod speculative;
+mod table;
+mod worker;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -35,14 +35,14 @@ use nexus_kernel::model::{self, Dentry, Inode, keys};
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, machine};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::behind::Sink;
-use super::desk::{Desk, unclear};
-use super::replica::Replica;
-use draft::Draft;
+use super::proposal::queue::{Desk, unclear};
+use super::state::replica::Replica;
+use super::write_behind::Sink;
 use journal::{Journal, Kept};
-use record::{ends_delegation, is_draftable};
+use speculative::Draft;
+use table::{ends_delegation, is_draftable};
 
-pub use record::{Concern, Cover, Held, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key};
+pub use table::{Concern, Cover, Held, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key};
 
 /// Changes, bytes of them, and bytes of content that wait to be proposed at the most; who comes then waits for room.
 const MOST_COMMANDS: usize = 1024;
@@ -121,7 +121,7 @@ struct State {
     /// The round of changes that are answered now; none before the zone was this member's for the first time.
     round: u64,
     journal: Option<Journal>,
-    times: keeper::Times,
+    times: worker::Times,
     stopping: bool,
     stopped: bool,
 }

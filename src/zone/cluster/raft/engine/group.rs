@@ -22,17 +22,17 @@ use super::errors::{NO_QUORUM, changed, fatal_reason, logged, stopped, unconfirm
 use super::machine::{Machine, SnapshotBody, snapshot_meta};
 use super::members::take_in;
 use super::network::Network;
-use super::tailed::Tailed;
 use super::timers::RaftTimers;
+use super::tracked_log::Tailed;
 use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
 use super::writes::Writes;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
-use crate::cluster::raft::entry::{Member, MemberId, Membership, Position, Vote};
+use crate::cluster::raft::log::entry::{Member, MemberId, Membership, Position, Vote};
+use crate::cluster::raft::log::unapplied::Tail;
 use crate::cluster::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
-use crate::cluster::raft::pledges::Pledges;
-use crate::cluster::raft::replica::{Mark, Replica};
-use crate::cluster::raft::rest::{ProcessId, Rest, RestConfig, RestOffer};
-use crate::cluster::raft::tail::Tail;
+use crate::cluster::raft::quiescence::{ProcessId, Rest, RestConfig, RestOffer};
+use crate::cluster::raft::read::lease_grantor::Pledges;
+use crate::cluster::raft::state::replica::{Mark, Replica};
 
 /// Times and sizes of a group.
 #[derive(Clone, Debug)]

@@ -12,9 +12,9 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, TypeConfig, entry, io_error, log_id, position, raft_entry, raft_vote, vote,
 };
-use crate::cluster::raft::entry::{Entry, Payload};
-use crate::cluster::raft::group_log::GroupLog;
-use crate::cluster::raft::room::Room;
+use crate::cluster::raft::log::disk_full::Room;
+use crate::cluster::raft::log::entry::{Entry, Payload};
+use crate::cluster::raft::log::group_log::GroupLog;
 
 /// Bytes of entries at which a message takes no more. What does not arrive whole is sent anew, and none may have 16 MiB.
 const MESSAGE_BYTES: usize = 256 << 10;

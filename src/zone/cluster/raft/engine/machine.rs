@@ -12,9 +12,9 @@ use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::types::{RaftLogId, StoredMembershipOf, TypeConfig, entry, io_error, log_id, position, stored_membership};
-use crate::cluster::raft::entry::Payload;
-use crate::cluster::raft::replica::{Mark, Replica};
-use crate::cluster::raft::snapshot::{Incoming, Outgoing};
+use crate::cluster::raft::log::entry::Payload;
+use crate::cluster::raft::state::replica::{Mark, Replica};
+use crate::cluster::raft::state::snapshot::{Incoming, Outgoing};
 
 /// Bytes of an entry that is applied in no time.
 const QUICK: usize = 32 << 10;

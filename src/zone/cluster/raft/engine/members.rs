@@ -10,7 +10,7 @@ use openraft::{ChangeMembers, ServerState};
 use super::errors::{changed, unconfirmed};
 use super::group::{Inner, confirm};
 use super::types::TypeConfig;
-use crate::cluster::raft::entry::{Member, MemberId};
+use crate::cluster::raft::log::entry::{Member, MemberId};
 
 /// How long one call waits for a new member to have what the leader has.
 const CATCH_UP: Duration = Duration::from_secs(1);

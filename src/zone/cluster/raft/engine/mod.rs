@@ -1,22 +1,16 @@
-//! The consensus library behind [`super::Consensus`]: the only folder that names it.
+//! The openraft implementation of [`super::Consensus`]. No other module refers to openraft.
 
-mod courses;
 mod errors;
 mod group;
 mod log_store;
 mod machine;
 mod members;
-#[cfg(test)]
-pub mod memory_log;
 mod network;
+mod replication_stream;
 #[cfg(test)]
-pub mod seeded;
-#[cfg(test)]
-mod seeded_watch;
-#[cfg(test)]
-mod suite_tests;
-mod tailed;
+pub mod tests;
 mod timers;
+mod tracked_log;
 mod types;
 mod writes;
 

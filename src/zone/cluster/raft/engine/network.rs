@@ -15,12 +15,12 @@ use openraft::raft::{
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 
-use super::courses;
 use super::machine::SnapshotBody;
+use super::replication_stream;
 use super::types::{RaftVote, TypeConfig, entry, log_id, position, raft_vote, vote};
-use crate::cluster::raft::entry::{Member, MemberId, Vote};
+use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
-use crate::cluster::raft::pledges::Pledges;
+use crate::cluster::raft::read::lease_grantor::Pledges;
 
 /// Makes networks to members.
 pub struct Network {
@@ -172,7 +172,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let (pledges, target) = (self.pledges.clone(), self.target);
         let given = pledges.clone();
         let reads = Box::new(move || given.holds(target));
-        let replies = courses::replies(link, appends, reads, limit, courses::IDLE).then(move |reply| {
+        let replies = replication_stream::replies(link, appends, reads, limit, courses::IDLE).then(move |reply| {
             let (pledges, by) = (pledges.clone(), by.get().copied());
             async move {
                 if let (Ok(reply), Some(by)) = (&reply, by) {
@@ -183,8 +183,8 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         });
         let replies = replies.map(move |reply| match reply {
             Ok(reply) => Ok(stream_result(reply)),
-            Err(courses::Broken::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
-            Err(courses::Broken::Failed(error)) => Err(failed(&error)),
+            Err(replication_stream::Broken::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
+            Err(replication_stream::Broken::Failed(error)) => Err(failed(&error)),
         });
         Box::pin(future::ready(Ok(replies.boxed() as BoxStream<'s, _>)))
     }

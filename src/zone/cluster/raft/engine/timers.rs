@@ -1,4 +1,4 @@
-//! The library's timers, as [`Rest`](crate::cluster::raft::rest::Rest) switches them.
+//! The library's timers, as [`Rest`](crate::cluster::raft::quiescence::Rest) switches them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 
 use super::machine::Machine;
 use super::types::TypeConfig;
-use crate::cluster::raft::rest::Timers;
+use crate::cluster::raft::quiescence::Timers;
 
 /// The timers of one group.
 pub struct RaftTimers {

@@ -8,7 +8,7 @@ use nexus_kernel::{Error, Result};
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{EntryPayload, StoredMembership};
 
-use crate::cluster::raft::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
+use crate::cluster::raft::log::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
 
 /// Encoded proposals, as an entry carries them.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ impl fmt::Display for Proposals {
 }
 
 #[cfg(test)]
-type GroupRuntime = super::seeded::SeededRuntime;
+type GroupRuntime = super::tests::seeded::SeededRuntime;
 #[cfg(not(test))]
 type GroupRuntime = openraft_rt_tokio::TokioRuntime;
 

@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 use super::errors::write_reason;
 use super::group::{Inner, confirm};
 use super::types::{Proposals, TypeConfig, position};
-use crate::cluster::raft::entry::{MemberId, Position};
-use crate::cluster::raft::intake::Intake;
+use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::Refusal;
-use crate::cluster::raft::proposal::Batch;
+use crate::cluster::raft::proposal::batch::Batch;
+use crate::cluster::raft::proposal::leader_batcher::Intake;
 
 /// A batch, and who waits for it; that one is dropped if the group has stopped.
 type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);

@@ -3,10 +3,10 @@
 
 use parking_lot::Condvar;
 
-use super::super::behind::Sink;
-use super::super::desk::Desk;
-use super::super::proposer::Proposer;
 use super::*;
+use crate::cluster::raft::proposal::proposer::Proposer;
+use crate::cluster::raft::proposal::queue::Desk;
+use crate::cluster::raft::write_behind::Sink;
 
 const MARK: &[u8] = b"mark";
 

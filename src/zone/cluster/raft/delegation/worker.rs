@@ -1,0 +1,516 @@
+//! The thread of a [`super::Delegate`]: asks for what this node changes, when that is worth it, proposes what was
+//! answered, and gives everything back.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::model::keys;
+use nexus_kernel::{Command, Error, Ino, Result, Table};
+use parking_lot::MutexGuard;
+
+use super::journal::{Journal, Kept};
+use super::table::{Concern, Cover, Holder, SINCE, holder_key, recall_key};
+use super::{Mode, Shared, State, created};
+use crate::cluster::raft::write_behind::Sink;
+use crate::cluster::raft::zone::INO_BLOCK;
+
+/// How long nobody else must have changed anything before everything is asked for.
+const QUIET: Duration = Duration::from_millis(300);
+/// How long an answered change waits for more that go with it, if nobody waits for it.
+const GATHERING: Duration = Duration::from_millis(5);
+/// How long it is kept when nothing is changed.
+const IDLE: Duration = Duration::from_secs(1);
+/// How often the pledge is renewed, which holds three times as long.
+const RENEWAL: Duration = Duration::from_millis(100);
+/// How long something is not asked for again that another has asked for: at first, and at the most where that goes on.
+const HOLD_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// How long changes may take that are on their way, before asking is put off.
+const DRAINING: Duration = Duration::from_millis(50);
+/// Inodes that are asked for one by one, and how often each was changed lately; and ranges of numbers.
+const MOST_INODES: usize = 64;
+const OFTEN: u32 = 4;
+const MOST_RANGES: usize = 16;
+/// Numbers for new files that may be on their way when the rest of them is asked for.
+const UNUSED: u64 = 64;
+/// Inodes of which it is known that others want them.
+const MOST_CONTESTED: usize = 4096;
+/// How often this member shows that it lives while it gives the zone back.
+const BEAT: Duration = Duration::from_millis(250);
+/// How often what can't be done now is tried again.
+const AGAIN: Duration = Duration::from_millis(100);
+/// How long it sleeps when there is nothing to do.
+const LONG: Duration = Duration::from_secs(60);
+
+/// Until when something is left to the others, and for how long then.
+#[derive(Clone, Copy, Default)]
+struct Left {
+    until: Option<Instant>,
+    hold_off: Duration,
+}
+
+impl Left {
+    /// Another member has asked for it.
+    fn recalled(&mut self, now: Instant) {
+        let again = self.until.is_some_and(|until| now < until + 2 * self.hold_off);
+        self.hold_off = if again { (2 * self.hold_off).min(HOLD_OFF.1) } else { HOLD_OFF.0 };
+        self.until = Some(now + self.hold_off);
+    }
+
+    fn is_over(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| now >= until)
+    }
+}
+
+/// When what has happened.
+#[derive(Default)]
+pub struct Times {
+    /// Before then, nothing is asked for.
+    not_before: Option<Instant>,
+    /// What others had changed when that was looked at last, and since when it is so.
+    others: Option<(u64, Instant)>,
+    /// When anything was used, and the pledge renewed last.
+    used: Option<Instant>,
+    renewed: Option<Instant>,
+    /// When the first of the changes was answered that wait to be proposed.
+    first: Option<Instant>,
+    /// What others want: everything, and single inodes.
+    everything: Left,
+    contested: HashMap<Ino, Left>,
+    /// The mark of the last recall before something was taken.
+    recall: Option<Bytes>,
+}
+
+impl Times {
+    /// Whether anything may be asked for.
+    pub fn may_ask(&self) -> bool {
+        self.not_before.is_none_or(|at| Instant::now() >= at)
+    }
+
+    /// What this member has was used; whether nothing else waits to be proposed.
+    pub fn used(&mut self, is_first: bool) {
+        self.used = Some(Instant::now());
+        if is_first {
+            self.first = self.used;
+        }
+    }
+
+    /// Another member has asked for what is at this mark.
+    fn recalled(&mut self, mark: Option<&Bytes>, now: Instant) {
+        self.everything.recalled(now);
+        let wanted = mark.and_then(|mark| mark.first_chunk()).map_or(0, |ino| u64::from_be_bytes(*ino));
+        if wanted == 0 {
+            self.not_before = self.everything.until;
+            return;
+        }
+        if self.contested.len() >= MOST_CONTESTED {
+            self.contested.clear();
+        }
+        self.contested.entry(Ino(wanted)).or_default().recalled(now);
+    }
+
+    /// What to ask for, beside `cover`: what was changed often of late and others do not want, and new files.
+    fn wanted(&self, cover: &Cover, recent: &HashMap<Ino, u32>, new: (u64, u64), now: Instant) -> Cover {
+        let is_free = |ino: &Ino| self.contested.get(ino).is_none_or(|left| left.is_over(now));
+        let mut often: Vec<(u32, Ino)> =
+            recent.iter().filter(|(ino, count)| **count >= OFTEN && is_free(ino)).map(|(ino, n)| (*n, *ino)).collect();
+        often.sort_unstable_by(|a, b| b.cmp(a));
+        let all = often.into_iter().map(|(_, ino)| ino).chain(cover.inodes.iter().copied());
+        let inodes: BTreeSet<Ino> = all.take(MOST_INODES).collect();
+        let is_new = new.0 < new.1 && !cover.has(Ino(new.1 - 1));
+        let ranges = cover.ranges.iter().copied().chain(is_new.then_some(new));
+        let ranges: Vec<(u64, u64)> = ranges.collect();
+        let ranges = ranges.get(ranges.len().saturating_sub(MOST_RANGES)..).unwrap_or_default().to_vec();
+        Cover { everything: false, inodes: inodes.into_iter().collect(), ranges }
+    }
+}
+
+/// What is to be done.
+enum Todo {
+    Carry,
+    Take,
+    GiveBack { recalled: bool },
+    Renew,
+    Wait(Duration),
+    End,
+}
+
+impl Shared {
+    pub(super) fn run(&self, left: &[Kept]) {
+        if !left.is_empty() {
+            self.restore(left);
+        }
+        loop {
+            let seen = self.bell.count();
+            match self.todo() {
+                Todo::Carry => self.carry(),
+                Todo::Take => self.take(),
+                Todo::GiveBack { recalled } => self.give_back(recalled),
+                Todo::Renew => {
+                    self.state.lock().times.renewed = Some(Instant::now());
+                    if let Err(error) = self.renew(Instant::now() + RENEWAL) {
+                        tracing::debug!("a zone's pledge can't be renewed: {error}");
+                    }
+                }
+                Todo::Wait(at_most) => self.bell.wait(seen, at_most),
+                Todo::End => break,
+            }
+        }
+        self.state.lock().stopped = true;
+        self.moved.notify_all();
+    }
+
+    fn todo(&self) -> Todo {
+        let (now, is_ours) = (Instant::now(), self.held().is_some());
+        let is_allowed = self.allowed.load(Ordering::Relaxed);
+        let recall = if is_ours { self.recall_mark() } else { None };
+        let state = self.state.lock();
+        let times = &state.times;
+        let since = |at: Option<Instant>| at.map_or(LONG, |at| now.duration_since(at));
+        if state.mode == Mode::Alone {
+            let recalled = !is_ours || recall != times.recall;
+            if recalled || state.stopping || state.leaves || !is_allowed || since(times.used) >= IDLE {
+                return Todo::GiveBack { recalled };
+            }
+            if since(times.renewed) >= RENEWAL {
+                return Todo::Renew;
+            }
+            if state.wants {
+                return Todo::Take;
+            }
+        }
+        if !state.queue.is_empty() {
+            let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= GATHERING;
+            return if is_due { Todo::Carry } else { Todo::Wait(GATHERING - since(times.first)) };
+        }
+        match state.mode {
+            Mode::Turning => Todo::Wait(AGAIN),
+            Mode::Alone => Todo::Wait((RENEWAL - since(times.renewed)).min(IDLE - since(times.used))),
+            Mode::All if state.stopping => Todo::End,
+            // It was not known whether it was given to this member.
+            Mode::All if is_ours => Todo::GiveBack { recalled: false },
+            Mode::All if is_allowed && state.wants => Todo::Take,
+            Mode::All => Todo::Wait(LONG),
+        }
+    }
+
+    /// Whether this process has no time for more.
+    fn is_ending(&self) -> bool {
+        self.desk.is_closed() || self.state.lock().stopping
+    }
+
+    /// The record of the state, if it says that this process has anything.
+    fn held(&self) -> Option<Holder> {
+        self.replica.held.by(self.replica.me()).filter(|holder| holder.session == self.replica.session())
+    }
+
+    /// Has all members apply what an earlier process of this node has answered, if nobody has had the zone since.
+    fn restore(&self, left: &[Kept]) {
+        while let Err(error) = self.replica_is_current() {
+            if self.is_ending() {
+                return;
+            }
+            tracing::debug!("what was answered before waits for the zone: {error}");
+            std::thread::sleep(AGAIN);
+        }
+        let is_left = |holder: &Holder| left.iter().any(|kept| holder.session == kept.session);
+        let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
+        let mut held = held_by_it();
+        if held.is_none() {
+            let count: usize = left.iter().map(|kept| kept.commands.len()).sum();
+            tracing::error!(
+                "another member has taken over what this node had to itself: {count} changes that were not synced may be lost"
+            );
+        }
+        let mut last = None;
+        while let Some(holder) = held {
+            let next = Kept::next(left, (holder.session, holder.round), last);
+            let commands = next.map_or(&[][..], |next| &next.commands);
+            let whole = commands.iter().take_while(|command| self.desk.has_content(command)).count();
+            if whole < commands.len() {
+                tracing::error!(
+                    "{} changes that were not synced are lost: the power took their content",
+                    commands.len() - whole
+                );
+            }
+            let Some(commands) = commands.get(..whole).filter(|commands| !commands.is_empty()) else {
+                while let Err(error) = self.compare(Some(&holder), None) {
+                    if error == Error::Conflict || self.is_ending() {
+                        break;
+                    }
+                    std::thread::sleep(AGAIN);
+                }
+                break;
+            };
+            match self.desk.carry(&holder, commands) {
+                Ok(answers) => {
+                    if let Some(error) = answers.iter().find_map(|answer| answer.as_ref().err()) {
+                        tracing::error!("changes that were not synced are lost: {error}");
+                    }
+                    tracing::info!("{whole} changes were done that an earlier process had answered");
+                    (last, held) = (Some(whole as u64), held_by_it());
+                }
+                Err(_) if self.is_ending() => return,
+                Err(_) => {
+                    std::thread::sleep(AGAIN);
+                    held = Some(holder);
+                }
+            }
+        }
+        let mut state = self.state.lock();
+        if let Err(error) = self.begin_journal(&mut state) {
+            tracing::warn!("{error}");
+        }
+        self.is_restoring.store(false, Ordering::Release);
+        self.turn(&mut state, Mode::All);
+    }
+
+    /// Waits until everything is applied here that is committed.
+    fn replica_is_current(&self) -> Result<()> {
+        let index = self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
+        match index == 0 || self.replica.wait_applied(index - 1, HOLD_OFF.0) {
+            true => Ok(()),
+            false => Err(Error::Unavailable("this member is behind".into())),
+        }
+    }
+
+    /// The next changes to be answered are of a new round, and nothing before is to be done again.
+    fn begin_journal(&self, state: &mut State) -> Result<()> {
+        state.round += 1;
+        if state.journal.is_none() {
+            state.journal = self.folder.as_deref().map(|dir| Journal::open(dir, self.replica.session())).transpose()?;
+        }
+        if let Some(journal) = &mut state.journal {
+            journal.clear()?;
+            journal.begin(state.round);
+        }
+        Ok(())
+    }
+
+    fn recall_mark(&self) -> Option<Bytes> {
+        self.replica.state().fetch(Table::Sys, &keys::sys(&recall_key(self.replica.me()))).unwrap_or_default()
+    }
+
+    /// Finds out whether this member may answer; has the zone given back if it may not.
+    pub(super) fn renew(&self, until: Instant) -> Result<()> {
+        let proposer = self.desk.proposer();
+        proposer.read_index(until)?;
+        if !proposer.vantage().await_holder() {
+            self.state.lock().leaves = true;
+            self.bell.ring();
+        }
+        Ok(())
+    }
+
+    fn compare(&self, expect: Option<&Holder>, value: Option<&Holder>) -> Result<()> {
+        let encode = |holder: Option<&Holder>| holder.map(Holder::encode).transpose();
+        let key = holder_key(self.replica.me());
+        let command = Command::CompareSys { key, expect: encode(expect)?, value: encode(value)? };
+        self.desk.agree(&command).map(drop)
+    }
+
+    /// Asks for everything, if nobody else has changed anything lately, or for what this node changes, beside what it has.
+    fn take(&self) {
+        let (now, me) = (Instant::now(), self.replica.me());
+        let others = self.replica.made().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
+        let held = self.replica.held.by(me);
+        let may_take = self.replica.commands() >= SINCE && matches!(self.replica.paused(), Ok(None));
+        let new = {
+            let inos = self.inos.lock();
+            // Some may have been given that are not used yet.
+            (inos.start.saturating_sub(UNUSED).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
+        };
+        let mut state = self.state.lock();
+        (state.made, state.wants) = (0, false);
+        // Who waited for this goes on, if it comes to nothing.
+        self.moved.notify_all();
+        let recent = std::mem::take(&mut state.recent);
+        let quiet = state.times.others.filter(|(count, _)| *count == others).map_or(now, |(_, since)| since);
+        state.times.others = Some((others, quiet));
+        let is_quiet = now.duration_since(quiet) >= QUIET && !self.replica.held.is_by_others(me);
+        let cover = match is_quiet && state.times.everything.is_over(now) {
+            true => Cover { everything: true, ..Cover::default() },
+            false => state.times.wanted(&state.cover, &recent, new, now),
+        };
+        let was = state.mode;
+        if !may_take || was == Mode::Turning || cover == state.cover || cover == Cover::default() {
+            state.times.not_before = Some(now + QUIET);
+            return;
+        }
+        self.turn(&mut state, Mode::Turning);
+        while state.agreeing > 0 {
+            if self.moved.wait_until(&mut state, now + DRAINING).timed_out() {
+                state.times.not_before = Some(now + QUIET);
+                self.turn(&mut state, was);
+                return;
+            }
+        }
+        let begun = if was == Mode::All { self.begin_journal(&mut state) } else { Ok(()) };
+        let round = state.round - 1;
+        let began = held.as_ref().filter(|_| was == Mode::Alone).map_or(round, |held| held.began);
+        let ours = Holder { session: self.replica.session(), began, round, cover };
+        let taken = MutexGuard::unlocked(&mut state, || {
+            begun?;
+            // Before it is known who has it: whoever asks for it does so afterwards.
+            let recall = self.recall_mark();
+            self.compare(held.as_ref(), Some(&ours))?;
+            self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
+            Ok::<_, Error>(recall)
+        });
+        let now = Some(Instant::now());
+        match taken {
+            Ok(recall) => {
+                (state.times.used, state.times.renewed) = (now, now);
+                if was == Mode::All {
+                    (state.times.recall, state.leaves) = (recall, false);
+                }
+                tracing::debug!("this node has to itself: {:?}", ours.cover);
+                state.cover = ours.cover;
+                self.turn(&mut state, Mode::Alone);
+            }
+            Err(error) => {
+                tracing::debug!("this node does not have more to itself: {error}");
+                state.times.not_before = now.map(|now| now + QUIET);
+                self.turn(&mut state, was);
+            }
+        }
+    }
+
+    /// Has all members apply what was answered.
+    fn carry(&self) {
+        let (commands, holder) = {
+            let mut state = self.state.lock();
+            self.draft.go();
+            // What the state says, unless another member has taken it away: then the condition fails.
+            let (session, round) = (self.replica.session(), state.round - 1);
+            let holder = self.held().filter(|holder| holder.round == round);
+            let holder = holder.unwrap_or(Holder { session, began: round, round, cover: Cover::default() });
+            state.round += 1;
+            let round = state.round;
+            if let Some(journal) = &mut state.journal {
+                journal.begin(round);
+            }
+            (state.bytes, state.content) = (0, 0);
+            (std::mem::take(&mut state.queue), holder)
+        };
+        self.moved.notify_all();
+        let answers = loop {
+            match self.desk.carry(&holder, &commands) {
+                Ok(answers) => break answers,
+                Err(_) if self.is_ending() => break Vec::new(),
+                Err(error) => {
+                    self.state.lock().stuck = Some(error);
+                    self.moved.notify_all();
+                }
+            }
+            std::thread::sleep(AGAIN);
+        };
+        let is_cut_off = answers.iter().all(|answer| answer.as_ref().is_err_and(Error::is_unclear)) && self.is_ending();
+        let mut state = self.state.lock();
+        state.stuck = None;
+        if is_cut_off {
+            tracing::warn!("{} changes of a zone have to wait until it is mounted again", commands.len());
+            self.draft.arrive();
+            state.settled += commands.len() as u64;
+            self.moved.notify_all();
+            return;
+        }
+        let failed = commands.iter().zip(answers).filter_map(|(command, answer)| Some((command, answer.err()?)));
+        let failed: Vec<(&Command, Error)> = failed.collect();
+        if failed.is_empty() {
+            self.draft.arrive();
+        } else {
+            self.lose(&mut state, &failed);
+        }
+        state.settled += commands.len() as u64;
+        drop(state);
+        self.moved.notify_all();
+    }
+
+    /// Changes that were answered will not be: nor will those behind them, which may build on them.
+    fn lose(&self, state: &mut State, failed: &[(&Command, Error)]) {
+        let Some((_, error)) = failed.first() else { return };
+        let behind = std::mem::take(&mut state.queue);
+        let count = failed.len() + behind.len();
+        match error {
+            Error::Paused => tracing::error!(
+                "{count} changes of a zone that were not synced are lost: this node did not answer, and another member \
+                 has taken over what they are about"
+            ),
+            error => tracing::error!("{count} changes of a zone that were not synced are lost: {error}"),
+        }
+        let commands = failed.iter().map(|(command, _)| *command).chain(&behind);
+        let inodes: BTreeSet<Ino> =
+            commands.flat_map(|command| command.inodes().into_iter().chain(created(command))).collect();
+        let inodes: Vec<Ino> = inodes.into_iter().collect();
+        self.replica.listener().undone(&inodes);
+        inodes.iter().for_each(|ino| self.desk.lost(*ino));
+        (state.bytes, state.content, state.leaves) = (0, 0, true);
+        state.settled += behind.len() as u64;
+        self.draft.discard();
+    }
+
+    /// Lets the others have everything, with all that was answered.
+    fn give_back(&self, recalled: bool) {
+        {
+            let mut state = self.state.lock();
+            if state.mode == Mode::Turning {
+                // Somebody waits for an answer first.
+                return;
+            }
+            self.turn(&mut state, Mode::Turning);
+        }
+        let mark = self.recall_mark();
+        let done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let beat = recalled.then(|| scope.spawn(|| self.beat(&done)));
+            while !self.state.lock().queue.is_empty() {
+                self.carry();
+            }
+            while let Some(held) = self.held() {
+                match self.compare(Some(&held), None) {
+                    Ok(()) | Err(Error::Conflict) => break,
+                    Err(error) if self.is_ending() => {
+                        tracing::debug!("a zone is not given back: {error}");
+                        break;
+                    }
+                    Err(_) => std::thread::sleep(AGAIN),
+                }
+            }
+            done.store(true, Ordering::Release);
+            if let Some(beat) = beat {
+                beat.thread().unpark();
+            }
+        });
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        if recalled {
+            state.times.recalled(mark.as_ref(), now);
+        }
+        if self.held().is_none()
+            && let Some(Err(error)) = state.journal.as_mut().map(Journal::clear)
+        {
+            tracing::warn!("{error}");
+        }
+        (state.leaves, state.wants, state.made) = (false, false, 0);
+        state.cover = Cover::default();
+        state.recent.clear();
+        tracing::debug!("this node has nothing to itself{}", if recalled { ", as another wants it" } else { "" });
+        self.turn(&mut state, Mode::All);
+    }
+
+    /// Shows whoever waits for the zone that this member lives, until it is `done`.
+    fn beat(&self, done: &AtomicBool) {
+        let mut last = Instant::now();
+        while !done.load(Ordering::Acquire) {
+            std::thread::park_timeout(BEAT.saturating_sub(last.elapsed()));
+            if last.elapsed() < BEAT {
+                continue;
+            }
+            last = Instant::now();
+            if let Err(error) = self.desk.mark_recall(self.replica.me(), &Concern::Everything) {
+                tracing::debug!("the others do not hear that a zone is being given back: {error}");
+            }
+        }
+    }
+}

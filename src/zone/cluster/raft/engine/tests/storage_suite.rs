@@ -1,0 +1,73 @@
+//! The library's own suite of storages, on ours.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use nexus_drivers::disk::SimDisk;
+use nexus_drivers::metastore::MemoryMetastore;
+use nexus_kernel::content::NoContent;
+use nexus_kernel::{Metastore, Result, ZoneIndex};
+use openraft::StorageError;
+use openraft::storage::RaftLogStorage;
+use openraft::testing::log::{StoreBuilder, Suite};
+
+use crate::cluster::raft::engine::log_store::LogStore;
+use crate::cluster::raft::engine::machine::Machine;
+use crate::cluster::raft::engine::types::{TypeConfig, log_id};
+use crate::cluster::raft::{
+    Deaf, Entry, Flusher, GroupLog, MemberId, Metastores, Payload, Position, Replica, ReplicaConfig, Room,
+};
+use crate::{LogConfig, NodeLog};
+
+struct InMemory;
+
+impl Metastores for InMemory {
+    fn stage(&self) -> Result<Arc<dyn Metastore>> {
+        Ok(Arc::new(MemoryMetastore::new()))
+    }
+
+    fn promote(&self, _staged: &Arc<dyn Metastore>) -> Result<()> {
+        Ok(())
+    }
+}
+
+struct Builder;
+
+impl StoreBuilder<TypeConfig, LogStore, Machine> for Builder {
+    async fn build(&self) -> std::result::Result<((), LogStore, Machine), StorageError<TypeConfig>> {
+        let disk = Arc::new(SimDisk::new());
+        let log = NodeLog::open(disk, Path::new("/log"), Arc::new(NoContent), LogConfig::default()).unwrap();
+        let log = GroupLog::open(Flusher::start(log).unwrap(), ZoneIndex(1)).unwrap();
+        let config = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 20 };
+        let metastore = Arc::new(MemoryMetastore::new());
+        let replica = Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(Deaf), config).unwrap();
+        Ok(((), LogStore::new(Arc::new(log), replica.room.clone()), Machine(Arc::new(replica))))
+    }
+}
+
+#[test]
+fn the_librarys_suite_of_storages_passes() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(async { tokio::spawn(Suite::test_all(Builder)).await }).unwrap().unwrap();
+}
+
+#[test]
+fn what_is_cut_off_does_not_come_back_with_the_power() {
+    let open = |disk: &SimDisk| {
+        let log = NodeLog::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), LogConfig::default());
+        Arc::new(GroupLog::open(Flusher::start(log.unwrap()).unwrap(), ZoneIndex(1)).unwrap())
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    for seed in 0..8 {
+        let disk = SimDisk::new();
+        let log = open(&disk);
+        let (tell, told) = std::sync::mpsc::channel();
+        let at = |index| Position { term: 1, index };
+        let entries = (0..9).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
+        log.append(entries, Box::new(move |done| drop(tell.send(done)))).unwrap();
+        told.recv().unwrap().unwrap();
+        let mut store = LogStore::new(log, Arc::<Room>::default());
+        runtime.block_on(store.truncate_after(Some(log_id(at(4))))).unwrap();
+        assert_eq!(open(&disk.power_cut(seed)).state().last, Some(at(4)), "seed {seed}");
+    }
+}

@@ -1,0 +1,187 @@
+//! [`Tail`]: the end of a group's log as a member has it, durable or not: what it has not applied yet.
+
+use std::collections::VecDeque;
+
+use nexus_kernel::command::Interest;
+use nexus_kernel::{Command, Ino};
+use parking_lot::Mutex;
+
+use super::entry::{Entry, MemberId, Payload};
+use crate::cluster::raft::delegation::holder_key;
+use crate::cluster::raft::proposal::batch::Batch;
+
+/// Most entries, and bytes of them, that are looked through rather than waited for.
+const MOST_ENTRIES: u64 = 64;
+const MOST_BYTES: usize = 64 << 10;
+
+#[derive(Default)]
+struct State {
+    /// One more than the index of the last entry.
+    end: u64,
+    /// The same of the last one by another member that is about what this one has to itself.
+    recalled: u64,
+    /// The last ones, in order, without a gap.
+    recent: VecDeque<Entry>,
+}
+
+/// The end of a log.
+#[derive(Default)]
+pub struct Tail {
+    me: MemberId,
+    /// Name of the record of what this member has to itself.
+    holder_key: String,
+    state: Mutex<State>,
+}
+
+impl Tail {
+    /// Of this member's log.
+    pub fn of(me: MemberId) -> Tail {
+        Tail { me, holder_key: holder_key(me), state: Mutex::default() }
+    }
+
+    /// One more than the index of the last entry.
+    pub fn end(&self) -> u64 {
+        self.state.lock().end
+    }
+
+    /// The same, and that of the last entry by which another member takes away what this one has to itself.
+    pub fn end_and_recalled(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.end, state.recalled)
+    }
+
+    /// The log ends before `end`, as it does when it is opened, cut off or replaced by a state.
+    pub fn ends(&self, end: u64) {
+        let mut state = self.state.lock();
+        state.end = end;
+        while state.recent.back().is_some_and(|entry| entry.position.index >= end) {
+            state.recent.pop_back();
+        }
+    }
+
+    /// Entries have been appended; what is before `applied` is of no interest any more.
+    pub fn appended(&self, entries: &[Entry], applied: u64) {
+        let Some(last) = entries.last() else { return };
+        // It may be part of a file's name as well: then it is waited for in vain.
+        let names_it = |batch: &[u8]| memchr::memmem::find(batch, self.holder_key.as_bytes()).is_some();
+        let recalls = |entry: &&Entry| match &entry.payload {
+            Payload::Proposals(batch) => Batch::proposer(batch) != Some(self.me) && names_it(batch),
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        let recalled = entries.iter().rev().find(recalls).map(|entry| entry.position.index + 1);
+        let mut state = self.state.lock();
+        state.end = last.position.index + 1;
+        state.recalled = recalled.unwrap_or(state.recalled);
+        state.recent.extend(entries.iter().cloned());
+        while state.recent.front().is_some_and(|entry| entry.position.index < applied) {
+            state.recent.pop_front();
+        }
+    }
+
+    /// Whether another member's entry from `applied` on takes this name away; without one, renames anything. Only the
+    /// last ones are looked at.
+    pub fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
+        let entries: Vec<Entry> = {
+            let state = self.state.lock();
+            let last = state.recent.iter().rev().take(MOST_ENTRIES as usize);
+            last.take_while(|entry| entry.position.index >= applied).cloned().collect()
+        };
+        let takes = |command: Command| match command {
+            Command::Unlink { parent, name, .. } | Command::RemoveDir { parent, name, .. } => {
+                wanted == Some((parent, &name))
+            }
+            Command::Rename { parent, name, new_parent, new_name, .. } => {
+                wanted.is_none_or(|wanted| wanted == (parent, &name) || wanted == (new_parent, &new_name))
+            }
+            _ => false,
+        };
+        entries.iter().any(|entry| {
+            let Payload::Proposals(batch) = &entry.payload else { return false };
+            let has =
+                |batch: Batch| batch.commands.iter().any(|(_, command)| Command::decode(command).is_ok_and(takes));
+            Batch::proposer(batch) != Some(self.me)
+                && wanted.is_none_or(|(_, name)| memchr::memmem::find(batch, name).is_some())
+                && Batch::decode(batch).is_ok_and(has)
+        })
+    }
+
+    /// Whether it is certain that entries from `applied` to before `end` change nothing of `interest`.
+    pub fn spares(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
+        if interest == Interest::Anything || end.saturating_sub(applied) > MOST_ENTRIES {
+            return false;
+        }
+        let entries: Vec<Entry> = {
+            let state = self.state.lock();
+            let Some(first) = state.recent.front().map(|entry| entry.position.index) else { return false };
+            let (Some(skip), Some(count)) = (applied.checked_sub(first), end.checked_sub(applied)) else {
+                return false;
+            };
+            state.recent.iter().skip(skip as usize).take(count as usize).cloned().collect()
+        };
+        if entries.len() as u64 != end - applied {
+            return false;
+        }
+        let mut bytes = 0;
+        entries.iter().all(|entry| match &entry.payload {
+            Payload::Blank => true,
+            Payload::Membership(_) => false,
+            Payload::Proposals(batch) => {
+                bytes += batch.len();
+                bytes <= MOST_BYTES && Batch::decode(batch).is_ok_and(|batch| batch_spares(&batch, interest))
+            }
+        })
+    }
+}
+
+fn batch_spares(batch: &Batch, interest: Interest<'_>) -> bool {
+    let mut commands = batch.commands.iter();
+    commands.all(|(_, command)| Command::decode(command).is_ok_and(|command| command.spares(interest)))
+}
+
+#[cfg(test)]
+mod tests {
+    use nexus_kernel::command::{NewKind, SmallBytes};
+
+    use super::*;
+    use crate::cluster::raft::{MemberId, Position};
+
+    fn create(index: u64, parent: u64, name: &[u8]) -> Entry {
+        let command = Command::Create {
+            parent: Ino(parent),
+            name: SmallBytes::from_slice(name),
+            ino: Ino(1000 + index),
+            kind: NewKind::Regular,
+            mode: 0o644,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            now: Default::default(),
+        };
+        let commands = vec![(index, command.encode().unwrap().into())];
+        let batch = Batch { member: MemberId(1), session: 1, floor: 0, commands };
+        Entry { position: Position { term: 1, index }, payload: Payload::Proposals(batch.encode().unwrap()) }
+    }
+
+    #[test]
+    fn what_is_on_its_way_is_waited_for_only_by_whom_it_concerns() {
+        let tail = Tail::default();
+        tail.ends(5);
+        assert_eq!(tail.end(), 5);
+        assert!(!tail.spares(4, 5, Interest::Name(Ino(7), b"a")), "what it is is not known");
+        tail.appended(&[create(5, 7, b"a"), create(6, 8, b"b")], 5);
+        assert_eq!(tail.end(), 7);
+        let spares = |interest| tail.spares(5, 7, interest);
+        assert!(!spares(Interest::Anything));
+        assert!(!spares(Interest::Name(Ino(7), b"a")) && spares(Interest::Name(Ino(7), b"b")));
+        assert!(!spares(Interest::Name(Ino(8), b"b")) && spares(Interest::Name(Ino(9), b"a")));
+        assert!(
+            !spares(Interest::Inode(Ino(7))) && !spares(Interest::Inode(Ino(1006))) && spares(Interest::Inode(Ino(9)))
+        );
+        assert!(tail.spares(6, 7, Interest::Name(Ino(7), b"a")), "it is applied");
+        assert!(!tail.spares(5, 8, Interest::Name(Ino(9), b"a")), "it is not there");
+        tail.ends(6);
+        assert!(tail.end() == 6 && !tail.spares(5, 7, Interest::Inode(Ino(9))));
+        tail.appended(&[create(6, 9, b"c")], 6);
+        assert!(!tail.spares(5, 7, Interest::Name(Ino(1), b"x")) && tail.spares(6, 7, Interest::Name(Ino(1), b"x")));
+    }
+}

@@ -1,0 +1,348 @@
+//! Sends this node's proposals to the leader: many in one entry, several entries at once, and
+//! each until it is known to be applied or its time is over.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nexus_kernel::{Error, Result};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+
+use super::batch::Batch;
+use super::queue::unclear;
+use crate::cluster::raft::consensus::Consensus;
+use crate::cluster::raft::failover::Succession;
+use crate::cluster::raft::log::entry::{MemberId, Position};
+use crate::cluster::raft::messages::{Links, Refusal};
+use crate::cluster::raft::read::lease::Vantage;
+use crate::cluster::raft::read::lease_grantor::steady_now;
+use crate::cluster::raft::read::read_index::Questions;
+use crate::cluster::raft::state::replica::Replica;
+use crate::cluster::raft::zone::next_leader;
+
+/// Proposals that wait to be sent; who comes then waits for room.
+const QUEUE: usize = 4096;
+/// Entries on their way at once.
+const IN_FLIGHT: usize = 8;
+/// How long no leader is heard of before other members are asked for one: longer than it takes to elect one.
+const LOST: Duration = Duration::from_secs(3);
+/// How long commands wait for those on their way to return, so that more share the next entry.
+const GATHERING: Duration = Duration::from_millis(5);
+/// How long they then wait for the next commands of those who were just answered, where other members make entries, too.
+const RETURNING: Duration = Duration::from_millis(2);
+/// How often it is looked whether what was proposed is applied here, or will not be in time.
+const LOOK: Duration = Duration::from_millis(50);
+/// Most commands and bytes of one entry.
+const BATCH_COMMANDS: usize = 512;
+const BATCH_BYTES: usize = 1 << 20;
+/// How long to wait for word of another leader before the last one is tried again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Proposals that have their numbers, and go into one entry.
+pub struct Queued {
+    /// The number of each, and the encoded command, in the order in which they are to be applied.
+    pub commands: SmallVec<[(u64, Bytes); 2]>,
+    /// When to give up.
+    pub until: Instant,
+}
+
+impl Queued {
+    fn bytes(&self) -> usize {
+        self.commands.iter().map(|(_, payload)| payload.len()).sum()
+    }
+}
+
+/// Takes proposals.
+pub struct Proposer {
+    sender: mpsc::Sender<Queued>,
+    courier: Arc<Courier>,
+    runtime: Handle,
+    task: Mutex<Option<JoinHandle<()>>>,
+    questions: Questions,
+    vantage: Arc<Vantage>,
+}
+
+/// Brings batches to the leader.
+struct Courier {
+    replica: Arc<Replica>,
+    group: Arc<dyn Consensus>,
+    links: Arc<dyn Links>,
+    vantage: Arc<Vantage>,
+    succession: Arc<Succession>,
+    /// Entries on their way.
+    places: Arc<Semaphore>,
+    /// Taken by one of them at a time: who comes while it is gone waits for a while.
+    turn: Arc<Semaphore>,
+}
+
+impl Proposer {
+    /// Starts taking proposals.
+    pub fn start(replica: Arc<Replica>, group: Arc<dyn Consensus>, links: Arc<dyn Links>, runtime: Handle) -> Proposer {
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (places, turn) = (Arc::new(Semaphore::new(IN_FLIGHT)), Arc::new(Semaphore::new(1)));
+        let vantage = Arc::new(Vantage::new(replica.clone(), group.tail().clone()));
+        let succession = Arc::new(Succession::new(replica.me(), group.clone(), links.clone()));
+        let courier = Courier { replica, group, links, vantage: vantage.clone(), succession, places, turn };
+        let courier = Arc::new(courier);
+        let task = runtime.spawn(run(courier.clone(), receiver));
+        Proposer { sender, courier, runtime, task: Mutex::new(Some(task)), questions: Questions::default(), vantage }
+    }
+
+    /// Where its tasks run.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Queues proposals. Waits for room; not to be called by a task.
+    pub fn send(&self, queued: Queued) -> Result<()> {
+        self.sender.blocking_send(queued).map_err(|_| Error::Unavailable("the zone is closed".into()))
+    }
+
+    /// Asks the leader how far a reader must have come; who asks at the same time shares the question.
+    /// Not to be called by a task.
+    pub fn read_index(&self, until: Instant) -> Result<u64> {
+        self.questions.ask(|| self.runtime.block_on(self.courier.read_index(until)))
+    }
+
+    /// Calls `done` once the leader confirms an index that this replica has applied. Keeps trying in the background
+    /// until then, or until the proposer stops.
+    pub fn when_current(&self, done: impl FnOnce() + Send + 'static) {
+        let (courier, queue) = (self.courier.clone(), self.sender.clone());
+        let probe = async move {
+            loop {
+                let index = courier.read_index(Instant::now() + 2 * LOST).await;
+                let has_applied = |index| courier.replica.applied() >= index;
+                if !index.as_ref().is_ok_and(|index| has_applied(*index)) {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                if index.is_ok_and(has_applied) {
+                    return done();
+                }
+            }
+        };
+        self.runtime.spawn(async move {
+            tokio::select! {
+                () = probe => {}
+                () = queue.closed() => {}
+            }
+        });
+    }
+
+    /// Who leads after the one that does.
+    pub fn succession(&self) -> &Arc<Succession> {
+        &self.courier.succession
+    }
+
+    /// Whether the leader has to be asked.
+    pub fn vantage(&self) -> &Vantage {
+        &self.vantage
+    }
+
+    /// Takes nothing more.
+    pub fn stop(&self) {
+        if let Some(task) = self.task.lock().take() {
+            task.abort();
+        }
+    }
+}
+
+async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
+    let mut next = None;
+    // Where the log ended before the last entry, and how many more commands than callers that had.
+    let (mut end, mut surplus) = (0, 0);
+    loop {
+        let first = match next.take() {
+            Some(first) => first,
+            None => match queue.recv().await {
+                Some(first) => first,
+                None => return,
+            },
+        };
+        // While it waits for its turn to be sent, others join it.
+        let turn = tokio::time::timeout(GATHERING, courier.turn.clone().acquire_owned()).await;
+        let Ok(place) = courier.places.clone().acquire_owned().await else { return };
+        let (mut bytes, mut commands) = (first.bytes(), first.commands.len());
+        let mut batch = vec![first];
+        // Callers fall into two groups, of which one works while the other is on its way. That is best for a member
+        // alone; beside others, the disks are busy anyway, and one entry for both groups halves their work.
+        let is_alone = courier.group.tail().end() <= end + 1;
+        let expected =
+            if is_alone || turn.is_err() { 0 } else { courier.replica.pending.crowd().saturating_sub(surplus) };
+        let until = tokio::time::Instant::now() + RETURNING;
+        while batch.len() < BATCH_COMMANDS {
+            let more = match commands < expected {
+                true => tokio::time::timeout_at(until, queue.recv()).await.ok().flatten(),
+                false => queue.try_recv().ok(),
+            };
+            match more {
+                Some(more) if bytes + more.bytes() > BATCH_BYTES => {
+                    next = Some(more);
+                    break;
+                }
+                Some(more) => {
+                    (bytes, commands) = (bytes + more.bytes(), commands + more.commands.len());
+                    batch.push(more);
+                }
+                None => break,
+            }
+        }
+        (end, surplus) = (courier.group.tail().end(), commands.saturating_sub(batch.len()));
+        courier.replica.pending.count_anew();
+        let courier = courier.clone();
+        tokio::spawn(async move {
+            courier.deliver(batch, (turn, place)).await;
+        });
+    }
+}
+
+impl Courier {
+    /// Has a batch applied, or fails those who wait for it.
+    async fn deliver<P>(&self, queued: Vec<Queued>, place: P) {
+        let pending = &self.replica.pending;
+        let until = queued.iter().map(|some| some.until).max().unwrap_or_else(Instant::now);
+        let commands: Vec<(u64, Bytes)> = queued.into_iter().flat_map(|some| some.commands).collect();
+        let seqs: Vec<u64> = commands.iter().map(|(seq, _)| *seq).collect();
+        let batch =
+            Batch { member: self.replica.me(), session: self.replica.session(), floor: pending.floor(), commands };
+        let fail = |error: &Error| seqs.iter().for_each(|seq| pending.answer(*seq, Err(error.clone())));
+        let encoded = match batch.encode() {
+            Ok(encoded) => encoded,
+            Err(error) => return fail(&error),
+        };
+        let (mut leader, began) = (self.group.status().leader, Instant::now());
+        let mut why = "no member leads it".to_owned();
+        while pending.wants(seqs.iter().copied()) {
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return fail(&unclear(&why));
+            }
+            let refusal = match leader {
+                Some(leader) => {
+                    let proposed = tokio::time::timeout(left, self.propose(leader, encoded.clone()));
+                    let proposed = tokio::select! {
+                        biased;
+                        proposed = proposed => proposed,
+                        () = self.answered(&seqs) => return,
+                    };
+                    match proposed {
+                        // It is committed, and so will be applied here.
+                        Ok(Ok(at)) => {
+                            drop(place);
+                            if leader != self.replica.me() {
+                                self.group.committed(at).await;
+                            }
+                            return self.await_answers(&seqs, until).await;
+                        }
+                        Ok(Err(refusal)) => refusal,
+                        Err(_) => continue,
+                    }
+                }
+                None => Refusal::NotLeader(None),
+            };
+            if let Refusal::Unclear(text) = &refusal {
+                why.clone_from(text);
+            }
+            leader = self.whom_next(&refusal, leader, (began, left)).await;
+        }
+    }
+
+    /// Done once nobody waits for these any more. This node may apply them long before the leader, which answers only then:
+    /// its disk may be full. Others are not to wait for their place until it has room.
+    async fn answered(&self, seqs: &[u64]) {
+        while self.replica.pending.wants(seqs.iter().copied()) {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// What is committed is answered when this node applies it, which may be cut off.
+    async fn await_answers(&self, seqs: &[u64], until: Instant) {
+        while self.replica.pending.wants(seqs.iter().copied()) {
+            if Instant::now() >= until {
+                let error = unclear("this member is behind");
+                seqs.iter().for_each(|seq| self.replica.pending.answer(*seq, Err(error.clone())));
+                return;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    async fn propose(&self, leader: MemberId, batch: Bytes) -> std::result::Result<Position, Refusal> {
+        if leader == self.replica.me() {
+            return self.group.propose(batch).await;
+        }
+        match self.link(leader) {
+            Some(link) => link.propose(batch).await,
+            None => Err(Refusal::NotLeader(None)),
+        }
+    }
+
+    /// Whom to ask once `last` has refused. Where no leader is heard of for long, any other member may know one: whom the others
+    /// look for at an old address hears of none.
+    async fn whom_next(
+        &self,
+        refusal: &Refusal,
+        last: Option<MemberId>,
+        (began, left): (Instant, Duration),
+    ) -> Option<MemberId> {
+        if let Some(hint) = next_leader(refusal).filter(|hint| Some(*hint) != last) {
+            return Some(hint);
+        }
+        if let (Refusal::Unclear(_), Some(last)) = (refusal, last.filter(|last| *last != self.replica.me())) {
+            let succession = self.succession.clone();
+            tokio::spawn(async move { succession.replace(last).await });
+        }
+        let other = self.group.other_leader(last, PAUSE.min(left)).await;
+        if other.is_some() {
+            return other;
+        }
+        let status = self.group.status();
+        if began.elapsed() < LOST {
+            return status.leader;
+        }
+        let others = || status.membership.members.keys().copied().filter(|id| *id != self.replica.me());
+        others().find(|id| Some(*id) > last).or_else(|| others().next())
+    }
+
+    fn link(&self, leader: MemberId) -> Option<Arc<dyn crate::cluster::raft::messages::Link>> {
+        let membership = self.group.status().membership;
+        membership.members.get(&leader).map(|member| self.links.link(leader, member))
+    }
+
+    async fn read_index(&self, until: Instant) -> Result<u64> {
+        let (mut leader, began) = (self.group.status().leader, Instant::now());
+        loop {
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(Error::Unavailable("no leader of the zone has answered in time".into()));
+            }
+            let (sent, pledge) = (steady_now(), self.vantage.is_open());
+            let asked = async {
+                match leader {
+                    Some(leader) if leader == self.replica.me() && pledge => self.group.pledge(leader).await,
+                    Some(leader) if leader == self.replica.me() => Ok((self.group.read_index().await?, false)),
+                    Some(leader) => match self.link(leader) {
+                        Some(link) if pledge => link.pledge().await,
+                        Some(link) => Ok((link.read_index().await?, false)),
+                        None => Err(Refusal::NotLeader(None)),
+                    },
+                    None => Err(Refusal::NotLeader(None)),
+                }
+            };
+            let refusal = match tokio::time::timeout(left, asked).await {
+                Ok(Ok((index, pledged))) => {
+                    if pledged {
+                        self.vantage.pledged(sent, index);
+                    }
+                    return Ok(index);
+                }
+                Ok(Err(refusal)) => refusal,
+                Err(_) => continue,
+            };
+            leader = self.whom_next(&refusal, leader, (began, left)).await;
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The replicated state machine: applying committed entries, and transferring the result as a Raft snapshot.
+
+pub mod listener;
+pub mod replica;
+pub mod snapshot;
+pub mod versions;
+pub mod witness;
