@@ -20,7 +20,9 @@ pub use crate::compat::*;
 pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
-pub use crate::wal::{Claim, Cut, LogConfig, LogStats, NodeLog, Preallocate};
+pub use crate::wal::{Preallocate, SpaceClass, Truncation, Wal, WalConfig, WalStats};
 
 // UNRELEASED
-use crate::wal as log;
+mod log {
+    pub use crate::wal::Wal as NodeLog;
+}

@@ -13,8 +13,8 @@ use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::content::NoContent;
 use nexus_kernel::{Command, Ino, Metastore, Result, SystemClock, Zone, ZoneIndex};
 use nexus_zone::node::{JoinedZone, Listeners, NewRoot, NodeParts, ZoneMetastores, ZoneNode};
-use nexus_zone::raft::{Deaf, GroupConfig, Listener, Metastores, RaftZoneConfig, ReplicaConfig};
-use nexus_zone::{LogConfig, NodeLog};
+use nexus_zone::cluster::raft::{GroupConfig, Listener, Metastores, NoopListener, RaftZoneConfig, ReplicaConfig};
+use nexus_zone::{Wal, WalConfig};
 use parking_lot::Mutex;
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ struct Nobody;
 
 impl Listeners for Nobody {
     fn listener(&self, _index: ZoneIndex) -> Arc<dyn Listener> {
-        Arc::new(Deaf)
+        Arc::new(NoopListener)
     }
 
     fn adopt(&self, _index: ZoneIndex, _writer: u32) -> Result<()> {
@@ -71,7 +71,7 @@ impl Listeners for Nobody {
 fn node(folder: &std::path::Path, writer: u32) -> Arc<ZoneNode> {
     let folder = folder.join(writer.to_string());
     let (disk, content) = (Arc::new(RealDisk::new()), Arc::new(NoContent));
-    let log = NodeLog::open(disk.clone(), &folder.join("log"), content.clone(), LogConfig::default()).unwrap();
+    let log = Wal::open(disk.clone(), &folder.join("log"), content.clone(), WalConfig::default()).unwrap();
     let node = ZoneNode::new(NodeParts {
         folder: folder.join("zones"),
         mirror: folder.join("mirror"),

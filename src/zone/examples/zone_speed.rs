@@ -15,7 +15,7 @@ use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
 use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Clock, Command, Ino, Name, Result, StoreId, SystemClock, Zone, ZoneIndex};
-use nexus_zone::{Background, LocalZone, LogConfig, NewZone, NodeLog, ZoneConfig, ZoneParts};
+use nexus_zone::{Background, LocalZone, NewZone, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 /// Content that is always there.
 struct Given;
@@ -32,7 +32,7 @@ impl ContentSync for Given {
 
 fn open(folder: &Path, config: ZoneConfig) -> LocalZone {
     let disk = Arc::new(RealDisk::new());
-    let log = NodeLog::open(disk.clone(), &folder.join("log"), Arc::new(Given), LogConfig::default()).unwrap();
+    let log = Wal::open(disk.clone(), &folder.join("log"), Arc::new(Given), WalConfig::default()).unwrap();
     let options = RedbOptions::default();
     let metastore = Arc::new(RedbMetastore::open_or_create(disk, &folder.join("meta.redb"), options).unwrap());
     let parts = ZoneParts { zone: ZoneIndex(0), log, metastore, clock: Arc::new(SystemClock) };
@@ -138,11 +138,11 @@ fn main() {
             .unwrap();
     });
     let log_folder = folder.path().join("other log");
-    let log = NodeLog::open(Arc::new(RealDisk::new()), &log_folder, Arc::new(Given), LogConfig::default()).unwrap();
+    let log = Wal::open(Arc::new(RealDisk::new()), &log_folder, Arc::new(Given), WalConfig::default()).unwrap();
     let payload = named(0).encode().unwrap();
-    log.append(ZoneIndex(1), nexus_zone::Claim::Normal, &payload).unwrap();
+    log.append(ZoneIndex(1), nexus_zone::SpaceClass::Normal, &payload).unwrap();
     time("of it: appending to the log", N, |_| {
-        log.append(ZoneIndex(1), nexus_zone::Claim::Normal, &payload).unwrap();
+        log.append(ZoneIndex(1), nexus_zone::SpaceClass::Normal, &payload).unwrap();
     });
     time("set_attr", N, |i| {
         let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };

@@ -17,7 +17,7 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// How full the zone's memory is.
 #[derive(Default)]
-pub struct Pressure {
+pub struct Backpressure {
     /// Bytes of changes that no drain has taken up.
     active: AtomicU64,
     /// Bytes of those that one has.
@@ -32,7 +32,7 @@ pub struct Pressure {
     waiting: Mutex<()>,
 }
 
-impl Pressure {
+impl Backpressure {
     /// After a command.
     pub fn appended(&self, active: u64, payload: u64) {
         self.active.store(active, Ordering::Relaxed);

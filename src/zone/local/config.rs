@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nexus_kernel::{Clock, Metastore, ZoneIndex};
 
-use crate::wal::NodeLog;
+use crate::wal::Wal;
 
 /// The parts that a zone works with.
 #[derive(Clone)]
@@ -13,7 +13,7 @@ pub struct ZoneParts {
     /// The zone's number in the records of the node's log.
     pub zone: ZoneIndex,
     /// The node's log.
-    pub log: Arc<NodeLog>,
+    pub log: Arc<Wal>,
     /// Where the zone's state is checkpointed; the zone's own.
     pub metastore: Arc<dyn Metastore>,
     /// Time for commands.

@@ -8,17 +8,17 @@ use nexus_kernel::machine::{self, Applied};
 use nexus_kernel::{Clock, Command, Error, Lsn, Outcome, Result, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 
-use super::backpressure::Pressure;
+use super::backpressure::Backpressure;
 use super::config::{Access, Background, ZoneConfig};
 use super::moved::{Moved, Subtree};
 use super::threads::Wake;
 use crate::replica::{Reader, State};
-use crate::wal::{Claim, NodeLog};
+use crate::wal::{SpaceClass, Wal};
 
 /// A local zone without its threads.
 pub struct Inner {
     pub zone: ZoneIndex,
-    pub log: Arc<NodeLog>,
+    pub log: Arc<Wal>,
     pub state: State,
     pub config: ZoneConfig,
     pub clock: Arc<dyn Clock>,
@@ -27,7 +27,7 @@ pub struct Inner {
     /// Held while the metastore is written.
     pub drain: Mutex<()>,
     pub moved: Moved,
-    pub pressure: Pressure,
+    pub pressure: Backpressure,
     pub wake: Wake,
     /// This zone's last command.
     pub last: AtomicU64,
@@ -114,7 +114,7 @@ impl Inner {
             self.log.check()?;
             return Ok(applied.outcome);
         }
-        let claim = if command.frees_space() { Claim::Reserved } else { Claim::Normal };
+        let claim = if command.frees_space() { SpaceClass::Reserved } else { SpaceClass::Normal };
         let lsn = self.log.append(self.zone, claim, payload)?;
         let outcome = applied.outcome.clone();
         self.note_inos(&applied);

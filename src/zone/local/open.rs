@@ -11,14 +11,14 @@ use nexus_kernel::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Error, Lsn, MetaRead, Metastore, Result, Table};
 use parking_lot::Mutex;
 
-use super::backpressure::Pressure;
+use super::backpressure::Backpressure;
 use super::checkpoint::read_applied;
 use super::config::{Access, Background, NewZone, ZoneConfig, ZoneParts};
 use super::inner::{Inner, Writing};
 use super::threads::{Threads, Wake};
 use super::zone::LocalZone;
 use crate::replica::{Base, Caches, Reader, State, View};
-use crate::wal::Claim;
+use crate::wal::SpaceClass;
 
 impl LocalZone {
     /// Makes a zone in an empty metastore; [`Error::Exists`] if there is one already. It is
@@ -41,7 +41,7 @@ impl LocalZone {
         let payload = format.encode()?;
         let snapshot = parts.metastore.snapshot()?;
         machine::apply(&*snapshot, &format)?;
-        parts.log.append(parts.zone, Claim::Normal, &payload)?;
+        parts.log.append(parts.zone, SpaceClass::Normal, &payload)?;
         let zone = LocalZone::open(parts, config)?;
         zone.inner.checkpoint()?;
         Ok(zone)
@@ -83,7 +83,7 @@ impl LocalZone {
         if view.info().is_none() {
             return Err(Error::NotFound);
         }
-        let pressure = Pressure::default();
+        let pressure = Backpressure::default();
         pressure.appended(view.active.bytes(), 0);
         let inner = Arc::new(Inner {
             zone,

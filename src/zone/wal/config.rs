@@ -16,9 +16,9 @@ pub enum Preallocate {
     Inline,
 }
 
-/// Settings of [`super::NodeLog`].
+/// Settings of [`super::Wal`].
 #[derive(Clone, Debug)]
-pub struct LogConfig {
+pub struct WalConfig {
     /// Size of a segment file, header included.
     pub segment_bytes: u64,
     /// Ready segments kept at the most; more that become free are removed. At least 2: the
@@ -34,9 +34,9 @@ pub struct LogConfig {
     pub preallocate: Preallocate,
 }
 
-impl Default for LogConfig {
+impl Default for WalConfig {
     fn default() -> Self {
-        LogConfig {
+        WalConfig {
             segment_bytes: 16 << 20,
             max_spares: 4,
             image_bytes: 256 << 10,
@@ -46,7 +46,7 @@ impl Default for LogConfig {
     }
 }
 
-impl LogConfig {
+impl WalConfig {
     /// Smallest segment that makes any sense.
     pub const MIN_SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
     /// Largest: a segment is read whole when the log is opened.

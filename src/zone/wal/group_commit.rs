@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// The rounds of one log.
 #[derive(Default)]
-pub struct Rounds {
+pub struct GroupCommit {
     state: Mutex<State>,
     /// Those who wait for the rounds of even and of odd numbers.
     ended: [Condvar; 2],
@@ -31,14 +31,14 @@ struct State {
 
 /// A leader's turn. Its end, whatever it is, is what the others wait for.
 struct Turn<'a> {
-    rounds: &'a Rounds,
+    rounds: &'a GroupCommit,
     outcome: Result<Lsn>,
 }
 
-impl Rounds {
+impl GroupCommit {
     /// With everything up to `durable` durable.
-    pub fn new(durable: Lsn) -> Rounds {
-        let rounds = Rounds::default();
+    pub fn new(durable: Lsn) -> GroupCommit {
+        let rounds = GroupCommit::default();
         rounds.advance(durable);
         rounds
     }
@@ -53,7 +53,7 @@ impl Rounds {
         self.state.lock().advance(durable, &self.durable);
     }
 
-    /// What made a round fail, or was noted by [`Rounds::fail`].
+    /// What made a round fail, or was noted by [`GroupCommit::fail`].
     pub fn check(&self) -> Result<()> {
         if !self.failed.load(Ordering::Acquire) {
             return Ok(());
@@ -147,7 +147,7 @@ mod tests {
     fn everybody_returns_with_what_they_asked_for_and_rounds_are_shared() {
         const THREADS: u64 = 16;
         const EACH: u64 = 300;
-        let rounds = Rounds::default();
+        let rounds = GroupCommit::default();
         let (last, run) = (AtomicU64::new(0), AtomicU64::new(0));
         let sync = |lsn| {
             rounds.run(lsn, || {
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn a_failure_or_a_panic_reaches_everybody() {
         for panics in [false, true] {
-            let rounds = Rounds::default();
+            let rounds = GroupCommit::default();
             let gate = Mutex::new(());
             let shut = gate.lock();
             std::thread::scope(|scope| {

@@ -64,7 +64,7 @@
 //! W count only if the content that they point at is there, by its checksum; the first whose
 //! content is not there cuts the log, so what remains is a prefix.
 //!
-//! A repair (`NodeLog::open_damaged`) cuts the log at a record that is damaged below W, too. Where it then ends before
+//! A repair (`Wal::open_damaged`) cuts the log at a record that is damaged below W, too. Where it then ends before
 //! what the metastore has, it begins anew behind that.
 //!
 //! Each opening writes into a segment of its own. Its header, with a new epoch, is durable
@@ -81,7 +81,7 @@ mod segment;
 mod tests;
 mod writer;
 
-pub use config::{LogConfig, Preallocate};
-pub use handle::{LogStats, NodeLog};
-pub use pool::Claim;
-pub use scan::Cut;
+pub use config::{Preallocate, WalConfig};
+pub use handle::{Wal, WalStats};
+pub use pool::SpaceClass;
+pub use scan::Truncation;

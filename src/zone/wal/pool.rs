@@ -12,7 +12,7 @@ use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::config::{LogConfig, Preallocate};
+use super::config::{Preallocate, WalConfig};
 use super::segment::{spare_path, unfinished_path};
 
 /// Ready segments wanted: the next one, and one that only what frees space may take.
@@ -32,7 +32,7 @@ pub struct Spare {
 
 /// Who takes log space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Claim {
+pub enum SpaceClass {
     /// Any command; refused when the disk is full.
     Normal,
     /// One that frees space, or a mark: may use what is kept back.
@@ -43,7 +43,7 @@ pub enum Claim {
 pub struct Pool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    config: LogConfig,
+    config: WalConfig,
     state: Mutex<State>,
     changed: Condvar,
     /// Fewer than wanted, and the last attempt to make one found no space.
@@ -65,7 +65,7 @@ struct State {
 
 impl Pool {
     /// A pool with these spares; their serials are below `next_serial`.
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, config: LogConfig, ready: VecDeque<Spare>, next_serial: u64) -> Pool {
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, config: WalConfig, ready: VecDeque<Spare>, next_serial: u64) -> Pool {
         let state = Mutex::new(State { ready, next_serial, ..State::default() });
         Pool { disk, dir, config, state, changed: Condvar::new(), short: AtomicBool::new(false) }
     }
@@ -81,10 +81,10 @@ impl Pool {
     }
 
     /// Takes a ready segment; waits while one is being made, not while the disk is full.
-    pub fn take(&self, claim: Claim) -> Result<Spare> {
+    pub fn take(&self, claim: SpaceClass) -> Result<Spare> {
         let kept_back = match claim {
-            Claim::Normal => WANTED - 1,
-            Claim::Reserved => 0,
+            SpaceClass::Normal => WANTED - 1,
+            SpaceClass::Reserved => 0,
         };
         let mut state = self.state.lock();
         if state.ready.len() <= kept_back {

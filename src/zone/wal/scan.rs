@@ -63,7 +63,7 @@ struct Found {
 
 /// What a log has lost that was cut where it is damaged.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Cut {
+pub struct Truncation {
     /// What is damaged or missing, and where.
     pub problem: String,
     /// Most changes that are lost, 0 if the metastore has them all; `None` if nothing tells how many there were.
@@ -94,7 +94,12 @@ pub fn scan(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync) -> Result<Sc
 
 /// Reads the folder of a log that may be damaged: it ends at the first record that is missing. `has` is the last one
 /// that the metastore has; a log that does not go on from there begins anew behind it.
-pub fn scan_damaged(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync, has: Lsn) -> Result<(Scan, Option<Cut>)> {
+pub fn scan_damaged(
+    disk: &dyn Disk,
+    dir: &Path,
+    content: &dyn ContentSync,
+    has: Lsn,
+) -> Result<(Scan, Option<Truncation>)> {
     let mut damage = Damage { cuts: true, first: None };
     let mut scan = scan_with(disk, dir, content, &mut damage)?;
     let first = scan.segments.first().map_or(scan.end, |segment| segment.header.first);
@@ -114,7 +119,7 @@ pub fn scan_damaged(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync, has:
     }
     let changes = if scan.durable < has { None } else { Some(count_lost(disk, dir, &scan)?) };
     scan.durable = scan.durable.min(Lsn(scan.end.0 - 1));
-    Ok((scan, Some(Cut { problem, changes })))
+    Ok((scan, Some(Truncation { problem, changes })))
 }
 
 /// Counts the durable records behind the end that are not known to be no changes.

@@ -10,11 +10,11 @@ use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Lsn, ZoneIndex};
 
-use super::config::LogConfig;
+use super::config::WalConfig;
 use super::format::{
     HEADER_BYTES, NO_ZONE, RecordHeader, RecordKind, SegmentHeader, image_header, mask_image, stored_bytes,
 };
-use super::pool::{Claim, Pool, Spare};
+use super::pool::{Pool, SpaceClass, Spare};
 use super::scan::{Scan, Scanned};
 use super::segment::{segment_path, spare_path};
 
@@ -32,7 +32,7 @@ pub struct SyncWork {
 pub struct Writer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    config: LogConfig,
+    config: WalConfig,
     epoch: u32,
     next: Lsn,
     number: u64,
@@ -77,8 +77,8 @@ pub struct ImagesUpTo {
 impl Writer {
     /// Goes on after `scan` in a segment of its own, whose header is durable when this
     /// returns. Everything that `scan` found must be durable already.
-    pub fn start(disk: Arc<dyn Disk>, dir: &Path, config: &LogConfig, scan: &Scan, pool: &Pool) -> Result<Writer> {
-        let Spare { serial, file } = pool.take(Claim::Reserved)?;
+    pub fn start(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig, scan: &Scan, pool: &Pool) -> Result<Writer> {
+        let Spare { serial, file } = pool.take(SpaceClass::Reserved)?;
         let epoch =
             scan.epoch.checked_add(1).ok_or_else(|| Error::Unavailable("the log was opened too often".into()))?;
         let number = scan.segments.last().map_or(1, |last| last.header.number + 1);
@@ -125,7 +125,7 @@ impl Writer {
     pub fn append(
         &mut self,
         pool: &Pool,
-        claim: Claim,
+        claim: SpaceClass,
         zone: ZoneIndex,
         kind: RecordKind,
         payload: &[u8],
@@ -162,7 +162,7 @@ impl Writer {
         payload.extend_from_slice(&image_header(image.blob, image.offset));
         payload.extend_from_slice(image.bytes);
         mask_image(self.epoch, self.next, &mut payload);
-        let appended = self.append(pool, Claim::Normal, NO_ZONE, RecordKind::Image, &payload, durable);
+        let appended = self.append(pool, SpaceClass::Normal, NO_ZONE, RecordKind::Image, &payload, durable);
         self.images.bytes += payload.len() as u64;
         self.payload = payload;
         self.images.last = appended?;
@@ -185,12 +185,12 @@ impl Writer {
         if self.images.last > self.images.settled { self.images.bytes - self.images.settled_bytes } else { 0 }
     }
 
-    fn make_room(&mut self, pool: &Pool, claim: Claim, bytes: u64, durable: Lsn) -> Result<()> {
+    fn make_room(&mut self, pool: &Pool, claim: SpaceClass, bytes: u64, durable: Lsn) -> Result<()> {
         let left = self.config.segment_bytes - self.offset;
         if bytes > left {
             return self.roll(pool, claim, durable);
         }
-        if claim == Claim::Normal && pool.is_short() {
+        if claim == SpaceClass::Normal && pool.is_short() {
             let kept_back = left - bytes < self.config.reserve() || pool.len() == 0;
             if kept_back && !pool.relieve() {
                 return Err(Error::NoSpace);
@@ -200,7 +200,7 @@ impl Writer {
     }
 
     /// Goes on in the next segment.
-    fn roll(&mut self, pool: &Pool, claim: Claim, durable: Lsn) -> Result<()> {
+    fn roll(&mut self, pool: &Pool, claim: SpaceClass, durable: Lsn) -> Result<()> {
         let Spare { serial, file } = pool.take(claim)?;
         let number = self.number + 1;
         let header = SegmentHeader {

@@ -9,10 +9,10 @@ use futures_util::stream::BoxStream;
 use nexus_kernel::{Metastore, Result};
 
 use super::log::entry::{Member, MemberId, Membership, Position, Vote};
-use super::log::unapplied::Tail;
+use super::log::unapplied::UnappliedEntries;
 use super::messages::{Append, AppendReply, Refusal, TransferLeader, VoteReply, VoteRequest};
-use super::quiescence::{ProcessId, Rest, RestOffer};
-use super::state::replica::Mark;
+use super::quiescence::{ProcessId, QuiesceOffer, Quiescence};
+use super::state::replica::AppliedState;
 
 /// What a member does in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -79,7 +79,7 @@ pub trait Consensus: Send + Sync {
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 
     /// The end of this member's log.
-    fn tail(&self) -> &Arc<Tail>;
+    fn tail(&self) -> &Arc<UnappliedEntries>;
 
     /// How the group looks.
     fn status(&self) -> GroupStatus;
@@ -113,19 +113,24 @@ pub trait Consensus: Send + Sync {
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>>;
 
     /// A whole state has come in; answers this member's vote once it has taken it over.
-    fn on_snapshot(&self, vote: Vote, mark: Mark, staged: Arc<dyn Metastore>) -> BoxFuture<'static, Result<Vote>>;
+    fn on_snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        staged: Arc<dyn Metastore>,
+    ) -> BoxFuture<'static, Result<Vote>>;
 
     /// Whether it rests.
-    fn rest(&self) -> &Arc<Rest>;
+    fn rest(&self) -> &Arc<Quiescence>;
 
     /// With which vote, and up to which entry, this leader could rest: if all members have all
     /// entries, and all are applied here.
     fn may_rest(&self) -> Option<(Vote, Position)>;
 
     /// The leader asks this member to rest; whether it does.
-    fn on_rest(&self, offer: &RestOffer) -> bool;
+    fn on_rest(&self, offer: &QuiesceOffer) -> bool;
 
-    /// As [`Rest::vouches`], if this member leads still.
+    /// As [`Quiescence::vouches`], if this member leads still.
     fn vouches(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)>;
 
     /// Takes no more part.

@@ -1,4 +1,4 @@
-//! [`Succession`]: who leads after a leader that ends. Where its process has ended, or is about to, another member takes over
+//! [`FastFailover`]: who leads after a leader that ends. Where its process has ended, or is about to, another member takes over
 //! at once: an election by the clock waits until the leader has been silent for as long as a slow network can make it.
 //!
 //! Nothing here is needed for safety: whoever takes over is elected by the same rules.
@@ -26,7 +26,7 @@ struct Other {
 }
 
 /// Sees to a group's next leader, at one of its members.
-pub struct Succession {
+pub struct FastFailover {
     me: MemberId,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
@@ -34,10 +34,10 @@ pub struct Succession {
     turn: Semaphore,
 }
 
-impl Succession {
+impl FastFailover {
     /// For the member `me` of a group.
-    pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> Succession {
-        Succession { me, group, links, turn: Semaphore::new(1) }
+    pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> FastFailover {
+        FastFailover { me, group, links, turn: Semaphore::new(1) }
     }
 
     /// Has another member lead, if `leader` does as far as this one knows, and its process has ended.

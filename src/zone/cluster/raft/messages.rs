@@ -9,7 +9,7 @@ use nexus_kernel::Result;
 use nexus_kernel::metastore::MetaSnapshot;
 
 use super::log::entry::{Entry, Member, MemberId, Position, Vote};
-use super::state::replica::Mark;
+use super::state::replica::AppliedState;
 
 /// Asks for a vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,7 +97,12 @@ pub trait Link: Send + Sync {
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<AppendReply>>>>;
 
     /// Sends a state, and answers the member's vote once it has taken it over.
-    fn snapshot(&self, vote: Vote, mark: Mark, state: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>>;
+    fn snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        state: Arc<dyn MetaSnapshot>,
+    ) -> BoxFuture<'static, Result<Vote>>;
 
     /// Has it propose an encoded batch, if it leads; done once it is committed, at the place that is told.
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>>;

@@ -35,20 +35,27 @@ pub use consensus::{Consensus, GroupStatus, Role};
 pub use copies::{Copies, Copying, NoCopies, Span};
 pub use delegation::{holder_key, recall_key};
 pub use engine::{Group, GroupConfig, LogStore};
-pub use failover::Succession;
-pub use log::disk_full::Room;
+pub use failover::FastFailover;
+pub use log::disk_full::DiskFullGate;
 pub use log::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
 pub use log::flusher::{Flushed, Flusher};
 pub use log::group_log::{GroupLog, GroupState};
-pub use log::unapplied::Tail;
+pub use log::unapplied::UnappliedEntries;
 pub use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
 pub use pause::{LEASE as PAUSE_LEASE, Pause};
 pub use proposal::batch::{Batch, Session};
-pub use quiescence::{ProcessId, Rest, RestConfig, RestOffer, Timers};
-pub use state::listener::{Change, Deaf, Listener};
-pub use state::replica::{Mark, Metastores, Replica, ReplicaConfig};
+pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
+pub use state::listener::{Change, Listener, NoopListener};
+pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};
 pub use state::snapshot::{Incoming, Outgoing};
 pub use state::versions::{BEFORE_ANNOUNCEMENTS, announced, version_key};
 pub use state::witness::{EVERYWHERE_KEY, WITNESS_VERSION};
-pub use timeout::Patience;
+pub use timeout::QuorumTimeout;
 pub use zone::{RaftParts, RaftZone, RaftZoneConfig};
+
+// UNRELEASED
+#[doc(hidden)]
+pub use self::{
+    AppliedState as Mark, NoopListener as Deaf, QuiesceOffer as RestOffer, Quiescence as Rest,
+    QuiescenceConfig as RestConfig, QuorumTimeout as Patience, UnappliedEntries as Tail,
+};

@@ -1,4 +1,4 @@
-//! [`Rest`]: whether a group's timers run. A group in which nothing happens rests: its leader
+//! [`Quiescence`]: whether a group's timers run. A group in which nothing happens rests: its leader
 //! sends no heartbeats and its followers await none, as long as they hear that the leader's
 //! process lives, which is told for all groups of a node at once. Whatever happens wakes it.
 //!
@@ -21,16 +21,16 @@ const AGREEING: Duration = Duration::from_secs(5);
 
 /// When a group rests.
 #[derive(Clone, Debug)]
-pub struct RestConfig {
+pub struct QuiescenceConfig {
     /// How long nothing must have happened.
     pub after: Duration,
     /// How long after the last sign of life a leader is taken for lost, and a majority by a leader.
     pub lost: Duration,
 }
 
-impl Default for RestConfig {
+impl Default for QuiescenceConfig {
     fn default() -> Self {
-        RestConfig { after: Duration::from_secs(3), lost: Duration::from_millis(1250) }
+        QuiescenceConfig { after: Duration::from_secs(3), lost: Duration::from_millis(1250) }
     }
 }
 
@@ -40,7 +40,7 @@ pub struct ProcessId(pub [u8; 16]);
 
 /// A leader asks a follower to rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RestOffer {
+pub struct QuiesceOffer {
     /// The leader's vote.
     pub vote: Vote,
     /// The last entry, which is committed, and which all have.
@@ -97,8 +97,8 @@ struct State {
 }
 
 /// Whether a group rests, at one of its members.
-pub struct Rest {
-    config: RestConfig,
+pub struct Quiescence {
+    config: QuiescenceConfig,
     timers: Box<dyn Timers>,
     /// Whether the phase is another than awake: looked at on every message.
     resting: AtomicBool,
@@ -109,11 +109,11 @@ pub struct Rest {
     awake: watch::Sender<bool>,
 }
 
-impl Rest {
+impl Quiescence {
     /// A group that is awake, and whose timers run.
-    pub fn new(config: RestConfig, timers: Box<dyn Timers>, now: Instant) -> Rest {
+    pub fn new(config: QuiescenceConfig, timers: Box<dyn Timers>, now: Instant) -> Quiescence {
         let state = Mutex::new(State { phase: Phase::Awake, active: now });
-        Rest {
+        Quiescence {
             config,
             timers,
             resting: AtomicBool::new(false),
@@ -211,7 +211,7 @@ impl Rest {
     }
 
     /// The leader asks this follower, which is the `rank`th of them.
-    pub fn follow(&self, offer: &RestOffer, rank: u32, now: Instant) -> bool {
+    pub fn follow(&self, offer: &QuiesceOffer, rank: u32, now: Instant) -> bool {
         let mut state = self.state.lock();
         if matches!(state.phase, Phase::Agreeing { .. } | Phase::Leading { .. }) {
             return false;
@@ -364,9 +364,9 @@ mod tests {
         Membership { voters: vec![BTreeSet::from([1, 2, 3].map(MemberId))], ..Membership::default() }
     }
 
-    fn rest() -> (Rest, Noted, Instant) {
+    fn rest() -> (Quiescence, Noted, Instant) {
         let (timers, now) = (Noted::default(), Instant::now());
-        (Rest::new(RestConfig::default(), Box::new(timers.clone()), now), timers, now)
+        (Quiescence::new(QuiescenceConfig::default(), Box::new(timers.clone()), now), timers, now)
     }
 
     const S: Duration = Duration::from_secs(1);
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn a_follower_rests_while_it_hears_that_very_leader_and_stands_when_it_does_not() {
         let (rest, timers, t) = rest();
-        let offer = RestOffer { vote: VOTE, last: Position { term: 4, index: 7 }, process: PROCESS };
+        let offer = QuiesceOffer { vote: VOTE, last: Position { term: 4, index: 7 }, process: PROCESS };
         assert!(rest.follow(&offer, 0, t) && rest.is_resting());
         assert_eq!(timers.take(), ["stop"]);
         assert!(!rest.heard(OTHER, 4, t + S) && !rest.heard(PROCESS, 5, t + S));
@@ -421,7 +421,7 @@ mod tests {
         assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stand"]));
         // The one after it leaves it time to be elected.
         assert!(rest.follow(&offer, 1, t + 3 * S));
-        rest.check(t + 3 * S + RestConfig::default().lost + STAGGER);
+        rest.check(t + 3 * S + QuiescenceConfig::default().lost + STAGGER);
         assert!(rest.is_resting());
         rest.hear(t + 5 * S);
         assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stop", "listen"]));

@@ -1,4 +1,4 @@
-//! [`Patience`]: how long changes wait for a majority of a zone's members.
+//! [`QuorumTimeout`]: how long changes wait for a majority of a zone's members.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 /// How long changes wait. All zones of a node may share one, which can be changed at any time; who waits
 /// already goes by what it was.
 #[derive(Debug)]
-pub struct Patience(AtomicU64);
+pub struct QuorumTimeout(AtomicU64);
 
-impl Patience {
+impl QuorumTimeout {
     /// So long, in whole milliseconds.
-    pub fn new(wait: Duration) -> Patience {
-        let patience = Patience(AtomicU64::new(0));
+    pub fn new(wait: Duration) -> QuorumTimeout {
+        let patience = QuorumTimeout(AtomicU64::new(0));
         patience.set(wait);
         patience
     }
@@ -27,8 +27,8 @@ impl Patience {
     }
 }
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience::new(Duration::from_secs(30))
+impl Default for QuorumTimeout {
+    fn default() -> QuorumTimeout {
+        QuorumTimeout::new(Duration::from_secs(30))
     }
 }

@@ -21,17 +21,17 @@ use tokio::runtime::Handle;
 
 use super::consensus::Consensus;
 use super::copies::{Copies, Span};
-use super::delegation::{Concern, Delegate};
-use super::failover::Succession;
+use super::delegation::{AccessSet, Delegate};
+use super::failover::FastFailover;
 use super::messages::{Links, Refusal};
 use super::pause::below_detached;
 use super::proposal::proposer::Proposer;
-use super::proposal::queue::{Desk, unclear};
-use super::read::lease::Standing;
+use super::proposal::queue::{ProposalQueue, unclear};
+use super::read::lease::ReadCheck;
 use super::read::outage::Outage;
 use super::state::replica::Replica;
-use super::timeout::Patience;
-use super::write_behind::{Behind, DELAY, PARTING};
+use super::timeout::QuorumTimeout;
+use super::write_behind::{DELAY, PARTING, WriteBehindBuffer};
 
 /// Inode numbers that a member takes at once.
 pub(super) const INO_BLOCK: u64 = 4096;
@@ -46,7 +46,7 @@ const SOON: Duration = Duration::from_micros(500);
 #[derive(Clone, Debug)]
 pub struct RaftZoneConfig {
     /// How long a change waits for a majority before it is given up.
-    pub patience: Arc<Patience>,
+    pub patience: Arc<QuorumTimeout>,
     /// How long a question to the leader waits before what is here has to do.
     pub read_patience: Duration,
     /// How long after the last change an idle zone is checkpointed.
@@ -90,9 +90,9 @@ pub struct RaftParts {
 /// A replicated zone.
 pub struct RaftZone {
     shared: Arc<Shared>,
-    desk: Arc<Desk>,
+    desk: Arc<ProposalQueue>,
     delegate: Arc<Delegate>,
-    behind: Behind,
+    behind: WriteBehindBuffer,
     clock: Arc<dyn Clock>,
     time: SteadyTime,
     outage: Outage,
@@ -123,11 +123,12 @@ impl RaftZone {
             stop: Mutex::new(false),
             changed: Condvar::new(),
         });
-        let desk = Arc::new(Desk::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
+        let desk =
+            Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
         let inos = Arc::new(Mutex::new(0..0));
         let (replica, allowed) = (shared.replica.clone(), config.may_be_alone.clone());
         let delegate = Arc::new(Delegate::start(desk.clone(), replica, allowed, folder, inos.clone())?);
-        let behind = Behind::start(delegate.clone(), DELAY)?;
+        let behind = WriteBehindBuffer::start(delegate.clone(), DELAY)?;
         let thread = {
             let (shared, idle) = (shared.clone(), config.checkpoint_idle);
             std::thread::Builder::new().name("nexus-drain".into()).spawn(move || shared.run_drain(idle))
@@ -159,7 +160,7 @@ impl RaftZone {
     }
 
     /// Who leads it after the member that does.
-    pub fn succession(&self) -> &Succession {
+    pub fn succession(&self) -> &FastFailover {
         self.desk.proposer().succession()
     }
 
@@ -236,11 +237,11 @@ impl RaftZone {
     /// Waits until everything is applied here that was committed before this call, as far as it changes what is of interest.
     fn await_entries(&self, interest: Interest<'_>) -> Result<()> {
         match self.desk.proposer().vantage().standing(interest) {
-            Standing::Current => return Ok(()),
-            Standing::Behind(index) if self.replica().wait_applied(index - 1, SOON) => return Ok(()),
+            ReadCheck::Current => return Ok(()),
+            ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, SOON) => return Ok(()),
             // The answer to the question comes after word of how far entries are committed, which waits for the next
             // of them otherwise.
-            Standing::Behind(_) | Standing::Blind => {}
+            ReadCheck::WaitFor(_) | ReadCheck::NeedsReadIndex => {}
         }
         let until = Instant::now() + self.config.read_patience;
         let index = self.desk.proposer().read_index(until)?;
@@ -387,7 +388,7 @@ impl Zone for RaftZone {
         self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
         self.await_entries(interest)?;
         // What another member has answered and nobody else knows.
-        self.desk.recall(&Concern::read(interest))
+        self.desk.recall(&AccessSet::read(interest))
     }
 
     fn is_replicated(&self) -> bool {

@@ -327,8 +327,8 @@ fn survives_a_crash_after_a_busy_time() {
     let folder = tempfile::tempdir().unwrap();
     let disk = || Arc::new(RealDisk::new());
     let open = |config: &ZoneConfig| {
-        let log_config = LogConfig { segment_bytes: 256 << 10, ..LogConfig::default() };
-        let log = NodeLog::open(disk(), &folder.path().join("log"), Arc::new(NoContent), log_config).unwrap();
+        let log_config = WalConfig { segment_bytes: 256 << 10, ..WalConfig::default() };
+        let log = Wal::open(disk(), &folder.path().join("log"), Arc::new(NoContent), log_config).unwrap();
         let path = folder.path().join("meta.redb");
         let metastore = Arc::new(RedbMetastore::open_or_create(disk(), &path, RedbOptions::default()).unwrap());
         let parts = parts(log, metastore);

@@ -19,7 +19,7 @@ use nexus_kernel::model::{Extent, Piece, keys};
 use nexus_kernel::{Command, Ino, MetaRead, Metastore, Result, StoreId, Table, Timestamp, Zone, ZoneIndex};
 
 use crate::testing::{FileContent, Random, Ticks};
-use crate::{Access, Background, LocalZone, LogConfig, NewZone, NodeLog, Preallocate, ZoneConfig, ZoneParts};
+use crate::{Access, Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 const ZONE: ZoneIndex = ZoneIndex(0);
 const NEW: NewZone = NewZone { id: [9; 16], hash_seed: 77, mode: 0o755, uid: 0, gid: 0 };
@@ -28,8 +28,8 @@ fn zone_config() -> ZoneConfig {
     ZoneConfig { background: Background::Inline, ..ZoneConfig::default() }
 }
 
-fn log_config() -> LogConfig {
-    LogConfig {
+fn log_config() -> WalConfig {
+    WalConfig {
         segment_bytes: 16 << 10,
         max_spares: 3,
         image_bytes: 8 << 10,
@@ -38,8 +38,8 @@ fn log_config() -> LogConfig {
     }
 }
 
-fn open_log(disk: &SimDisk, content: Arc<dyn ContentSync>) -> Result<Arc<NodeLog>> {
-    NodeLog::open(Arc::new(disk.clone()), Path::new("/log"), content, log_config())
+fn open_log(disk: &SimDisk, content: Arc<dyn ContentSync>) -> Result<Arc<Wal>> {
+    Wal::open(Arc::new(disk.clone()), Path::new("/log"), content, log_config())
 }
 
 /// A redb metastore on the disk, made if there is none.
@@ -48,7 +48,7 @@ fn redb(disk: &SimDisk) -> Arc<dyn Metastore> {
     Arc::new(RedbMetastore::open_or_create(Arc::new(disk.clone()), Path::new("/meta.redb"), options).unwrap())
 }
 
-fn parts(log: Arc<NodeLog>, metastore: Arc<dyn Metastore>) -> ZoneParts {
+fn parts(log: Arc<Wal>, metastore: Arc<dyn Metastore>) -> ZoneParts {
     ZoneParts { zone: ZONE, log, metastore, clock: Arc::new(Ticks::default()) }
 }
 

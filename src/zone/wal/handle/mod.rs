@@ -1,4 +1,4 @@
-//! [`NodeLog`]: opening, appending, group commit, closing.
+//! [`Wal`]: opening, appending, group commit, closing.
 
 mod space;
 
@@ -13,34 +13,34 @@ use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Command, Lsn, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::config::LogConfig;
+use super::config::WalConfig;
 use super::format::{NO_ZONE, RecordKind};
-use super::group_commit::Rounds;
-use super::pool::{Claim, Pool, Spare};
-use super::scan::{ADVICE, Cut, Scan, Scanned, scan, scan_damaged};
+use super::group_commit::GroupCommit;
+use super::pool::{Pool, SpaceClass, Spare};
+use super::scan::{ADVICE, Scan, Scanned, Truncation, scan, scan_damaged};
 use super::segment::{Records, read_file, segment_path, spare_path, unfinished_path};
 use super::writer::{ImagesUpTo, Writer};
 
 /// The write-ahead log of a node, for all its zones.
 ///
 /// - Opening reads and changes nothing; the first change does what recovery has to do.
-/// - When [`NodeLog::append`] returns, the record survives SIGKILL of this process.
-/// - When [`NodeLog::sync_to`] returns, everything up to that LSN, with the content written
+/// - When [`Wal::append`] returns, the record survives SIGKILL of this process.
+/// - When [`Wal::sync_to`] returns, everything up to that LSN, with the content written
 ///   before it, survives power loss. Callers that meet share one sync.
 /// - After a failed sync or an unclear write nothing more is taken: [`Error::Unavailable`].
-/// - Dropping the log without [`NodeLog::close`] is like a crash.
-pub struct NodeLog {
+/// - Dropping the log without [`Wal::close`] is like a crash.
+pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     content: Arc<dyn ContentSync>,
-    config: LogConfig,
+    config: WalConfig,
     pool: Arc<Pool>,
     state: Mutex<State>,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Held, before `state`, while full segments are read or given back. The oldest goes first: one that is missing
     /// between others is taken for lost.
     full: Mutex<()>,
-    rounds: Rounds,
+    rounds: GroupCommit,
     syncs: AtomicU64,
     image_bytes: AtomicU64,
     /// Changed and read with `state` held. All records after this one are kept, beside what zones need.
@@ -64,7 +64,7 @@ enum State {
 
 /// Facts about the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct LogStats {
+pub struct WalStats {
     /// Last record.
     pub last: Lsn,
     /// Last record known to be durable.
@@ -77,17 +77,12 @@ pub struct LogStats {
     pub syncs: u64,
 }
 
-impl NodeLog {
+impl Wal {
     /// Opens the log in the folder `dir`; a folder that is not there, or empty, is a new log.
     /// Where recovery has to choose, content that `content` can't verify is taken as lost.
     ///
     /// [`Error::Corrupt`] where a record is damaged that was safely on disk.
-    pub fn open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        content: Arc<dyn ContentSync>,
-        config: LogConfig,
-    ) -> Result<Arc<NodeLog>> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, content: Arc<dyn ContentSync>, config: WalConfig) -> Result<Arc<Wal>> {
         config.check()?;
         let found = scan(&*disk, dir, &*content)?;
         Self::with_found(disk, dir, content, config, found)
@@ -100,9 +95,9 @@ impl NodeLog {
         disk: Arc<dyn Disk>,
         dir: &Path,
         content: Arc<dyn ContentSync>,
-        config: LogConfig,
+        config: WalConfig,
         has: Lsn,
-    ) -> Result<(Arc<NodeLog>, Option<Cut>)> {
+    ) -> Result<(Arc<Wal>, Option<Truncation>)> {
         config.check()?;
         let (found, cut) = scan_damaged(&*disk, dir, &*content, has)?;
         Ok((Self::with_found(disk, dir, content, config, found)?, cut))
@@ -112,9 +107,9 @@ impl NodeLog {
         disk: Arc<dyn Disk>,
         dir: &Path,
         content: Arc<dyn ContentSync>,
-        config: LogConfig,
+        config: WalConfig,
         found: Scan,
-    ) -> Result<Arc<NodeLog>> {
+    ) -> Result<Arc<Wal>> {
         let mut ready = Vec::new();
         for (serial, _) in found.spares.iter().filter(|(_, len)| *len == config.segment_bytes) {
             ready.push(Spare { serial: *serial, file: disk.open_in_place(&spare_path(dir, *serial))? });
@@ -123,7 +118,7 @@ impl NodeLog {
         let next_serial = serials.max().map_or(0, |highest| highest.saturating_add(1));
         let pool = Pool::new(disk.clone(), dir.to_owned(), config.clone(), ready.into(), next_serial);
         let durable = found.durable;
-        Ok(Arc::new(NodeLog {
+        Ok(Arc::new(Wal {
             disk,
             dir: dir.to_owned(),
             content,
@@ -132,7 +127,7 @@ impl NodeLog {
             state: Mutex::new(State::Found(Box::new(found))),
             thread: Mutex::new(None),
             full: Mutex::new(()),
-            rounds: Rounds::new(durable),
+            rounds: GroupCommit::new(durable),
             syncs: AtomicU64::new(0),
             image_bytes: AtomicU64::new(0),
             kept_after: AtomicU64::new(NOTHING),
@@ -154,7 +149,7 @@ impl NodeLog {
     }
 
     /// Facts for `status`.
-    pub fn stats(&self) -> LogStats {
+    pub fn stats(&self) -> WalStats {
         let (last, segments) = match &*self.state.lock() {
             State::Found(scan) => (Lsn(scan.end.0 - 1), scan.segments.len() as u64),
             State::Writing(writer) => (writer.last(), writer.full_segments() + 1),
@@ -162,7 +157,7 @@ impl NodeLog {
         };
         let files = segments + self.pool.len() as u64;
         let syncs = self.syncs.load(Ordering::Relaxed);
-        LogStats { last, durable: self.durable(), segments, bytes: files * self.config.segment_bytes, syncs }
+        WalStats { last, durable: self.durable(), segments, bytes: files * self.config.segment_bytes, syncs }
     }
 
     /// Does what recovery has to do, so that the log takes records; once.
@@ -180,22 +175,22 @@ impl NodeLog {
 
     /// Adds a command of `zone` that was applied. `claim` tells whether it may use what is
     /// kept back for commands that free space. [`Error::NoSpace`] adds nothing.
-    pub fn append(&self, zone: ZoneIndex, claim: Claim, payload: &[u8]) -> Result<Lsn> {
+    pub fn append(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
         }
         self.append_record(claim, zone, RecordKind::Command, payload)
     }
 
-    /// Adds a record of a replicated zone's log, as [`NodeLog::append`] adds commands.
-    pub fn append_group(&self, zone: ZoneIndex, claim: Claim, payload: &[u8]) -> Result<Lsn> {
+    /// Adds a record of a replicated zone's log, as [`Wal::append`] adds commands.
+    pub fn append_group(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
         }
         self.append_record(claim, zone, RecordKind::Group, payload)
     }
 
-    fn append_record(&self, claim: Claim, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
+    fn append_record(&self, claim: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
         match self.append_once(claim, zone, kind, payload) {
             Err(Error::NoSpace | Error::QuotaExceeded) if self.keeps_more() => {
                 self.keep_after(None);
@@ -206,7 +201,7 @@ impl NodeLog {
         }
     }
 
-    fn append_once(&self, claim: Claim, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
+    fn append_once(&self, claim: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
         let mut state = self.writing()?;
         let State::Writing(writer) = &mut *state else { return Err(closed()) };
         let appended = writer.append(&self.pool, claim, zone, kind, payload, self.durable());
@@ -284,7 +279,7 @@ impl NodeLog {
         }
     }
 
-    /// As [`NodeLog::sync_to`], but for when nobody waits: content is made durable where it
+    /// As [`Wal::sync_to`], but for when nobody waits: content is made durable where it
     /// is, and who wants a sync meanwhile need not wait for that.
     pub fn sync_behind(&self, lsn: Lsn) -> Result<()> {
         let images = match &*self.state.lock() {
@@ -330,10 +325,10 @@ impl NodeLog {
             State::Writing(writer) => writer.wants_mark(self.durable()),
             State::Found(_) | State::Closed => false,
         };
-        if wanted { self.append_record(Claim::Reserved, NO_ZONE, RecordKind::Mark, &[]).map(drop) } else { Ok(()) }
+        if wanted { self.append_record(SpaceClass::Reserved, NO_ZONE, RecordKind::Mark, &[]).map(drop) } else { Ok(()) }
     }
 
-    /// As [`NodeLog::sync_to`]; and no recovery will ask for the content of what is up to
+    /// As [`Wal::sync_to`]; and no recovery will ask for the content of what is up to
     /// `lsn` any more: a durable record tells that it was durable.
     pub fn settle_to(&self, lsn: Lsn) -> Result<()> {
         self.sync_to(lsn)?;
@@ -344,7 +339,7 @@ impl NodeLog {
         };
         match known_by {
             Some(record) => self.sync_to(record),
-            None => self.sync_to(self.append_record(Claim::Reserved, NO_ZONE, RecordKind::Mark, &[])?),
+            None => self.sync_to(self.append_record(SpaceClass::Reserved, NO_ZONE, RecordKind::Mark, &[])?),
         }
     }
 
@@ -415,7 +410,7 @@ impl NodeLog {
         if matches!(&*self.state.lock(), State::Writing(_)) {
             self.sync()?;
             self.settle_all()?;
-            match self.append_record(Claim::Reserved, NO_ZONE, RecordKind::Clean, &[]) {
+            match self.append_record(SpaceClass::Reserved, NO_ZONE, RecordKind::Clean, &[]) {
                 // Everything is durable. Without the record, the next start recovers as after a crash.
                 Err(Error::NoSpace | Error::QuotaExceeded) => {}
                 appended => appended.and_then(|_| self.sync())?,
@@ -488,7 +483,7 @@ impl NodeLog {
     }
 }
 
-impl Drop for NodeLog {
+impl Drop for Wal {
     fn drop(&mut self) {
         self.stop();
     }

@@ -8,13 +8,13 @@ use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Lsn, ZoneIndex};
 
-use super::{NOTHING, NodeLog, State, closed};
+use super::{NOTHING, State, Wal, closed};
 use crate::wal::format::{HEADER_BYTES, ParsedHeader, SegmentHeader};
 use crate::wal::pool::Spare;
 use crate::wal::scan::Scanned;
 use crate::wal::segment::{FileRole, read_file, segment_path, spare_path};
 
-impl NodeLog {
+impl Wal {
     /// The first record of a log that nobody has open, by the header of its first segment; `None` where that can't be read.
     pub fn first_of(disk: &dyn Disk, dir: &Path) -> Result<Option<Lsn>> {
         let names = match disk.list(dir) {
@@ -40,13 +40,13 @@ impl NodeLog {
 
     /// Keeps all records after this one from now on, whatever the zones' metastores have, for somebody who has an older
     /// state; with `None`, nothing but what zones need. On a full disk the log does so by itself. What that frees is
-    /// given back at the next checkpoint, or by [`NodeLog::trim`].
+    /// given back at the next checkpoint, or by [`Wal::trim`].
     pub fn keep_after(&self, lsn: Option<Lsn>) {
         let _state = self.state.lock();
         self.kept_after.store(lsn.map_or(NOTHING, |lsn| lsn.0), Ordering::Relaxed);
     }
 
-    /// Whether records are kept that no zone needs ([`NodeLog::keep_after`]).
+    /// Whether records are kept that no zone needs ([`Wal::keep_after`]).
     pub fn keeps_more(&self) -> bool {
         self.kept_after.load(Ordering::Relaxed) != NOTHING
     }

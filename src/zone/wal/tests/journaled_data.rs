@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::testing::{FileContent, Random, bytes_of, wipe};
 use crate::wal::format::{HEADER_BYTES, RecordHeader, RecordKind, SegmentHeader};
 use crate::wal::segment::Records;
-use crate::wal::{Claim, LogConfig, NodeLog, Preallocate};
+use crate::wal::{Preallocate, SpaceClass, Wal, WalConfig};
 
 const ZONE: ZoneIndex = ZoneIndex(3);
 const IMAGE_BYTES: u64 = 2000;
@@ -25,8 +25,8 @@ fn dir() -> &'static Path {
     Path::new("/data/log")
 }
 
-fn config() -> LogConfig {
-    LogConfig {
+fn config() -> WalConfig {
+    WalConfig {
         segment_bytes: HEADER_BYTES + 1024,
         max_spares: 3,
         image_bytes: IMAGE_BYTES,
@@ -39,7 +39,7 @@ fn config() -> LogConfig {
 struct Subject {
     disk: SimDisk,
     content: Arc<FileContent>,
-    log: Arc<NodeLog>,
+    log: Arc<Wal>,
     /// Paths that were synced since somebody looked.
     synced: Arc<Mutex<Vec<PathBuf>>>,
 }
@@ -47,7 +47,7 @@ struct Subject {
 impl Subject {
     fn open(disk: &SimDisk) -> Subject {
         let content = FileContent::open(disk);
-        let log = NodeLog::open(Arc::new(disk.clone()), dir(), content.clone(), config()).unwrap();
+        let log = Wal::open(Arc::new(disk.clone()), dir(), content.clone(), config()).unwrap();
         log.activate().unwrap();
         let synced = Arc::<Mutex<Vec<PathBuf>>>::default();
         let sink = synced.clone();
@@ -57,7 +57,7 @@ impl Subject {
 
     fn write(&self, data: &[u8]) -> (Lsn, Piece) {
         let piece = self.content.write(data);
-        (self.log.append(ZONE, Claim::Normal, &command(piece).encode().unwrap()).unwrap(), piece)
+        (self.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()).unwrap(), piece)
     }
 
     /// Files of content and of the log that were synced since the last call.
@@ -116,7 +116,7 @@ fn a_sync_of_little_content_is_one_sync_of_the_log_and_one_of_nothing_is_none() 
     assert_eq!(images(&subject.disk).len(), 2);
     subject.log.sync().unwrap();
     assert_eq!((subject.synced(), subject.log.last()), ((0, 0), last), "nothing is new");
-    subject.log.append(ZONE, Claim::Normal, b"no content").unwrap();
+    subject.log.append(ZONE, SpaceClass::Normal, b"no content").unwrap();
     subject.log.sync().unwrap();
     assert_eq!((subject.synced(), subject.log.last()), ((0, 1), Lsn(last.0 + 1)), "no range is imaged twice");
     // Too much for the log.
@@ -246,7 +246,7 @@ fn a_closed_log_needs_no_images() {
     let content = FileContent::open(&left);
     assert!(content.verify(&piece).unwrap(), "without the log");
     let before = bytes_of(&left);
-    NodeLog::open(Arc::new(left.clone()), dir(), content, config()).unwrap();
+    Wal::open(Arc::new(left.clone()), dir(), content, config()).unwrap();
     assert!(bytes_of(&left) == before, "an image was put back");
 }
 
@@ -261,7 +261,7 @@ fn a_damaged_image_is_refused_below_the_mark_and_cut_above_it() {
         lsns.insert(lsn, piece);
     }
     let open = |disk: &SimDisk| {
-        NodeLog::open(Arc::new(disk.clone()), dir(), FileContent::open(disk), config()).map(|log| log.last())
+        Wal::open(Arc::new(disk.clone()), dir(), FileContent::open(disk), config()).map(|log| log.last())
     };
     let all = images(&subject.disk);
     let (last, known) = all.split_last().unwrap();
@@ -288,7 +288,7 @@ fn where_the_log_has_no_room_content_is_synced_where_it_is() {
     let (mut images, mut pieces) = (0, Vec::new());
     loop {
         let piece = subject.content.write(&data(&mut random, 400));
-        match subject.log.append(ZONE, Claim::Normal, &command(piece).encode().unwrap()) {
+        match subject.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()) {
             Ok(_) => pieces.push(piece),
             Err(Error::NoSpace) => break,
             Err(error) => panic!("{error}"),
@@ -310,7 +310,10 @@ fn where_the_log_has_no_room_content_is_synced_where_it_is() {
 fn content_is_never_taken_for_records() {
     for offset in 0..9 {
         let subject = Subject::open(&SimDisk::new());
-        subject.log.append(ZONE, Claim::Normal, &command(subject.content.write(b"first")).encode().unwrap()).unwrap();
+        subject
+            .log
+            .append(ZONE, SpaceClass::Normal, &command(subject.content.write(b"first")).encode().unwrap())
+            .unwrap();
         subject.log.sync().unwrap();
         let before = subject.log.last();
         let mut forged = vec![1; offset];

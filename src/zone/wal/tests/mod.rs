@@ -15,7 +15,7 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{Command, Error, Ino, Lsn, Result, StoreId, Timestamp, ZoneIndex};
 
 use super::format::{HEADER_BYTES, NO_ZONE, RecordHeader, SegmentHeader};
-use super::{Claim, Cut, LogConfig, NodeLog, Preallocate};
+use super::{Preallocate, SpaceClass, Truncation, Wal, WalConfig};
 use crate::testing::{FileContent, GatedContent, Random, bytes_of, wipe};
 
 const ZONE: ZoneIndex = ZoneIndex(3);
@@ -25,8 +25,8 @@ fn dir() -> &'static Path {
     Path::new("/data/log")
 }
 
-fn config() -> LogConfig {
-    LogConfig {
+fn config() -> WalConfig {
+    WalConfig {
         segment_bytes: SEGMENT,
         max_spares: 3,
         image_bytes: 2000,
@@ -35,29 +35,29 @@ fn config() -> LogConfig {
     }
 }
 
-fn open(disk: &SimDisk) -> Result<Arc<NodeLog>> {
-    NodeLog::open(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config())
+fn open(disk: &SimDisk) -> Result<Arc<Wal>> {
+    Wal::open(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config())
 }
 
-fn open_damaged(disk: &SimDisk, has: u64) -> (Arc<NodeLog>, Option<Cut>) {
-    NodeLog::open_damaged(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config(), Lsn(has)).unwrap()
+fn open_damaged(disk: &SimDisk, has: u64) -> (Arc<Wal>, Option<Truncation>) {
+    Wal::open_damaged(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config(), Lsn(has)).unwrap()
 }
 
 fn command(number: u64) -> Command {
     Command::SetSys { key: format!("key {number}"), value: Some(vec![number as u8 | 1; 5]) }
 }
 
-fn append(log: &NodeLog, number: u64) -> Result<Lsn> {
-    log.append(ZONE, Claim::Normal, &command(number).encode().unwrap())
+fn append(log: &Wal, number: u64) -> Result<Lsn> {
+    log.append(ZONE, SpaceClass::Normal, &command(number).encode().unwrap())
 }
 
-fn append_all(log: &NodeLog, numbers: impl IntoIterator<Item = u64>) {
+fn append_all(log: &Wal, numbers: impl IntoIterator<Item = u64>) {
     for number in numbers {
         append(log, number).unwrap();
     }
 }
 
-fn replay(log: &NodeLog, zone: ZoneIndex, after: u64) -> Result<Vec<(u64, Command)>> {
+fn replay(log: &Wal, zone: ZoneIndex, after: u64) -> Result<Vec<(u64, Command)>> {
     let mut found = Vec::new();
     log.replay(zone, Lsn(after), &mut |lsn, command| {
         found.push((lsn.0, command));
@@ -105,7 +105,7 @@ fn what_was_appended_survives_a_kill() {
     let other = ZoneIndex(9);
     for number in 1..=100 {
         let zone = if number % 3 == 0 { other } else { ZONE };
-        assert_eq!(log.append(zone, Claim::Normal, &command(number).encode().unwrap()).unwrap(), Lsn(number));
+        assert_eq!(log.append(zone, SpaceClass::Normal, &command(number).encode().unwrap()).unwrap(), Lsn(number));
     }
     assert!(log.stats().segments > 3, "the run is too short to fill segments");
     let log = open(&disk.fork()).unwrap();
@@ -346,7 +346,7 @@ fn covered_segments_are_used_again_and_their_records_never_pass() {
 fn a_zone_that_was_never_opened_holds_the_log() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
-    log.append(ZoneIndex(1), Claim::Normal, &command(1).encode().unwrap()).unwrap();
+    log.append(ZoneIndex(1), SpaceClass::Normal, &command(1).encode().unwrap()).unwrap();
     drop(log);
     let log = open(&disk.clone()).unwrap();
     append_all(&log, 2..=60);
@@ -377,12 +377,12 @@ fn a_full_disk_refuses_what_takes_space_and_lets_through_what_frees_it() {
     for _ in 0..15 {
         assert_eq!(append(&log, lsn + 1), Err(Error::NoSpace));
         lsn += 1;
-        let appended = log.append(ZONE, Claim::Reserved, &command(lsn).encode().unwrap());
+        let appended = log.append(ZONE, SpaceClass::Reserved, &command(lsn).encode().unwrap());
         assert_eq!(appended, Ok(Lsn(lsn)), "a command that frees space");
     }
     assert_eq!(replay(&open(&disk.fork()).unwrap(), ZONE, 0).unwrap(), expected(1..=lsn));
     let mut more = 0;
-    while log.append(ZONE, Claim::Reserved, &command(lsn + 1).encode().unwrap()).is_ok() {
+    while log.append(ZONE, SpaceClass::Reserved, &command(lsn + 1).encode().unwrap()).is_ok() {
         lsn += 1;
         more += 1;
         assert!(more < 100, "the reserve never ends");
@@ -421,7 +421,7 @@ fn syncs_that_meet_share_one() {
     const CALLERS: u64 = 8;
     let disk = SimDisk::new();
     let content = Arc::new(GatedContent::default());
-    let log = NodeLog::open(Arc::new(disk.clone()), dir(), content.clone(), config()).unwrap();
+    let log = Wal::open(Arc::new(disk.clone()), dir(), content.clone(), config()).unwrap();
     append(&log, 1).unwrap();
     content.gate().shut();
     std::thread::scope(|scope| {
@@ -464,20 +464,20 @@ fn content_that_is_not_there_cuts_the_log() {
         now: Timestamp::default(),
     };
     for number in 0..30u8 {
-        log.append(ZONE, Claim::Normal, &write(&[number; 10]).encode().unwrap()).unwrap();
+        log.append(ZONE, SpaceClass::Normal, &write(&[number; 10]).encode().unwrap()).unwrap();
         if number == 9 {
             log.sync().unwrap();
         }
     }
     for missing in 0..30 {
         let copy = disk.fork();
-        let log = NodeLog::open(Arc::new(copy.clone()), dir(), Arc::new(Missing(missing * 10)), config()).unwrap();
+        let log = Wal::open(Arc::new(copy.clone()), dir(), Arc::new(Missing(missing * 10)), config()).unwrap();
         // What is known to be durable needs no proof.
         let expected = if missing < 10 { 30 } else { missing };
         assert_eq!(log.last(), Lsn(expected), "missing {missing}");
-        let next = log.append(ZONE, Claim::Normal, &command(1).encode().unwrap()).unwrap();
+        let next = log.append(ZONE, SpaceClass::Normal, &command(1).encode().unwrap()).unwrap();
         assert_eq!(next, Lsn(expected + 1));
-        let log = NodeLog::open(Arc::new(copy.fork()), dir(), Arc::new(Missing(u64::MAX)), config()).unwrap();
+        let log = Wal::open(Arc::new(copy.fork()), dir(), Arc::new(Missing(u64::MAX)), config()).unwrap();
         assert_eq!(log.last(), next);
         assert_eq!(replay(&log, ZONE, expected).unwrap(), [(next.0, command(1))], "what was cut off has come back");
     }
@@ -505,10 +505,9 @@ fn what_is_settled_needs_no_proof() {
         kill_privileges: false,
         now: Timestamp::default(),
     };
-    let found =
-        |disk: &SimDisk| NodeLog::open(Arc::new(disk.clone()), dir(), Arc::new(Nothing), config()).unwrap().last();
+    let found = |disk: &SimDisk| Wal::open(Arc::new(disk.clone()), dir(), Arc::new(Nothing), config()).unwrap().last();
     for round in 0..5 {
-        let lsn = log.append(ZONE, Claim::Normal, &write.encode().unwrap()).unwrap();
+        let lsn = log.append(ZONE, SpaceClass::Normal, &write.encode().unwrap()).unwrap();
         log.sync().unwrap();
         assert!(found(&disk.fork()) < lsn, "only the sync told, and nobody remembers it");
         log.settle_to(lsn).unwrap();
@@ -524,15 +523,16 @@ fn what_is_settled_needs_no_proof() {
 #[test]
 fn works_on_a_real_disk_with_a_thread() {
     let folder = tempfile::tempdir().unwrap();
-    let config = LogConfig { segment_bytes: 64 << 10, preallocate: Preallocate::Background, ..LogConfig::default() };
-    let open = || NodeLog::open(Arc::new(RealDisk::new()), folder.path(), Arc::new(NoContent), config.clone()).unwrap();
+    let config = WalConfig { segment_bytes: 64 << 10, preallocate: Preallocate::Background, ..WalConfig::default() };
+    let open = || Wal::open(Arc::new(RealDisk::new()), folder.path(), Arc::new(NoContent), config.clone()).unwrap();
     let log = open();
     std::thread::scope(|scope| {
         for thread in 0..4u16 {
             let log = &log;
             scope.spawn(move || {
                 for number in 0..2000 {
-                    let lsn = log.append(ZoneIndex(thread), Claim::Normal, &command(number).encode().unwrap()).unwrap();
+                    let lsn =
+                        log.append(ZoneIndex(thread), SpaceClass::Normal, &command(number).encode().unwrap()).unwrap();
                     if number % 500 == 0 {
                         log.sync_to(lsn).unwrap();
                         assert!(log.durable() >= lsn);
@@ -562,9 +562,9 @@ fn what_does_not_fit_is_refused() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     let fits = vec![1; SEGMENT as usize - 4096 - 32];
-    log.append(ZONE, Claim::Normal, &fits).unwrap();
-    assert_eq!(log.append(ZONE, Claim::Normal, &[&fits[..], &[1]].concat()), Err(Error::TooLong));
-    assert_eq!(log.append(NO_ZONE, Claim::Normal, b"x"), Err(Error::Invalid));
-    let small = LogConfig { segment_bytes: 4096, ..config() };
-    assert!(NodeLog::open(Arc::new(disk), dir(), Arc::new(NoContent), small).is_err());
+    log.append(ZONE, SpaceClass::Normal, &fits).unwrap();
+    assert_eq!(log.append(ZONE, SpaceClass::Normal, &[&fits[..], &[1]].concat()), Err(Error::TooLong));
+    assert_eq!(log.append(NO_ZONE, SpaceClass::Normal, b"x"), Err(Error::Invalid));
+    let small = WalConfig { segment_bytes: 4096, ..config() };
+    assert!(Wal::open(Arc::new(disk), dir(), Arc::new(NoContent), small).is_err());
 }

@@ -55,7 +55,7 @@ fn a_segment_that_could_not_be_taken_into_use_is_kept_for_the_next_try() {
         disk.fail_once_after(operation, Error::NoSpace);
         let (mut taken, mut refused) = (0, 0);
         while refused < 3 {
-            match log.append(ZONE, Claim::Reserved, &command(2).encode().unwrap()) {
+            match log.append(ZONE, SpaceClass::Reserved, &command(2).encode().unwrap()) {
                 Ok(_) => taken += 1,
                 Err(Error::NoSpace) => refused += 1,
                 Err(error) => panic!("failed at operation {operation}: {error}"),
@@ -92,7 +92,7 @@ fn what_is_kept_for_a_copy_is_there_until_the_next_one_or_until_the_disk_is_full
             log = open(&disk).unwrap();
             log.keep_after(Some(Lsn(copied)));
         }
-        assert_eq!(NodeLog::first_of(&disk, dir()), Ok(Some(log.first().unwrap())));
+        assert_eq!(Wal::first_of(&disk, dir()), Ok(Some(log.first().unwrap())));
         let log = open(&disk.fork()).unwrap();
         assert_eq!(replay(&log, ZONE, copied).unwrap(), expected(copied + 1..next), "round {round}");
     }

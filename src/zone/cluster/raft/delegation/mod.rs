@@ -3,7 +3,7 @@
 //! the same order.
 //!
 //! - The zone's state says who has what ([`Holder`]). All members refuse what others would change of it. Who wants to
-//!   change or read it elsewhere asks for it first (`Desk::recall`), and gets it once all is applied that the holder has
+//!   change or read it elsewhere asks for it first (`ProposalQueue::recall`), and gets it once all is applied that the holder has
 //!   answered.
 //! - Files that the holder makes are its own by their numbers, so a new tree is. A file that was there before may have names
 //!   anywhere, and is only its own by itself, or with everything.
@@ -35,14 +35,16 @@ use nexus_kernel::model::{self, Dentry, Inode, keys};
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, machine};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::proposal::queue::{Desk, unclear};
+use super::proposal::queue::{ProposalQueue, unclear};
 use super::state::replica::Replica;
 use super::write_behind::Sink;
 use journal::{Journal, Kept};
-use speculative::Draft;
+use speculative::SpeculativeState;
 use table::{ends_delegation, is_draftable};
 
-pub use table::{Concern, Cover, Held, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key};
+pub use table::{
+    AccessSet, DelegationScope, DelegationTable, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key,
+};
 
 /// Changes, bytes of them, and bytes of content that wait to be proposed at the most; who comes then waits for room.
 const MOST_COMMANDS: usize = 1024;
@@ -72,11 +74,11 @@ pub struct Delegate {
 }
 
 struct Shared {
-    desk: Arc<Desk>,
+    desk: Arc<ProposalQueue>,
     replica: Arc<Replica>,
     /// Whether this node may have zones to itself.
     allowed: Arc<AtomicBool>,
-    draft: Draft,
+    draft: SpeculativeState,
     state: Mutex<State>,
     /// The state has changed.
     moved: Condvar,
@@ -98,7 +100,7 @@ struct State {
     /// Changes that are on their way to all members.
     agreeing: usize,
     /// What this member has to itself.
-    cover: Cover,
+    cover: DelegationScope,
     /// How many changes all had to answer since it was last asked for more, and how many of each inode.
     made: u32,
     recent: HashMap<Ino, u32>,
@@ -147,7 +149,7 @@ enum Step {
     /// The same, once they have all that this one has answered.
     AgreeBehind,
     /// This member answers them.
-    Draft,
+    Speculate,
     /// All members answer them, and nothing else changes meanwhile.
     AgreeAlone,
     /// It has to be found out whether this member may answer.
@@ -162,7 +164,7 @@ impl Delegate {
     /// Of a zone that this node has to itself at times, where `allowed` says so. What it has answered is kept in
     /// `folder`, if there is one; what an earlier process has left there is done first.
     pub fn start(
-        desk: Arc<Desk>,
+        desk: Arc<ProposalQueue>,
         replica: Arc<Replica>,
         allowed: Arc<AtomicBool>,
         folder: Option<PathBuf>,
@@ -174,7 +176,7 @@ impl Delegate {
             bell: replica.held.changed.clone(),
             replica,
             allowed,
-            draft: Draft::default(),
+            draft: SpeculativeState::default(),
             state: Mutex::default(),
             moved: Condvar::new(),
             folder,
@@ -263,7 +265,7 @@ impl Delegate {
                     shared.moved.notify_all();
                     return answers;
                 }
-                Step::Draft => {
+                Step::Speculate => {
                     let drafted = commands.iter().map(|command| shared.draft(&mut state, command));
                     // One that is about more than it names is alone: see `propose_all`.
                     match drafted.collect::<Option<Vec<_>>>() {
@@ -445,7 +447,7 @@ impl Shared {
         match &state.stuck {
             Some(error) => Step::Fail(error.clone()),
             None if state.is_full() => Step::Wait,
-            None if self.desk.proposer().vantage().is_holder() => Step::Draft,
+            None if self.desk.proposer().vantage().is_holder() => Step::Speculate,
             None => Step::Renew,
         }
     }

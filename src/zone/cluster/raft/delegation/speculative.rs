@@ -1,4 +1,4 @@
-//! [`Draft`]: what commands change that their member has answered and the others have yet to take, laid over the
+//! [`SpeculativeState`]: what commands change that their member has answered and the others have yet to take, laid over the
 //! zone's state.
 //!
 //! There are two layers: changes that nobody was told of, and those that are being proposed. Once all of these are
@@ -20,7 +20,7 @@ use crate::replica::MemTable;
 
 /// Changes that are ahead of the state.
 #[derive(Default)]
-pub struct Draft {
+pub struct SpeculativeState {
     layers: RwLock<Layers>,
     /// Whether there are any, readable without the lock.
     is_some: AtomicBool,
@@ -38,7 +38,7 @@ impl Layers {
     }
 }
 
-impl Draft {
+impl SpeculativeState {
     /// Whether the state has all there is.
     pub fn is_clean(&self) -> bool {
         !self.is_some.load(Ordering::SeqCst)
@@ -207,7 +207,7 @@ mod tests {
     fn a_draft_reads_as_the_state_will() {
         for seed in 1..=30 {
             println!("seed {seed}");
-            let (mut random, behind, model, draft) = (Random(seed), zone(), zone(), Draft::default());
+            let (mut random, behind, model, draft) = (Random(seed), zone(), zone(), SpeculativeState::default());
             let (mut open, mut going) = (Vec::new(), std::collections::VecDeque::new());
             for _ in 0..300 {
                 match random.below(6) {

@@ -36,7 +36,7 @@ pub fn recall_key(member: MemberId) -> String {
 
 /// Inodes that only one member changes, and knows the state of.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Cover {
+pub struct DelegationScope {
     /// All there are.
     pub everything: bool,
     /// These, in order.
@@ -45,7 +45,7 @@ pub struct Cover {
     pub ranges: Vec<(u64, u64)>,
 }
 
-impl Cover {
+impl DelegationScope {
     /// Whether an inode is among them.
     pub fn has(&self, ino: Ino) -> bool {
         let is_within = |(first, end): &(u64, u64)| (*first..*end).contains(&ino.0);
@@ -53,7 +53,7 @@ impl Cover {
     }
 
     /// Whether two can't be at the same time.
-    fn overlaps(&self, other: &Cover) -> bool {
+    fn overlaps(&self, other: &DelegationScope) -> bool {
         self.everything
             || other.everything
             || self.inodes.iter().any(|ino| other.has(*ino))
@@ -71,7 +71,7 @@ pub struct Holder {
     /// Its last round of changes that is applied: none is twice.
     pub round: u64,
     /// What it has.
-    pub cover: Cover,
+    pub cover: DelegationScope,
 }
 
 impl Holder {
@@ -92,41 +92,41 @@ impl Holder {
 
 /// What somebody is about to change or rely on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Concern {
+pub enum AccessSet {
     /// Anything.
     Everything,
     /// These inodes.
     Inodes(SmallVec<[Ino; 2]>),
 }
 
-impl Concern {
+impl AccessSet {
     /// Of a command.
-    pub fn of(command: &Command) -> Concern {
+    pub fn of(command: &Command) -> AccessSet {
         match command {
-            Command::Pause { .. } | Command::Import { .. } => Concern::Everything,
-            command => Concern::Inodes(command.inodes()),
+            Command::Pause { .. } | Command::Import { .. } => AccessSet::Everything,
+            command => AccessSet::Inodes(command.inodes()),
         }
     }
 
     /// Of a reader.
-    pub fn read(interest: Interest<'_>) -> Concern {
+    pub fn read(interest: Interest<'_>) -> AccessSet {
         match interest {
-            Interest::Anything => Concern::Everything,
-            Interest::Name(ino, _) | Interest::Inode(ino) => Concern::Inodes(SmallVec::from_slice(&[ino])),
+            Interest::Anything => AccessSet::Everything,
+            Interest::Name(ino, _) | Interest::Inode(ino) => AccessSet::Inodes(SmallVec::from_slice(&[ino])),
         }
     }
 
-    fn meets(&self, cover: &Cover) -> bool {
+    fn meets(&self, cover: &DelegationScope) -> bool {
         match self {
-            Concern::Everything => true,
-            Concern::Inodes(inodes) => cover.everything || inodes.iter().any(|ino| cover.has(*ino)),
+            AccessSet::Everything => true,
+            AccessSet::Inodes(inodes) => cover.everything || inodes.iter().any(|ino| cover.has(*ino)),
         }
     }
 }
 
 /// The records, as a replica has them at hand.
 #[derive(Default)]
-pub struct Held {
+pub struct DelegationTable {
     holders: RwLock<BTreeMap<MemberId, Holder>>,
     /// How many there are, readable without the lock.
     count: AtomicUsize,
@@ -134,7 +134,7 @@ pub struct Held {
     pub changed: Arc<LockSignal>,
 }
 
-impl Held {
+impl DelegationTable {
     /// What a member has to itself.
     pub fn by(&self, member: MemberId) -> Option<Holder> {
         if self.count.load(Ordering::Acquire) == 0 { None } else { self.holders.read().get(&member).cloned() }
@@ -146,7 +146,7 @@ impl Held {
     }
 
     /// Who but `me` has to be asked first, and since which round it has what it has.
-    pub fn concerned(&self, me: MemberId, concern: &Concern) -> Vec<(MemberId, Holder)> {
+    pub fn concerned(&self, me: MemberId, concern: &AccessSet) -> Vec<(MemberId, Holder)> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
@@ -210,8 +210,8 @@ impl Held {
         if !is_reserved(command) {
             return Ok(());
         }
-        let (concern, holders) = (Concern::of(command), self.holders.read());
-        let has = |cover: &Cover| concern.meets(cover) || changed.iter().any(|(ino, _)| cover.has(*ino));
+        let (concern, holders) = (AccessSet::of(command), self.holders.read());
+        let has = |cover: &DelegationScope| concern.meets(cover) || changed.iter().any(|(ino, _)| cover.has(*ino));
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
         if others.any(|(_, holder)| has(&holder.cover)) { Err(Error::Paused) } else { Ok(()) }
     }
@@ -304,7 +304,7 @@ mod tests {
     const A: MemberId = MemberId(1);
     const B: MemberId = MemberId(2);
 
-    fn gives(member: MemberId, cover: Cover) -> Command {
+    fn gives(member: MemberId, cover: DelegationScope) -> Command {
         let value = Some(Holder { session: 1, began: 0, round: 0, cover }.encode().unwrap());
         Command::CompareSys { key: holder_key(member), expect: None, value }
     }
@@ -316,8 +316,8 @@ mod tests {
 
     #[test]
     fn what_a_member_has_nobody_else_changes_or_gets_until_it_is_gone() {
-        let held = Held::default();
-        let cover = Cover { everything: false, inodes: vec![Ino(5), Ino(9)], ranges: vec![(100, 200)] };
+        let held = DelegationTable::default();
+        let cover = DelegationScope { everything: false, inodes: vec![Ino(5), Ino(9)], ranges: vec![(100, 200)] };
         held.applied(&gives(A, cover.clone())).unwrap();
         let admits = |member, command: &Command, changed: &[u64]| {
             let changed: Vec<_> = changed.iter().map(|ino| (Ino(*ino), None)).collect();
@@ -330,12 +330,12 @@ mod tests {
         );
         // By what it names it is free, and not by what it changes.
         assert_eq!((admits(B, &unlink(6), &[6, 200]), admits(B, &unlink(6), &[6, 9])), (Ok(()), Err(Error::Paused)));
-        let part = |ino| Cover { inodes: vec![Ino(ino)], ..Cover::default() };
+        let part = |ino| DelegationScope { inodes: vec![Ino(ino)], ..DelegationScope::default() };
         assert_eq!(
             (admits(B, &gives(B, part(9)), &[]), admits(B, &gives(B, part(7)), &[])),
             (Err(Error::Conflict), Ok(()))
         );
-        let all = Cover { everything: true, ..Cover::default() };
+        let all = DelegationScope { everything: true, ..DelegationScope::default() };
         assert_eq!(
             (admits(B, &gives(B, all.clone()), &[]), admits(A, &gives(A, all), &[])),
             (Err(Error::Conflict), Ok(()))

@@ -11,7 +11,7 @@ use nexus_kernel::{Command, Error, Ino, Result, Table};
 use parking_lot::MutexGuard;
 
 use super::journal::{Journal, Kept};
-use super::table::{Concern, Cover, Holder, SINCE, holder_key, recall_key};
+use super::table::{AccessSet, DelegationScope, Holder, SINCE, holder_key, recall_key};
 use super::{Mode, Shared, State, created};
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
@@ -111,7 +111,13 @@ impl Times {
     }
 
     /// What to ask for, beside `cover`: what was changed often of late and others do not want, and new files.
-    fn wanted(&self, cover: &Cover, recent: &HashMap<Ino, u32>, new: (u64, u64), now: Instant) -> Cover {
+    fn wanted(
+        &self,
+        cover: &DelegationScope,
+        recent: &HashMap<Ino, u32>,
+        new: (u64, u64),
+        now: Instant,
+    ) -> DelegationScope {
         let is_free = |ino: &Ino| self.contested.get(ino).is_none_or(|left| left.is_over(now));
         let mut often: Vec<(u32, Ino)> =
             recent.iter().filter(|(ino, count)| **count >= OFTEN && is_free(ino)).map(|(ino, n)| (*n, *ino)).collect();
@@ -122,7 +128,7 @@ impl Times {
         let ranges = cover.ranges.iter().copied().chain(is_new.then_some(new));
         let ranges: Vec<(u64, u64)> = ranges.collect();
         let ranges = ranges.get(ranges.len().saturating_sub(MOST_RANGES)..).unwrap_or_default().to_vec();
-        Cover { everything: false, inodes: inodes.into_iter().collect(), ranges }
+        DelegationScope { everything: false, inodes: inodes.into_iter().collect(), ranges }
     }
 }
 
@@ -330,11 +336,11 @@ impl Shared {
         state.times.others = Some((others, quiet));
         let is_quiet = now.duration_since(quiet) >= QUIET && !self.replica.held.is_by_others(me);
         let cover = match is_quiet && state.times.everything.is_over(now) {
-            true => Cover { everything: true, ..Cover::default() },
+            true => DelegationScope { everything: true, ..DelegationScope::default() },
             false => state.times.wanted(&state.cover, &recent, new, now),
         };
         let was = state.mode;
-        if !may_take || was == Mode::Turning || cover == state.cover || cover == Cover::default() {
+        if !may_take || was == Mode::Turning || cover == state.cover || cover == DelegationScope::default() {
             state.times.not_before = Some(now + QUIET);
             return;
         }
@@ -385,7 +391,7 @@ impl Shared {
             // What the state says, unless another member has taken it away: then the condition fails.
             let (session, round) = (self.replica.session(), state.round - 1);
             let holder = self.held().filter(|holder| holder.round == round);
-            let holder = holder.unwrap_or(Holder { session, began: round, round, cover: Cover::default() });
+            let holder = holder.unwrap_or(Holder { session, began: round, round, cover: DelegationScope::default() });
             state.round += 1;
             let round = state.round;
             if let Some(journal) = &mut state.journal {
@@ -493,7 +499,7 @@ impl Shared {
             tracing::warn!("{error}");
         }
         (state.leaves, state.wants, state.made) = (false, false, 0);
-        state.cover = Cover::default();
+        state.cover = DelegationScope::default();
         state.recent.clear();
         tracing::debug!("this node has nothing to itself{}", if recalled { ", as another wants it" } else { "" });
         self.turn(&mut state, Mode::All);
@@ -508,7 +514,7 @@ impl Shared {
                 continue;
             }
             last = Instant::now();
-            if let Err(error) = self.desk.mark_recall(self.replica.me(), &Concern::Everything) {
+            if let Err(error) = self.desk.mark_recall(self.replica.me(), &AccessSet::Everything) {
                 tracing::debug!("the others do not hear that a zone is being given back: {error}");
             }
         }

@@ -23,16 +23,16 @@ use super::machine::{Machine, SnapshotBody, snapshot_meta};
 use super::members::take_in;
 use super::network::Network;
 use super::timers::RaftTimers;
-use super::tracked_log::Tailed;
+use super::tracked_log::TrackedLog;
 use super::types::{TypeConfig, log_id, membership, position, raft_entry, raft_vote, vote};
 use super::writes::Writes;
 use crate::cluster::raft::consensus::{Consensus, GroupStatus, Role};
 use crate::cluster::raft::log::entry::{Member, MemberId, Membership, Position, Vote};
-use crate::cluster::raft::log::unapplied::Tail;
+use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::messages::{Append, AppendReply, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
-use crate::cluster::raft::quiescence::{ProcessId, Rest, RestConfig, RestOffer};
-use crate::cluster::raft::read::lease_grantor::Pledges;
-use crate::cluster::raft::state::replica::{Mark, Replica};
+use crate::cluster::raft::quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig};
+use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
+use crate::cluster::raft::state::replica::{AppliedState, Replica};
 
 /// Times and sizes of a group.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub struct GroupConfig {
     /// Most entries in one message.
     pub message_entries: u64,
     /// When it rests.
-    pub rest: RestConfig,
+    pub rest: QuiescenceConfig,
 }
 
 impl Default for GroupConfig {
@@ -60,7 +60,7 @@ impl Default for GroupConfig {
             snapshot_entries: 20_000,
             keep_entries: 10_000,
             message_entries: 256,
-            rest: RestConfig::default(),
+            rest: QuiescenceConfig::default(),
         }
     }
 }
@@ -71,10 +71,10 @@ pub(super) type Inner = Raft<TypeConfig, Machine>;
 pub struct Group {
     raft: Inner,
     me: MemberId,
-    rest: Arc<Rest>,
+    rest: Arc<Quiescence>,
     replica: Arc<Replica>,
-    pledges: Arc<Pledges>,
-    tail: Arc<Tail>,
+    pledges: Arc<ReadLeaseGrantor>,
+    tail: Arc<UnappliedEntries>,
     writes: Arc<Writes>,
 }
 
@@ -114,9 +114,9 @@ impl Group {
             config.election_timeout_min = config.election_timeout_max - config.election_timeout_max / 10;
         }
         let config = config.validate().map_err(|error| Error::Io(format!("settings of a zone's group: {error}")))?;
-        let (pledges, tail) = (Arc::<Pledges>::default(), Arc::new(Tail::of(me)));
+        let (pledges, tail) = (Arc::<ReadLeaseGrantor>::default(), Arc::new(UnappliedEntries::of(me)));
         let network = Network { links, me, is_witness, pledges: pledges.clone() };
-        let log = Tailed::new(log, tail.clone(), replica.clone()).await;
+        let log = TrackedLog::new(log, tail.clone(), replica.clone()).await;
         let log = log.map_err(|error| Error::Io(logged("the zone's log can't be read", &error)))?;
         let raft = Raft::new(me.0, Arc::new(config), network, log, Machine(replica.clone()))
             .await
@@ -135,7 +135,7 @@ impl Group {
             raft.trigger().elect(false).await.map_err(stopped)?;
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
-        let rest = Arc::new(Rest::new(rest, Box::new(timers), std::time::Instant::now()));
+        let rest = Arc::new(Quiescence::new(rest, Box::new(timers), std::time::Instant::now()));
         let writes = Arc::new(Writes::start(raft.clone()));
         Ok(Group { raft, me, rest, replica, pledges, tail, writes })
     }
@@ -252,7 +252,7 @@ impl Consensus for Group {
         .boxed()
     }
 
-    fn tail(&self) -> &Arc<Tail> {
+    fn tail(&self) -> &Arc<UnappliedEntries> {
         &self.tail
     }
 
@@ -421,7 +421,12 @@ impl Consensus for Group {
         replies.boxed()
     }
 
-    fn on_snapshot(&self, sender: Vote, mark: Mark, staged: Arc<dyn Metastore>) -> BoxFuture<'static, Result<Vote>> {
+    fn on_snapshot(
+        &self,
+        sender: Vote,
+        mark: AppliedState,
+        staged: Arc<dyn Metastore>,
+    ) -> BoxFuture<'static, Result<Vote>> {
         self.stir();
         let raft = self.raft.clone();
         async move {
@@ -433,7 +438,7 @@ impl Consensus for Group {
         .boxed()
     }
 
-    fn rest(&self) -> &Arc<Rest> {
+    fn rest(&self) -> &Arc<Quiescence> {
         &self.rest
     }
 
@@ -452,7 +457,7 @@ impl Consensus for Group {
         (is_settled && all).then(|| (vote(&metrics.vote), position(last)))
     }
 
-    fn on_rest(&self, offer: &RestOffer) -> bool {
+    fn on_rest(&self, offer: &QuiesceOffer) -> bool {
         let rank = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -12,7 +12,7 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, TypeConfig, entry, io_error, log_id, position, raft_entry, raft_vote, vote,
 };
-use crate::cluster::raft::log::disk_full::Room;
+use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, Payload};
 use crate::cluster::raft::log::group_log::GroupLog;
 
@@ -23,12 +23,12 @@ const MESSAGE_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<GroupLog>,
-    room: Arc<Room>,
+    room: Arc<DiskFullGate>,
 }
 
 impl LogStore {
     /// The log, and who is told that it waits.
-    pub fn new(log: Arc<GroupLog>, room: Arc<Room>) -> LogStore {
+    pub fn new(log: Arc<GroupLog>, room: Arc<DiskFullGate>) -> LogStore {
         LogStore { log, room }
     }
 

@@ -13,7 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::types::{RaftLogId, StoredMembershipOf, TypeConfig, entry, io_error, log_id, position, stored_membership};
 use crate::cluster::raft::log::entry::Payload;
-use crate::cluster::raft::state::replica::{Mark, Replica};
+use crate::cluster::raft::state::replica::{AppliedState, Replica};
 use crate::cluster::raft::state::snapshot::{Incoming, Outgoing};
 
 /// Bytes of an entry that is applied in no time.
@@ -22,7 +22,7 @@ const QUICK: usize = 32 << 10;
 /// A zone's state on its way.
 pub enum SnapshotBody {
     /// From here.
-    Out(Mark, Arc<dyn MetaSnapshot>),
+    Out(AppliedState, Arc<dyn MetaSnapshot>),
     /// To here, all of it there.
     In(Arc<dyn Metastore>),
 }
@@ -40,7 +40,7 @@ impl Machine {
 }
 
 /// What the library wants to know of a snapshot.
-pub fn snapshot_meta(mark: &Mark) -> Result<SnapshotMetaOf<TypeConfig>, io::Error> {
+pub fn snapshot_meta(mark: &AppliedState) -> Result<SnapshotMetaOf<TypeConfig>, io::Error> {
     let last_membership = stored_membership(mark.membership_at, &mark.membership).map_err(|error| io_error(&error))?;
     Ok(SnapshotMeta { last_log_id: mark.applied.map(log_id), last_membership })
 }

@@ -20,7 +20,7 @@ use super::replication_stream;
 use super::types::{RaftVote, TypeConfig, entry, log_id, position, raft_vote, vote};
 use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
-use crate::cluster::raft::read::lease_grantor::Pledges;
+use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
 
 /// Makes networks to members.
 pub struct Network {
@@ -29,7 +29,7 @@ pub struct Network {
     /// This node.
     pub me: MemberId,
     /// What others are told of before it is committed.
-    pub pledges: Arc<Pledges>,
+    pub pledges: Arc<ReadLeaseGrantor>,
     /// Whether it is a witness, which has no state to send.
     pub is_witness: bool,
 }
@@ -40,7 +40,7 @@ pub struct LinkNetwork {
     me: MemberId,
     is_witness: bool,
     target: MemberId,
-    pledges: Arc<Pledges>,
+    pledges: Arc<ReadLeaseGrantor>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -105,7 +105,7 @@ fn append(rpc: &AppendEntriesRequest<TypeConfig>) -> Append {
 }
 
 /// Before the library hears that a member has entries, all who were promised that must have them.
-async fn heard(pledges: &Pledges, by: Vote, member: MemberId, reply: &AppendReply) {
+async fn heard(pledges: &ReadLeaseGrantor, by: Vote, member: MemberId, reply: &AppendReply) {
     if let AppendReply::Matched(Some(at)) = reply {
         pledges.acked(by, member, at.index);
         pledges.pass(at.index).await;

@@ -278,7 +278,7 @@ mod tests {
     use nexus_kernel::metastore::MetaSnapshot;
 
     use super::*;
-    use crate::cluster::raft::{Entry, Mark, Refusal, TransferLeader, Vote, VoteReply, VoteRequest};
+    use crate::cluster::raft::{AppliedState, Entry, Refusal, TransferLeader, Vote, VoteReply, VoteRequest};
 
     /// A member, and what it is asked.
     #[derive(Default)]
@@ -324,7 +324,7 @@ mod tests {
         fn transfer_leader(&self, _: TransferLeader) -> BoxFuture<'static, Result<bool>> {
             std::future::pending().boxed()
         }
-        fn snapshot(&self, _: Vote, _: Mark, _: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>> {
+        fn snapshot(&self, _: Vote, _: AppliedState, _: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>> {
             std::future::pending().boxed()
         }
         fn propose(&self, _: bytes::Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {

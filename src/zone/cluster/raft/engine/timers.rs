@@ -1,4 +1,4 @@
-//! The library's timers, as [`Rest`](crate::cluster::raft::quiescence::Rest) switches them.
+//! The library's timers, as [`Quiescence`](crate::cluster::raft::quiescence::Quiescence) switches them.
 
 use std::sync::Arc;
 use std::time::Duration;

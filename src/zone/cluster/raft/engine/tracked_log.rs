@@ -1,4 +1,4 @@
-//! A log that tells a [`Tail`] what is in it before anybody else hears of it.
+//! A log that tells a [`UnappliedEntries`] what is in it before anybody else hears of it.
 
 use std::io;
 use std::sync::Arc;
@@ -7,26 +7,30 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 
 use super::types::{RaftEntry, RaftLogId, RaftVote, TypeConfig, entry};
-use crate::cluster::raft::log::unapplied::Tail;
+use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
 /// A log and its tail.
-pub struct Tailed<L> {
+pub struct TrackedLog<L> {
     log: L,
-    tail: Arc<Tail>,
+    tail: Arc<UnappliedEntries>,
     replica: Arc<Replica>,
 }
 
-impl<L: RaftLogStorage<TypeConfig>> Tailed<L> {
+impl<L: RaftLogStorage<TypeConfig>> TrackedLog<L> {
     /// Tells `tail` of `log` from now on.
-    pub async fn new(mut log: L, tail: Arc<Tail>, replica: Arc<Replica>) -> Result<Tailed<L>, io::Error> {
+    pub async fn new(
+        mut log: L,
+        tail: Arc<UnappliedEntries>,
+        replica: Arc<Replica>,
+    ) -> Result<TrackedLog<L>, io::Error> {
         let last = log.get_log_state().await?.last_log_id;
         tail.ends(last.map_or(0, |last| last.index + 1));
-        Ok(Tailed { log, tail, replica })
+        Ok(TrackedLog { log, tail, replica })
     }
 }
 
-impl<L: RaftLogStorage<TypeConfig>> RaftLogStorage<TypeConfig> for Tailed<L> {
+impl<L: RaftLogStorage<TypeConfig>> RaftLogStorage<TypeConfig> for TrackedLog<L> {
     type LogReader = L::LogReader;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {

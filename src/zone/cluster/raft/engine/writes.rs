@@ -12,7 +12,7 @@ use super::types::{Proposals, TypeConfig, position};
 use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::Refusal;
 use crate::cluster::raft::proposal::batch::Batch;
-use crate::cluster::raft::proposal::leader_batcher::Intake;
+use crate::cluster::raft::proposal::leader_batcher::LeaderBatcher;
 
 /// A batch, and who waits for it; that one is dropped if the group has stopped.
 type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);
@@ -20,13 +20,13 @@ type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);
 /// Takes the proposals of all members while this one leads.
 pub struct Writes {
     raft: Inner,
-    intake: Intake<Write>,
+    intake: LeaderBatcher<Write>,
 }
 
 impl Writes {
     /// To be called within a runtime.
     pub fn start(raft: Inner) -> Writes {
-        Writes { raft: raft.clone(), intake: Intake::start(move |round| commit(raft.clone(), round)) }
+        Writes { raft: raft.clone(), intake: LeaderBatcher::start(move |round| commit(raft.clone(), round)) }
     }
 
     /// Where a batch is in the log, once it is committed and applied here.

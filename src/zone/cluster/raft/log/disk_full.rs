@@ -1,4 +1,4 @@
-//! [`Room`]: whether this member's disk takes what the others change. Where it is full, the member waits and falls
+//! [`DiskFullGate`]: whether this member's disk takes what the others change. Where it is full, the member waits and falls
 //! behind, and the others go on; once there is room, it catches up by itself.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,14 +11,14 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Who waits for room on the disk.
 #[derive(Default)]
-pub struct Room {
+pub struct DiskFullGate {
     waiting: AtomicUsize,
     closed: AtomicBool,
 }
 
-struct Waiting<'a>(&'a Room);
+struct Waiting<'a>(&'a DiskFullGate);
 
-impl Room {
+impl DiskFullGate {
     /// Whether this member waits for room, and so can't take part in changes.
     pub fn is_short(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
@@ -59,7 +59,7 @@ impl Room {
 }
 
 impl<'a> Waiting<'a> {
-    fn new(room: &'a Room) -> Waiting<'a> {
+    fn new(room: &'a DiskFullGate) -> Waiting<'a> {
         if room.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
             tracing::warn!("this disk is full: a zone falls behind its other members here, until there is space");
         }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn what_finds_no_room_is_done_once_there_is_some() {
-        let (room, mut tries) = (Room::default(), 0);
+        let (room, mut tries) = (DiskFullGate::default(), 0);
         let done = room.find(|| {
             tries += 1;
             assert_eq!(room.is_short(), tries > 1);

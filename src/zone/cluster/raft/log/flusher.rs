@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use nexus_kernel::{Error, Lsn, Result};
 use parking_lot::{Condvar, Mutex};
 
-use crate::wal::NodeLog;
+use crate::wal::Wal;
 
 /// Called once what came before is durable, or will never be.
 pub type Flushed = Box<dyn FnOnce(Result<()>) + Send>;
@@ -20,7 +20,7 @@ pub struct Flusher {
 }
 
 struct Shared {
-    log: Arc<NodeLog>,
+    log: Arc<Wal>,
     queue: Mutex<Queue>,
     filled: Condvar,
 }
@@ -33,7 +33,7 @@ struct Queue {
 
 impl Flusher {
     /// Starts the thread for a log.
-    pub fn start(log: Arc<NodeLog>) -> Result<Arc<Flusher>> {
+    pub fn start(log: Arc<Wal>) -> Result<Arc<Flusher>> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         let worker = shared.clone();
         let thread = std::thread::Builder::new().name("nexus-flush".into()).spawn(move || worker.run());
@@ -43,7 +43,7 @@ impl Flusher {
 
     /// Without a thread: whoever has it calls [`Flusher::step`].
     #[cfg(test)]
-    pub fn by_hand(log: Arc<NodeLog>) -> Arc<Flusher> {
+    pub fn by_hand(log: Arc<Wal>) -> Arc<Flusher> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         Arc::new(Flusher { shared, thread: Mutex::new(None) })
     }
@@ -58,7 +58,7 @@ impl Flusher {
     }
 
     /// The log.
-    pub fn log(&self) -> &Arc<NodeLog> {
+    pub fn log(&self) -> &Arc<Wal> {
         &self.shared.log
     }
 

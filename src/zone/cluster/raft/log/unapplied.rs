@@ -1,4 +1,4 @@
-//! [`Tail`]: the end of a group's log as a member has it, durable or not: what it has not applied yet.
+//! [`UnappliedEntries`]: the end of a group's log as a member has it, durable or not: what it has not applied yet.
 
 use std::collections::VecDeque;
 
@@ -26,17 +26,17 @@ struct State {
 
 /// The end of a log.
 #[derive(Default)]
-pub struct Tail {
+pub struct UnappliedEntries {
     me: MemberId,
     /// Name of the record of what this member has to itself.
     holder_key: String,
     state: Mutex<State>,
 }
 
-impl Tail {
+impl UnappliedEntries {
     /// Of this member's log.
-    pub fn of(me: MemberId) -> Tail {
-        Tail { me, holder_key: holder_key(me), state: Mutex::default() }
+    pub fn of(me: MemberId) -> UnappliedEntries {
+        UnappliedEntries { me, holder_key: holder_key(me), state: Mutex::default() }
     }
 
     /// One more than the index of the last entry.
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn what_is_on_its_way_is_waited_for_only_by_whom_it_concerns() {
-        let tail = Tail::default();
+        let tail = UnappliedEntries::default();
         tail.ends(5);
         assert_eq!(tail.end(), 5);
         assert!(!tail.spares(4, 5, Interest::Name(Ino(7), b"a")), "what it is is not known");

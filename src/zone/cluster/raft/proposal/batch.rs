@@ -57,7 +57,7 @@ pub struct Session {
 
 /// Whether a proposal is to be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Turn {
+pub enum DedupResult {
     /// It is.
     Apply,
     /// It was, or is given up.
@@ -96,9 +96,9 @@ impl Session {
     }
 
     /// What to do with a number.
-    pub fn turn(&self, seq: u64) -> Turn {
+    pub fn turn(&self, seq: u64) -> DedupResult {
         let known = seq < self.floor || self.done.binary_search_by_key(&seq, |(seq, _)| *seq).is_ok();
-        if known { Turn::Skip } else { Turn::Apply }
+        if known { DedupResult::Skip } else { DedupResult::Apply }
     }
 
     /// Notes that a number was applied.
@@ -137,18 +137,21 @@ mod tests {
         let mut session = Session::default();
         assert!(session.begin(&batch(5, 1)));
         for seq in [3, 1, 2] {
-            assert_eq!(session.turn(seq), Turn::Apply);
+            assert_eq!(session.turn(seq), DedupResult::Apply);
             session.applied(seq, if seq == 2 { Err(&Error::Exists) } else { Ok(()) });
-            assert_eq!(session.turn(seq), Turn::Skip);
+            assert_eq!(session.turn(seq), DedupResult::Skip);
         }
         assert_eq!((session.answer(5, 2), session.answer(5, 3), session.answer(4, 3)), (Some(17), Some(0), None));
         assert!(session.begin(&batch(5, 3)));
-        assert_eq!((session.turn(2), session.turn(3), session.turn(4)), (Turn::Skip, Turn::Skip, Turn::Apply));
+        assert_eq!(
+            (session.turn(2), session.turn(3), session.turn(4)),
+            (DedupResult::Skip, DedupResult::Skip, DedupResult::Apply)
+        );
         assert_eq!(session.done, [(3, 0)]);
         let again = Session::decode(&session.encode().unwrap()).unwrap();
         assert_eq!(again, session);
         assert!(session.begin(&batch(6, 1)), "a new session begins anew");
-        assert_eq!(session.turn(1), Turn::Apply);
+        assert_eq!(session.turn(1), DedupResult::Apply);
         assert!(!session.begin(&batch(5, 9)), "an old one is over");
     }
 

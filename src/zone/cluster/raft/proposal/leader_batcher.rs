@@ -1,4 +1,4 @@
-//! [`Intake`]: group commit at the leader. Entries that several members propose go into the log together, as a *round*:
+//! [`LeaderBatcher`]: group commit at the leader. Entries that several members propose go into the log together, as a *round*:
 //! one sync on each disk and one message to each member, where each entry would have its own.
 //!
 //! A round waits for the one before, and then for a moment for the members that were in that: who is busy comes back at
@@ -28,9 +28,9 @@ const HIT: u32 = 16;
 const MOST_CREDIT: u32 = 8 * MISS;
 
 /// Takes entries, each of which is a `T`.
-pub struct Intake<T>(mpsc::Sender<(MemberId, T)>);
+pub struct LeaderBatcher<T>(mpsc::Sender<(MemberId, T)>);
 
-impl<T: Send + 'static> Intake<T> {
+impl<T: Send + 'static> LeaderBatcher<T> {
     /// Has `commit` called with each round, until this is dropped. To be called within a runtime.
     pub fn start<F>(commit: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
     where
@@ -38,7 +38,7 @@ impl<T: Send + 'static> Intake<T> {
     {
         let (sender, queue) = mpsc::channel(ENTRIES);
         tokio::spawn(run(queue, commit));
-        Intake(sender)
+        LeaderBatcher(sender)
     }
 
     /// Adds a member's entry to the next round. It is dropped if the runtime is ending.
@@ -97,7 +97,7 @@ mod tests {
 
     /// A log whose rounds all take the same time.
     struct Log {
-        intake: Intake<oneshot::Sender<()>>,
+        intake: LeaderBatcher<oneshot::Sender<()>>,
         rounds: Arc<AtomicU32>,
     }
 
@@ -105,7 +105,7 @@ mod tests {
         fn taking(time: Duration) -> Log {
             let rounds = Arc::new(AtomicU32::new(0));
             let counted = rounds.clone();
-            let intake = Intake::start(move |round: Vec<oneshot::Sender<()>>| {
+            let intake = LeaderBatcher::start(move |round: Vec<oneshot::Sender<()>>| {
                 counted.fetch_add(1, Ordering::Relaxed);
                 async move {
                     sleep(time).await;

@@ -15,12 +15,12 @@ use tokio::task::JoinHandle;
 use super::batch::Batch;
 use super::queue::unclear;
 use crate::cluster::raft::consensus::Consensus;
-use crate::cluster::raft::failover::Succession;
+use crate::cluster::raft::failover::FastFailover;
 use crate::cluster::raft::log::entry::{MemberId, Position};
 use crate::cluster::raft::messages::{Links, Refusal};
-use crate::cluster::raft::read::lease::Vantage;
+use crate::cluster::raft::read::lease::ReadLease;
 use crate::cluster::raft::read::lease_grantor::steady_now;
-use crate::cluster::raft::read::read_index::Questions;
+use crate::cluster::raft::read::read_index::ReadIndexBatcher;
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::zone::next_leader;
 
@@ -62,8 +62,8 @@ pub struct Proposer {
     courier: Arc<Courier>,
     runtime: Handle,
     task: Mutex<Option<JoinHandle<()>>>,
-    questions: Questions,
-    vantage: Arc<Vantage>,
+    questions: ReadIndexBatcher,
+    vantage: Arc<ReadLease>,
 }
 
 /// Brings batches to the leader.
@@ -71,8 +71,8 @@ struct Courier {
     replica: Arc<Replica>,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
-    vantage: Arc<Vantage>,
-    succession: Arc<Succession>,
+    vantage: Arc<ReadLease>,
+    succession: Arc<FastFailover>,
     /// Entries on their way.
     places: Arc<Semaphore>,
     /// Taken by one of them at a time: who comes while it is gone waits for a while.
@@ -84,12 +84,19 @@ impl Proposer {
     pub fn start(replica: Arc<Replica>, group: Arc<dyn Consensus>, links: Arc<dyn Links>, runtime: Handle) -> Proposer {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (places, turn) = (Arc::new(Semaphore::new(IN_FLIGHT)), Arc::new(Semaphore::new(1)));
-        let vantage = Arc::new(Vantage::new(replica.clone(), group.tail().clone()));
-        let succession = Arc::new(Succession::new(replica.me(), group.clone(), links.clone()));
+        let vantage = Arc::new(ReadLease::new(replica.clone(), group.tail().clone()));
+        let succession = Arc::new(FastFailover::new(replica.me(), group.clone(), links.clone()));
         let courier = Courier { replica, group, links, vantage: vantage.clone(), succession, places, turn };
         let courier = Arc::new(courier);
         let task = runtime.spawn(run(courier.clone(), receiver));
-        Proposer { sender, courier, runtime, task: Mutex::new(Some(task)), questions: Questions::default(), vantage }
+        Proposer {
+            sender,
+            courier,
+            runtime,
+            task: Mutex::new(Some(task)),
+            questions: ReadIndexBatcher::default(),
+            vantage,
+        }
     }
 
     /// Where its tasks run.
@@ -133,12 +140,12 @@ impl Proposer {
     }
 
     /// Who leads after the one that does.
-    pub fn succession(&self) -> &Arc<Succession> {
+    pub fn succession(&self) -> &Arc<FastFailover> {
         &self.courier.succession
     }
 
     /// Whether the leader has to be asked.
-    pub fn vantage(&self) -> &Vantage {
+    pub fn vantage(&self) -> &ReadLease {
         &self.vantage
     }
 

@@ -1,4 +1,4 @@
-//! [`Desk`]: where this node's commands are handed in, and their answers waited for.
+//! [`ProposalQueue`]: where this node's commands are handed in, and their answers waited for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,12 @@ use smallvec::SmallVec;
 use super::pending::Answer;
 use super::proposer::{Proposer, Queued};
 use crate::cluster::raft::copies::{Copies, Span};
-use crate::cluster::raft::delegation::{Concern, Holder, holder_key, is_reserved, recall_key};
+use crate::cluster::raft::delegation::{AccessSet, Holder, holder_key, is_reserved, recall_key};
 use crate::cluster::raft::log::entry::MemberId;
 use crate::cluster::raft::pause::below_detached;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::cluster::raft::state::replica::Replica;
-use crate::cluster::raft::timeout::Patience;
+use crate::cluster::raft::timeout::QuorumTimeout;
 use crate::cluster::raft::write_behind::Sink;
 
 /// How often a change that waits for a pause to end looks at all.
@@ -35,13 +35,13 @@ const FOREVER: Duration = Duration::from_secs(24 * 3600);
 const BACKSTOP: Duration = Duration::from_secs(5);
 
 /// Hands commands in.
-pub struct Desk {
+pub struct ProposalQueue {
     replica: Arc<Replica>,
     proposer: Proposer,
     content: Arc<dyn ContentSync>,
     copies: Arc<dyn Copies>,
     /// How long a change waits for a majority before it is given up.
-    patience: Arc<Patience>,
+    patience: Arc<QuorumTimeout>,
     closed: AtomicBool,
     /// Held by who asks for a zone that another member has to itself.
     recalling: Mutex<()>,
@@ -54,16 +54,24 @@ struct Handed {
     until: Instant,
 }
 
-impl Desk {
+impl ProposalQueue {
     /// For the commands of a replica's node.
     pub fn new(
         replica: Arc<Replica>,
         proposer: Proposer,
         content: Arc<dyn ContentSync>,
         copies: Arc<dyn Copies>,
-        patience: Arc<Patience>,
-    ) -> Desk {
-        Desk { replica, proposer, content, copies, patience, closed: AtomicBool::new(false), recalling: Mutex::new(()) }
+        patience: Arc<QuorumTimeout>,
+    ) -> ProposalQueue {
+        ProposalQueue {
+            replica,
+            proposer,
+            content,
+            copies,
+            patience,
+            closed: AtomicBool::new(false),
+            recalling: Mutex::new(()),
+        }
     }
 
     /// What brings the commands to the leader.
@@ -115,7 +123,7 @@ impl Desk {
 
     /// Waits until no other member has this to itself that had it when this was called: each is asked to give back what
     /// it has, and loses it if it is silent.
-    pub fn recall(&self, concern: &Concern) -> Result<()> {
+    pub fn recall(&self, concern: &AccessSet) -> Result<()> {
         let concerned = self.replica.held.concerned(self.replica.me(), concern);
         if concerned.is_empty() {
             return Ok(());
@@ -124,7 +132,7 @@ impl Desk {
         concerned.iter().try_for_each(|(member, holder)| self.recall_from(*member, holder, concern))
     }
 
-    fn recall_from(&self, member: MemberId, holder: &Holder, concern: &Concern) -> Result<()> {
+    fn recall_from(&self, member: MemberId, holder: &Holder, concern: &AccessSet) -> Result<()> {
         let has = |now: &Holder| (now.session, now.began) == (holder.session, holder.began);
         let held = || self.replica.held.by(member).filter(has);
         if held().is_none() {
@@ -157,10 +165,10 @@ impl Desk {
 
     /// Changes the setting that a member looks at that has something to itself, and who waits for that: it says what is
     /// wanted, and is never twice the same.
-    pub fn mark_recall(&self, member: MemberId, concern: &Concern) -> Result<()> {
+    pub fn mark_recall(&self, member: MemberId, concern: &AccessSet) -> Result<()> {
         let wanted = match concern {
-            Concern::Inodes(inodes) => inodes.first().map_or(0, |ino| ino.0),
-            Concern::Everything => 0,
+            AccessSet::Inodes(inodes) => inodes.first().map_or(0, |ino| ino.0),
+            AccessSet::Everything => 0,
         };
         let once = [self.replica.me().0, steady_now().as_nanos() as u64];
         let mark = [wanted].into_iter().chain(once).flat_map(u64::to_be_bytes).collect();
@@ -184,10 +192,10 @@ impl Desk {
         self.propose_after(command, false)
     }
 
-    /// As [`Desk::propose`]; `paused` says that the command has waited for a pause already.
+    /// As [`ProposalQueue::propose`]; `paused` says that the command has waited for a pause already.
     fn propose_after(&self, command: &Command, paused: bool) -> Result<Outcome> {
         self.check_version(command)?;
-        let (mut waited, mut concern, mut is_first) = (paused, Concern::of(command), true);
+        let (mut waited, mut concern, mut is_first) = (paused, AccessSet::of(command), true);
         loop {
             if is_reserved(command) {
                 self.recall(&concern)?;
@@ -206,9 +214,9 @@ impl Desk {
             match self.ask(command) {
                 Err(Error::Paused) if !waited => waited = true,
                 // It is about more than it names: what has that name, or had.
-                Err(Error::Paused) => concern = Concern::Everything,
+                Err(Error::Paused) => concern = AccessSet::Everything,
                 Err(Error::NotEmpty) if is_first && self.replica.held.is_by_others(self.replica.me()) => {
-                    (is_first, concern) = (false, Concern::Everything);
+                    (is_first, concern) = (false, AccessSet::Everything);
                 }
                 other => return other,
             }
@@ -287,7 +295,7 @@ impl Desk {
     }
 }
 
-impl Sink for Desk {
+impl Sink for ProposalQueue {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
         if let Err(error) = self.keep_content(commands.iter()) {
             return commands.iter().map(|_| Err(error.clone())).collect();

@@ -1,4 +1,4 @@
-//! [`Vantage`]: whether this member may read its own state without asking the leader, by a pledge that it
+//! [`ReadLease`]: whether this member may read its own state without asking the leader, by a pledge that it
 //! holds; see [`super::lease_grantor`].
 
 use std::sync::Arc;
@@ -8,18 +8,18 @@ use nexus_kernel::command::Interest;
 use parking_lot::Mutex;
 
 use super::lease_grantor::{PLEDGE, SINCE, steady_now};
-use crate::cluster::raft::log::unapplied::Tail;
+use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
 /// What has to happen before a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum ReadCheck {
     /// Nothing: what is here is what there is.
     Current,
     /// Entries before this one have to be applied here.
-    Behind(u64),
+    WaitFor(u64),
     /// The leader has to be asked.
-    Blind,
+    NeedsReadIndex,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -30,16 +30,16 @@ struct Pledge {
 }
 
 /// What this member holds.
-pub struct Vantage {
+pub struct ReadLease {
     replica: Arc<Replica>,
-    tail: Arc<Tail>,
+    tail: Arc<UnappliedEntries>,
     pledge: Mutex<Pledge>,
 }
 
-impl Vantage {
+impl ReadLease {
     /// Nothing yet.
-    pub fn new(replica: Arc<Replica>, tail: Arc<Tail>) -> Vantage {
-        Vantage { replica, tail, pledge: Mutex::default() }
+    pub fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
+        ReadLease { replica, tail, pledge: Mutex::default() }
     }
 
     /// Whether to ask for a pledge.
@@ -70,17 +70,17 @@ impl Vantage {
     }
 
     /// What a reader has to wait for.
-    pub fn standing(&self, interest: Interest<'_>) -> Standing {
+    pub fn standing(&self, interest: Interest<'_>) -> ReadCheck {
         let pledge = *self.pledge.lock();
         let end = self.tail.end().max(pledge.index);
         // Not before it was looked how far the log is.
         if steady_now() >= pledge.until {
-            return Standing::Blind;
+            return ReadCheck::NeedsReadIndex;
         }
         let applied = self.replica.applied();
         match applied >= end || self.tail.spares(applied, end, interest) {
-            true => Standing::Current,
-            false => Standing::Behind(end),
+            true => ReadCheck::Current,
+            false => ReadCheck::WaitFor(end),
         }
     }
 }

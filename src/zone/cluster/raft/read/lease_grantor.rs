@@ -1,10 +1,10 @@
-//! [`Pledges`]: what the leader has promised to members that read their own state without asking it.
+//! [`ReadLeaseGrantor`]: what the leader has promised to members that read their own state without asking it.
 //!
 //! A pledge says: for [`PLEDGE`] from when you asked, nothing is committed that your log does not have. Who
 //! holds one and has applied its own log sees all that was acknowledged to anybody, and needs to ask nobody.
 //!
 //! - The leader keeps its word by taking another member's "I have it" into account only once all who hold a
-//!   pledge have said so, too, or theirs has run out ([`Pledges::pass`]). A commit needs a majority, and so,
+//!   pledge have said so, too, or theirs has run out ([`ReadLeaseGrantor::pass`]). A commit needs a majority, and so,
 //!   where there are others, at least one of those answers.
 //! - It gives its word, and only then has a majority confirm that it leads still. Its successor is elected
 //!   after that, so later than the member asked, and takes each member to hold a pledge for [`HELD`] from
@@ -55,7 +55,7 @@ pub fn steady_now() -> Duration {
 
 /// What is known of another member.
 #[derive(Clone, Copy, Default, Debug)]
-struct Held {
+struct MemberLease {
     /// It may hold a pledge until then.
     until: Duration,
     /// One more than the index up to which its log is like this one's.
@@ -70,7 +70,7 @@ struct State {
     vote: Vote,
     /// Until then, also members that are not known may hold one.
     strangers: Duration,
-    members: BTreeMap<MemberId, Held>,
+    members: BTreeMap<MemberId, MemberLease>,
     /// One more than the last index that may be committed by now.
     passed: u64,
 }
@@ -79,7 +79,7 @@ type Others = Box<dyn Fn() -> Vec<MemberId> + Send + Sync>;
 
 /// Pledges of one group, at one of its members.
 #[derive(Default)]
-pub struct Pledges {
+pub struct ReadLeaseGrantor {
     state: Mutex<State>,
     moved: Notify,
     others: OnceLock<Others>,
@@ -94,7 +94,7 @@ impl State {
     }
 }
 
-impl Pledges {
+impl ReadLeaseGrantor {
     /// How to find out who the other members are, by the newest entry about them that there is.
     pub fn know(&self, others: Others) {
         let _ = self.others.set(others);
@@ -113,7 +113,7 @@ impl Pledges {
             passed: 0,
         };
         for other in others.into_iter().flatten() {
-            state.members.insert(other, Held { until: now + HELD, ..Held::default() });
+            state.members.insert(other, MemberLease { until: now + HELD, ..MemberLease::default() });
         }
     }
 
@@ -192,7 +192,7 @@ mod tests {
         runtime.block_on(work);
     }
 
-    async fn takes(pledges: &Pledges, index: u64) -> Duration {
+    async fn takes(pledges: &ReadLeaseGrantor, index: u64) -> Duration {
         let began = steady_now();
         pledges.pass(index).await;
         steady_now() - began
@@ -206,7 +206,7 @@ mod tests {
     fn a_new_leader_waits_for_what_others_may_have_promised_or_until_all_have_it() {
         timed(async {
             for known in [true, false] {
-                let pledges = Pledges::default();
+                let pledges = ReadLeaseGrantor::default();
                 if known {
                     pledges.know(Box::new(|| vec![A, B]));
                 }
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn nothing_passes_without_who_holds_a_pledge() {
         timed(async {
-            let pledges = Pledges::default();
+            let pledges = ReadLeaseGrantor::default();
             pledges.know(Box::new(|| vec![A, B]));
             pledges.acked(vote(1), A, 5);
             pledges.acked(vote(1), B, 5);

@@ -1,4 +1,4 @@
-//! [`Questions`]: those who want to know how far the leader is share one question. One that was asked
+//! [`ReadIndexBatcher`]: those who want to know how far the leader is share one question. One that was asked
 //! after they came answers them all.
 
 use nexus_kernel::Result;
@@ -6,7 +6,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// Questions, one at a time.
 #[derive(Default)]
-pub struct Questions {
+pub struct ReadIndexBatcher {
     state: Mutex<State>,
     answered: Condvar,
 }
@@ -19,7 +19,7 @@ struct State {
     answer: Option<Result<u64>>,
 }
 
-impl Questions {
+impl ReadIndexBatcher {
     /// The answer to a question that is asked after this call has begun, by this caller's `ask` or another one's.
     pub fn ask(&self, ask: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let mut state = self.state.lock();
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn answers_are_never_older_than_the_question() {
         const EACH: u64 = 500;
-        let (questions, now, asked) = (Questions::default(), AtomicU64::new(0), AtomicU64::new(0));
+        let (questions, now, asked) = (ReadIndexBatcher::default(), AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {

@@ -40,9 +40,9 @@ pub struct Change<'a> {
 }
 
 /// A listener that hears nothing.
-pub struct Deaf;
+pub struct NoopListener;
 
-impl Listener for Deaf {
+impl Listener for NoopListener {
     fn applied(&self, _change: &Change<'_>) {}
     fn replaced(&self) {}
 }

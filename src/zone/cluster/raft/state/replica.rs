@@ -20,10 +20,10 @@ use super::listener::{Change, Listener};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
 use super::witness;
-use crate::cluster::raft::delegation::{self, Held, is_condition, is_reserved};
-use crate::cluster::raft::log::disk_full::Room;
+use crate::cluster::raft::delegation::{self, DelegationTable, is_condition, is_reserved};
+use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position, decode, encode};
-use crate::cluster::raft::proposal::batch::{Batch, Session, Turn, is_answer};
+use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_answer};
 use crate::cluster::raft::proposal::pending::Pending;
 use crate::replica::{Base, MemTable, Reader, State};
 
@@ -32,7 +32,7 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// How far a replica's metastore has come; at [`APPLIED_KEY`] of its `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Mark {
+pub struct AppliedState {
     /// The last entry that the state includes.
     pub applied: Option<Position>,
     /// The entry that the members are from.
@@ -41,14 +41,14 @@ pub struct Mark {
     pub membership: Membership,
 }
 
-impl Mark {
+impl AppliedState {
     /// Bytes for the network.
     pub fn encode(&self) -> Result<bytes::Bytes> {
         encode("mark", self).map(bytes::Bytes::from)
     }
 
     /// A mark from the network.
-    pub fn decode(bytes: &[u8]) -> Result<Mark> {
+    pub fn decode(bytes: &[u8]) -> Result<AppliedState> {
         decode("mark", bytes)
     }
 }
@@ -86,15 +86,15 @@ pub struct Replica {
     /// Tells of changes of locks.
     pub locks: Arc<LockSignal>,
     /// What members have to themselves.
-    pub held: Held,
+    pub held: DelegationTable,
     /// Whether this node's disk has room for more.
-    pub room: Arc<Room>,
+    pub room: Arc<DiskFullGate>,
     state: RwLock<Arc<State>>,
     applying: Mutex<Applying>,
     /// Held while the metastore is written. Taken before `applying`.
     drain: Mutex<()>,
     /// What the table that is being drained comes up to.
-    frozen: Mutex<Option<Mark>>,
+    frozen: Mutex<Option<AppliedState>>,
     /// One more than the index of the last entry applied.
     applied: AtomicU64,
     changed: Condvar,
@@ -113,9 +113,9 @@ pub struct Replica {
 /// What applying goes on from.
 #[derive(Default)]
 struct Applying {
-    mark: Mark,
+    mark: AppliedState,
     /// What the metastore has.
-    drained: Mark,
+    drained: AppliedState,
     sessions: HashMap<MemberId, Session>,
     /// Changes that each member has made since this was opened.
     made: BTreeMap<MemberId, u64>,
@@ -138,7 +138,7 @@ impl Replica {
         let paused = AtomicBool::new(pause_mark(&state)?.is_some());
         let commands = AtomicU8::new(agreed_version(&state, &mark.membership)?);
         let applying = Applying { drained: mark.clone(), mark, ..Applying::default() };
-        let held = Held::default();
+        let held = DelegationTable::default();
         held.look(&state)?;
         Ok(Replica {
             me,
@@ -207,7 +207,7 @@ impl Replica {
     }
 
     /// How far entries are applied.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> AppliedState {
         self.applying.lock().mark.clone()
     }
 
@@ -217,7 +217,7 @@ impl Replica {
     }
 
     /// How far the metastore has come.
-    pub fn drained(&self) -> Mark {
+    pub fn drained(&self) -> AppliedState {
         self.applying.lock().drained.clone()
     }
 
@@ -326,7 +326,7 @@ impl Replica {
         let ours = batch.member == self.me && batch.session == self.session;
         let (mut answers, mut made, mut is_refused) = (Vec::new(), 0, false);
         for (seq, command) in batch.commands.iter().filter(|_| current) {
-            if session.turn(*seq) == Turn::Skip {
+            if session.turn(*seq) == DedupResult::Skip {
                 continue;
             }
             let answer = Command::decode(command).and_then(|command| {
@@ -505,7 +505,7 @@ impl Replica {
 
     /// The newest state that is in the metastore, and how far it goes. Brings it up to date
     /// first, if that is wanted.
-    pub fn snapshot(&self, newest: bool) -> Result<(Mark, Arc<dyn MetaSnapshot>)> {
+    pub fn snapshot(&self, newest: bool) -> Result<(AppliedState, Arc<dyn MetaSnapshot>)> {
         if newest {
             self.checkpoint()?;
         }
@@ -572,7 +572,7 @@ impl Replica {
 }
 
 /// Commits a table of changes that brings the state up to `mark`.
-fn commit(metastore: &dyn Metastore, changes: &MemTable, mark: &Mark) -> Result<()> {
+fn commit(metastore: &dyn Metastore, changes: &MemTable, mark: &AppliedState) -> Result<()> {
     let mut batch = WriteBatch::default();
     batch.writes.reserve_exact(changes.len() + 1);
     batch.writes.extend(changes.iter().map(|(table, key, change)| (table, Key::from_slice(key), change.clone())));
@@ -585,10 +585,10 @@ fn pause_mark(state: &State) -> Result<Option<bytes::Bytes>> {
 }
 
 /// How far a replica's metastore has come.
-pub fn read_mark(state: &dyn MetaRead) -> Result<Mark> {
+pub fn read_mark(state: &dyn MetaRead) -> Result<AppliedState> {
     match state.get(Table::Sys, &keys::sys(APPLIED_KEY))? {
         Some(bytes) => model::decode("applied", &bytes),
-        None => Ok(Mark::default()),
+        None => Ok(AppliedState::default()),
     }
 }
 

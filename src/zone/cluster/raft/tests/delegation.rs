@@ -24,7 +24,7 @@ impl Listener for Undone {
 
 /// Three members of which each may have the zone to itself.
 fn three(cluster: &Cluster) -> [RaftZone; 3] {
-    three_heard(cluster, Arc::new(Deaf))
+    three_heard(cluster, Arc::new(NoopListener))
 }
 
 /// The same, where the second is listened to.

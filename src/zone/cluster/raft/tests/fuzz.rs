@@ -16,8 +16,8 @@ use crate::cluster::raft::log::entry::{decode, encode};
 use crate::cluster::raft::proposal::batch::Session;
 use crate::cluster::raft::*;
 use crate::testing::{Random, fuzz};
-use crate::wal::Claim;
-use crate::{LogConfig, NodeLog, Preallocate};
+use crate::wal::SpaceClass;
+use crate::{Preallocate, Wal, WalConfig};
 
 fn members() -> Membership {
     let member = Member { name: "node".into(), ..Member::default() };
@@ -45,8 +45,8 @@ fn entries_proposals_and_marks() {
         fuzz(seed, &entry, |bytes| decode::<Entry>("entry", bytes).is_ok());
     }
     fuzz(303, &batch().encode().unwrap(), |bytes| Batch::decode(bytes).is_ok());
-    let mark = Mark { applied: Some(at), membership_at: Some(at), membership: members() };
-    fuzz(304, &mark.encode().unwrap(), |bytes| Mark::decode(bytes).is_ok());
+    let mark = AppliedState { applied: Some(at), membership_at: Some(at), membership: members() };
+    fuzz(304, &mark.encode().unwrap(), |bytes| AppliedState::decode(bytes).is_ok());
     let mut session = Session::default();
     session.begin(&batch());
     session.applied(7, Ok(()));
@@ -76,9 +76,9 @@ fn records_of_the_log() {
     let mut refused = 0;
     for round in 0..400u64 {
         let disk = SimDisk::new();
-        let config = LogConfig { segment_bytes: 16 << 10, preallocate: Preallocate::Inline, ..LogConfig::default() };
+        let config = WalConfig { segment_bytes: 16 << 10, preallocate: Preallocate::Inline, ..WalConfig::default() };
         let open =
-            || NodeLog::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), config.clone()).unwrap();
+            || Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), config.clone()).unwrap();
         let log = open();
         let flusher = Flusher::by_hand(log.clone());
         let group = GroupLog::open(flusher.clone(), ZoneIndex(1)).unwrap();
@@ -96,7 +96,7 @@ fn records_of_the_log() {
             let place = random.below(bytes.len() as u64) as usize;
             bytes[place] ^= 1 << random.below(8);
         }
-        log.append_group(ZoneIndex(1), Claim::Normal, &bytes).unwrap();
+        log.append_group(ZoneIndex(1), SpaceClass::Normal, &bytes).unwrap();
         log.sync().unwrap();
         drop((group, flusher, log));
         refused += usize::from(GroupLog::open(Flusher::by_hand(open()), ZoneIndex(1)).is_err());

@@ -113,7 +113,12 @@ impl Link for NetLink {
         .boxed()
     }
 
-    fn snapshot(&self, vote: Vote, mark: Mark, state: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>> {
+    fn snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        state: Arc<dyn MetaSnapshot>,
+    ) -> BoxFuture<'static, Result<Vote>> {
         let peer = self.peer();
         async move {
             let (group, replica) = peer?;
@@ -197,7 +202,7 @@ impl Cluster {
 
     /// A member that is not in the group yet.
     fn start(&self, id: u64) -> RaftZone {
-        self.start_heard(id, Arc::new(Deaf))
+        self.start_heard(id, Arc::new(NoopListener))
     }
 
     fn start_heard(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
@@ -224,7 +229,7 @@ impl Cluster {
             folder: self.folder.lock().take(),
         };
         let config = RaftZoneConfig {
-            patience: Arc::new(Patience::new(Duration::from_secs(10))),
+            patience: Arc::new(QuorumTimeout::new(Duration::from_secs(10))),
             may_be_alone: self.alone.clone(),
             ..RaftZoneConfig::default()
         };
@@ -233,7 +238,7 @@ impl Cluster {
 
     /// A group of one member, formatted.
     fn found(&self, id: u64) -> RaftZone {
-        self.found_heard(id, Arc::new(Deaf))
+        self.found_heard(id, Arc::new(NoopListener))
     }
 
     fn found_heard(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
@@ -246,7 +251,7 @@ impl Cluster {
     }
 
     fn join(&self, by: &RaftZone, id: u64) -> RaftZone {
-        self.join_heard(by, id, Arc::new(Deaf))
+        self.join_heard(by, id, Arc::new(NoopListener))
     }
 
     fn join_heard(&self, by: &RaftZone, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
@@ -535,7 +540,7 @@ fn what_is_imported_counts_from_then_on_whatever_was_cached() {
 fn nothing_is_kept_of_an_entry_that_failed_halfway() {
     let metastore: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
     let config = ReplicaConfig { memtable_bytes: 200_000, cache_bytes: 1 << 20 };
-    let replica = Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(Deaf), config).unwrap();
+    let replica = Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(NoopListener), config).unwrap();
     let apply = |index: u64, commands: &[Bytes]| {
         let commands = (10 * index..).zip(commands.iter().cloned()).collect();
         let batch = Batch { member: MemberId(1), session: 1, floor: 0, commands };

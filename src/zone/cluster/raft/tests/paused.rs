@@ -5,7 +5,7 @@ use parking_lot::Condvar;
 
 use super::*;
 use crate::cluster::raft::proposal::proposer::Proposer;
-use crate::cluster::raft::proposal::queue::Desk;
+use crate::cluster::raft::proposal::queue::ProposalQueue;
 use crate::cluster::raft::write_behind::Sink;
 
 const MARK: &[u8] = b"mark";
@@ -127,8 +127,8 @@ fn of_what_is_handed_in_together_the_same_holds() {
     let links = Arc::new(NetLinks { net: cluster.net.clone(), from: MemberId(1) });
     let (replica, group) = (zone.replica().clone(), zone.group().clone());
     let proposer = Proposer::start(replica.clone(), group, links, cluster.handle());
-    let patience = Arc::new(Patience::new(Duration::from_secs(10)));
-    let desk = Desk::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), patience);
+    let patience = Arc::new(QuorumTimeout::new(Duration::from_secs(10)));
+    let desk = ProposalQueue::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), patience);
     let commands = [
         pause(),
         create_command(&zone, dir, "late"),

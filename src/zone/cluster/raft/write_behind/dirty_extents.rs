@@ -1,4 +1,4 @@
-//! [`Layer`]: writes of one file that no member has been told of yet, and the file as it is with them.
+//! [`DirtyExtents`]: writes of one file that no member has been told of yet, and the file as it is with them.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ const MOST_WRITES: usize = 1024;
 
 /// Writes, in their order, and what of the file they cover.
 #[derive(Clone, Default)]
-pub struct Layer {
+pub struct DirtyExtents {
     writes: Vec<FileRange>,
     /// What they cover, by offset in the file, the newest where they overlap.
     runs: BTreeMap<u64, Extent>,
@@ -30,7 +30,7 @@ pub struct Layer {
     handles: SmallVec<[u64; 2]>,
 }
 
-impl Layer {
+impl DirtyExtents {
     /// Whether there are none, and it changes nothing.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty() && self.touched.is_none()

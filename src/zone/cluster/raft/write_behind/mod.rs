@@ -1,4 +1,4 @@
-//! [`Behind`]: writes that this node has acknowledged and the other members have not been told of.
+//! [`WriteBehindBuffer`]: writes that this node has acknowledged and the other members have not been told of.
 //! Those of a file that come within some milliseconds are proposed as one command.
 //!
 //! A file has at most two layers: the one that takes writes, and the one that is being proposed.
@@ -24,8 +24,8 @@ use nexus_kernel::{Command, Error, Ino, MetaRead, Outcome, Result, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
 
-use dirty_extents::Layer;
-use overlay::Written;
+use dirty_extents::DirtyExtents;
+use overlay::OverlayState;
 use views::Views;
 
 /// How long a write waits for others to be proposed with it.
@@ -58,7 +58,7 @@ pub trait Sink: Send + Sync {
 }
 
 /// The layers of a file, from the lowest on; two at the most.
-type Layers = SmallVec<[Arc<Layer>; 2]>;
+type Layers = SmallVec<[Arc<DirtyExtents>; 2]>;
 /// What became of a layer, once that is known.
 type Fate = Arc<OnceLock<Result<()>>>;
 type Pins = Vec<Box<dyn Send>>;
@@ -66,7 +66,7 @@ type Pins = Vec<Box<dyn Send>>;
 type Reader<'a> = dyn FnMut(&dyn MetaRead) -> Result<()> + 'a;
 
 /// Writes that are put off, and the thread that ends that.
-pub struct Behind {
+pub struct WriteBehindBuffer {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -104,17 +104,17 @@ struct State {
 }
 
 struct File {
-    open: Arc<Layer>,
+    open: Arc<DirtyExtents>,
     pins: Pins,
     fate: Fate,
     due: Instant,
-    going: Option<(Arc<Layer>, Fate)>,
+    going: Option<(Arc<DirtyExtents>, Fate)>,
 }
 
 /// A layer on its way.
 struct Round {
     ino: Ino,
-    layer: Arc<Layer>,
+    layer: Arc<DirtyExtents>,
     pins: Pins,
     fate: Fate,
 }
@@ -164,9 +164,9 @@ impl State {
     }
 }
 
-impl Behind {
+impl WriteBehindBuffer {
     /// Begins to take note.
-    pub fn start(sink: Arc<dyn Sink>, delay: Duration) -> Result<Behind> {
+    pub fn start(sink: Arc<dyn Sink>, delay: Duration) -> Result<WriteBehindBuffer> {
         let shared = Arc::new(Shared {
             sink,
             delay,
@@ -179,7 +179,7 @@ impl Behind {
         let worker = shared.clone();
         let thread = std::thread::Builder::new().name("nexus-behind".into()).spawn(move || worker.run_due());
         let thread = thread.map_err(|error| Error::from_io("start the thread that proposes writes", &error))?;
-        Ok(Behind { shared, thread: Mutex::new(Some(thread)) })
+        Ok(WriteBehindBuffer { shared, thread: Mutex::new(Some(thread)) })
     }
 
     /// An inode as it is with what was put off; `below` tells it as the members have it.
@@ -196,7 +196,7 @@ impl Behind {
             let mut is_missed = false;
             on(&mut |state| match self.shared.view(ended) {
                 Some(view) if view.is_clean() => read(state),
-                Some(view) => read(&Written { state, layers: &|ino| view.layers(ino) }),
+                Some(view) => read(&OverlayState { state, layers: &|ino| view.layers(ino) }),
                 None => {
                     is_missed = true;
                     Ok(())
@@ -256,13 +256,13 @@ impl Behind {
     }
 }
 
-impl Drop for Behind {
+impl Drop for WriteBehindBuffer {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-impl WriteBehind for Behind {
+impl WriteBehind for WriteBehindBuffer {
     fn write(&self, write: FileWrite) -> Result<Inode> {
         self.shared.write(write)
     }

@@ -1,4 +1,4 @@
-//! [`Written`]: a state, with what was written on this node and put off laid over it.
+//! [`OverlayState`]: a state, with what was written on this node and put off laid over it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -9,18 +9,18 @@ use nexus_kernel::model::{self, Extent, Inode, Usage, ZoneInfo, keys};
 use nexus_kernel::{Error, Ino, MetaRead, Result, Table};
 
 use super::Layers;
-use super::dirty_extents::Layer;
+use super::dirty_extents::DirtyExtents;
 
 /// Tells of inodes, and of extents in scans within one file, as they are with the layers. All else is the
 /// state's own.
-pub struct Written<'a> {
+pub struct OverlayState<'a> {
     /// The state.
     pub state: &'a dyn MetaRead,
     /// The layers of a file.
     pub layers: &'a dyn Fn(Ino) -> Layers,
 }
 
-impl Written<'_> {
+impl OverlayState<'_> {
     /// Runs `read` on what the layers over a range's file make of it.
     fn within(&self, range: Range, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         over(self.state, &(self.layers)(range.ino), range, read)
@@ -30,7 +30,7 @@ impl Written<'_> {
 /// Runs `read` on a state with layers over it, the lowest first.
 fn over(
     below: &dyn MetaRead,
-    layers: &[Arc<Layer>],
+    layers: &[Arc<DirtyExtents>],
     range: Range,
     read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>,
 ) -> Result<()> {
@@ -40,7 +40,7 @@ fn over(
     }
 }
 
-impl MetaRead for Written<'_> {
+impl MetaRead for OverlayState<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         self.state.get(table, key)
     }
@@ -106,7 +106,7 @@ impl Range {
 /// One file's extents, with a layer over them.
 struct Over<'a> {
     below: &'a dyn MetaRead,
-    layer: &'a Layer,
+    layer: &'a DirtyExtents,
     range: Range,
 }
 

@@ -27,7 +27,7 @@ fn zone() -> DirectZone {
     DirectZone::open_or_format_as(metastore, Arc::new(NoContent), clock, &format).unwrap()
 }
 
-fn apply(zone: &DirectZone, layer: &Layer, ino: Ino) {
+fn apply(zone: &DirectZone, layer: &DirtyExtents, ino: Ino) {
     // Whether in one command or in several, it comes to the same.
     let version = if layer.bytes().is_multiple_of(2) { COMMAND_VERSION } else { 6 };
     for command in layer.commands(ino, version) {
@@ -148,14 +148,14 @@ impl Sink for Lab {
     }
 }
 
-fn begin(delay: Duration) -> (Arc<Lab>, Behind, Ino) {
+fn begin(delay: Duration) -> (Arc<Lab>, WriteBehindBuffer, Ino) {
     let lab = Lab::new();
     let ino = file(&lab.zone, "file");
-    let behind = Behind::start(lab.clone(), delay).unwrap();
+    let behind = WriteBehindBuffer::start(lab.clone(), delay).unwrap();
     (lab, behind, ino)
 }
 
-fn size(lab: &Lab, behind: &Behind, ino: Ino) -> u64 {
+fn size(lab: &Lab, behind: &WriteBehindBuffer, ino: Ino) -> u64 {
     behind.inode(ino, || lab.zone.inode(ino)).unwrap().unwrap().size
 }
 
@@ -205,7 +205,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
             write(ino, offset, 1 + random.below(20), 1_000 * u64::from(tick), tick)
         };
         for _ in 0..random.below(8) {
-            let mut layer = Layer::default();
+            let mut layer = DirtyExtents::default();
             layer.add(&next(&mut random));
             for zone in [&below, &with] {
                 apply(zone, &layer, ino);
@@ -220,7 +220,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
         }
         let layers: Layers = (0..2)
             .map(|_| {
-                let mut layer = Layer::default();
+                let mut layer = DirtyExtents::default();
                 for _ in 0..1 + random.below(6) {
                     let one = next(&mut random);
                     layer.add(&one);
@@ -243,7 +243,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
         let expected = places(&two.unwrap(), 2 * LEN);
         below
             .read(&mut |state| {
-                let state = Written { state, layers: &|_| layers.clone() };
+                let state = OverlayState { state, layers: &|_| layers.clone() };
                 one = Some((extents(&state, ino, 0, LEN + 9, usize::MAX)?, state.inode(ino)?));
                 let all = scanned(&state, ino, 0, 2 * LEN, false, usize::MAX);
                 assert_eq!(places(&all, 2 * LEN), expected, "seed {seed}");
@@ -270,7 +270,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
 #[test]
 fn writes_in_order_become_one_piece_with_its_checksum() {
     let bytes: Vec<u8> = (0..60_000u32).map(|n| (n * 7 % 251) as u8).collect();
-    let mut layer = Layer::default();
+    let mut layer = DirtyExtents::default();
     for (number, part) in bytes.chunks(4096).enumerate() {
         let at = 4096 * number as u64;
         let mut one = write(Ino(5), at, part.len() as u64, 100 + at, 1);

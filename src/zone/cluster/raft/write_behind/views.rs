@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use nexus_kernel::Ino;
 
-use super::dirty_extents::Layer;
+use super::dirty_extents::DirtyExtents;
 use super::{File, Layers, Shared};
 
 /// Who reads, and the layers that have ended meanwhile.
@@ -16,12 +16,12 @@ pub struct Views {
     /// How many read a state in which so many layers had ended.
     open: BTreeMap<u64, usize>,
     /// Layers, each with its number among all that have ended.
-    kept: VecDeque<(u64, Ino, Arc<Layer>)>,
+    kept: VecDeque<(u64, Ino, Arc<DirtyExtents>)>,
 }
 
 impl Views {
     /// Keeps a layer that ends for those who read.
-    pub fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<Layer>) {
+    pub fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<DirtyExtents>) {
         if !self.open.is_empty() {
             self.kept.push_back((number, ino, layer.clone()));
         }

@@ -15,9 +15,10 @@ use crate::cluster::raft::engine::log_store::LogStore;
 use crate::cluster::raft::engine::machine::Machine;
 use crate::cluster::raft::engine::types::{TypeConfig, log_id};
 use crate::cluster::raft::{
-    Deaf, Entry, Flusher, GroupLog, MemberId, Metastores, Payload, Position, Replica, ReplicaConfig, Room,
+    DiskFullGate, Entry, Flusher, GroupLog, MemberId, Metastores, NoopListener, Payload, Position, Replica,
+    ReplicaConfig,
 };
-use crate::{LogConfig, NodeLog};
+use crate::{Wal, WalConfig};
 
 struct InMemory;
 
@@ -36,11 +37,12 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, Machine> for Builder {
     async fn build(&self) -> std::result::Result<((), LogStore, Machine), StorageError<TypeConfig>> {
         let disk = Arc::new(SimDisk::new());
-        let log = NodeLog::open(disk, Path::new("/log"), Arc::new(NoContent), LogConfig::default()).unwrap();
+        let log = Wal::open(disk, Path::new("/log"), Arc::new(NoContent), WalConfig::default()).unwrap();
         let log = GroupLog::open(Flusher::start(log).unwrap(), ZoneIndex(1)).unwrap();
         let config = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 20 };
         let metastore = Arc::new(MemoryMetastore::new());
-        let replica = Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(Deaf), config).unwrap();
+        let replica =
+            Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(NoopListener), config).unwrap();
         Ok(((), LogStore::new(Arc::new(log), replica.room.clone()), Machine(Arc::new(replica))))
     }
 }
@@ -54,7 +56,7 @@ fn the_librarys_suite_of_storages_passes() {
 #[test]
 fn what_is_cut_off_does_not_come_back_with_the_power() {
     let open = |disk: &SimDisk| {
-        let log = NodeLog::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), LogConfig::default());
+        let log = Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), WalConfig::default());
         Arc::new(GroupLog::open(Flusher::start(log.unwrap()).unwrap(), ZoneIndex(1)).unwrap())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -66,7 +68,7 @@ fn what_is_cut_off_does_not_come_back_with_the_power() {
         let entries = (0..9).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
         log.append(entries, Box::new(move |done| drop(tell.send(done)))).unwrap();
         told.recv().unwrap().unwrap();
-        let mut store = LogStore::new(log, Arc::<Room>::default());
+        let mut store = LogStore::new(log, Arc::<DiskFullGate>::default());
         runtime.block_on(store.truncate_after(Some(log_id(at(4))))).unwrap();
         assert_eq!(open(&disk.power_cut(seed)).state().last, Some(at(4)), "seed {seed}");
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, Position, Vote, decode, encode};
 use super::flusher::{Flushed, Flusher};
-use crate::wal::Claim;
+use crate::wal::SpaceClass;
 
 /// Full segments that a group may hold back before it writes what it needs of them once more.
 const HELD_SEGMENTS: u64 = 4;
@@ -177,7 +177,7 @@ impl GroupLog {
     /// Saves a vote, and has `flushed` called once it is durable.
     pub fn save_vote(&self, vote: Vote, flushed: Flushed) -> Result<()> {
         let mut content = self.content.lock();
-        let lsn = self.record(&mut content, Record::Vote(vote), Claim::Reserved)?;
+        let lsn = self.record(&mut content, Record::Vote(vote), SpaceClass::Reserved)?;
         self.flusher.flush(lsn, flushed);
         Ok(())
     }
@@ -185,7 +185,7 @@ impl GroupLog {
     /// Notes up to where entries are committed. Not made durable by itself.
     pub fn save_committed(&self, committed: Position) -> Result<()> {
         let mut content = self.content.lock();
-        self.record(&mut content, Record::Committed(committed), Claim::Reserved).map(drop)
+        self.record(&mut content, Record::Committed(committed), SpaceClass::Reserved).map(drop)
     }
 
     /// Adds entries, which can be read when this returns. `flushed` is called once they, and all
@@ -201,7 +201,7 @@ impl GroupLog {
 
     /// Adds an entry, which can be read when this returns; answers what [`GroupLog::flush`] wants to know.
     pub fn add(&self, entry: &Entry) -> Result<Lsn> {
-        self.record(&mut self.content.lock(), Record::Entry(entry.clone()), Claim::Normal)
+        self.record(&mut self.content.lock(), Record::Entry(entry.clone()), SpaceClass::Normal)
     }
 
     /// Has `flushed` called once all up to there is durable. To be called in the order of the entries.
@@ -212,13 +212,13 @@ impl GroupLog {
     /// Removes the entries behind `last`; answers what [`GroupLog::flush`] wants to know.
     pub fn truncate_after(&self, last: Option<Position>) -> Result<Lsn> {
         let mut content = self.content.lock();
-        self.record(&mut content, Record::TruncateAfter(last), Claim::Reserved)
+        self.record(&mut content, Record::TruncateAfter(last), SpaceClass::Reserved)
     }
 
     /// Removes the entries up to `upto`.
     pub fn purge(&self, upto: Position) -> Result<()> {
         let mut content = self.content.lock();
-        let lsn = self.record(&mut content, Record::Purge(upto), Claim::Reserved)?;
+        let lsn = self.record(&mut content, Record::Purge(upto), SpaceClass::Reserved)?;
         content.purged_by = lsn;
         Ok(())
     }
@@ -248,12 +248,12 @@ impl GroupLog {
         records.extend(content.entries.iter().map(|kept| Record::Entry(kept.entry.clone())));
         let mut fresh = Content { purged: content.purged, ..Content::default() };
         let head = Record::Anew { records: records.len() as u64, purged: content.purged };
-        fresh.marks = Some(self.write(&head, Claim::Reserved)?.0);
+        fresh.marks = Some(self.write(&head, SpaceClass::Reserved)?.0);
         for record in records {
-            let (lsn, bytes) = self.write(&record, Claim::Reserved)?;
+            let (lsn, bytes) = self.write(&record, SpaceClass::Reserved)?;
             fresh.take(record, lsn, bytes)?;
         }
-        let (end, _) = self.write(&Record::AnewEnd, Claim::Reserved)?;
+        let (end, _) = self.write(&Record::AnewEnd, SpaceClass::Reserved)?;
         log.sync_to(end)?;
         *content = fresh;
         self.let_go(&content)
@@ -272,12 +272,12 @@ impl GroupLog {
         }
     }
 
-    fn write(&self, record: &Record, claim: Claim) -> Result<(Lsn, usize)> {
+    fn write(&self, record: &Record, claim: SpaceClass) -> Result<(Lsn, usize)> {
         let payload = encode("record of a group", record)?;
         Ok((self.flusher.log().append_group(self.zone, claim, &payload)?, payload.len()))
     }
 
-    fn record(&self, content: &mut Content, record: Record, claim: Claim) -> Result<Lsn> {
+    fn record(&self, content: &mut Content, record: Record, claim: SpaceClass) -> Result<Lsn> {
         content.check(&record)?;
         let (lsn, bytes) = self.write(&record, claim)?;
         content.take(record, lsn, bytes)?;

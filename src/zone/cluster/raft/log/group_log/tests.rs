@@ -11,15 +11,15 @@ use nexus_kernel::content::NoContent;
 use super::*;
 use crate::cluster::raft::log::entry::{MemberId, Payload};
 use crate::testing::Random;
-use crate::{LogConfig, NodeLog, Preallocate};
+use crate::{Preallocate, Wal, WalConfig};
 
 const GROUPS: [ZoneIndex; 2] = [ZoneIndex(1), ZoneIndex(2)];
 const LOCAL: ZoneIndex = ZoneIndex(0);
 
-fn open(disk: &SimDisk) -> (Arc<NodeLog>, Vec<GroupLog>) {
+fn open(disk: &SimDisk) -> (Arc<Wal>, Vec<GroupLog>) {
     let config =
-        LogConfig { segment_bytes: 16 << 10, max_spares: 3, preallocate: Preallocate::Inline, ..LogConfig::default() };
-    let log = NodeLog::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), config).unwrap();
+        WalConfig { segment_bytes: 16 << 10, max_spares: 3, preallocate: Preallocate::Inline, ..WalConfig::default() };
+    let log = Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), config).unwrap();
     let flusher = Flusher::start(log.clone()).unwrap();
     (log, GROUPS.iter().map(|zone| GroupLog::open(flusher.clone(), *zone).unwrap()).collect())
 }
@@ -113,7 +113,7 @@ fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
         let mut since: [Vec<Model>; 2] = [vec![Model::default()], vec![Model::default()]];
         for number in 0..250 {
             if random.below(3) == 0 {
-                log.append(LOCAL, Claim::Normal, &command(number)).unwrap();
+                log.append(LOCAL, SpaceClass::Normal, &command(number)).unwrap();
             }
             let which = random.below(2) as usize;
             let wait = random.below(4) == 0;
@@ -152,7 +152,7 @@ fn an_idle_group_does_not_hold_the_log_back() {
     }
     let before = found(&groups[0]);
     for number in 0..5000 {
-        let lsn = log.append(LOCAL, Claim::Normal, &command(number)).unwrap();
+        let lsn = log.append(LOCAL, SpaceClass::Normal, &command(number)).unwrap();
         if number % 100 == 0 {
             log.sync().unwrap();
             log.checkpointed(LOCAL, lsn).unwrap();
@@ -194,7 +194,7 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
         let kept = group.entries(0..u64::MAX).into_iter().map(Record::Entry);
         let records = [head].into_iter().chain(state.vote.map(Record::Vote)).chain(kept);
         for record in records.take(1 + written) {
-            group.write(&record, Claim::Normal).unwrap();
+            group.write(&record, SpaceClass::Normal).unwrap();
         }
         // What is acknowledged after that is there after the next start.
         let next = state.last.unwrap().index + 1;
@@ -210,7 +210,7 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
 fn a_log_may_begin_in_the_midst_of_what_was_written_anew() {
     let disk = SimDisk::new();
     let (log, groups) = open(&disk);
-    log.append(LOCAL, Claim::Normal, &command(0)).unwrap();
+    log.append(LOCAL, SpaceClass::Normal, &command(0)).unwrap();
     let payload = Payload::Proposals(Bytes::from(vec![7; 3000]));
     let entry = |index| Entry { position: Position { term: 1, index }, payload: payload.clone() };
     groups[0].append((0..30).map(entry).collect(), Box::new(|_| ())).unwrap();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::host::Running;
 use crate::cluster::raft::messages::{Link, Refusal};
 use crate::cluster::raft::proposal::batch::Batch;
-use crate::cluster::raft::read::lease::Standing;
+use crate::cluster::raft::read::lease::ReadCheck;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::testing::Random;
 
@@ -132,9 +132,9 @@ async fn read(running: &Running, common: &Common) {
     let start = common.now();
     let standing = running.vantage.standing(Interest::Anything);
     let (after, pledged) = match standing {
-        Standing::Current => (0, true),
-        Standing::Behind(index) => (index, true),
-        Standing::Blind => {
+        ReadCheck::Current => (0, true),
+        ReadCheck::WaitFor(index) => (index, true),
+        ReadCheck::NeedsReadIndex => {
             let sent = steady_now();
             let asked = match running.group.status().leader {
                 Some(leader) if leader == running.replica.me() => running.group.pledge(leader).await,

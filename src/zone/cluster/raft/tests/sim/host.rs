@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::net::{Net, SimLinks};
-use crate::cluster::raft::read::lease::Vantage;
+use crate::cluster::raft::read::lease::ReadLease;
 use crate::cluster::raft::{
-    Consensus, Deaf, Flusher, Group, GroupConfig, GroupLog, Incoming, LogStore, MemberId, Metastores, Outgoing,
-    Replica, ReplicaConfig, Succession,
+    Consensus, FastFailover, Flusher, Group, GroupConfig, GroupLog, Incoming, LogStore, MemberId, Metastores,
+    NoopListener, Outgoing, Replica, ReplicaConfig,
 };
 use crate::testing::Random;
-use crate::{LogConfig, NodeLog, Preallocate};
+use crate::{Preallocate, Wal, WalConfig};
 
 /// A metastore as a file: what was put in its place is what the next start finds.
 struct Place(Mutex<Arc<dyn Metastore>>);
@@ -53,8 +53,8 @@ pub struct Running {
     pub replica: Arc<Replica>,
     pub links: Arc<SimLinks>,
     pub alive: Arc<AtomicBool>,
-    pub vantage: Vantage,
-    pub succession: Arc<Succession>,
+    pub vantage: ReadLease,
+    pub succession: Arc<FastFailover>,
     flusher: Arc<Flusher>,
     flushing: JoinHandle<()>,
     place: Arc<Place>,
@@ -80,20 +80,21 @@ impl Host {
     /// Starts its member.
     pub async fn start(&mut self, net: &Arc<Net>, seed: u64, config: &GroupConfig) {
         self.session += 1;
-        let settings = LogConfig {
+        let settings = WalConfig {
             segment_bytes: 16 << 10,
             max_spares: 3,
             preallocate: Preallocate::Inline,
-            ..LogConfig::default()
+            ..WalConfig::default()
         };
-        let log = NodeLog::open(Arc::new(self.disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
+        let log = Wal::open(Arc::new(self.disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
         log.activate().unwrap();
         let flusher = Flusher::by_hand(log);
         let group_log = Arc::new(GroupLog::open(flusher.clone(), ZoneIndex(1)).unwrap());
         let place = Arc::new(Place(Mutex::new(self.store.clone())));
         let settings = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 };
         let replica =
-            Replica::open(self.id, self.session, self.store.clone(), place.clone(), Arc::new(Deaf), settings).unwrap();
+            Replica::open(self.id, self.session, self.store.clone(), place.clone(), Arc::new(NoopListener), settings)
+                .unwrap();
         let replica = Arc::new(if self.is_witness { replica.of_witness() } else { replica });
         let alive = Arc::new(AtomicBool::new(true));
         let links = Arc::new(SimLinks { net: net.clone(), from: self.id, alive: alive.clone() });
@@ -112,8 +113,8 @@ impl Host {
                 }
             })
         };
-        let vantage = Vantage::new(replica.clone(), group.tail().clone());
-        let succession = Arc::new(Succession::new(self.id, group.clone(), links.clone()));
+        let vantage = ReadLease::new(replica.clone(), group.tail().clone());
+        let succession = Arc::new(FastFailover::new(self.id, group.clone(), links.clone()));
         let running = Running { group, replica, links, alive, vantage, succession, flusher, flushing, place };
         self.running = Some(Arc::new(running));
     }

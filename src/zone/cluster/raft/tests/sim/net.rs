@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::cluster::raft::messages::{
     Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest,
 };
-use crate::cluster::raft::{Consensus, Mark, Member, MemberId, Outgoing, Position, Replica, Vote};
+use crate::cluster::raft::{AppliedState, Consensus, Member, MemberId, Outgoing, Position, Replica, Vote};
 use crate::testing::Random;
 
 type Peer = (Arc<dyn Consensus>, Arc<Replica>);
@@ -215,7 +215,12 @@ impl Link for SimLink {
         .boxed()
     }
 
-    fn snapshot(&self, vote: Vote, mark: Mark, state: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>> {
+    fn snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        state: Arc<dyn MetaSnapshot>,
+    ) -> BoxFuture<'static, Result<Vote>> {
         let this = self.clone();
         async move {
             let (group, replica) = this.there().await?;
