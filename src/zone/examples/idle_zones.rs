@@ -12,8 +12,8 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::content::NoContent;
 use nexus_kernel::{Command, Ino, Metastore, Result, SystemClock, Zone, ZoneIndex};
-use nexus_zone::node::{JoinedZone, Listeners, NewRoot, NodeParts, ZoneMetastores, ZoneNode};
 use nexus_zone::cluster::raft::{GroupConfig, Listener, Metastores, NoopListener, RaftZoneConfig, ReplicaConfig};
+use nexus_zone::node::{JoinedZone, Listeners, NewRoot, NodeParts, ZoneMetastores, ZoneNode};
 use nexus_zone::{Wal, WalConfig};
 use parking_lot::Mutex;
 

@@ -83,7 +83,7 @@ fn command(piece: Piece) -> Command {
 fn images(disk: &SimDisk) -> Vec<(PathBuf, u64, RecordHeader)> {
     let mut found = Vec::new();
     for (path, bytes) in bytes_of(disk) {
-        let super::format::ParsedHeader::Good(header) = SegmentHeader::parse(&bytes) else { continue };
+        let crate::wal::format::ParsedHeader::Good(header) = SegmentHeader::parse(&bytes) else { continue };
         if path.extension().is_none_or(|extension| extension != "log") {
             continue;
         }

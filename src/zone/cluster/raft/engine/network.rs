@@ -172,15 +172,16 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let (pledges, target) = (self.pledges.clone(), self.target);
         let given = pledges.clone();
         let reads = Box::new(move || given.holds(target));
-        let replies = replication_stream::replies(link, appends, reads, limit, courses::IDLE).then(move |reply| {
-            let (pledges, by) = (pledges.clone(), by.get().copied());
-            async move {
-                if let (Ok(reply), Some(by)) = (&reply, by) {
-                    heard(&pledges, by, target, reply).await;
+        let replies =
+            replication_stream::replies(link, appends, reads, limit, replication_stream::IDLE).then(move |reply| {
+                let (pledges, by) = (pledges.clone(), by.get().copied());
+                async move {
+                    if let (Ok(reply), Some(by)) = (&reply, by) {
+                        heard(&pledges, by, target, reply).await;
+                    }
+                    reply
                 }
-                reply
-            }
-        });
+            });
         let replies = replies.map(move |reply| match reply {
             Ok(reply) => Ok(stream_result(reply)),
             Err(replication_stream::Broken::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
