@@ -1,11 +1,11 @@
 //! From a request's bytes to its reply's bytes, whatever carries them.
 
 use crate::abi::opcode;
-use crate::answer::{Answer, Encoded};
 use crate::handler::{Errno, Handler};
-use crate::operation::{Bulk, Operation};
-use crate::read::Reader;
-use crate::request::{Forget, Header, ParseError, Request};
+use crate::protocol::operation::{Bulk, Operation};
+use crate::protocol::reader::Reader;
+use crate::protocol::reply::{Answer, Encoded};
+use crate::protocol::request::{Forget, Header, ParseError, Request};
 
 /// What is to be done with a request, once its outer form is known.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ fn forgotten(request: &Request<'_>) -> Result<Vec<Forget>, ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::message;
+    use crate::protocol::tests::message;
     use parking_lot::Mutex;
 
     #[derive(Default)]

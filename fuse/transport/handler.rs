@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use crate::answer::Answer;
-use crate::operation::{Bulk, Operation};
-use crate::request::{Forget, Header};
+use crate::protocol::operation::{Bulk, Operation};
+use crate::protocol::reply::Answer;
+use crate::protocol::request::{Forget, Header};
 
 /// An error number of Linux, positive.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,35 +10,26 @@
 //!
 //! Mounting is not here: a session starts with the descriptor of a connection.
 
-pub mod abi;
-mod answer;
-mod attr;
-mod crew;
 mod device;
 mod dispatch;
-mod file_attr;
-#[cfg(test)]
-mod fuzz_tests;
 mod handler;
-mod init;
-mod listing;
 mod notify;
-mod operation;
-mod read;
-mod request;
-mod ring;
+mod pool;
+mod protocol;
 mod session;
-#[cfg(test)]
-mod testing;
-mod write;
+mod sys;
+mod uring;
 
-pub use answer::{Answer, Opened};
-pub use attr::{Attr, Entry, FsStat, Time};
-pub use file_attr::{FileAttr, FileAttrFormat};
 pub use handler::{Errno, Handler};
-pub use init::Settings;
-pub use listing::{Listing, ListingEntry};
 pub use notify::Notifier;
-pub use operation::{Bulk, CopyRange, Fallocate, FileLock, LockRequest, Operation, SetAttr, SetTime, XattrSet};
-pub use request::{Forget, Header, ParseError};
+pub use protocol::abi;
+pub use protocol::attr::{Attr, Entry, FsStat, Time};
+pub use protocol::file_attr::{FileAttr, FileAttrFormat};
+pub use protocol::init::Settings;
+pub use protocol::listing::{Listing, ListingEntry};
+pub use protocol::operation::{
+    Bulk, CopyRange, Fallocate, FileLock, LockRequest, Operation, SetAttr, SetTime, XattrSet,
+};
+pub use protocol::reply::{Answer, Opened};
+pub use protocol::request::{Forget, Header, ParseError};
 pub use session::{Choice, Session, SessionError, Transport};

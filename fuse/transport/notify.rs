@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::abi::{self, notify};
 use crate::device::write_reply;
-use crate::init::Agreed;
-use crate::write::Writer;
+use crate::protocol::init::Agreed;
+use crate::protocol::writer::Writer;
 
 /// Sends notifications over a connection; cheap to clone, harmless once the connection is gone.
 ///

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::abi;
-use crate::crew::Life;
 use crate::device::{DeviceQueue, read_first, write_reply};
 use crate::handler::{Errno, Handler};
-use crate::init::{Agreed, Offer, Settings};
 use crate::notify::Notifier;
-use crate::request::{ParseError, Request};
-use crate::ring;
+use crate::pool::Life;
+use crate::protocol::init::{Agreed, Offer, Settings};
+use crate::protocol::request::{ParseError, Request};
+use crate::uring;
 
 /// What carries requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -155,7 +155,7 @@ impl Session {
         // kernel turn the rings off again.
         if ring {
             DeviceQueue::start_beside_rings(&shared, most)?;
-            ring::start(&shared)?;
+            uring::start(&shared)?;
         } else {
             DeviceQueue::start(&shared, threads, most)?;
         }
@@ -242,7 +242,7 @@ fn not_offered(state: Option<&str>) -> String {
 }
 
 fn forbidden() -> Option<String> {
-    let error = ring::available().err()?;
+    let error = uring::available().err()?;
     Some(format!("io_uring is not allowed to this process ({error}); see the sysctl kernel.io_uring_disabled"))
 }
 

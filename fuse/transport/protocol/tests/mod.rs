@@ -1,5 +1,8 @@
 //! Messages as the kernel would send them, for tests.
 
+mod fuzz;
+mod operation;
+
 use crate::abi::IN_HEADER;
 
 /// A request of that opcode about `node`, number 99, from user 1000 in group 1001 and process 4242.

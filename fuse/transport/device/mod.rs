@@ -9,13 +9,13 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno as Os;
 
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
-use crate::crew::{Crew, Queue};
 use crate::dispatch::{Turn, finish, take};
-use crate::request::{Header, Request};
-use crate::ring::GATHER_FROM;
-use crate::ring::sys::Pages;
+use crate::pool::{Crew, Queue};
+use crate::protocol::request::{Header, Request};
+use crate::protocol::writer::Writer;
 use crate::session::Shared;
-use crate::write::Writer;
+use crate::sys::Pages;
+use crate::uring::GATHER_FROM;
 
 /// Threads that stay though all of them wait: one to read while another works.
 const KEPT: usize = 2;
@@ -213,6 +213,6 @@ pub fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> i
 /// it can't be had, as for an ordinary user who may not open the device: the one there is serves, too.
 fn clone_device(device: &OwnedFd) -> Option<OwnedFd> {
     let own = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    crate::ring::sys::clone_device(&own, device).ok()?;
+    crate::sys::clone_device(&own, device).ok()?;
     Some(own)
 }

@@ -1,8 +1,8 @@
 //! Directory listings: entries one after the other, each at a multiple of eight bytes.
 
 use crate::abi;
-use crate::attr::{Attr, Entry};
-use crate::write::Writer;
+use crate::protocol::attr::{Attr, Entry};
+use crate::protocol::writer::Writer;
 
 /// An entry of a listing.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::attr::{Attr, Entry, FsStat};
 use crate::handler::Errno;
-use crate::operation::FileLock;
-use crate::write::Writer;
+use crate::protocol::attr::{Attr, Entry, FsStat};
+use crate::protocol::operation::FileLock;
+use crate::protocol::writer::Writer;
 
 /// Answer to OPEN, OPENDIR, CREATE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -129,7 +129,7 @@ impl Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attr::Time;
+    use crate::protocol::attr::Time;
 
     fn len(answer: Answer) -> usize {
         let encoded = answer.encode(&mut [0xff; 512]).unwrap();

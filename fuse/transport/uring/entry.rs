@@ -9,12 +9,12 @@ use std::time::Duration;
 use io_uring::squeue::Entry128;
 use io_uring::{IoUring, cqueue, opcode, types};
 
-use super::sys::Pages;
 use crate::abi;
-use crate::answer::Encoded;
 use crate::device::write_reply;
-use crate::request::{Header, ParseError, Request};
-use crate::write::Writer;
+use crate::protocol::reply::Encoded;
+use crate::protocol::request::{Header, ParseError, Request};
+use crate::protocol::writer::Writer;
+use crate::sys::Pages;
 
 /// How long a thread keeps the memory of large transfers without work.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl RingEntry {
     /// The request that has come, and the header of it.
     pub fn request(&mut self) -> Result<(Header, Result<Request<'_>, ParseError>), ParseError> {
         let head = self.header.bytes();
-        let mut tie = crate::read::Reader::new(head.get(abi::RING_ENTRY_AT..).unwrap_or_default());
+        let mut tie = crate::protocol::reader::Reader::new(head.get(abi::RING_ENTRY_AT..).unwrap_or_default());
         let (_flags, commit_id, len) = (tie.u64()?, tie.u64()?, tie.u32()?);
         self.commit_id = commit_id;
         let header = Header::parse(head)?;

@@ -1,7 +1,10 @@
 //! Operations parsed from the bytes of the header's structures.
 
-use super::*;
-use crate::testing::message;
+use super::message;
+use crate::abi::{self, fattr, opcode};
+use crate::protocol::attr::Time;
+use crate::protocol::operation::*;
+use crate::protocol::request::{ParseError, Request};
 
 /// Bytes of some fields, each with its size.
 macro_rules! fields {

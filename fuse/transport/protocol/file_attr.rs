@@ -2,10 +2,10 @@
 
 use rustix::ioctl::opcode;
 
-use crate::answer::Answer;
-use crate::operation::Operation;
-use crate::read::Reader;
-use crate::request::ParseError;
+use crate::protocol::operation::Operation;
+use crate::protocol::reader::Reader;
+use crate::protocol::reply::Answer;
+use crate::protocol::request::ParseError;
 
 /// `FUSE_IOCTL_COMPAT`: from a 32-bit process on a 64-bit kernel.
 const COMPAT: u32 = 1;

@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 use crate::abi::{self, IN_HEADER, opcode};
-use crate::read::Reader;
+use crate::protocol::reader::Reader;
 
 /// Why a request is not what the protocol says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -258,7 +258,7 @@ fn structure_len(op: u32) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::message;
+    use crate::protocol::tests::message;
 
     #[test]
     fn parts_lie_where_the_lengths_say() {

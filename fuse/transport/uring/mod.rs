@@ -8,9 +8,8 @@
 //! while the caller goes on, so a thread that is at them may run elsewhere. FORGET, INTERRUPT and notifications stay on
 //! /dev/fuse, which the kernel keeps serving beside the rings.
 
+mod affinity;
 mod entry;
-mod post;
-pub mod sys;
 
 use std::fs;
 use std::io;
@@ -22,13 +21,13 @@ use io_uring::squeue::Entry128;
 use io_uring::{IoUring, cqueue};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
+use self::affinity::Post;
 use self::entry::RingEntry;
-use self::post::Post;
 use crate::abi::opcode;
-use crate::answer::Encoded;
-use crate::crew::{Crew, Queue};
 use crate::dispatch::{Turn, finish, take};
-use crate::request::ParseError;
+use crate::pool::{Crew, Queue};
+use crate::protocol::reply::Encoded;
+use crate::protocol::request::ParseError;
 use crate::session::Shared;
 
 /// Memory that payload buffers of all queues may fill, in bytes.

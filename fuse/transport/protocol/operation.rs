@@ -1,11 +1,11 @@
 //! What requests ask for, parsed.
 
 use crate::abi::{self, fattr, opcode};
-use crate::attr::Time;
-use crate::file_attr::{FileAttr, FileAttrFormat, parse_ioctl};
-use crate::read::Reader;
-use crate::request::{Groups, ParseError, Request};
-use crate::write::Writer;
+use crate::protocol::attr::Time;
+use crate::protocol::file_attr::{FileAttr, FileAttrFormat, parse_ioctl};
+use crate::protocol::reader::Reader;
+use crate::protocol::request::{Groups, ParseError, Request};
+use crate::protocol::writer::Writer;
 
 /// A time to set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -463,7 +463,3 @@ fn lock(op: &mut Reader<'_>) -> Result<LockRequest, ParseError> {
     let lock = FileLock { start: op.u64()?, end: op.u64()?, kind: op.u32()?, pid: op.u32()? };
     Ok(LockRequest { handle, owner, lock, flock: op.u32()? & abi::LK_FLOCK != 0 })
 }
-
-#[cfg(test)]
-#[path = "operation_tests.rs"]
-mod tests;

@@ -1,6 +1,6 @@
 //! Reading structures of the protocol, never past their end.
 
-use crate::request::ParseError;
+use crate::protocol::request::ParseError;
 
 /// Takes values from the front of some bytes, in the machine's byte order, as the kernel
 /// writes them.

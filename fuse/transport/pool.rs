@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::ring::sys::ask_for_short_slices;
+use crate::sys::ask_for_short_slices;
 
 /// Threads that were needed at any time lately stay for so long at least. Calls that wait for something come and go in
 /// crowds, and making a thread costs more than most of them.

@@ -1,9 +1,9 @@
 //! The handshake: what the kernel offers, what is taken of it.
 
 use crate::abi::{self, init};
-use crate::read::Reader;
-use crate::request::{ParseError, Request};
-use crate::write::Writer;
+use crate::protocol::reader::Reader;
+use crate::protocol::request::{ParseError, Request};
+use crate::protocol::writer::Writer;
 
 /// What a file system wants of its connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,7 +132,7 @@ fn whole_pages(bytes: u32, page: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::message;
+    use crate::protocol::tests::message;
 
     fn offer(flags: u64) -> Offer {
         let words = [7, 45, 1 << 20, flags as u32, (flags >> 32) as u32];

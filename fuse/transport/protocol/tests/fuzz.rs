@@ -9,12 +9,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use crate::abi::{self, IN_HEADER, opcode};
-use crate::answer::Answer;
 use crate::dispatch::{finish, take};
 use crate::handler::{Errno, Handler};
-use crate::init::{Agreed, Offer, Settings};
-use crate::operation::{Bulk, Operation};
-use crate::request::{Forget, Header, Request};
+use crate::protocol::init::{Agreed, Offer, Settings};
+use crate::protocol::operation::{Bulk, Operation};
+use crate::protocol::reply::Answer;
+use crate::protocol::request::{Forget, Header, Request};
 
 /// Seconds without the environment's word.
 const SECONDS: u64 = 3;

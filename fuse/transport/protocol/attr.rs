@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::write::Writer;
+use crate::protocol::writer::Writer;
 
 /// A point in time: seconds since 1970, may be negative, and nanoseconds forward from there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
