@@ -4,7 +4,7 @@ use crate::abi::opcode;
 use crate::handler::{Errno, Handler};
 use crate::protocol::operation::{Bulk, Operation};
 use crate::protocol::reader::Reader;
-use crate::protocol::reply::{Answer, Encoded};
+use crate::protocol::reply::{Encoded, Reply};
 use crate::protocol::request::{Forget, Header, ParseError, Request};
 
 /// What is to be done with a request, once its outer form is known.
@@ -13,14 +13,14 @@ pub enum Turn {
     /// The buffer may be written over, and then holds the answer: the request is for bulk data.
     Fill(Header, Bulk),
     /// Answered; the reply is not encoded yet, because the request lies where it goes.
-    Answered(Answer),
+    Answered(Reply),
 }
 
 /// Takes one request as far as its bytes are needed.
 pub fn take(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, header: Header) -> Turn {
     let refused = |error| {
         tracing::error!("a request of the kernel is malformed ({error}): {header:?}");
-        Turn::Answered(Answer::Error(Errno::EPROTO))
+        Turn::Answered(Reply::Error(Errno::EPROTO))
     };
     let request = match request {
         Ok(request) => request,
@@ -30,18 +30,18 @@ pub fn take(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, hea
         opcode::FORGET | opcode::BATCH_FORGET => match forgotten(&request) {
             Ok(list) => {
                 handler.forget(&list);
-                Turn::Answered(Answer::Silence)
+                Turn::Answered(Reply::Silence)
             }
             Err(error) => refused(error),
         },
         opcode::INTERRUPT => match Reader::new(request.operation).u64() {
             Ok(unique) => {
                 handler.interrupt(unique);
-                Turn::Answered(Answer::Silence)
+                Turn::Answered(Reply::Silence)
             }
             Err(error) => refused(error),
         },
-        opcode::NOTIFY_REPLY => Turn::Answered(Answer::Silence),
+        opcode::NOTIFY_REPLY => Turn::Answered(Reply::Silence),
         _ => match Bulk::parse(&request) {
             Ok(Some(bulk)) => Turn::Fill(header, bulk),
             Ok(None) => match Operation::parse(&request) {
@@ -103,8 +103,8 @@ mod tests {
     struct Record(Mutex<Vec<Forget>>);
 
     impl Handler for Record {
-        fn call(&self, _header: &Header, _operation: Operation<'_>) -> Answer {
-            Answer::Done
+        fn call(&self, _header: &Header, _operation: Operation<'_>) -> Reply {
+            Reply::Done
         }
         fn fill(&self, _header: &Header, _bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
             out.fill(7);

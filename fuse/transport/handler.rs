@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::protocol::operation::{Bulk, Operation};
-use crate::protocol::reply::Answer;
+use crate::protocol::reply::Reply;
 use crate::protocol::request::{Forget, Header};
 
 /// An error number of Linux, positive.
@@ -45,7 +45,7 @@ impl fmt::Debug for Errno {
 /// a session adds threads while all are busy.
 pub trait Handler: Send + Sync + 'static {
     /// Answers any request but those of [`Bulk`].
-    fn call(&self, header: &Header, operation: Operation<'_>) -> Answer;
+    fn call(&self, header: &Header, operation: Operation<'_>) -> Reply;
 
     /// Answers a request for bulk data: fills `out` from its start, says how far. What `out`
     /// holds before is rubbish of earlier requests, and must not be counted in.

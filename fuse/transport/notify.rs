@@ -70,7 +70,7 @@ impl Notifier {
     /// no directory's lock for that, which whoever waits for an answer may hold: a thread that waits for
     /// one can't be killed, and keeps a daemon that is killed from ending. `false` before Linux 6.18, where
     /// the kernel can't be asked.
-    pub fn unneeded(&self, node: u64) -> io::Result<bool> {
+    pub fn prune(&self, node: u64) -> io::Result<bool> {
         if !self.prunes {
             return Ok(false);
         }

@@ -26,7 +26,7 @@ const FEW_BYTES: usize = 16 << 10;
 
 /// Counts of one queue.
 #[derive(Debug)]
-pub struct Crew {
+pub struct WorkerPool {
     threads: AtomicUsize,
     busy: AtomicUsize,
     /// The limit as a rule, and now.
@@ -67,10 +67,10 @@ struct Lately {
     crowd: usize,
 }
 
-impl Crew {
+impl WorkerPool {
     /// Of at most `most` threads, `spare` of which wait while others are at work.
-    pub fn new(most: usize, spare: usize) -> Crew {
-        Crew {
+    pub fn new(most: usize, spare: usize) -> WorkerPool {
+        WorkerPool {
             threads: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
             usual: most.max(1),
@@ -188,14 +188,14 @@ impl Crew {
 /// Threads that serve a queue, of either transport.
 pub trait Queue: Send + Sync + Sized + 'static {
     /// Their counts.
-    fn crew(&self) -> &Crew;
+    fn pool(&self) -> &WorkerPool;
 
     /// Starts one more, if there is a place for it.
     fn reinforce(self: &Arc<Self>) -> io::Result<()>;
 
     /// A thread has got a request of so many bytes: sees to it that another one waits for the next.
     fn begin(self: &Arc<Self>, bytes: usize) -> Work {
-        let work = self.crew().begin(bytes);
+        let work = self.pool().begin(bytes);
         if work.wants_more && self.reinforce().is_err() {
             tracing::warn!("no further thread could be started for requests; they may wait for one another");
         }
@@ -206,16 +206,16 @@ pub trait Queue: Send + Sync + Sized + 'static {
                 loop {
                     std::thread::sleep(STUCK);
                     let Some(queue) = queue.upgrade() else { return };
-                    if queue.crew().look() && queue.reinforce().is_err() {
+                    if queue.pool().look() && queue.reinforce().is_err() {
                         tracing::warn!("no further thread could be started for requests, of which all wait");
                     }
-                    if !queue.crew().stays_watched() {
+                    if !queue.pool().stays_watched() {
                         return;
                     }
                 }
             };
             if std::thread::Builder::new().name("fuse-watch".into()).spawn(watch).is_err() {
-                self.crew().is_watched.store(false, Ordering::SeqCst);
+                self.pool().is_watched.store(false, Ordering::SeqCst);
             }
         }
         work
@@ -224,7 +224,7 @@ pub trait Queue: Send + Sync + Sized + 'static {
 
 /// Whether any thread of a session lives, and what went wrong first.
 #[derive(Debug, Default)]
-pub struct Life {
+pub struct ThreadGroup {
     state: Mutex<Alive>,
     ended: Condvar,
 }
@@ -235,7 +235,7 @@ struct Alive {
     failure: Option<String>,
 }
 
-impl Life {
+impl ThreadGroup {
     /// Starts a thread that counts as part of the session until `work` returns or panics.
     pub fn spawn(
         self: &Arc<Self>,
@@ -273,7 +273,7 @@ impl Life {
 }
 
 /// One thread of the count; a thread that could not be started gives it back, too.
-struct Counted(Arc<Life>);
+struct Counted(Arc<ThreadGroup>);
 
 impl Drop for Counted {
     fn drop(&mut self) {
@@ -291,71 +291,72 @@ mod tests {
 
     #[test]
     fn one_more_is_wanted_when_all_are_at_work() {
-        let crew = Crew::new(2, 1);
-        assert!(crew.join().is_some());
-        let first = crew.begin(0);
+        let pool = WorkerPool::new(2, 1);
+        assert!(pool.join().is_some());
+        let first = pool.begin(0);
         assert!(first.wants_more, "the only one is at work");
-        assert!(crew.join().is_some());
-        assert!(crew.join().is_none(), "two at the most");
-        let second = crew.begin(0);
+        assert!(pool.join().is_some());
+        assert!(pool.join().is_none(), "two at the most");
+        let second = pool.begin(0);
         assert!(!second.wants_more && second.wants_watch, "no more can be had");
-        crew.end(first);
-        crew.end(second);
-        assert!(!crew.begin(0).wants_more, "one waits");
+        pool.end(first);
+        pool.end(second);
+        assert!(!pool.begin(0).wants_more, "one waits");
     }
 
     #[test]
     fn the_limit_rises_for_those_that_are_stuck_alone() {
-        let crew = Crew::new(2, 1);
-        let fill = |bytes| std::iter::from_fn(|| crew.join().map(|_| crew.begin(bytes))).collect::<Vec<_>>();
+        let pool = WorkerPool::new(2, 1);
+        let fill = |bytes| std::iter::from_fn(|| pool.join().map(|_| pool.begin(bytes))).collect::<Vec<_>>();
         let go_on =
-            |all: Vec<Work>| all.into_iter().map(|work| crew.end(work)).map(|()| crew.begin(0)).collect::<Vec<_>>();
+            |all: Vec<Work>| all.into_iter().map(|work| pool.end(work)).map(|()| pool.begin(0)).collect::<Vec<_>>();
         let large = fill(MOST_BROUGHT / 2);
-        assert!(!crew.look(), "more of these would take too much memory");
+        assert!(!pool.look(), "more of these would take too much memory");
         let mut all = go_on(large);
-        assert!(!crew.look() && fill(0).is_empty(), "it is only busy");
-        assert!(crew.look());
+        assert!(!pool.look() && fill(0).is_empty(), "it is only busy");
+        assert!(pool.look());
         all.extend(fill(0));
         assert_eq!(all.len(), 4);
         go_on(all.split_off(1));
-        assert!(!crew.look());
-        let leaves = || crew.leave_if_idle(2, Instant::now());
+        assert!(!pool.look());
+        let leaves = || pool.leave_if_idle(2, Instant::now());
         assert!(leaves() && !leaves(), "two as usual, and one that is stuck");
     }
 
     #[test]
     fn who_was_not_needed_for_a_while_may_leave() {
-        let crew = Crew::new(8, 1);
+        let pool = WorkerPool::new(8, 1);
         let began = Instant::now();
         for _ in 0..6 {
-            assert!(crew.join().is_some());
+            assert!(pool.join().is_some());
         }
-        let [first, second, third] = [0; 3].map(|bytes| crew.begin(bytes));
-        assert!(crew.leave_if_idle(2, began), "one more than three at work and two that wait");
-        crew.end(first);
-        crew.end(second);
-        assert!(!crew.leave_if_idle(2, began), "three were at work just now");
-        assert!(!crew.leave_if_idle(2, began + LATELY), "and may be again");
-        assert!(crew.leave_if_idle(2, began + 2 * LATELY));
-        assert!(crew.leave_if_idle(2, began + 2 * LATELY));
-        assert!(!crew.leave_if_idle(2, began + 9 * LATELY), "one works, two wait");
-        crew.end(crew.begin(0));
-        crew.end(third);
-        assert!(crew.leave_if_idle(2, began + 99 * LATELY), "nothing was heard of it for long");
+        let [first, second, third] = [0; 3].map(|bytes| pool.begin(bytes));
+        assert!(pool.leave_if_idle(2, began), "one more than three at work and two that wait");
+        pool.end(first);
+        pool.end(second);
+        assert!(!pool.leave_if_idle(2, began), "three were at work just now");
+        assert!(!pool.leave_if_idle(2, began + LATELY), "and may be again");
+        assert!(pool.leave_if_idle(2, began + 2 * LATELY));
+        assert!(pool.leave_if_idle(2, began + 2 * LATELY));
+        assert!(!pool.leave_if_idle(2, began + 9 * LATELY), "one works, two wait");
+        pool.end(pool.begin(0));
+        pool.end(third);
+        assert!(pool.leave_if_idle(2, began + 99 * LATELY), "nothing was heard of it for long");
     }
 
     #[test]
     fn waiting_ends_with_the_last_thread_and_tells_the_first_failure() {
-        let life = Arc::new(Life::default());
+        let thread_group = Arc::new(ThreadGroup::default());
         let (go, wait) = std::sync::mpsc::channel::<()>();
-        life.spawn("fails".into(), || Err(io::Error::other("broken"))).unwrap();
-        life.spawn("waits".into(), move || {
-            let _ = wait.recv();
-            Ok(())
-        })
-        .unwrap();
+        thread_group.spawn("fails".into(), || Err(io::Error::other("broken"))).unwrap();
+        thread_group
+            .spawn("waits".into(), move || {
+                let _ = wait.recv();
+                Ok(())
+            })
+            .unwrap();
         drop(go);
-        assert_eq!(life.wait(), Err("broken".to_owned()));
-        assert!(!life.is_alive());
+        assert_eq!(thread_group.wait(), Err("broken".to_owned()));
+        assert!(!thread_group.is_alive());
     }
 }

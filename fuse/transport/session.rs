@@ -14,7 +14,7 @@ use crate::abi;
 use crate::device::{DeviceQueue, read_first, write_reply};
 use crate::handler::{Errno, Handler};
 use crate::notify::Notifier;
-use crate::pool::Life;
+use crate::pool::ThreadGroup;
 use crate::protocol::init::{Agreed, Offer, Settings};
 use crate::protocol::request::{ParseError, Request};
 use crate::uring;
@@ -31,7 +31,7 @@ pub enum Transport {
 impl Transport {
     /// What keeps it from being had here, in words that say what to do, as far as can be told
     /// before anything is mounted.
-    pub fn hindrance(self) -> Option<String> {
+    pub fn unavailable_reason(self) -> Option<String> {
         if self == Transport::Device {
             return None;
         }
@@ -117,7 +117,7 @@ pub struct Shared {
     pub device: Arc<OwnedFd>,
     pub agreed: Agreed,
     pub answers_early: bool,
-    pub life: Arc<Life>,
+    pub thread_group: Arc<ThreadGroup>,
 }
 
 /// A connection that is being served, by threads of its own, until it is unmounted or aborted.
@@ -148,8 +148,13 @@ impl Session {
         let (agreed, why_not_ring) = handshake(&device, settings, choice)?;
         let ring = why_not_ring.is_none();
         let device = Arc::new(device);
-        let shared =
-            Arc::new(Shared { handler, device, agreed, answers_early: settings.answers_early, life: Arc::default() });
+        let shared = Arc::new(Shared {
+            handler,
+            device,
+            agreed,
+            answers_early: settings.answers_early,
+            thread_group: Arc::default(),
+        });
         let transport = if ring { Transport::Ring } else { Transport::Device };
         // With rings the device still brings FORGET and INTERRUPT, and everything should the
         // kernel turn the rings off again.
@@ -179,12 +184,12 @@ impl Session {
 
     /// Whether any thread serves it.
     pub fn is_served(&self) -> bool {
-        self.shared.life.is_alive()
+        self.shared.thread_group.is_alive()
     }
 
     /// Waits until the mount is gone and no thread is in the handler; tells what went wrong first.
     pub fn wait(&self) -> Result<(), String> {
-        self.shared.life.wait()
+        self.shared.thread_group.wait()
     }
 }
 
@@ -263,6 +268,6 @@ mod tests {
         let off = not_offered(Some("N\n"));
         assert!(off.contains("switched off") && off.contains("echo Y | sudo tee /sys/module/fuse/"), "{off}");
         assert!(not_offered(None).contains("Linux 6.14"));
-        assert_eq!(Transport::Device.hindrance(), None);
+        assert_eq!(Transport::Device.unavailable_reason(), None);
     }
 }

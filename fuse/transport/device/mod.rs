@@ -10,7 +10,7 @@ use rustix::io::Errno as Os;
 
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
 use crate::dispatch::{Turn, finish, take};
-use crate::pool::{Crew, Queue};
+use crate::pool::{Queue, WorkerPool};
 use crate::protocol::request::{Header, Request};
 use crate::protocol::writer::Writer;
 use crate::session::Shared;
@@ -34,7 +34,7 @@ const GATHERING: Duration = Duration::from_millis(2);
 /// Serves the connection from /dev/fuse with a crew of threads that grows while all block.
 pub struct DeviceQueue {
     shared: Arc<Shared>,
-    crew: Crew,
+    pool: WorkerPool,
     beside_rings: bool,
 }
 
@@ -49,8 +49,8 @@ enum Message {
 }
 
 impl Queue for DeviceQueue {
-    fn crew(&self) -> &Crew {
-        &self.crew
+    fn pool(&self) -> &WorkerPool {
+        &self.pool
     }
 
     fn reinforce(self: &Arc<Self>) -> io::Result<()> {
@@ -70,8 +70,8 @@ impl DeviceQueue {
     }
 
     fn launch(shared: &Arc<Shared>, threads: usize, most: usize, beside_rings: bool) -> io::Result<()> {
-        let crew = Crew::new(most.max(threads), 1);
-        let queue = Arc::new(DeviceQueue { shared: Arc::clone(shared), crew, beside_rings });
+        let pool = WorkerPool::new(most.max(threads), 1);
+        let queue = Arc::new(DeviceQueue { shared: Arc::clone(shared), pool, beside_rings });
         for _ in 0..threads.max(1) {
             queue.grow(false)?;
         }
@@ -80,19 +80,19 @@ impl DeviceQueue {
 
     /// Adds a thread, if there may be one more. One that is `spare` leaves when it is not needed.
     fn grow(self: &Arc<Self>, spare: bool) -> io::Result<()> {
-        if self.crew.join().is_none() {
+        if self.pool.join().is_none() {
             return Ok(());
         }
         let queue = Arc::clone(self);
-        let started = self.shared.life.spawn("fuse-device".to_owned(), move || {
+        let started = self.shared.thread_group.spawn("fuse-device".to_owned(), move || {
             let served = queue.serve(spare);
             if served.is_err() || !spare {
-                queue.crew.leave();
+                queue.pool.leave();
             }
             served
         });
         if started.is_err() {
-            self.crew.leave();
+            self.pool.leave();
         }
         started
     }
@@ -111,14 +111,14 @@ impl DeviceQueue {
                 Message::Gone => {
                     self.shared.handler.ended();
                     if spare {
-                        self.crew.leave();
+                        self.pool.leave();
                     }
                     return Ok(());
                 }
             };
             let work = self.begin(len);
             let answered = self.answer(device, len, &mut buffer);
-            self.crew.end(work);
+            self.pool.end(work);
             let (used, forgot) = answered?;
             if len >= GATHER_FROM {
                 // It has written that much, and will write more.
@@ -130,7 +130,7 @@ impl DeviceQueue {
             if forgot && self.beside_rings {
                 std::thread::sleep(GATHERING);
             }
-            if spare && self.crew.leave_if_idle(KEPT, Instant::now()) {
+            if spare && self.pool.leave_if_idle(KEPT, Instant::now()) {
                 return Ok(());
             }
         }

@@ -4,7 +4,7 @@ use rustix::ioctl::opcode;
 
 use crate::protocol::operation::Operation;
 use crate::protocol::reader::Reader;
-use crate::protocol::reply::Answer;
+use crate::protocol::reply::Reply;
 use crate::protocol::request::ParseError;
 
 /// `FUSE_IOCTL_COMPAT`: from a 32-bit process on a 64-bit kernel.
@@ -48,7 +48,7 @@ pub struct FileAttr {
 
 impl FileAttr {
     /// The reply to [`Operation::GetFileAttr`].
-    pub fn reply(self, format: FileAttrFormat) -> Answer {
+    pub fn reply(self, format: FileAttrFormat) -> Reply {
         let (immutable, append_only) = format.bits();
         let word = if self.immutable { immutable } else { 0 } | if self.append_only { append_only } else { 0 };
         let mut data = word.to_ne_bytes().to_vec();
@@ -59,7 +59,7 @@ impl FileAttr {
     }
 
     /// The reply to a successful [`Operation::SetFileAttr`].
-    pub fn accepted() -> Answer {
+    pub fn accepted() -> Reply {
         ioctl_reply(&[])
     }
 
@@ -77,8 +77,8 @@ impl FileAttr {
 }
 
 /// `fuse_ioctl_out` for a result of 0, followed by `data`.
-fn ioctl_reply(data: &[u8]) -> Answer {
-    Answer::Data([&[0; 16], data].concat().into())
+fn ioctl_reply(data: &[u8]) -> Reply {
+    Reply::Data([&[0; 16], data].concat().into())
 }
 
 /// Parses an IOCTL request.

@@ -85,7 +85,7 @@ pub struct CopyRange {
     pub offset_out: u64,
     pub len: u64,
     pub flags: u64,
-    /// The answer may say more than 4 GiB: [`crate::Answer::Copied`], not `Written`.
+    /// The answer may say more than 4 GiB: [`crate::Reply::Copied`], not `Written`.
     pub wide: bool,
 }
 

@@ -26,7 +26,7 @@ impl Opened {
 
 /// A reply. Each operation says which kinds it takes; the kernel refuses others with EIO.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
+pub enum Reply {
     /// It failed.
     Error(Errno),
     /// It is done.
@@ -59,9 +59,9 @@ pub enum Answer {
     Lock(FileLock),
 }
 
-impl From<Errno> for Answer {
-    fn from(errno: Errno) -> Answer {
-        Answer::Error(errno)
+impl From<Errno> for Reply {
+    fn from(errno: Errno) -> Reply {
+        Reply::Error(errno)
     }
 }
 
@@ -81,45 +81,45 @@ impl Encoded {
     }
 }
 
-impl Answer {
+impl Reply {
     /// Puts the reply's body into `buffer`; `None` if there is nothing to send.
     pub fn encode(&self, buffer: &mut [u8]) -> Option<Encoded> {
         let mut out = Writer::new(buffer);
         match self {
-            Answer::Error(errno) => return Some(Encoded::failed(*errno)),
-            Answer::Silence => return None,
-            Answer::Done => {}
-            Answer::Entry(entry) => entry.put(&mut out),
-            Answer::Attr(attr, ttl) => {
+            Reply::Error(errno) => return Some(Encoded::failed(*errno)),
+            Reply::Silence => return None,
+            Reply::Done => {}
+            Reply::Entry(entry) => entry.put(&mut out),
+            Reply::Attr(attr, ttl) => {
                 out.u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0);
                 attr.put(&mut out);
             }
-            Answer::Statx(attr, ttl) => {
+            Reply::Statx(attr, ttl) => {
                 out.u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0).zeros(16);
                 attr.put_statx(&mut out);
             }
-            Answer::Opened(opened) => opened.put(&mut out),
-            Answer::Created(entry, opened) => {
+            Reply::Opened(opened) => opened.put(&mut out),
+            Reply::Created(entry, opened) => {
                 entry.put(&mut out);
                 opened.put(&mut out);
             }
-            Answer::Written(bytes) => {
+            Reply::Written(bytes) => {
                 out.u32(*bytes).u32(0);
             }
-            Answer::Copied(bytes) => {
+            Reply::Copied(bytes) => {
                 out.u64(*bytes);
             }
-            Answer::Data(data) => {
+            Reply::Data(data) => {
                 out.bytes(data);
             }
-            Answer::XattrSize(len) => {
+            Reply::XattrSize(len) => {
                 out.u32(*len).u32(0);
             }
-            Answer::Statfs(stat) => stat.put(&mut out),
-            Answer::Offset(offset) => {
+            Reply::Statfs(stat) => stat.put(&mut out),
+            Reply::Offset(offset) => {
                 out.u64(*offset);
             }
-            Answer::Lock(lock) => lock.put(&mut out),
+            Reply::Lock(lock) => lock.put(&mut out),
         }
         let fits = out.finish().map(|len| Encoded { error: 0, len });
         Some(fits.unwrap_or(Encoded::failed(Errno::EOVERFLOW)))
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::protocol::attr::Time;
 
-    fn len(answer: Answer) -> usize {
+    fn len(answer: Reply) -> usize {
         let encoded = answer.encode(&mut [0xff; 512]).unwrap();
         assert_eq!(encoded.error, 0);
         encoded.len
@@ -140,32 +140,32 @@ mod tests {
     /// sizeof() of the header's structures.
     #[test]
     fn bodies_have_the_sizes_of_the_header() {
-        assert_eq!(len(Answer::Entry(Entry::default())), 128);
-        assert_eq!(len(Answer::Attr(Attr::default(), Duration::ZERO)), 104);
-        assert_eq!(len(Answer::Statx(Attr::default(), Duration::ZERO)), 32 + 256);
-        assert_eq!(len(Answer::Opened(Opened::default())), 16);
-        assert_eq!(len(Answer::Created(Entry::default(), Opened::default())), 144);
-        assert_eq!(len(Answer::Written(1)), 8);
-        assert_eq!(len(Answer::Copied(1)), 8);
-        assert_eq!(len(Answer::XattrSize(1)), 8);
-        assert_eq!(len(Answer::Statfs(FsStat::default())), 80);
-        assert_eq!(len(Answer::Offset(1)), 8);
-        assert_eq!(len(Answer::Lock(FileLock::default())), 24);
-        assert_eq!(len(Answer::Done), 0);
-        assert_eq!(len(Answer::Data(Bytes::from_static(b"abc"))), 3);
-        assert_eq!(Answer::Silence.encode(&mut []), None);
+        assert_eq!(len(Reply::Entry(Entry::default())), 128);
+        assert_eq!(len(Reply::Attr(Attr::default(), Duration::ZERO)), 104);
+        assert_eq!(len(Reply::Statx(Attr::default(), Duration::ZERO)), 32 + 256);
+        assert_eq!(len(Reply::Opened(Opened::default())), 16);
+        assert_eq!(len(Reply::Created(Entry::default(), Opened::default())), 144);
+        assert_eq!(len(Reply::Written(1)), 8);
+        assert_eq!(len(Reply::Copied(1)), 8);
+        assert_eq!(len(Reply::XattrSize(1)), 8);
+        assert_eq!(len(Reply::Statfs(FsStat::default())), 80);
+        assert_eq!(len(Reply::Offset(1)), 8);
+        assert_eq!(len(Reply::Lock(FileLock::default())), 24);
+        assert_eq!(len(Reply::Done), 0);
+        assert_eq!(len(Reply::Data(Bytes::from_static(b"abc"))), 3);
+        assert_eq!(Reply::Silence.encode(&mut []), None);
     }
 
     #[test]
     fn what_finds_no_room_is_an_error_not_a_cut_reply() {
         let refused = Some(Encoded::failed(Errno::EOVERFLOW));
-        assert_eq!(Answer::Data(Bytes::from_static(b"abc")).encode(&mut [0; 2]), refused);
-        assert_eq!(Answer::Entry(Entry::default()).encode(&mut [0; 127]), refused);
+        assert_eq!(Reply::Data(Bytes::from_static(b"abc")).encode(&mut [0; 2]), refused);
+        assert_eq!(Reply::Entry(Entry::default()).encode(&mut [0; 127]), refused);
     }
 
     #[test]
     fn errors_are_negative_and_never_what_the_kernel_keeps_for_itself() {
-        assert_eq!(Answer::Error(Errno::new(2)).encode(&mut []), Some(Encoded { error: -2, len: 0 }));
+        assert_eq!(Reply::Error(Errno::new(2)).encode(&mut []), Some(Encoded { error: -2, len: 0 }));
         for odd in [0, -5, 512, 4096] {
             assert_eq!(Errno::new(odd), Errno::EIO, "{odd}");
         }
@@ -189,13 +189,13 @@ mod tests {
             blksize: 4096,
         };
         let mut buffer = [0; 512];
-        Answer::Entry(Entry { node: 77, attr, ttl: Duration::new(3, 4) }).encode(&mut buffer).unwrap();
+        Reply::Entry(Entry { node: 77, attr, ttl: Duration::new(3, 4) }).encode(&mut buffer).unwrap();
         let u64_at = |buffer: &[u8], at: usize| u64::from_ne_bytes(buffer[at..at + 8].try_into().unwrap());
         let u32_at = |buffer: &[u8], at: usize| u32::from_ne_bytes(buffer[at..at + 4].try_into().unwrap());
         assert_eq!((u64_at(&buffer, 0), u64_at(&buffer, 16), u32_at(&buffer, 32)), (77, 3, 4));
         assert_eq!((u64_at(&buffer, 40), u64_at(&buffer, 64) as i64, u32_at(&buffer, 88)), (9, -1, 1));
         assert_eq!((u32_at(&buffer, 100), u32_at(&buffer, 104), u32_at(&buffer, 120)), (0o100_644, 2, 4096));
-        Answer::Statx(attr, Duration::ZERO).encode(&mut buffer).unwrap();
+        Reply::Statx(attr, Duration::ZERO).encode(&mut buffer).unwrap();
         let statx = &buffer[32..];
         assert_eq!((u32_at(statx, 16), u32_at(statx, 20), u32_at(statx, 24)), (2, 1000, 1001));
         assert_eq!((u64_at(statx, 32), u64_at(statx, 40)), (9, 10));

@@ -73,13 +73,13 @@ fn the_kernel_lets_go_of_a_node_while_its_directory_is_locked() {
         let path = mount.path("slow-0");
         let unlinks = thread::spawn(move || fs::remove_file(path));
         mount.state().wait_for(|state| state.blocked == 1);
-        if mount.notifier().unneeded(common::PLAIN).unwrap() {
+        if mount.notifier().prune(common::PLAIN).unwrap() {
             let state = mount.state().wait_for(|state| state.forgotten.contains_key(&common::PLAIN));
             assert_eq!(state.blocked, 1, "the directory was locked all the time");
         } else {
             println!("this kernel can't be asked to let go of a node");
         }
-        assert!(mount.notifier().unneeded(12_345).is_ok(), "one that the kernel does not know");
+        assert!(mount.notifier().prune(12_345).is_ok(), "one that the kernel does not know");
         mount.state().release();
         unlinks.join().unwrap().unwrap();
     });

@@ -21,11 +21,11 @@ use io_uring::squeue::Entry128;
 use io_uring::{IoUring, cqueue};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-use self::affinity::Post;
+use self::affinity::Affinity;
 use self::entry::RingEntry;
 use crate::abi::opcode;
 use crate::dispatch::{Turn, finish, take};
-use crate::pool::{Crew, Queue};
+use crate::pool::{Queue, WorkerPool};
 use crate::protocol::reply::Encoded;
 use crate::protocol::request::ParseError;
 use crate::session::Shared;
@@ -45,7 +45,7 @@ pub const GATHER_FROM: usize = 256 << 10;
 struct RingQueue {
     shared: Arc<Shared>,
     cpu: u16,
-    crew: Crew,
+    pool: WorkerPool,
     /// Where this process may run, if that can be told.
     anywhere: Option<CpuSet>,
     /// The last regular file that a request was about, which the kernel is busy with; 0 for none yet.
@@ -71,7 +71,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
         let queue = Arc::new(RingQueue {
             shared: Arc::clone(shared),
             cpu,
-            crew: Crew::new(most, SPARE),
+            pool: WorkerPool::new(most, SPARE),
             anywhere,
             regular: AtomicU64::new(0),
         });
@@ -82,8 +82,8 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
 }
 
 impl Queue for RingQueue {
-    fn crew(&self) -> &Crew {
-        &self.crew
+    fn pool(&self) -> &WorkerPool {
+        &self.pool
     }
 
     fn reinforce(self: &Arc<Self>) -> io::Result<()> {
@@ -94,15 +94,15 @@ impl Queue for RingQueue {
 impl RingQueue {
     /// Starts one more thread; `made` hears whether it has an entry.
     fn grow(self: &Arc<Self>, made: Option<Sender<io::Result<()>>>) -> io::Result<()> {
-        let Some(others) = self.crew.join() else { return Ok(()) };
+        let Some(others) = self.pool.join() else { return Ok(()) };
         let queue = Arc::clone(self);
-        let started = self.shared.life.spawn(format!("fuse-ring-{}", self.cpu), move || {
+        let started = self.shared.thread_group.spawn(format!("fuse-ring-{}", self.cpu), move || {
             let served = queue.serve(others, made);
-            queue.crew.leave();
+            queue.pool.leave();
             served
         });
         if started.is_err() {
-            self.crew.leave();
+            self.pool.leave();
         }
         started
     }
@@ -110,8 +110,8 @@ impl RingQueue {
     /// Serves until the connection is over. An entry can't be taken back from the kernel before,
     /// so a queue only grows.
     fn serve(self: &Arc<Self>, others: usize, made: Option<Sender<io::Result<()>>>) -> io::Result<()> {
-        let (late, extra) = (others > 0, others >= self.crew.usual());
-        let mut post = Post::new(self.cpu, self.anywhere);
+        let (late, extra) = (others > 0, others >= self.pool.usual());
+        let mut affinity = Affinity::new(self.cpu, self.anywhere);
         let entry = RingEntry::new(self.cpu, self.shared.agreed.payload());
         if let Some(made) = made {
             let outcome = entry.as_ref().map(drop);
@@ -134,14 +134,14 @@ impl RingQueue {
                 Err(error) if is_over(&error) => return Ok(()),
                 Err(error) => return Err(error),
             }
-            let (unique, encoded, moved) = self.answer(&mut entry, &mut post)?;
+            let (unique, encoded, moved) = self.answer(&mut entry, &mut affinity)?;
             arrived = entry.reply(device, unique, encoded, moved > LARGE, extra);
         }
     }
 
     /// Answers the request that has come: its number, the reply, and how many bytes of the
     /// buffer it used.
-    fn answer(self: &Arc<Self>, entry: &mut RingEntry, post: &mut Post) -> io::Result<(u64, Encoded, usize)> {
+    fn answer(self: &Arc<Self>, entry: &mut RingEntry, affinity: &mut Affinity) -> io::Result<(u64, Encoded, usize)> {
         let handler = &*self.shared.handler;
         let (header, request) = entry.request().map_err(malformed)?;
         if matches!(header.opcode, opcode::READ | opcode::WRITE) {
@@ -151,13 +151,13 @@ impl RingQueue {
         let work = self.begin(came);
         let turn = take(handler, request, header);
         let filled = if let Turn::Fill(_, bulk) = &turn { bulk.size() as usize } else { 0 };
-        post.choose(filled > LARGE);
+        affinity.choose(filled > LARGE);
         if filled >= GATHER_FROM {
             entry.gather();
         }
         // A request that wants no reply still has to give its entry back.
         let encoded = finish(handler, turn, entry.answer_room()).unwrap_or(Encoded { error: 0, len: 0 });
-        self.crew.end(work);
+        self.pool.end(work);
         Ok((header.unique, encoded, came.max(encoded.len)))
     }
 }

@@ -13,7 +13,7 @@ use crate::dispatch::{finish, take};
 use crate::handler::{Errno, Handler};
 use crate::protocol::init::{Agreed, Offer, Settings};
 use crate::protocol::operation::{Bulk, Operation};
-use crate::protocol::reply::Answer;
+use crate::protocol::reply::Reply;
 use crate::protocol::request::{Forget, Header, Request};
 
 /// Seconds without the environment's word.
@@ -202,7 +202,7 @@ fn structure(code: u32) -> usize {
 struct Looks;
 
 impl Handler for Looks {
-    fn call(&self, header: &Header, operation: Operation<'_>) -> Answer {
+    fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
         assert!(!header.name().is_empty());
         let names: [&[u8]; 2] = match operation {
             Operation::Lookup { name } | Operation::Unlink { name } | Operation::Rmdir { name } => [name, b""],
@@ -224,7 +224,7 @@ impl Handler for Looks {
             let _ = groups.contains(100);
         }
         let said = format!("{operation:?}");
-        Answer::Data(said.into_bytes().into())
+        Reply::Data(said.into_bytes().into())
     }
 
     fn fill(&self, _header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use nexus_fuse_transport::abi::{fopen, init};
 use nexus_fuse_transport::{
-    Answer, Attr, Bulk, Choice, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Notifier, Opened,
-    Operation, Session, Settings, Time, Transport,
+    Attr, Bulk, Choice, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Notifier, Opened,
+    Operation, Reply, Session, Settings, Time, Transport,
 };
 use parking_lot::{Condvar, Mutex};
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -122,7 +122,7 @@ impl TestFs {
 }
 
 impl Handler for TestFs {
-    fn call(&self, header: &Header, operation: Operation<'_>) -> Answer {
+    fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
         match operation {
             Operation::Lookup { name } => match TestFs::node(name) {
                 None => Errno::ENOENT.into(),
@@ -131,16 +131,16 @@ impl Handler for TestFs {
                         state.lookups += 1;
                         *state.told.entry(node).or_default() += 1;
                     });
-                    Answer::Entry(Entry { node, attr: self.attr(node), ttl: TTL })
+                    Reply::Entry(Entry { node, attr: self.attr(node), ttl: TTL })
                 }
             },
-            Operation::Getattr { .. } => Answer::Attr(self.attr(header.node), TTL),
-            Operation::Statx { .. } => Answer::Statx(self.attr(header.node), TTL),
-            Operation::Setattr(_) => Answer::Attr(self.attr(header.node), TTL),
+            Operation::Getattr { .. } => Reply::Attr(self.attr(header.node), TTL),
+            Operation::Statx { .. } => Reply::Statx(self.attr(header.node), TTL),
+            Operation::Setattr(_) => Reply::Attr(self.attr(header.node), TTL),
             Operation::Open { .. } => {
                 let direct = matches!(header.node, DIRECT | SLOW_DIRECT);
                 let flags = if direct { fopen::DIRECT_IO } else { fopen::KEEP_CACHE };
-                Answer::Opened(Opened { handle: 1, flags })
+                Reply::Opened(Opened { handle: 1, flags })
             }
             Operation::Write { offset, data, .. } => self.0.change(|state| {
                 state.largest_write = state.largest_write.max(data.len());
@@ -148,18 +148,18 @@ impl Handler for TestFs {
                 match state.direct.get_mut(from..from + data.len()) {
                     Some(room) => {
                         room.copy_from_slice(data);
-                        Answer::Written(data.len() as u32)
+                        Reply::Written(data.len() as u32)
                     }
                     None => Errno::EINVAL.into(),
                 }
             }),
             Operation::Setlk { request, .. } => {
                 self.0.change(|state| state.locks.push(request.flock));
-                Answer::Done
+                Reply::Done
             }
-            Operation::Unlink { .. } => self.0.block(header.unique).map_or_else(Answer::Error, |()| Answer::Done),
-            Operation::Statfs => Answer::Statfs(FsStat { bsize: 4096, namelen: 255, ..FsStat::default() }),
-            Operation::Release { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => Answer::Done,
+            Operation::Unlink { .. } => self.0.block(header.unique).map_or_else(Reply::Error, |()| Reply::Done),
+            Operation::Statfs => Reply::Statfs(FsStat { bsize: 4096, namelen: 255, ..FsStat::default() }),
+            Operation::Release { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => Reply::Done,
             _ => Errno::ENOSYS.into(),
         }
     }
