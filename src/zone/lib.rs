@@ -4,6 +4,7 @@
 //! is known here.
 
 pub mod backup;
+#[cfg(feature = "cluster")]
 pub mod cluster;
 mod compat;
 mod digest;
