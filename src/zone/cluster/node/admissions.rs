@@ -1,5 +1,6 @@
-//! [`Admissions`]: certificates that were found to be members', until the zone's records change. Each message
-//! of another member asks for it.
+//! Caches which peer certificates are authorised.
+//!
+//! Every message from a peer needs this check. The cache is cleared whenever the zone's `sys` records change.
 
 use nexus_kernel::Result;
 use parking_lot::Mutex;
@@ -7,24 +8,24 @@ use parking_lot::Mutex;
 use crate::cluster::raft::Replica;
 use crate::cluster::rpc::Caller;
 
-/// Most that are remembered.
+/// Maximum number of cached callers.
 const MOST: usize = 64;
 
 #[derive(Default)]
 struct Known {
-    /// The count of changes of records that it is as of.
+    /// The replica's count of `sys` record changes for which `members` is valid.
     records: u64,
     members: Vec<Caller>,
 }
 
-/// Who was found to be a member.
+/// Callers that were verified to be members.
 #[derive(Default)]
 pub struct Admissions(Mutex<Known>);
 
 impl Admissions {
-    /// Whether `caller` is a member, as `look` finds out in the state of `replica`.
+    /// Returns whether `caller` is a member. On a cache miss, `look` checks the replica's state.
     pub fn admits(&self, replica: &Replica, caller: &Caller, look: impl FnOnce() -> Result<bool>) -> bool {
-        // Counted after the change, so that what is looked for from here on is at least as new.
+        // The count is incremented after each change, so a lookup made after this read is at least as new.
         let records = replica.records();
         {
             let mut known = self.0.lock();
@@ -90,13 +91,13 @@ mod tests {
         };
         let admissions = Admissions::default();
         assert!(!admissions.admits(&replica, &caller, || Ok(false)));
-        assert!(admissions.admits(&replica, &caller, || Ok(true)), "who is none is always looked for");
-        assert!(admissions.admits(&replica, &caller, || Ok(false)), "not looked for again");
+        assert!(admissions.admits(&replica, &caller, || Ok(true)), "rejections are not cached");
+        assert!(admissions.admits(&replica, &caller, || Ok(false)), "served from the cache");
         let other = Caller { key: Fingerprint([5; 32]), ..caller };
-        assert!(!admissions.admits(&replica, &other, || Ok(false)), "it is of one certificate and key");
+        assert!(!admissions.admits(&replica, &other, || Ok(false)), "an entry covers one certificate and key");
         apply(&replica, 1, &Command::ReserveInos { count: 1 });
         assert!(admissions.admits(&replica, &caller, || Ok(false)));
         apply(&replica, 2, &Command::SetSys { key: "member/2".into(), value: None });
-        assert!(!admissions.admits(&replica, &caller, || Ok(false)), "it may be none any more");
+        assert!(!admissions.admits(&replica, &caller, || Ok(false)), "the member may have been removed");
     }
 }

@@ -1,47 +1,47 @@
-//! [`ClosedZone`]: a zone that this node takes part in, but that can't be opened.
+//! Describes a zone that failed to open.
 
 use nexus_kernel::{Error, ZoneIndex};
 
 use super::files::ZoneFolder;
 use crate::cluster::rpc::ZoneId;
 
-/// A zone that can't be opened. The rest of the node goes on without it.
+/// A zone that failed to open. The rest of the node keeps running without it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClosedZone {
-    /// Its place on this node; none if not even that can be told.
+    /// The zone's index on this node. `None` if the zones could not be listed at all.
     pub index: Option<ZoneIndex>,
-    /// Which zone, if that can be told.
+    /// The zone's id, if it could be read.
     pub id: Option<ZoneId>,
-    /// What people call it, if that can be told.
+    /// The zone's name, if it could be read.
     pub name: Option<String>,
-    /// Why, and what to do about it.
+    /// The cause of the failure, and what the user can do about it.
     pub why: String,
 }
 
 impl ClosedZone {
-    /// The zone at `index`, which `error` keeps from being opened.
+    /// Describes the zone at `index`, which failed to open with `error`.
     pub(super) fn new(folder: &ZoneFolder, index: ZoneIndex, error: &Error) -> ClosedZone {
         let (id, name) = folder.hints(index);
         let text = error.to_string();
         let advice = if text.contains("copied") {
-            "use a new data folder here, and join by an invitation; where the member is gone for good, have it taken \
-             out first (`nexus-fuse zone remove-member`)"
+            "use a new data directory and join with an invitation; if the original member is permanently gone, \
+             remove it first (`nexus-fuse zone remove-member`)"
         } else if text.contains("certificate") || text.contains("private key") {
-            "set this machine's clock right, or put the zone's files in the data folder back as they were, and mount \
+            "correct this machine's clock, or restore the zone's files in the data directory, then mount \
              again"
         } else {
-            "put the files of the data folder back as they were, and mount again"
+            "restore the files in the data directory, then mount again"
         };
         ClosedZone { index: Some(index), id, name, why: format!("{text}: {advice}") }
     }
 
-    /// All zones, where the folder that lists them can't be read.
+    /// Stands for all zones when the `zones` directory cannot be read.
     pub(super) fn unlisted(error: &Error) -> ClosedZone {
-        let why = format!("the zones of this node can't be listed: {error}: put the data folder right and mount again");
+        let why = format!("cannot list this node's zones: {error}: repair the data directory, then mount again");
         ClosedZone { index: None, id: None, name: None, why }
     }
 
-    /// What to call it.
+    /// Returns the zone's name for messages, falling back to its id or index.
     pub fn title(&self) -> String {
         match (&self.name, self.id, self.index) {
             (Some(name), _, _) => name.clone(),

@@ -1,5 +1,6 @@
-//! Content that other members have written: what this machine has no copy of is fetched ([`Sources`]), ahead of who
-//! reads in order, and kept in memory for a while.
+//! A content store that can also read other members' blobs.
+//!
+//! Data without a local copy is fetched from its [`Sources`], prefetched for sequential readers, and cached in memory.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -21,49 +22,50 @@ use super::pace::Pace;
 use super::sources::{Absences, Sources};
 use crate::cluster::replica_store::{MirrorStore, Part, Ranges};
 
-/// Bytes that are fetched at once, from a multiple of as many on.
+/// Size and alignment of a fetch.
 const CHUNK: u64 = Receipt::CHUNK;
-/// Chunks that are kept, the newest.
+/// Capacity of the chunk cache. The oldest chunk is evicted first.
 const KEPT: usize = 64;
-/// Most chunks that are fetched before they are asked for, where a blob is read in order.
+/// Maximum number of chunks prefetched for a sequential reader of one blob.
 const AHEAD: u64 = 8;
-/// The same where a file is, which may go on in other blobs; and how long they count if nobody comes for them.
+/// Maximum number of chunks prefetched for a sequential reader of a file, which may span blobs.
 const WANTED: u64 = 40;
+/// How long a prefetched chunk that nobody has read counts against the prefetch window.
 const DUE: Duration = Duration::from_secs(2);
-/// Where chunks come within this time, [`AHEAD`] of them fill the line, and more only wait in buffers.
+/// If chunks arrive within this time, [`AHEAD`] of them saturate the link, and more would only sit in buffers.
 const NEAR: Duration = Duration::from_millis(25);
 
-/// How this node's copy of another member's blob is read.
+/// A method that reads the local copy of another member's blob.
 type ReadMirror = fn(&MirrorStore, BlobId, u64, &mut [u8]) -> Result<bool>;
 
-/// Content of this machine, and of the members of its zones.
+/// Wraps the local content store and adds read access to the blobs of other members.
 pub struct SharedContent {
     local: Arc<dyn ContentStore>,
     writer: u32,
     node: OnceLock<Weak<ZoneNode>>,
     kept: Mutex<Kept>,
     absences: Arc<Absences>,
-    /// Bytes that are fetched ahead.
+    /// The prefetch window, in bytes.
     pace: Arc<Pace>,
-    /// When a chunk last came within [`NEAR`].
+    /// When a chunk last arrived within [`NEAR`].
     near: Arc<Mutex<Option<Instant>>>,
 }
 
-/// A blob, and where in it a chunk begins.
+/// A blob and the offset of a chunk in it.
 type Place = (BlobId, u64);
-/// A chunk that was fetched, or is on its way; shorter than [`CHUNK`] where its blob ended then.
+/// A cached or in-flight chunk. It is shorter than [`CHUNK`] if the blob ended within it at the time of the fetch.
 type Chunk = Shared<BoxFuture<'static, Option<Bytes>>>;
 
 #[derive(Default)]
 struct Kept {
     chunks: HashMap<Place, Chunk>,
     order: VecDeque<Place>,
-    /// Those that are fetched for a reader who has not come yet, and since when.
+    /// Prefetched chunks that have not been read yet, with the time of the request.
     unread: HashMap<Place, Instant>,
 }
 
 impl Kept {
-    /// A chunk that has at least `needed` bytes, as far as is known yet.
+    /// Returns a chunk that is in flight, or is cached with at least `needed` bytes.
     fn get(&self, place: Place, needed: usize) -> Option<Chunk> {
         let has_enough = |done: &Option<Bytes>| done.as_ref().is_some_and(|bytes| bytes.len() >= needed);
         self.chunks.get(&place).filter(|chunk| chunk.peek().is_none_or(has_enough)).cloned()
@@ -79,7 +81,8 @@ impl Kept {
         }
     }
 
-    /// Has what has a part of this piece fetched anew: a blob is written in any order, and may have had a gap there.
+    /// Invalidates the chunks that overlap `piece`. Blobs are written out of order, so a cached chunk may have a hole
+    /// there.
     fn forget(&mut self, piece: &Piece) {
         let end = piece.blob_offset.saturating_add(piece.len);
         let first = piece.blob_offset - piece.blob_offset % CHUNK;
@@ -89,14 +92,14 @@ impl Kept {
         }
     }
 
-    /// Bytes that are on their way to readers, or wait for them.
+    /// Returns the prefetched bytes that are in flight or waiting for a reader.
     fn unread_bytes(&mut self) -> u64 {
         let is_due = |chunk: &Chunk, since: &Instant| since.elapsed() < DUE || chunk.clone().now_or_never().is_none();
         self.unread.retain(|place, since| self.chunks.get(place).is_some_and(|chunk| is_due(chunk, since)));
         self.unread.len() as u64 * CHUNK
     }
 
-    /// The chunks behind one that are to be fetched: as many as were read before it.
+    /// Returns the chunks to prefetch after this one: as many as are cached directly before it.
     fn ahead(&self, (blob, start): Place) -> Vec<Place> {
         let is_here = |at: &u64| self.chunks.contains_key(&(blob, *at));
         let before = (1..=AHEAD).map_while(|n| start.checked_sub(n * CHUNK)).take_while(is_here).count();
@@ -105,7 +108,7 @@ impl Kept {
 }
 
 impl SharedContent {
-    /// The content in `local`, whose blobs `writer` makes.
+    /// Wraps `local`, whose blobs carry the writer id `writer`.
     pub fn new(local: Arc<dyn ContentStore>, writer: u32) -> Arc<SharedContent> {
         Arc::new(SharedContent {
             local,
@@ -118,20 +121,20 @@ impl SharedContent {
         })
     }
 
-    /// Fetches through this node from now on.
+    /// Sets the node through which remote blobs are fetched.
     pub fn connect(&self, node: &Arc<ZoneNode>) {
         let _ = self.node.set(Arc::downgrade(node));
     }
 
-    /// What this node has a copy of, of another member's blob.
+    /// Returns the ranges of another member's blob that this node has a copy of.
     pub fn copied(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
         self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?.mirror.ranges(zone, blob)
     }
 
-    /// Makes durable copies of what it has none of. The ranges must be ones that files of the zone refer to.
+    /// Makes durable local copies of the missing parts of `ranges`. The zone's files must refer to these ranges.
     pub fn copy(&self, zone: ZoneIndex, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()> {
         let Some(node) = self.node.get().and_then(Weak::upgrade) else { return Ok(()) };
-        // In the order of the blobs, in which they are fetched ahead.
+        // Go through each blob in order, so that prefetching helps.
         let mut wanted: BTreeMap<BlobId, Ranges> = BTreeMap::new();
         ranges.into_iter().for_each(|(blob, range)| wanted.entry(blob).or_default().add(range.start, range.end));
         for (blob, ranges) in wanted {
@@ -149,7 +152,7 @@ impl SharedContent {
         Ok(())
     }
 
-    /// What is damaged or missing of this node's own content, others may have a copy of.
+    /// Falls back to another member's copy if the local read found this node's own content damaged or missing.
     fn or_copy(&self, here: Result<()>, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let Err(error @ (Error::NotFound | Error::Corrupt(_) | Error::Io(_) | Error::Unavailable(_))) = here else {
             return here;
@@ -162,14 +165,14 @@ impl SharedContent {
         Ok(())
     }
 
-    /// Reads another member's blob; `own` reads this node's copy of it. Its id names one of that member's stores, so
-    /// those of this node are not asked.
+    /// Reads another member's blob, trying the local copy first through `own`. The blob id names one of the writer's
+    /// stores, so this node's stores are not consulted.
     fn fetch(&self, own: ReadMirror, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
         match own(&node.mirror, blob, offset, buf) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            Err(error) => tracing::error!("the copy of blob {:016x} can't be read: {error}", blob.0),
+            Err(error) => tracing::error!("cannot read the local copy of blob {:016x}: {error}", blob.0),
         }
         let (first, rest) = buf.split_at_mut(buf.len().min((CHUNK - offset % CHUNK) as usize));
         let mut at = offset;
@@ -181,7 +184,7 @@ impl SharedContent {
         Ok(())
     }
 
-    /// All bytes of a range within one chunk.
+    /// Reads a range that lies within one chunk.
     async fn part(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> Result<Bytes> {
         let start = range.start - range.start % CHUNK;
         let (skip, needed) = ((range.start - start) as usize, (range.end - start) as usize);
@@ -189,14 +192,14 @@ impl SharedContent {
         self.kept.lock().unread.remove(&(blob, start));
         let ahead = self.kept.lock().ahead((blob, start));
         for place in ahead.into_iter().filter(|(_, at)| at - start <= self.pace.get()) {
-            // Whoever needs it is told what is wrong.
+            // A prefetch error is reported by the read that needs the chunk.
             if self.coming(node, place, 0).is_err() {
                 break;
             }
         }
         let mut bytes = chunk.await;
         if bytes.as_ref().is_some_and(|bytes| bytes.len() < needed) {
-            // The blob has grown since.
+            // The blob has grown since the chunk was fetched.
             bytes = self.coming(node, (blob, start), needed)?.await;
         }
         if let Some(bytes) = bytes.filter(|bytes| bytes.len() >= needed) {
@@ -206,7 +209,7 @@ impl SharedContent {
         any.await.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
     }
 
-    /// Has a range of another member's blob fetched; `false` if that is more than the line takes now.
+    /// Prefetches a range of another member's blob. Returns `false` if the prefetch window is full.
     fn want_others(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> bool {
         let is_near = self.near.lock().is_some_and(|at| at.elapsed() < DUE);
         let most = self.pace.get().min(if is_near { AHEAD } else { WANTED } * CHUNK);
@@ -217,7 +220,7 @@ impl SharedContent {
             if self.kept.lock().unread_bytes() + CHUNK > most {
                 return false;
             }
-            // Whoever needs it is told what is wrong.
+            // A prefetch error is reported by the read that needs the chunk.
             if self.coming(node, place, 0).is_ok() {
                 self.kept.lock().unread.insert(place, Instant::now());
             }
@@ -225,14 +228,14 @@ impl SharedContent {
         true
     }
 
-    /// A chunk that is here, or is fetched from now on.
+    /// Returns the cached or in-flight chunk, or starts to fetch it.
     fn coming(&self, node: &ZoneNode, place: Place, needed: usize) -> Result<Chunk> {
         if let Some(chunk) = self.kept.lock().get(place, needed) {
             return Ok(chunk);
         }
         let sources = Sources::of(node, place.0, self.absences.clone())?;
         if needed == 0 && sources.ends_before(place.1) {
-            // It would take the place of one that has bytes.
+            // An empty chunk would evict a useful one.
             return Err(Error::NotFound);
         }
         let mut kept = self.kept.lock();
@@ -240,7 +243,7 @@ impl SharedContent {
             return Ok(chunk);
         }
         let (pace, near) = (self.pace.clone(), self.near.clone());
-        // Beyond what a blob's reader gets, it grows only by what was really on its way.
+        // Above the per-blob prefetch depth, the window grows only with the bytes that were really in flight.
         let ahead = pace.get().min(kept.unread_bytes().max(AHEAD * CHUNK / 2));
         let fetched = node.handle.spawn(async move {
             let began = Instant::now();
@@ -299,7 +302,7 @@ impl ContentSync for SharedContent {
 
 impl ContentStore for SharedContent {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
-        // Zones of older builds name stores that only the member has that shared them.
+        // Zones created by older builds can name a store that only the creating member has.
         let is_known = hint.audience == Audience::Private || self.local.has_store(hint.store);
         let store = if is_known { hint.store } else { StoreId(0) };
         self.local.write(WriteHint { store, ..hint }, data)
@@ -398,7 +401,7 @@ mod tests {
         assert_eq!((kept.chunks.len(), kept.order.len()), (KEPT, KEPT));
         kept.forget(&Piece { blob: BlobId(7), blob_offset: 98 * CHUNK - 1, len: 2, crc: 0 });
         assert!([97, 98].iter().all(|n| kept.get(at(*n), 0).is_none()) && kept.get(at(96), 10).is_some());
-        // One that has grown since is fetched anew.
+        // A chunk that is too short is fetched again, since the blob has grown.
         assert!(kept.get(at(99), 10).is_some() && kept.get(at(99), 11).is_none() && kept.get(at(5), 0).is_none());
     }
 }

@@ -1,5 +1,7 @@
-//! Has other members keep what this node writes, before they are told of it: the zone's
-//! setting says how many nodes are to have each byte. Who writes at the same time shares messages.
+//! Replicates newly written content to other members before its metadata is proposed.
+//!
+//! The zone's replica count says how many nodes must hold each byte. Concurrent writers are batched into shared
+//! messages.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -24,35 +26,39 @@ use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, Patienc
 use crate::cluster::replica_store::Part;
 use crate::cluster::rpc::PeerClient;
 
-/// Bytes that are copied together, for whoever writes at the same time.
+/// Maximum size of a batch of concurrent writes.
 const TOGETHER: u64 = 4 << 20;
-/// Bytes that one message carries: few, so that both ends, the network and the disk have work at the same time.
+/// Bounds on the size of one message. Small messages let the sender, the network and the receiver's disk work in
+/// parallel.
 const MESSAGE: RangeInclusive<u64> = 16 << 10..=1 << 20;
-/// Messages on their way to one member at once.
+/// Maximum number of messages of a batch in flight to one member.
 const AHEAD: usize = 4;
-/// Copies on their way at once.
+/// Maximum number of batches in flight.
 const IN_FLIGHT: usize = 4;
-/// How long few bytes wait for those on their way to be kept, so that more share the next message and its sync.
+/// How long a small write waits for the batch in flight, so that more writes share the next message and its fsync.
 const GATHERING: Duration = Duration::from_millis(5);
+/// Writes below this size count as small.
 const FEW: u64 = 256 << 10;
-/// What waits to be sent; who comes then waits for room.
+/// Capacity of the request queue. Writers block when it is full.
 const QUEUE: usize = 1024;
-/// How long a member may take to keep a message, before others are asked: at first, and once all were asked.
+/// Timeout of a message in the first round, after which other members are tried.
 const FIRST: Duration = Duration::from_secs(2);
+/// Timeout of a message in later rounds.
 const AGAIN: Duration = Duration::from_secs(10);
-/// How long a member that failed is asked after all others.
+/// How long a member that failed is tried last.
 const AWAY: Duration = Duration::from_secs(10);
-/// Where a majority may be there without any other member that keeps content: how long one may take at first, and
-/// how long it then has to show that it lives.
+/// Timeout of the first round if this node and the witnesses form a quorum by themselves.
 const FIRST_BESIDE_WITNESS: Duration = Duration::from_millis(1500);
+/// How long the other data members then have to answer a liveness check.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
-/// How often those are asked for it that are taken to be lost.
+/// Interval of liveness checks while all other data members are presumed down.
 const PROBE: Duration = Duration::from_secs(1);
 
-/// Why a member does not keep bytes.
+/// Why a copy could not be made.
 enum Failure {
-    /// They can't be read on this node.
+    /// The data cannot be read on this node.
     Here(Error),
+    /// The peer failed or did not respond.
     There(String),
 }
 
@@ -61,44 +67,44 @@ struct Request {
     done: oneshot::Sender<Result<()>>,
 }
 
-/// Copies of one zone's content, as its writer sees them.
+/// Replicates this node's writes in one zone.
 pub struct ZoneCopies {
     sender: mpsc::Sender<Request>,
     runtime: Handle,
     shared: Arc<Shared>,
 }
 
-/// What a zone's copies work with.
+/// The dependencies of a [`ZoneCopies`].
 pub struct CopyParts {
-    /// The zone's state here.
+    /// The zone's local state machine.
     pub replica: Arc<Replica>,
-    /// Its group.
+    /// The zone's Raft group.
     pub group: Arc<dyn Consensus>,
-    /// Ways to its members.
+    /// Connections to the members.
     pub links: Arc<ClientLinks>,
-    /// What is copied.
+    /// The source of the data.
     pub content: Arc<dyn ContentStore>,
-    /// What of it the zone may have.
+    /// The blob ranges that the zone may read.
     pub disclosed: Arc<Disclosed>,
-    /// How long a writer waits for somebody to keep a copy.
+    /// How long a writer waits for a member to accept a copy.
     pub patience: Arc<Patience>,
 }
 
 struct Shared {
     parts: CopyParts,
     places: Arc<Semaphore>,
-    /// Bytes of a message, for each member.
+    /// The current message size for each member.
     paces: Mutex<HashMap<MemberId, Arc<Pace>>>,
     away: Mutex<HashMap<MemberId, Instant>>,
-    /// Nobody else keeps content now: what is written is on this node alone, until one is there again.
+    /// No other data member is reachable, so new writes exist on this node only.
     alone: AtomicBool,
-    /// Less was copied than the zone asks for, since this was looked at.
+    /// A write got too few copies since this flag was last cleared.
     behind: AtomicBool,
     shortfall: Arc<Shortfall>,
 }
 
 impl ZoneCopies {
-    /// Copies for a zone.
+    /// Starts the replication task of a zone.
     pub fn start(parts: CopyParts, runtime: Handle) -> ZoneCopies {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let shared = Arc::new(Shared {
@@ -110,22 +116,22 @@ impl ZoneCopies {
             behind: AtomicBool::new(true),
             shortfall: Arc::default(),
         });
-        // Ends with the last sender.
+        // The task ends when the last sender is dropped.
         runtime.spawn(run(shared.clone(), receiver));
         ZoneCopies { sender, runtime, shared }
     }
 
-    /// On how many nodes each byte is to be, the writer among them.
+    /// Returns the zone's replica count, which includes the writer.
     pub fn wanted(&self) -> usize {
         self.shared.wanted()
     }
 
-    /// The members that can keep copies, those to be asked first in front.
+    /// Returns the members that can hold copies, in order of preference.
     pub fn keepers(&self) -> Vec<(MemberId, Member)> {
         self.shared.keepers()
     }
 
-    /// Whether less was copied than is asked for, since the last call.
+    /// Returns whether a write got too few copies since the last call.
     pub fn take_behind(&self) -> bool {
         self.shared.behind.swap(false, Ordering::AcqRel)
     }
@@ -141,12 +147,12 @@ impl ZoneCopies {
         &self.shared.shortfall
     }
 
-    /// A way to a member.
+    /// Returns the RPC client for a member.
     pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
         self.shared.parts.links.client(id, member)
     }
 
-    /// Has one member keep these bytes durably.
+    /// Stores `spans` durably on one member.
     pub async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
         self.shared.send(client, spans, AGAIN).await.map_err(|failure| match failure {
             Failure::Here(error) => error,
@@ -188,7 +194,7 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
                 None => return,
             },
         };
-        // While it waits for its turn, others join it.
+        // Further requests queue up during this wait and join the batch.
         let turn = match bytes(&first.spans) < FEW {
             true => tokio::time::timeout(GATHERING, turns.clone().acquire_owned()).await.ok(),
             false => None,
@@ -208,7 +214,7 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
             let copied = shared.copy(&spans).await;
             drop((turn, place));
             for done in waiting {
-                // Who waited may have given up.
+                // The writer may have stopped waiting.
                 let _ = done.send(copied.clone());
             }
         });
@@ -227,7 +233,7 @@ impl Shared {
             Ok(())
         });
         if let Err(error) = looked {
-            tracing::warn!("how many copies the zone asks for can't be read: {error}");
+            tracing::warn!("cannot read the zone's replica count: {error}");
         }
         wanted.unwrap_or(DEFAULT_REPLICAS) as usize
     }
@@ -239,13 +245,13 @@ impl Shared {
             membership.members.into_iter().filter(|(id, about)| *id != me && votes.contains(id) && !about.witness);
         let mut others: Vec<(MemberId, Member)> = others.collect();
         let away = self.away.lock();
-        // The same ones each time, so that a blob's copies are not strewn about.
+        // A stable order keeps the copies of one blob on the same members.
         others
             .sort_by_key(|(id, _)| (away.get(id).is_some_and(|since| since.elapsed() < AWAY), id.0.wrapping_sub(me.0)));
         others
     }
 
-    /// The bytes of a message.
+    /// Reads the payload of a message.
     fn read(&self, spans: &[Span]) -> Result<Vec<Part>> {
         let part = |span: &Span| {
             let mut buf = vec![0; span.len as usize];
@@ -255,7 +261,8 @@ impl Shared {
         tokio::task::block_in_place(|| spans.iter().map(part).collect())
     }
 
-    /// Has a member keep these bytes: several messages at once, and once it has the others the last, which makes all durable.
+    /// Sends `spans` to a member as pipelined messages. The last one is sent once all others are acknowledged, and
+    /// makes them durable.
     async fn send(&self, client: &PeerClient, spans: &[Span], limit: Duration) -> std::result::Result<(), Failure> {
         let blobs: BTreeSet<BlobId> = spans.iter().map(|span| span.blob).collect();
         let pace = self.paces.lock().entry(client.member()).or_insert_with(|| Arc::new(Pace::within(MESSAGE))).clone();
@@ -274,7 +281,7 @@ impl Shared {
             running.push(async move {
                 let began = Instant::now();
                 let kept = client.keep_content(parts, &durable, limit).await;
-                // What is refused at once tells nothing of the line.
+                // An immediate failure says nothing about the link's bandwidth.
                 if kept.is_ok() || began.elapsed() >= SIGN_OF_LIFE {
                     pace.took(bytes(&message), began.elapsed());
                 }
@@ -285,9 +292,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Has as many others keep these bytes as the zone asks for. Where not so many answer, one
-    /// must, and the rest is made up for later. Only where the others could go on without all that keep content, as
-    /// witnesses are among them, none has to if none lives.
+    /// Copies `spans` to as many members as the zone requires.
+    ///
+    /// If too few respond, one copy is enough and the repair task makes the rest later. No copy is required if this
+    /// node and the witnesses form a quorum and no other data member is alive.
     async fn copy(self: &Arc<Self>, spans: &[Span]) -> Result<()> {
         let until = Instant::now() + self.parts.patience.get();
         let may_be_alone = self.may_be_alone();
@@ -318,7 +326,7 @@ impl Shared {
             if Instant::now() >= until {
                 let why = failure.unwrap_or_default();
                 return Err(Error::NoMajority(format!(
-                    "no other member of the zone keeps a copy of what was written ({why})"
+                    "cannot replicate the write to any other member of the zone ({why})"
                 )));
             }
             limit = AGAIN;
@@ -332,7 +340,7 @@ impl Shared {
         self.behind.store(true, Ordering::Release);
     }
 
-    /// Whether a majority can be there without any other member that keeps content.
+    /// Returns whether this node and the witnesses form a quorum without any other data member.
     fn may_be_alone(&self) -> bool {
         let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
         let stays = |id: &MemberId| *id == me || membership.members.get(id).is_some_and(|about| about.witness);
@@ -340,7 +348,7 @@ impl Shared {
         membership.has_witness() && membership.voters.iter().all(is_majority)
     }
 
-    /// Whether any of these members answers at all.
+    /// Returns whether any of these members responds.
     async fn any_lives(&self, keepers: &[(MemberId, Member)]) -> bool {
         let until = Instant::now() + SIGN_OF_LIFE;
         let asked: FuturesUnordered<_> =
@@ -348,12 +356,12 @@ impl Shared {
         asked.any(|lives| async move { lives }).await
     }
 
-    /// From now on nobody is waited for, until one of the others is there again.
+    /// Stops waiting for copies until another data member is reachable again.
     fn go_on_alone(self: &Arc<Self>) {
         if self.alone.swap(true, Ordering::AcqRel) {
             return;
         }
-        tracing::warn!("no other member that keeps content answers: what is written now has no copies until one does");
+        tracing::warn!("no other data member is reachable: new writes are not replicated until one returns");
         let shared = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
@@ -363,7 +371,7 @@ impl Shared {
                 if shared.any_lives(&keepers).await || !shared.may_be_alone() {
                     shared.away.lock().clear();
                     shared.alone.store(false, Ordering::Release);
-                    // What was written meanwhile is made up for.
+                    // Have the repair task copy what was written in the meantime.
                     shared.behind.store(true, Ordering::Release);
                     return;
                 }
@@ -371,7 +379,7 @@ impl Shared {
         });
     }
 
-    /// How many members keep these bytes, and why another does not.
+    /// Tries each member at most once. Returns the number of copies made and the last failure.
     async fn round(
         &self,
         keepers: &[(MemberId, Member)],
@@ -392,7 +400,7 @@ impl Shared {
                 Some((_, Err(Failure::Here(error)))) => return Err(error),
                 Some((id, Err(Failure::There(text)))) => {
                     if self.away.lock().insert(id, Instant::now()).is_none_or(|since| since.elapsed() > AWAY) {
-                        tracing::warn!("member {id} keeps no copies now: {text}");
+                        tracing::warn!("cannot replicate content to member {id}: {text}");
                     }
                     failure = Some(text);
                     if let Some((id, member)) = left.next() {
@@ -425,7 +433,7 @@ impl Shared {
     }
 }
 
-/// Takes what the next message carries, up to `room` bytes.
+/// Takes up to `room` bytes from the front of `left` for the next message.
 fn next_message(left: &mut VecDeque<Span>, mut room: u64) -> Vec<Span> {
     let mut message = Vec::new();
     while room > 0
@@ -441,7 +449,7 @@ fn next_message(left: &mut VecDeque<Span>, mut room: u64) -> Vec<Span> {
     message
 }
 
-/// The setting's value, as it stands in the zone's state.
+/// Encodes the replica count for the zone's `sys` table.
 pub fn encode_replicas(replicas: u32) -> Result<Vec<u8>> {
     Ok(model::encode(&replicas)?.to_vec())
 }

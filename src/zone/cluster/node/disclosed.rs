@@ -1,17 +1,18 @@
-//! [`Disclosed`]: which bytes of this node's blobs a zone's other members may have.
+//! Records which ranges of this node's blobs the other members of a zone may read.
 //!
-//! The zone's state can't tell: any member can propose a file with extents wherever it likes, and what was in a
-//! directory before it was shared lies among private files. So the writer keeps a list of its own. Segments of zones
-//! have nothing of anybody else ([`Audience`](nexus_kernel::content::Audience)), and are in it whole.
+//! The zone's metadata cannot be trusted for this: any member can propose a file with arbitrary extents, and data
+//! written to a directory before it was shared is interleaved with private files. So the writer keeps its own list of
+//! grants. A segment written for a zone holds nothing else (see [`Audience`](nexus_kernel::content::Audience)) and is
+//! granted whole.
 //!
-//! File `zones/<index>/disclosed`: records of 32 bytes, which are appended; integers big-endian.
+//! The file `zones/<index>/disclosed` is an append-only sequence of 32-byte records with big-endian integers:
 //!
 //! ```text
-//!  0  8  blob; 0 for all blobs whose numbers are in the range
-//!  8  8  first byte
-//! 16  8  end
+//!  0  8  blob id; 0 grants all blobs whose numbers are in the range
+//!  8  8  start of the range
+//! 16  8  end of the range
 //! 24  4  zero
-//! 28  4  CRC-32C of all before it
+//! 28  4  CRC-32C of the preceding bytes
 //! ```
 
 use std::collections::BTreeSet;
@@ -32,21 +33,23 @@ use crate::cluster::replica_store::Ranges;
 
 const RECORD: usize = 32;
 
-/// A blob, and a range in it.
+/// A blob and a byte range in it.
 type Line = (BlobId, u64, u64);
 
-/// The list of one zone.
+/// The blob ranges that this node has granted to one zone.
 pub struct Disclosed {
     dir: PathBuf,
     writer: u32,
     lines: RwLock<BTreeSet<Line>>,
-    /// Records in the file; held while that is changed.
+    /// The number of records in the file. The lock also serialises writes to the file.
     records: Mutex<usize>,
 }
 
 impl Disclosed {
-    /// The list in a zone's folder. Where there is none, as older builds kept none, or it is damaged, the zone's word is
-    /// taken for the blobs that were `made` so far: its files would be unreadable otherwise.
+    /// Loads the grants from a zone's directory.
+    ///
+    /// If the file is damaged or missing (older builds kept none), the first `made` blobs are granted whole. The zone's
+    /// files would otherwise become unreadable.
     pub fn open(dir: &Path, writer: u32, made: u64) -> Result<Disclosed> {
         let path = dir.join(DISCLOSED);
         let bytes = match fs::read(&path) {
@@ -62,7 +65,7 @@ impl Disclosed {
             }
             None => {
                 tracing::warn!(
-                    "{} is missing or damaged: it tells only of what is written from now on",
+                    "{} is missing or damaged: access checks cover only data written from now on",
                     path.display()
                 );
                 disclosed.lines.write().insert((BlobId::NONE, 0, made));
@@ -72,8 +75,8 @@ impl Disclosed {
         Ok(disclosed)
     }
 
-    /// The parts of a range that the zone may not have; `None` if it may have nothing of the blob. Of other members'
-    /// blobs, their writers decide.
+    /// Returns the parts of `range` that the zone may not read, or `None` if it may read nothing of the blob. Other
+    /// members' blobs are unrestricted here, because their writers enforce the grants.
     pub fn hidden(&self, blob: BlobId, range: &Range<u64>) -> Option<Vec<(u64, u64)>> {
         let (lines, (writer, number)) = (self.lines.read(), blob.origin());
         let of = |blob| lines.range((blob, 0, 0)..=(blob, u64::MAX, u64::MAX)).map(|(_, start, end)| *start..*end);
@@ -87,19 +90,20 @@ impl Disclosed {
         Some(shown.missing(range.start, range.end))
     }
 
-    /// Whether the zone may have all of these bytes.
+    /// Returns whether the zone may read all of `span`.
     pub fn has(&self, span: &Span) -> bool {
         let range = span.offset..span.offset.saturating_add(span.len);
         self.hidden(span.blob, &range).is_some_and(|hidden| hidden.is_empty())
     }
 
-    /// Notes durably that this node has written these for the zone, before anybody is told of them.
+    /// Durably grants the blobs that this node wrote for the zone. Must be called before their metadata is proposed.
     pub fn note(&self, spans: &[Span]) -> Result<()> {
         let new = spans.iter().filter(|span| !self.has(span));
         self.add(new.map(|span| (span.blob, 0, u64::MAX)).collect())
     }
 
-    /// Notes durably what a zone that was filled from another has of this node's blobs, as far as that one `had` it.
+    /// Durably grants the ranges of this node's blobs that `zone` imported from its parent `had`, provided that the
+    /// parent could read them.
     pub fn note_filled(&self, zone: &dyn Zone, had: &dyn Zone) -> Result<()> {
         let mut all = BTreeSet::new();
         pages(zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
@@ -112,7 +116,7 @@ impl Disclosed {
         self.add(joined(all))
     }
 
-    /// Forgets blobs that are gone; their numbers are never used again.
+    /// Drops the grants of deleted blobs. Blob numbers are never reused.
     pub fn forget(&self, is_gone: impl Fn(BlobId) -> bool) -> Result<()> {
         let blobs: BTreeSet<BlobId> = self.lines.read().iter().map(|(blob, ..)| *blob).collect();
         let gone: BTreeSet<BlobId> = blobs.into_iter().filter(|blob| blob.is_some() && is_gone(*blob)).collect();
@@ -128,7 +132,7 @@ impl Disclosed {
         }
         let (path, mut records) = (self.dir.join(DISCLOSED), self.records.lock());
         let bytes: Vec<u8> = lines.iter().flat_map(encode).collect();
-        // Over what an attempt has left that failed.
+        // Writing at a known offset overwrites what a failed append left behind.
         let append = |file: File| file.write_all_at(&bytes, (*records * RECORD) as u64).and_then(|()| file.sync_data());
         OpenOptions::new().write(true).open(&path).and_then(append).map_err(|error| failed(&path, &error))?;
         *records += lines.len();
@@ -139,14 +143,14 @@ impl Disclosed {
     fn rewrite(&self, records: &mut usize) -> Result<()> {
         let bytes: Vec<u8> = self.lines.read().iter().flat_map(encode).collect();
         let replaced = replace(&self.dir, DISCLOSED, &bytes);
-        // It may have failed before the new file took the place of the old one, or after.
+        // A failure can come before or after the rename, so measure the file.
         let path = self.dir.join(DISCLOSED);
         *records = fs::metadata(&path).map_err(|error| failed(&path, &error))?.len() as usize / RECORD;
         replaced
     }
 }
 
-/// The same bytes, with neighbours in one line.
+/// Merges adjacent and overlapping ranges.
 fn joined(lines: BTreeSet<Line>) -> BTreeSet<Line> {
     let mut all: Vec<Line> = Vec::new();
     for (blob, start, end) in lines {

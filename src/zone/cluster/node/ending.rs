@@ -1,4 +1,4 @@
-//! Zones that end: in the trash of this node, deleted here, destroyed for all.
+//! The end of a zone's life: moving it to the trash, deleting it locally, and destroying it on all members.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use super::files::ZoneFiles;
 use super::joined::JoinedZone;
 use super::records::ENDED_KEY;
 
-/// How long others may take to hear that a zone is destroyed.
+/// How long to wait for all members to acknowledge that a zone is destroyed.
 const OTHERS: Duration = Duration::from_secs(10);
-/// How often it is looked.
+/// Polling interval of that wait.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The volume's own zone, which is in the log, too.
+/// The volume's root zone, which shares the WAL.
 const VOLUME: ZoneIndex = ZoneIndex(0);
 
 impl ZoneNode {
-    /// Deletes all that this node has of a zone, whatever its other members have.
+    /// Deletes this node's copy of a zone, without informing the other members.
     pub fn forget(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         self.close_one(joined)?;
         self.forget_files(joined.index())
     }
 
-    /// Deletes all that this node has of a zone that can't be opened.
+    /// Deletes this node's copy of a zone that failed to open.
     pub fn forget_closed(&self, index: ZoneIndex) -> Result<()> {
         let mut closed = self.closed.write();
         if !closed.iter().any(|zone| zone.index == Some(index)) {
@@ -42,24 +42,26 @@ impl ZoneNode {
         self.clear(index)
     }
 
-    /// Deletes what there is of a zone that was set aside.
+    /// Deletes the data of a zone that was marked for deletion.
     fn clear(&self, index: ZoneIndex) -> Result<()> {
         self.parts.metastores.remove(index)?;
         self.mirror.remove_zone(index)?;
         self.parts.log.forget(index)?;
-        // Last, as a start that finds it goes on from there.
+        // The marked directory goes last, because it makes the next start resume an interrupted deletion.
         self.folder.clear(index)
     }
 
-    /// Ends what an earlier run has begun to forget, and has the log keep nothing for zones that are gone: it has records of
-    /// theirs until their segments are used again, and keeps all of a zone that nobody opens.
+    /// Completes interrupted deletions, and releases the WAL records of deleted zones.
+    ///
+    /// A deleted zone's records stay in the WAL until their segments are reused, and the WAL retains all records of a
+    /// zone that is never opened.
     pub(super) fn forget_gone(&self, listed: &[(ZoneIndex, Result<ZoneFiles>)]) -> Result<()> {
         for index in self.folder.aside()? {
             self.clear(index)?;
         }
         let is_there = |index: &ZoneIndex| *index == VOLUME || listed.iter().any(|(known, _)| known == index);
         for index in self.parts.log.zones().into_iter().filter(|index| !is_there(index)) {
-            // Where only its folder is missing, that may be put back.
+            // If only the zone's directory is missing, the user may still restore it.
             if !self.parts.metastores.exists(index)? {
                 self.parts.log.forget(index)?;
             }
@@ -67,25 +69,25 @@ impl ZoneNode {
         Ok(())
     }
 
-    /// Puts a zone in the trash, since then in seconds since 1970, or takes it out.
+    /// Moves a zone to the trash at the Unix time `since`, or restores it if that is `None`.
     pub fn set_trashed(&self, joined: &JoinedZone, since: Option<i64>) -> Result<()> {
         self.folder.set_trashed(joined.index(), since)
     }
 
-    /// Since when a zone is in the trash, if it is.
+    /// Returns the Unix time at which a zone was moved to the trash, if it is there.
     pub fn trashed(&self, joined: &JoinedZone) -> Option<i64> {
         self.folder.trashed(joined.index())
     }
 
-    /// Tells all members, once and for all, that the zone is to be deleted.
+    /// Irrevocably tells all members to delete the zone.
     pub fn announce_end(&self, joined: &JoinedZone) -> Result<()> {
         let value = Some(self.parts.name.clone().into_bytes());
         joined.zone().propose(&Command::SetSys { key: ENDED_KEY.to_owned(), value })?;
         joined.note_end()
     }
 
-    /// Waits until all members know that the zone is to be deleted: those that go first would leave
-    /// the others without a majority. The names of those that don't.
+    /// Waits for all members to acknowledge the zone's destruction, and returns the names of those that have not.
+    /// Deleting the zone earlier could leave the others without the quorum that they need to learn of it.
     pub fn wait_for_end(&self, joined: &JoinedZone) -> Vec<String> {
         let until = Instant::now() + OTHERS;
         loop {
@@ -99,7 +101,7 @@ impl ZoneNode {
 }
 
 impl JoinedZone {
-    /// Whether a member has destroyed the zone.
+    /// Returns whether a member has destroyed the zone.
     pub fn is_ended(&self) -> bool {
         self.has(ENDED_KEY)
     }
@@ -108,7 +110,7 @@ impl JoinedZone {
         matches!(self.zone().replica().state().fetch(Table::Sys, &keys::sys(key)), Ok(Some(_)))
     }
 
-    /// Tells the others that this member knows that the zone is to be deleted.
+    /// Acknowledges the zone's destruction to the other members.
     pub fn note_end(&self) -> Result<()> {
         let key = format!("{ENDED_KEY}/{}", self.member());
         if self.has(&key) {
@@ -117,7 +119,7 @@ impl JoinedZone {
         self.zone().propose(&Command::SetSys { key, value: Some(vec![1]) }).map(drop)
     }
 
-    /// Members that are not known to know that the zone is to be deleted.
+    /// Returns the names of the members that have not acknowledged the zone's destruction.
     pub fn unaware_of_end(&self) -> Vec<String> {
         let members = self.zone().group().status().membership.members.into_iter();
         let unaware = members.filter(|(id, _)| !self.has(&format!("{ENDED_KEY}/{id}")));

@@ -1,5 +1,6 @@
-//! What a node keeps of each zone that it takes part in, beside the zone's state: who it is
-//! there. One folder a zone, `zones/<index>`, made whole before it gets its name.
+//! The files that hold this node's identity in each zone.
+//!
+//! Each zone has a directory `zones/<index>`, which is built under a temporary name and then renamed.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,36 +18,36 @@ const RECORD: &str = "zone";
 const CA: &str = "ca.der";
 const CERTIFICATE: &str = "node.der";
 const KEY: &str = "node.key";
-/// There while a directory is being made this zone; holds the id of the zone that it stands in.
+/// Exists while a directory is being imported into the zone. Holds the parent zone's id.
 const MAKING: &str = "making";
-/// There while a zone is in the trash; since when, in seconds since 1970.
+/// Exists while the zone is in the trash. Holds the Unix time at which it was moved there.
 const TRASHED: &str = "trashed";
-/// A number for each time that the zone was opened, 8 bytes big-endian, the newest last.
+/// The incarnation history: one big-endian `u64` for each time the zone was opened, oldest first.
 const OPENINGS: &str = "openings";
-/// What of this node's content the zone may have; see [`super::disclosed`].
+/// The blob grants; see [`BlobGrants`](crate::cluster::replication::BlobGrants).
 pub(super) const DISCLOSED: &str = "disclosed";
-/// The highest index that was ever given, beside the folders.
+/// The highest zone index ever allocated. This file is next to the zone directories.
 const LAST: &str = "last";
-/// What the name of a folder ends with whose zone is being forgotten.
+/// Suffix of the directory of a zone that is being deleted.
 const GONE: &str = ".gone";
 
-/// A zone that this node takes part in.
+/// This node's membership in one zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ZoneRecord {
-    /// The zone.
+    /// The zone's id.
     pub id: [u8; 16],
-    /// What people call it.
+    /// The zone's name.
     pub name: String,
-    /// This node as a member.
+    /// This node's member id.
     pub member: MemberId,
-    /// What the others know of it.
+    /// This node's entry in the membership.
     pub about: Member,
 }
 
-/// What a zone's folder holds.
+/// The contents of a zone's directory.
 #[derive(Clone)]
 pub struct ZoneFiles {
-    /// Who this node is.
+    /// This node's membership.
     pub record: ZoneRecord,
     /// The CA's certificate, DER.
     pub ca: Vec<u8>,
@@ -57,13 +58,13 @@ pub struct ZoneFiles {
 }
 
 impl ZoneRecord {
-    /// The zone.
+    /// Returns the zone's id.
     pub fn zone(&self) -> ZoneId {
         ZoneId(self.id)
     }
 }
 
-/// The folder with a folder for each zone.
+/// The `zones` directory, which has one subdirectory per zone.
 #[derive(Clone)]
 pub struct ZoneFolder(PathBuf);
 
@@ -72,17 +73,17 @@ fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
 }
 
 impl ZoneFolder {
-    /// At `path`, made if it is not there once it is needed.
+    /// Uses `path`, which is created when first needed.
     pub fn new(path: PathBuf) -> ZoneFolder {
         ZoneFolder(path)
     }
 
-    /// A zone's own folder.
+    /// Returns the path of a zone's directory.
     pub fn of(&self, index: ZoneIndex) -> PathBuf {
         self.0.join(index.to_string())
     }
 
-    /// All zones, in order of their indexes. One whose files can't be read is among them, with why.
+    /// Lists all zones by index. A zone whose files cannot be read is listed with the error.
     pub fn list(&self) -> Result<Vec<(ZoneIndex, Result<ZoneFiles>)>> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -99,11 +100,11 @@ impl ZoneFolder {
         Ok(found)
     }
 
-    /// What can be told of a zone whose files can't all be read: its id and its name.
+    /// Returns the id and name of a damaged zone, as far as they can be read.
     pub fn hints(&self, index: ZoneIndex) -> (Option<ZoneId>, Option<String>) {
         let dir = self.0.join(index.to_string());
         let record = fs::read(dir.join(RECORD)).ok();
-        let record = record.and_then(|bytes| model::decode::<ZoneRecord>("record of a zone", &bytes).ok());
+        let record = record.and_then(|bytes| model::decode::<ZoneRecord>("zone record", &bytes).ok());
         if let Some(record) = record {
             return (Some(record.zone()), Some(record.name));
         }
@@ -111,7 +112,7 @@ impl ZoneFolder {
         (certificate.and_then(|der| PeerCertificate::zone_of(&der)), None)
     }
 
-    /// What a zone's folder holds.
+    /// Reads a zone's directory.
     pub fn read_one(&self, index: ZoneIndex) -> Result<ZoneFiles> {
         self.read(&self.0.join(index.to_string()))
     }
@@ -123,21 +124,21 @@ impl ZoneFolder {
             }
             other => other.map_err(failed("read", &dir.join(name))),
         };
-        let key = String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("a zone's key is no text".into()))?;
+        let key = String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("the zone's key file is not UTF-8".into()))?;
         Ok(ZoneFiles {
-            record: model::decode("record of a zone", &read(RECORD)?)?,
+            record: model::decode("zone record", &read(RECORD)?)?,
             ca: read(CA)?,
             certificate: read(CERTIFICATE)?,
             key,
         })
     }
 
-    /// An index that no zone of this node ever had.
+    /// Allocates an index that this node has never used.
     pub fn next_index(&self) -> Result<ZoneIndex> {
-        fs::create_dir_all(&self.0).map_err(failed("make", &self.0))?;
+        fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
         let path = self.0.join(LAST);
         let last = match fs::read_to_string(&path) {
-            Ok(text) => text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is no number", path.display())))?,
+            Ok(text) => text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(failed("read", &path)(error)),
         };
@@ -149,11 +150,12 @@ impl ZoneFolder {
         Ok(ZoneIndex(next))
     }
 
-    /// Keeps a zone; one that a directory of the zone `making` is to become, until [`ZoneFolder::made`].
+    /// Creates a zone's directory. If `making` names a parent zone, the zone counts as being imported until
+    /// [`ZoneFolder::made`] is called.
     pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, making: Option<[u8; 16]>) -> Result<()> {
         let (dir, new) = (self.0.join(index.to_string()), self.0.join(format!("{index}.new")));
         let _ = fs::remove_dir_all(&new);
-        fs::create_dir_all(&new).map_err(failed("make", &new))?;
+        fs::create_dir_all(&new).map_err(failed("create", &new))?;
         write(&new.join(RECORD), &model::encode(&files.record)?)?;
         write(&new.join(CA), &files.ca)?;
         write(&new.join(CERTIFICATE), &files.certificate)?;
@@ -163,16 +165,16 @@ impl ZoneFolder {
             write(&new.join(MAKING), &outer)?;
         }
         sync_dir(&new)?;
-        fs::rename(&new, &dir).map_err(failed("make", &dir))?;
+        fs::rename(&new, &dir).map_err(failed("create", &dir))?;
         sync_dir(&self.0)
     }
 
-    /// Keeps a new certificate in place of the one that is there.
+    /// Replaces this node's certificate.
     pub fn renew(&self, index: ZoneIndex, certificate: &[u8]) -> Result<()> {
         replace(&self.of(index), CERTIFICATE, certificate)
     }
 
-    /// Notes by a random number that a zone is opened once more; all of them, as far as they are kept.
+    /// Appends an incarnation id to the zone's history, and returns the retained history.
     pub fn open_anew(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
         let dir = self.0.join(index.to_string());
         let path = dir.join(OPENINGS);
@@ -187,18 +189,18 @@ impl ZoneFolder {
         Ok(numbers)
     }
 
-    /// The zone that this one is being made in, if that was not finished.
+    /// Returns the parent zone's id if the zone's import has not finished.
     pub fn making(&self, index: ZoneIndex) -> Option<[u8; 16]> {
         fs::read(self.0.join(index.to_string()).join(MAKING)).ok().and_then(|bytes| bytes.try_into().ok())
     }
 
-    /// A zone stands where it was made for.
+    /// Records that the zone's import has finished.
     pub fn made(&self, index: ZoneIndex) -> Result<()> {
         let path = self.0.join(index.to_string()).join(MAKING);
         fs::remove_file(&path).map_err(failed("remove", &path))
     }
 
-    /// Notes since when a zone is in the trash, or that it is not.
+    /// Records when a zone was moved to the trash, or clears the record.
     pub fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
         let dir = self.0.join(index.to_string());
         let path = dir.join(TRASHED);
@@ -216,7 +218,7 @@ impl ZoneFolder {
         sync_dir(&dir)
     }
 
-    /// Since when a zone is in the trash, if it is.
+    /// Returns the Unix time at which a zone was moved to the trash, if it is there.
     pub fn trashed(&self, index: ZoneIndex) -> Option<i64> {
         let text = fs::read_to_string(self.0.join(index.to_string()).join(TRASHED)).ok()?;
         text.trim().parse().ok()
@@ -226,14 +228,14 @@ impl ZoneFolder {
         self.0.join(format!("{index}{GONE}"))
     }
 
-    /// Takes a zone out of the list for good. Once all else that there is of it is deleted, it is to be cleared.
+    /// Irrevocably marks a zone for deletion. Call [`ZoneFolder::clear`] once its other data is deleted.
     pub fn set_aside(&self, index: ZoneIndex) -> Result<()> {
         let dir = self.0.join(index.to_string());
         fs::rename(&dir, self.gone(index)).map_err(failed("remove", &dir))?;
         sync_dir(&self.0)
     }
 
-    /// Zones that were set aside and not cleared.
+    /// Lists the zones that are marked for deletion.
     pub fn aside(&self) -> Result<Vec<ZoneIndex>> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -248,14 +250,14 @@ impl ZoneFolder {
         Ok(found)
     }
 
-    /// Deletes what is left of a zone that was set aside.
+    /// Deletes the directory of a zone that is marked for deletion.
     pub fn clear(&self, index: ZoneIndex) -> Result<()> {
         let gone = self.gone(index);
         fs::remove_dir_all(&gone).map_err(failed("remove", &gone))
     }
 }
 
-/// Gives a file other content, durably and in one step.
+/// Replaces a file's contents atomically and durably.
 pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
     write(&new, bytes)?;

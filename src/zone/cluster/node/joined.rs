@@ -1,4 +1,4 @@
-//! [`JoinedZone`]: a zone that this node takes part in.
+//! One open replicated zone: its Raft group, its background tasks and its status report.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -29,7 +29,7 @@ use crate::cluster::raft::{
 use crate::cluster::replica_store::MirrorStore;
 use crate::cluster::rpc::{NodeIdentity, NodeKey, ZoneId};
 
-/// A zone that this node takes part in.
+/// An open zone that this node is a member of.
 pub struct JoinedZone {
     index: ZoneIndex,
     id: ZoneId,
@@ -51,34 +51,34 @@ pub struct JoinedZone {
     writer: u32,
     pub(super) probes: Probes,
     pub(super) names: NameCache,
-    /// The others have taken this node out.
+    /// Set once this node learns that another member has removed it.
     pub(super) removed: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What a member has to itself for now.
+/// The extent of a member's write delegation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Alone {
-    /// All of the zone.
+    /// The delegation covers the whole zone.
     InAll,
-    /// Some directories and files.
+    /// The delegation covers some directories and files.
     InPart,
 }
 
-/// A member, as another sees it.
+/// The status of a member, as seen from this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: MemberId,
-    /// What the others know of it.
+    /// The member's entry in the membership.
     pub about: Member,
-    /// Whether it votes.
+    /// Whether it is a voter.
     pub votes: bool,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leads: bool,
-    /// Up to which index it has the log; known where the leader is asked.
+    /// Its Raft match index. Known only on the leader.
     pub matched: Option<u64>,
-    /// Whether it has all of the zone to itself for now, or a part of it.
+    /// The write delegation that it holds, if any.
     pub alone: Option<Alone>,
     /// The result of a recent [`ZoneNode::probe_members`]. `None` for this node, or without a recent probe.
     pub probe: Option<Probe>,
@@ -86,48 +86,47 @@ pub struct MemberStatus {
     pub unapplied: Option<u64>,
 }
 
-/// How a zone is, from one of its members.
+/// The status of a zone, as seen from this node.
 #[derive(Clone, Debug)]
 pub struct ZoneReport {
-    /// Its place on this node.
+    /// The zone's index on this node.
     pub index: ZoneIndex,
-    /// Which zone.
+    /// The zone's id.
     pub id: ZoneId,
-    /// What people call it.
+    /// The zone's name.
     pub name: String,
-    /// This node as a member.
+    /// This node's member id.
     pub member: MemberId,
-    /// Its group, as this member sees it.
+    /// The state of the Raft group.
     pub group: GroupStatus,
-    /// Its members.
+    /// The status of each member.
     pub members: Vec<MemberStatus>,
-    /// Whether a majority is known to be there: of the leader itself, or of a member that
-    /// knows a leader.
+    /// Whether a quorum is known to be reachable: directly on the leader, through a known leader on a follower.
     pub has_quorum: bool,
-    /// Whether this node was taken out by the others: what it has is old then.
+    /// Whether another member has removed this node, in which case its data is stale.
     pub removed: bool,
-    /// Its log and metastore here.
+    /// Statistics of the local WAL and metastore.
     pub stats: ZoneStats,
-    /// Bytes of entries that are kept for the others.
+    /// Bytes of Raft log entries retained for other members.
     pub log_bytes: u64,
-    /// On how many nodes each byte of content is to be.
+    /// The replica count: how many nodes must hold each byte of content.
     pub replicas: u32,
-    /// The newest version of commands that all members know.
+    /// The newest command version that all members support.
     pub commands: u8,
-    /// Whether members of the zones that it stands in may join without an invitation.
+    /// Whether members of a parent zone may join without an invitation.
     pub open: bool,
-    /// Bytes that this node or a former member has written and of which there are too few copies.
+    /// Under-replicated bytes written by this node or by a former member.
     pub lacking_bytes: u64,
-    /// Bytes of copies that this node keeps for others.
+    /// Bytes that this node's replica store holds for other members.
     pub mirror_bytes: u64,
-    /// Blobs that members with the same bucket can read there.
+    /// Number of blobs that members with access to the same bucket can read from it directly.
     pub bucket_objects: u64,
-    /// Whether it falls behind the others because this node's disk is full.
+    /// Whether replication to this node is stalled because its disk is full.
     pub lacks_room: bool,
 }
 
 impl JoinedZone {
-    /// Opens a zone. To be called within the runtime.
+    /// Opens a zone. Must run on the node's runtime.
     pub(super) async fn open(
         node: &ZoneNode,
         index: ZoneIndex,
@@ -137,7 +136,7 @@ impl JoinedZone {
         let parts = &node.parts;
         let record = &files.record;
         let bad = |error: crate::cluster::rpc::PkiError| {
-            Error::Corrupt(format!("the certificate for zone {}: {error}", record.name))
+            Error::Corrupt(format!("cannot use the certificate for zone {}: {error}", record.name))
         };
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
         let (metastore, metastores) = parts.metastores.open(index)?;
@@ -226,7 +225,7 @@ impl JoinedZone {
         })
     }
 
-    /// Has tasks look after members that come and go, after the log, and after copies of content.
+    /// Starts the zone's background tasks.
     pub(super) fn look_after(self: &Arc<JoinedZone>, node: &ZoneNode) {
         self.tasks.lock().extend([
             self.runtime.spawn(steward::run(Arc::downgrade(self))),
@@ -236,7 +235,7 @@ impl JoinedZone {
             self.runtime.spawn(whereabouts::run(Arc::downgrade(self), node.addresses.clone())),
         ]);
         if self.is_witness {
-            // It has neither files nor locks nor content to look after.
+            // A witness has no files, locks or content to maintain.
             return;
         }
         let recopier =
@@ -251,113 +250,113 @@ impl JoinedZone {
         ]);
     }
 
-    /// Its newest changes.
+    /// Returns the feed of recent changes.
     pub(super) fn hub(&self) -> &Arc<Hub> {
         &self.hub
     }
 
-    /// Copies of its content on other members.
+    /// Returns the content replicator.
     pub(super) fn copies(&self) -> &Arc<ZoneCopies> {
         &self.copies
     }
 
-    /// What of this node's content its members may have.
+    /// Returns the blob ranges that this node has granted to the zone.
     pub(super) fn disclosed(&self) -> &Arc<Disclosed> {
         &self.disclosed
     }
 
-    /// Lets its members have what it was filled with, out of the zone `around` it.
+    /// Lets the members read the content that the zone imported from `around`, its parent.
     pub fn disclose_filled(&self, around: &dyn Zone) -> Result<()> {
         self.disclosed.note_filled(&*self.zone, around)
     }
 
-    /// Numbers of the times that this node's folder has opened the zone, the newest last.
+    /// Returns this node's incarnation history, oldest first.
     pub(super) fn openings(&self) -> &[u64] {
         &self.openings
     }
 
-    /// Who was found to be a member.
+    /// Returns the cache of authorised peers.
     pub(super) fn admissions(&self) -> &Admissions {
         &self.admissions
     }
 
-    /// Sessions by which locks are held.
+    /// Returns the lock session manager.
     pub(super) fn leases(&self) -> &Arc<Leases> {
         &self.leases
     }
 
-    /// Waits for an answer. To be called by no task.
+    /// Runs a future on the node's runtime. Must not be called from an async task.
     pub(super) fn block_on<T>(&self, answer: impl Future<Output = T>) -> T {
         self.runtime.block_on(answer)
     }
 
-    /// On how many nodes each byte of content is to be.
+    /// Returns the replica count: how many nodes must hold each byte of content.
     pub fn replicas(&self) -> u32 {
         u32::try_from(self.copies.wanted()).unwrap_or(u32::MAX)
     }
 
-    /// Asks for content to be on so many nodes from now on, what there is already as well.
+    /// Sets the replica count. It also applies to existing content.
     pub fn set_replicas(&self, replicas: u32) -> Result<()> {
         let value = Some(encode_replicas(replicas)?);
         self.zone.propose(&Command::SetSys { key: REPLICAS_KEY.to_owned(), value }).map(drop)
     }
 
-    /// Its place in this node's mount table.
+    /// Returns the zone's index in this node's mount table.
     pub fn index(&self) -> ZoneIndex {
         self.index
     }
 
-    /// Which zone.
+    /// Returns the zone's id.
     pub fn id(&self) -> ZoneId {
         self.id
     }
 
-    /// What people call it.
+    /// Returns the zone's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// This node as a member.
+    /// Returns this node's member id.
     pub fn member(&self) -> MemberId {
         self.member
     }
 
-    /// Whether this node only votes here, and has none of the files.
+    /// Returns whether this node is a witness, which votes but stores no files.
     pub fn is_witness(&self) -> bool {
         self.is_witness
     }
 
-    /// Whether a member is a witness.
+    /// Returns whether the member `id` is a witness.
     pub(super) fn is_another_witness(&self, id: MemberId) -> bool {
         self.zone.group().status().membership.members.get(&id).is_some_and(|about| about.witness)
     }
 
-    /// This node's certificate.
+    /// Returns this node's certificate and key.
     pub fn identity(&self) -> NodeIdentity {
         self.links.identity()
     }
 
-    /// The zone.
+    /// Returns the zone's replicated metadata.
     pub fn zone(&self) -> &Arc<RaftZone> {
         &self.zone
     }
 
-    /// Its log on this node.
+    /// Returns the local Raft log.
     pub(super) fn log(&self) -> &Arc<GroupLog> {
         &self.log
     }
 
-    /// Who looks after the rest of this node.
+    /// Returns the callbacks into the rest of the node.
     pub(super) fn listeners(&self) -> &Arc<dyn Listeners> {
         &self.listeners
     }
 
-    /// Ways to its members.
+    /// Returns the connections to the members.
     pub(super) fn links(&self) -> &Arc<ClientLinks> {
         &self.links
     }
 
-    /// Whether this node votes by now.
+    /// Returns whether this node is a voter.
     pub fn has_vote(&self) -> bool {
         let membership = self.zone.group().status().membership;
         membership.voters.iter().any(|voters| voters.contains(&self.member))
@@ -372,7 +371,7 @@ impl JoinedZone {
         Ok(own.map(|(_, blob)| blob.live).sum())
     }
 
-    /// How it is.
+    /// Reports the zone's status.
     pub fn report(&self) -> Result<ZoneReport> {
         let (group, held) = (self.zone.group().status(), &self.zone.replica().held);
         let round = self.probes.latest();
@@ -416,7 +415,7 @@ impl JoinedZone {
         })
     }
 
-    /// Ends it on this node.
+    /// Stops the background tasks and closes the zone.
     pub(super) fn close(&self) -> Result<()> {
         self.leases.end();
         self.hub.close();

@@ -1,5 +1,6 @@
-//! [`Leadership`]: it goes to the member whose programs make most of a zone's changes. Each of them takes one
-//! journey less there: the leader hands its own commands to nobody else.
+//! Moves leadership to the member that makes most of a zone's changes.
+//!
+//! The leader need not forward its own proposals, which saves it a round trip on each.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,36 +13,37 @@ use super::joined::JoinedZone;
 use super::witness::no_files;
 use crate::cluster::raft::MemberId;
 
-/// How long a member leads at least, so that two that take turns at their work do not hand it to and fro.
+/// Minimum time as leader, so that leadership does not bounce between members that take turns writing.
 const TERM: Duration = Duration::from_secs(2);
-/// How long changes are counted at least, and how many, before it is looked who made them.
+/// Minimum length of a sampling period.
 const PERIOD: Duration = Duration::from_millis(250);
+/// Minimum number of changes in a sampling period.
 const ENOUGH: u64 = 64;
 
-/// How long another member may take to take over.
+/// Timeout of a leadership transfer.
 const HAND_ON: Duration = Duration::from_secs(10);
-/// The same, where this node ends in any case.
+/// Timeout of a leadership transfer at shutdown.
 const ENDING: Duration = Duration::from_secs(1);
 
-/// Changes that each member has made since the zone was opened here.
+/// The number of changes made by each member since this node opened the zone.
 pub type Made = BTreeMap<MemberId, u64>;
 
-/// What a leader has seen of who makes the changes.
+/// Decides from the write rates whether another member should lead.
 #[derive(Default)]
 pub struct Leadership {
-    /// Since when this member leads, as it has noticed.
+    /// When this node noticed that it is the leader.
     since: Option<Instant>,
-    /// When counting began, and what there was by then.
+    /// The start of the sampling period, and the counts at that time.
     counted: Option<(Instant, Made)>,
 }
 
 impl Leadership {
-    /// Another member leads.
+    /// Resets the state after this node has lost leadership.
     pub fn ended(&mut self) {
         *self = Leadership::default();
     }
 
-    /// The member that should lead instead of `me`: one that has made three quarters of all changes lately.
+    /// Returns the member that should take over from `me`: one that made three quarters of the last period's changes.
     pub fn due(&mut self, me: MemberId, made: Made, now: Instant) -> Option<MemberId> {
         let since = *self.since.get_or_insert(now);
         let Some((began, before)) = &self.counted else {
@@ -60,19 +62,19 @@ impl Leadership {
 }
 
 impl ZoneNode {
-    /// Has another member lead a zone that this node leads.
+    /// Transfers leadership from this node to the member `to`.
     pub fn transfer(&self, joined: &JoinedZone, to: MemberId) -> Result<()> {
         let group = joined.zone().group();
         let leader = group.status().leader;
         if joined.is_another_witness(to) {
-            return Err(no_files("another member must lead"));
+            return Err(no_files("choose another member as leader"));
         }
         if leader == Some(to) {
             return Ok(());
         }
         if leader != Some(joined.member()) {
             return Err(Error::Unavailable(
-                "this node is not the leader: run the command on the member that leads in `nexus-fuse zone status`"
+                "this node is not the leader: run the command on the leader shown by `nexus-fuse zone status`"
                     .into(),
             ));
         }
@@ -80,12 +82,12 @@ impl ZoneNode {
             group.transfer(to).await?;
             match group.other_leader(leader, HAND_ON).await {
                 Some(_) => Ok(()),
-                None => Err(Error::Unavailable("that member has not taken over; is it there?".into())),
+                None => Err(Error::Unavailable("the member did not take over as leader: check that it is up".into())),
             }
         })
     }
 
-    /// Has any other member lead that votes and has the files, if this node does.
+    /// If this node is the leader, transfers leadership to any voter that is not a witness.
     pub(super) fn hand_on(&self, joined: &JoinedZone) -> Result<()> {
         match self.handle.block_on(joined.zone().succession().hand_on(HAND_ON)) {
             true => Ok(()),
@@ -93,7 +95,7 @@ impl ZoneNode {
         }
     }
 
-    /// Has others lead all that this node leads, as far as somebody is there: it is about to end.
+    /// Tries to transfer leadership of all zones before shutdown.
     pub(super) fn hand_on_all(&self) {
         let zones = self.zones();
         self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().succession().hand_on(ENDING))));
@@ -107,7 +109,8 @@ mod tests {
     const ME: MemberId = MemberId(1);
     const OTHER: MemberId = MemberId(2);
 
-    /// Asks every 100 ms for some seconds, during which each makes so many changes a second.
+    /// Simulates `seconds` of writes at `rates` per second, polling every 100 ms. Returns the second in which
+    /// leadership moves.
     fn lead(leadership: &mut Leadership, from: Instant, seconds: u64, made: &mut Made, rates: [u64; 3]) -> Option<u64> {
         for step in 0..seconds * 10 {
             for (id, rate) in [ME, OTHER, MemberId(3)].into_iter().zip(rates) {
@@ -131,7 +134,7 @@ mod tests {
             ([100, 100, 100], None),
             ([100, 0, 0], None),
             ([0, 0, 0], None),
-            // It takes longer until there are enough to tell.
+            // At a low rate it takes longer to collect enough changes.
             ([0, 10, 0], Some(6)),
         ] {
             let (mut leadership, mut made) = (Leadership::default(), Made::from([(OTHER, 5_000)]));

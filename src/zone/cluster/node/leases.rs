@@ -1,6 +1,7 @@
-//! Sessions by which nodes hold locks of a zone. A node tells whoever leads that it is there, as
-//! long as it has locks; who was not heard of for too long loses them by a command. Nothing of this
-//! goes on while no node has locks.
+//! Lock sessions, which tie a node's file locks to its liveness.
+//!
+//! A node that holds locks renews its session with the leader. When a session goes unrenewed for too long, the leader
+//! proposes a command that releases its locks. There is no traffic while no node holds locks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,57 +20,57 @@ use super::links::ClientLinks;
 use crate::cluster::raft::{Consensus, MemberId, Refusal, Replica, Role};
 use crate::cluster::rpc::{self, CallError};
 
-/// From when a node has told that it is there, its locks hold for so long.
+/// How long a node considers its locks valid after sending a successful renewal.
 const LEASE: Duration = Duration::from_secs(10);
-/// Whoever leads ends the locks of who was not heard of for so long. Longer than [`LEASE`], so that
-/// who loses its locks knows before others have them, even where clocks don't run alike.
+/// How long the leader waits for a renewal before it releases a session's locks. It exceeds [`LEASE`], so the holder
+/// knows that it has lost its locks before another node gets them, even with clock drift.
 pub const SILENCE: Duration = Duration::from_secs(15);
-/// How often a node tells that it is there.
+/// Interval between renewals.
 const RENEWAL: Duration = Duration::from_secs(3);
-/// How long a node without locks still tells that it is there.
+/// How long a session without locks is still renewed.
 const UNUSED: Duration = Duration::from_secs(20);
-/// How often it is looked what is due.
+/// Polling interval of the background task.
 const TICK: Duration = Duration::from_millis(500);
-/// How long the leader may take to answer.
+/// Timeout of one request to the leader.
 const QUESTION: Duration = Duration::from_secs(2);
-/// How long who asks for a first lock waits for the leader.
+/// How long the first lock request waits for the leader to start a session.
 const BEGIN: Duration = Duration::from_secs(10);
-/// How long to wait for word of another leader before the last one is tried again.
+/// How long to wait for a new leader before retrying the last one.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What leases work with.
+/// The dependencies of a [`Leases`].
 pub struct LeaseParts {
-    /// The zone's state here.
+    /// The zone's local state machine.
     pub replica: Arc<Replica>,
-    /// Its group.
+    /// The zone's Raft group.
     pub group: Arc<dyn Consensus>,
-    /// Ways to its members.
+    /// Connections to the members.
     pub links: Arc<ClientLinks>,
-    /// Where calls run.
+    /// The runtime on which RPCs run.
     pub runtime: Handle,
 }
 
-/// This node's sessions in a zone, and, where it leads, what it has heard of others'.
+/// Manages this node's lock session in a zone and, on the leader, expires those of other members.
 pub struct Leases {
     parts: LeaseParts,
     own: Mutex<Own>,
     watch: Mutex<Watch>,
     ended: AtomicBool,
-    /// Ends of sessions are being proposed.
+    /// Set while `EndLocks` commands are being proposed.
     ending: AtomicBool,
 }
 
-/// This node's newest session.
+/// This node's current session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Own {
     number: u64,
-    /// Until when it holds; `None` before it was ever used.
+    /// When the lease expires. `None` before the first renewal.
     until: Option<Instant>,
-    /// When it was last asked for.
+    /// When a lock request last used the session.
     used: Instant,
 }
 
-/// What is to be done about this node's session.
+/// The next action for this node's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Due {
     Nothing,
@@ -81,14 +82,15 @@ impl Own {
         number == self.number && self.until.is_some_and(|until| now < until)
     }
 
-    /// Goes on to the next number, if this one was used.
+    /// Moves on to the next session number, unless this one was never used.
     fn begin_anew(&mut self) {
         if self.until.take().is_some() {
             self.number += 1;
         }
     }
 
-    /// The leader has heard of a session at a time after `sent`. Too late, it is over.
+    /// Extends the lease after the leader acknowledged a renewal sent at `sent`. Returns `false` if the acknowledgement
+    /// is for an earlier session, or came too late, which ends the session.
     fn renewed(&mut self, number: u64, sent: Instant, now: Instant) -> bool {
         if number != self.number {
             return false;
@@ -102,7 +104,7 @@ impl Own {
         true
     }
 
-    /// What is due; `has_locks` of a session tells whether the state has any.
+    /// Returns the next action. `has_locks` reports whether a session holds any locks.
     fn due(&mut self, now: Instant, has_locks: impl FnOnce(u64) -> bool) -> Due {
         let Some(until) = self.until else { return Due::Nothing };
         if now >= until {
@@ -120,16 +122,16 @@ impl Own {
     }
 }
 
-/// When sessions were last heard of, by whoever leads.
+/// The leader's record of each member's last renewal.
 #[derive(Default, Debug)]
 struct Watch {
-    /// In which term.
+    /// The term in which the renewals were received.
     term: u64,
     heard: HashMap<u64, (u64, Instant)>,
 }
 
 impl Watch {
-    /// This node leads in a term. What it heard in an earlier one is out of date: another may have led in between.
+    /// Discards the renewals of earlier terms, because another member may have been leader in between.
     fn lead(&mut self, term: u64) {
         if term != self.term {
             *self = Watch { term, ..Watch::default() };
@@ -140,8 +142,8 @@ impl Watch {
         self.heard.insert(session.member, (session.number, now));
     }
 
-    /// Of these sessions, which have locks, those whose locks are to end. One that was not known
-    /// before has all its time from now on: another may have led when it was last heard of.
+    /// Returns those of `sessions` whose locks must be released. A session seen for the first time gets a full timeout,
+    /// because it may have been renewed with an earlier leader.
     fn overdue(
         &mut self,
         sessions: &BTreeSet<LockSession>,
@@ -167,9 +169,9 @@ impl Watch {
 }
 
 impl Leases {
-    /// Those of a node that has just opened the zone.
+    /// Creates the manager for a zone that has just been opened.
     pub fn new(parts: LeaseParts) -> Leases {
-        // Above all numbers of an earlier start.
+        // Higher than any session number from an earlier start.
         let number = (parts.replica.session() << 32) | 1;
         let own = Own { number, until: None, used: Instant::now() };
         Leases {
@@ -181,7 +183,7 @@ impl Leases {
         }
     }
 
-    /// No lock holds any more: this node ends.
+    /// Invalidates all of this node's locks, for shutdown.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
         self.parts.replica.locks.ring();
@@ -191,10 +193,10 @@ impl Leases {
         self.parts.replica.me().0
     }
 
-    /// Where this node leads: hears of a session. `false` if that is over.
+    /// Handles a renewal on the leader. Returns `false` if the session has ended.
     pub async fn hear(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
         let came = Instant::now();
-        // Whoever is not the leader any more must not say that locks hold.
+        // Confirm leadership first: a deposed leader must not extend a lease.
         self.parts.group.read_index().await?;
         let mut over = false;
         let read = self.parts.replica.state().read(&mut |state| {
@@ -208,7 +210,7 @@ impl Leases {
         Ok(!over)
     }
 
-    /// Tells the leader that a session is in use; `false` if it is over.
+    /// Renews a session with the leader. Returns `false` if the session has ended.
     async fn renew(&self, number: u64, at_most: Duration) -> Result<bool> {
         let until = Instant::now() + at_most;
         let mut leader = self.parts.group.status().leader;
@@ -216,7 +218,7 @@ impl Leases {
             let sent = Instant::now();
             let left = until.saturating_duration_since(sent);
             if left.is_zero() {
-                return Err(Error::Unavailable("no leader of the zone has answered in time".into()));
+                return Err(Error::Unavailable("timed out waiting for the zone's leader".into()));
             }
             let refusal = match tokio::time::timeout(left.min(QUESTION), self.tell(leader, number)).await {
                 Ok(Ok(true)) => return Ok(self.own.lock().renewed(number, sent, Instant::now())),
@@ -225,7 +227,7 @@ impl Leases {
                     return Ok(false);
                 }
                 Ok(Err(refusal)) => refusal,
-                Err(_) => Refusal::Unclear("no answer in time".into()),
+                Err(_) => Refusal::Unclear("timed out".into()),
             };
             leader = match refusal {
                 Refusal::NotLeader(Some(hint)) if Some(hint) != leader => Some(hint),
@@ -273,13 +275,13 @@ impl Leases {
         Ok(sessions)
     }
 
-    /// Sessions whose locks this node is to end now.
+    /// Returns the sessions whose locks this node must release now.
     async fn over(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
         let (me, number) = (self.me(), self.own.lock().number);
         let mut over: Vec<LockSession> =
             sessions.iter().filter(|session| session.member == me && session.number < number).copied().collect();
         let overdue = self.overdue(sessions);
-        // One that was suspended takes itself for the leader still, while another hears of them.
+        // A leader that was suspended may have been replaced by one that receives the renewals.
         if !overdue.is_empty()
             && matches!(tokio::time::timeout(QUESTION, self.parts.group.read_index()).await, Ok(Ok(_)))
         {
@@ -288,7 +290,7 @@ impl Leases {
         over
     }
 
-    /// Where this node leads: sessions that it has not heard of for too long.
+    /// On the leader, returns the sessions that have timed out.
     fn overdue(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
         let status = self.parts.group.status();
         let mut watch = self.watch.lock();
@@ -305,7 +307,7 @@ impl Leases {
 impl LockSessions for Leases {
     fn begin(&self) -> Result<LockSession> {
         if self.ended.load(Ordering::Acquire) {
-            return Err(Error::Unavailable("this node is about to end".into()));
+            return Err(Error::Unavailable("this node is shutting down".into()));
         }
         let until = Instant::now() + BEGIN;
         loop {
@@ -341,7 +343,7 @@ impl LockSessions for Leases {
     }
 }
 
-/// Looks after a zone's sessions until it is gone.
+/// Renews and expires lock sessions until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut sessions) = (None, BTreeSet::new());
     loop {
@@ -352,7 +354,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if seen != Some(count) {
             match leases.sessions() {
                 Ok(found) => (seen, sessions) = (Some(count), found),
-                Err(error) => tracing::warn!("the locks of zone {} can't be read: {error}", joined.name()),
+                Err(error) => tracing::warn!("cannot read the locks of zone {}: {error}", joined.name()),
             }
         }
         let me = leases.me();
@@ -361,7 +363,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if let Due::Renew(number) = due
             && let Err(error) = leases.renew(number, QUESTION).await
         {
-            tracing::warn!("zone {}: locks of this node are soon lost: {error}", joined.name());
+            tracing::warn!("zone {}: cannot renew this node's locks, which will expire soon: {error}", joined.name());
         }
         let over = leases.over(&sessions).await;
         if !over.is_empty() && !leases.ending.swap(true, Ordering::AcqRel) {
@@ -373,8 +375,8 @@ pub async fn run(zone: Weak<JoinedZone>) {
 fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
     for &session in over {
         match joined.zone().propose(&Command::EndLocks { session }) {
-            Ok(_) => tracing::info!("zone {}: locks of member {} have ended", joined.name(), MemberId(session.member)),
-            Err(error) => tracing::warn!("locks in zone {} can't be ended yet: {error}", joined.name()),
+            Ok(_) => tracing::info!("zone {}: released the locks of member {}", joined.name(), MemberId(session.member)),
+            Err(error) => tracing::warn!("cannot release expired locks in zone {} yet: {error}", joined.name()),
         }
     }
     joined.leases().ending.store(false, Ordering::Release);
@@ -401,9 +403,9 @@ mod tests {
         assert_eq!(own.due(after(began, 2), |_| true), Due::Nothing);
         assert_eq!(own.due(after(began, 3), |_| true), Due::Renew(5));
         assert!(own.renewed(5, after(began, 3), after(began, 5)));
-        assert!(own.holds(5, after(began, 12)), "from when it was sent");
-        assert!(!own.renewed(4, after(began, 5), after(began, 5)), "an earlier one");
-        // An answer that comes too late does not bring it back.
+        assert!(own.holds(5, after(began, 12)), "the lease starts when the renewal is sent");
+        assert!(!own.renewed(4, after(began, 5), after(began, 5)), "an earlier session");
+        // A late acknowledgement does not revive the session.
         assert!(!own.renewed(5, after(began, 12), after(began, 14)));
         assert_eq!((own.number, own.until), (6, None));
         assert!(!own.renewed(6, began, after(began, 10)) && own.number == 7);
@@ -433,19 +435,19 @@ mod tests {
         watch.hear(session(1, 5), after(began, 14));
         assert_eq!(watch.overdue(&sessions, all, after(began, 28)), []);
         assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(1, 5), session(2, 6)]);
-        // One that is back under a later number has given the earlier up.
+        // Renewing a later session ends the earlier one.
         watch.hear(session(2, 7), after(began, 29));
         watch.hear(session(1, 5), after(began, 29));
         assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(2, 6)]);
-        // Who is no member any more has none.
+        // A removed member loses all its sessions.
         assert_eq!(
             watch.overdue(&sessions, |member| member == 2, after(began, 29)),
             [session(1, u64::MAX), session(2, 6)]
         );
-        // Without locks it is forgotten, and then has all its time.
+        // A session without locks is forgotten, and gets a full timeout when it reappears.
         watch.overdue(&BTreeSet::new(), all, after(began, 30));
         assert_eq!(watch.overdue(&sessions, all, after(began, 60)), []);
-        // So it has where another may have led meanwhile.
+        // A new term also grants a full timeout.
         watch.lead(7);
         assert_eq!(watch.overdue(&sessions, all, after(began, 80)), []);
         watch.lead(7);

@@ -1,4 +1,4 @@
-//! Ways to the other members of a zone, over the network.
+//! Implements Raft's transport ([`Links`]) with RPC clients, one for each member of a zone.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -20,34 +20,34 @@ use crate::cluster::raft::{
 };
 use crate::cluster::rpc::{self, CallError, NodeIdentity, PeerClient, PkiError, Proposal, SnapshotHead, Timing};
 
-/// How long a small question may take.
+/// Timeout of a small request.
 const QUESTION: Duration = Duration::from_secs(2);
-/// How long a proposal, which waits for a majority, may take before it is asked for once more.
+/// Timeout of a proposal, which waits for a quorum. The proposal is retried afterwards.
 const PROPOSAL: Duration = Duration::from_secs(5);
-/// How often it is tried to reach a member that is to show that it lives.
+/// Retry interval of a liveness check.
 const LOOK: Duration = Duration::from_millis(100);
-/// How long a whole state may take.
+/// Timeout of a Raft snapshot transfer.
 const SNAPSHOT: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Clients of a zone's members, made when they are first wanted.
+/// The RPC clients for a zone's members, created on first use.
 pub struct ClientLinks {
     identity: Mutex<NodeIdentity>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
-    /// With the addresses where they look.
+    /// Each client with the addresses that it currently uses.
     clients: Mutex<HashMap<MemberId, (Vec<String>, PeerClient)>>,
     moved: Mutex<HashMap<MemberId, Moved>>,
 }
 
-/// A member that was said to be elsewhere than the zone knows.
+/// A member's new addresses, which are not in the membership yet.
 struct Moved {
-    /// Where the zone knew it then. Once that changes, the member has said itself where it is.
+    /// The addresses in the membership at the time. The override ends when they change.
     known: Vec<String>,
     now: Vec<String>,
 }
 
 impl ClientLinks {
-    /// Ways for the member that `identity` is.
+    /// Creates links that authenticate as `identity`.
     pub fn new(identity: NodeIdentity, clock: Arc<dyn Clock>, runtime: Handle) -> ClientLinks {
         ClientLinks {
             identity: Mutex::new(identity),
@@ -58,7 +58,7 @@ impl ClientLinks {
         }
     }
 
-    /// Where to look for a member.
+    /// Returns the addresses to try for a member, in order.
     fn addresses<'a>(&self, id: MemberId, member: &'a Member) -> Cow<'a, [String]> {
         match self.moved.lock().get(&id) {
             Some(moved) if moved.known == member.addresses => {
@@ -69,7 +69,7 @@ impl ClientLinks {
         }
     }
 
-    /// Looks for a member first where it was said to be, until the zone knows of another place.
+    /// Tries the addresses `now` first for a member, until its addresses in the membership change.
     pub fn found_at(&self, id: MemberId, member: &Member, now: Vec<String>) {
         match now == member.addresses {
             true => drop(self.moved.lock().remove(&id)),
@@ -78,7 +78,7 @@ impl ClientLinks {
         self.follow(&BTreeMap::from([(id, member.clone())]));
     }
 
-    /// The client of a member.
+    /// Returns the client for a member.
     pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
         let mut clients = self.clients.lock();
         let now = self.addresses(id, member);
@@ -92,26 +92,26 @@ impl ClientLinks {
         let target = (id, now.to_vec());
         let identity = self.identity.lock().clone();
         let client = PeerClient::new(&identity, target, self.clock.clone(), &self.runtime, Timing::default())
-            .map_err(|error| Error::Io(format!("the certificate of this member can't be used: {error}")))?;
+            .map_err(|error| Error::Io(format!("cannot use this node's certificate: {error}")))?;
         clients.insert(id, (now.into_owned(), client.clone()));
         Ok(client)
     }
 }
 
 impl ClientLinks {
-    /// The certificate that new connections show.
+    /// Returns the identity that new connections present.
     pub fn identity(&self) -> NodeIdentity {
         self.identity.lock().clone()
     }
 
-    /// Shows another certificate on new connections from now on.
+    /// Presents a renewed certificate on new connections.
     pub fn renew(&self, identity: &NodeIdentity) -> std::result::Result<(), PkiError> {
         let clients = self.clients.lock();
         *self.identity.lock() = identity.clone();
         clients.values().try_for_each(|(_, client)| client.set_identity(identity))
     }
 
-    /// Looks for members where they are found now, as this lists them. Streams that are made anew use that, too.
+    /// Updates the existing clients, and so any new replication streams, to the addresses in `members`.
     pub fn follow(&self, members: &BTreeMap<MemberId, Member>) {
         for (id, (addresses, client)) in self.clients.lock().iter_mut() {
             let Some(now) = members.get(id).map(|member| self.addresses(*id, member)) else { continue };
@@ -122,20 +122,21 @@ impl ClientLinks {
         }
     }
 
-    /// Whether a member answers at all by then.
+    /// Returns whether a member responds before `until`.
     pub async fn lives(&self, id: MemberId, member: &Member, until: Instant) -> bool {
         let Ok(client) = self.client(id, member) else { return false };
         loop {
             let left = until.saturating_duration_since(Instant::now());
             match client.kept_content(&[], left).await {
-                // A connection may have broken that can be made anew.
+                // The connection may only need to be re-established.
                 Err(CallError::Unreachable(_)) if Instant::now() + LOOK < until => tokio::time::sleep(LOOK).await,
                 answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
             }
         }
     }
 
-    /// Whether another member takes this node for none any more, if it answers and knows. Not to be called by a task.
+    /// Asks a member whether it has revoked this node. Returns `None` if it does not respond or does not know. Must not
+    /// be called from an async task.
     pub fn turns_away(&self, id: MemberId, member: &Member) -> Option<bool> {
         let client = self.client(id, member).ok()?;
         match self.runtime.block_on(client.read_index(QUESTION)) {
@@ -156,13 +157,13 @@ impl Links for ClientLinks {
     }
 }
 
-/// What an append follows, and what it ends with.
+/// The positions of the entry before an append and of its last entry.
 type Sent = (Option<Position>, Option<Position>);
 
-/// A way to a member, and whether that is a witness.
+/// The client for one member, and whether that member is a witness.
 struct ClientLink(Result<PeerClient>, bool);
 
-/// A failed call, as the group takes it: what was lost on the way can be tried again at once.
+/// Maps a failed call to an error that Raft retries.
 fn failed(error: CallError) -> Error {
     Error::Unavailable(error.to_string())
 }
@@ -208,7 +209,7 @@ impl Link for ClientLink {
         appends: BoxStream<'static, Append>,
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<AppendReply>>>> {
         let client = self.0.clone();
-        // What each append was about, for its answer, which does not say.
+        // Replies carry no positions, so remember those of each append.
         let sent: Arc<Mutex<VecDeque<Sent>>> = Arc::default();
         let noted = sent.clone();
         let appends = appends.inspect(move |append| {
@@ -220,12 +221,12 @@ impl Link for ClientLink {
             let replies = client?.replicate(appends, QUESTION).await.map_err(failed)?;
             let replies = replies.map(move |reply| {
                 let reply = reply.map_err(failed)?;
-                let (previous, last) = sent.lock().pop_front().ok_or_else(|| Error::Io("an answer too many".into()))?;
+                let (previous, last) = sent.lock().pop_front().ok_or_else(|| Error::Io("unexpected append reply".into()))?;
                 Ok(match reply {
                     rpc::AppendReply::Success => AppendReply::Matched(last),
                     rpc::AppendReply::Partial(at) => AppendReply::Matched(at),
                     rpc::AppendReply::Conflict => {
-                        let previous = previous.ok_or_else(|| Error::Io("a conflict with nothing".into()))?;
+                        let previous = previous.ok_or_else(|| Error::Io("unexpected conflict reply".into()))?;
                         AppendReply::Conflict(previous)
                     }
                     rpc::AppendReply::HigherVote(vote) => AppendReply::HigherVote(vote),
@@ -241,16 +242,16 @@ impl Link for ClientLink {
         let outgoing = move |state| if to_witness { Outgoing::to_witness(state) } else { Outgoing::new(state) };
         async move {
             let client = client?;
-            // Told ahead, so that a state that was cut short is known to be.
+            // The size is sent first, so that the receiver detects a truncated snapshot.
             let total_bytes = tokio::task::block_in_place(|| framed_bytes(outgoing(state.clone())))?;
             let id = mark.applied.map_or_else(|| "empty".to_owned(), |at| at.to_string());
             let head = SnapshotHead { vote, id, last: mark.applied, membership: mark.encode()?, total_bytes };
             let pieces = stream::unfold(Some(outgoing(state)), |outgoing| async move {
                 let mut outgoing = outgoing?;
-                // What can't be read ends the stream before its time, and so voids the snapshot.
+                // A read error ends the stream early, which makes the receiver discard the snapshot.
                 let piece = tokio::task::block_in_place(|| outgoing.piece());
                 let piece =
-                    piece.inspect_err(|error| tracing::error!("a zone's state can't be read: {error}")).ok()??;
+                    piece.inspect_err(|error| tracing::error!("cannot read the Raft snapshot: {error}")).ok()??;
                 Some((frame(&piece), Some(outgoing)))
             });
             client.install_snapshot(head, pieces, SNAPSHOT).await.map_err(failed)
@@ -287,7 +288,7 @@ impl Link for ClientLink {
     }
 }
 
-/// A piece of a state with its length in front.
+/// Prefixes a piece of a Raft snapshot with its length.
 fn frame(piece: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(4 + piece.len());
     framed.put_u32(piece.len() as u32);
@@ -303,25 +304,25 @@ fn framed_bytes(mut outgoing: Outgoing) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Puts framed pieces together again, however they were cut on the way.
+/// Reassembles the length-prefixed pieces of a Raft snapshot from arbitrarily split chunks.
 #[derive(Default)]
 pub struct Frames(BytesMut);
 
 impl Frames {
-    /// Longest piece that is taken.
+    /// Maximum size of a piece.
     const MOST: usize = 64 << 20;
 
-    /// Takes bytes in.
+    /// Appends received bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// The next whole piece.
+    /// Returns the next complete piece, if there is one.
     pub fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(head) = self.0.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_be_bytes(*head) as usize;
         if len > Self::MOST {
-            return Err(Error::Corrupt(format!("a piece of a zone's state has {len} bytes")));
+            return Err(Error::Corrupt(format!("a Raft snapshot frame of {len} bytes is too large")));
         }
         if self.0.len() < 4 + len {
             return Ok(None);
@@ -330,7 +331,7 @@ impl Frames {
         Ok(Some(framed.split_off(4).freeze()))
     }
 
-    /// Whether nothing is left over.
+    /// Returns whether no partial piece remains.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,5 +1,7 @@
-//! This node's part in replicated zones: founding them, taking others in, joining, leaving, and
-//! answering the other members.
+//! A node's participation in replicated zones.
+//!
+//! [`ZoneNode`] owns the async runtime, the RPC server and one [`JoinedZone`] for each zone that the node is a member
+//! of. It creates, joins and leaves zones, and serves the other members' requests.
 
 mod admissions;
 mod closed;
@@ -74,99 +76,100 @@ pub use probe::Probe;
 pub use recover::{NoRecovery, RecoveryPlan, plan as plan_recovery};
 pub use stored::{StoredZone, stored_zones};
 
-/// Threads of the runtime: one for every other processor. Its tasks are short and follow one another, so threads that have
-/// no processor to themselves only wake each other. What takes long leaves them (`block_in_place`).
+/// Bounds on the runtime's worker threads, of which there is one per two CPUs. Tasks are short and mostly sequential,
+/// so extra threads would only add wake-ups. Slow work leaves the workers through `block_in_place`.
 const THREADS: std::ops::RangeInclusive<usize> = 1..=4;
-/// How long a new member may take to get the zone's state and a vote.
+/// How long a new member may take to catch up and become a voter.
 const CATCH_UP: Duration = Duration::from_secs(600);
-/// How long nothing is heard of the others before one that leaves asks whether it is out already.
+/// A leaving node that has had no contact with a quorum for this long first checks whether it was already removed.
 const SILENT: Duration = Duration::from_secs(3);
-/// Inodes of which one question asks whether they are open.
+/// Maximum number of inodes in one `Held` request.
 const MOST_ASKED: usize = 65_536;
-/// How long the answer to a join may take.
+/// Timeout of a join request and of other administrative RPCs.
 const JOIN: Duration = Duration::from_secs(30);
 
-/// Opens the metastores of zones.
+/// Manages the metastore of each replicated zone.
 pub trait ZoneMetastores: Send + Sync {
-    /// The metastore of a zone, made if it is new, and who replaces it.
+    /// Opens a zone's metastore, creating it if needed. Also returns the hook that replaces it when a Raft snapshot is
+    /// installed.
     fn open(&self, index: ZoneIndex) -> Result<(Arc<dyn Metastore>, Arc<dyn Metastores>)>;
 
     /// Deletes a zone's metastore.
     fn remove(&self, index: ZoneIndex) -> Result<()>;
 
-    /// Whether a zone has one.
+    /// Returns whether a zone has a metastore.
     fn exists(&self, index: ZoneIndex) -> Result<bool>;
 }
 
-/// Hears what other nodes change.
+/// Callbacks from the cluster code into the rest of the node.
 pub trait Listeners: Send + Sync {
-    /// Who is told of changes in a zone.
+    /// Returns the listener for changes applied to a zone.
     fn listener(&self, index: ZoneIndex) -> Arc<dyn Listener>;
 
-    /// Takes over what a zone's files have in blobs of another writer, so that it is not lost
-    /// with that. To be called by no task.
+    /// Copies the zone's live data out of `writer`'s blobs into this node's, so that it survives the writer's removal.
+    /// Blocks, so it must not be called from an async task.
     fn adopt(&self, index: ZoneIndex, writer: u32) -> Result<()>;
 
-    /// Which of these inodes are open on this node.
+    /// Returns those of `inodes` that are open on this node.
     fn held(&self, index: ZoneIndex, inodes: &[Ino]) -> Vec<Ino>;
 
-    /// Which of these inodes programs on this node use in any way; `None` if it can't be told in that
-    /// time. Of one without a name, no use begins anew.
+    /// Returns those of `inodes` that programs on this node reference in any way, or `None` if that cannot be
+    /// determined within `at_most`. An unlinked inode gains no new references.
     fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>>;
 }
 
-/// What a node works with.
+/// The dependencies and settings of a [`ZoneNode`].
 pub struct NodeParts {
-    /// Where it keeps who it is in each zone.
+    /// The directory that holds this node's identity in each zone.
     pub folder: PathBuf,
-    /// Where it keeps copies of others' content.
+    /// The directory of the replica store, which holds copies of other members' content.
     pub mirror: PathBuf,
-    /// The disk below `mirror`.
+    /// The disk that `mirror` is on.
     pub disk: Arc<dyn Disk>,
-    /// The node's log.
+    /// The node's WAL.
     pub log: Arc<NodeLog>,
-    /// Its content.
+    /// The node's content store.
     pub content: Arc<dyn ContentStore>,
-    /// Its part of blob ids.
+    /// The node's writer id, which is part of the id of every blob that it writes.
     pub writer: u32,
-    /// What people call it.
+    /// The node's display name.
     pub name: String,
-    /// Metastores for zones.
+    /// Opens the zones' metastores.
     pub metastores: Arc<dyn ZoneMetastores>,
-    /// Who hears of changes.
+    /// Callbacks into the rest of the node.
     pub listeners: Arc<dyn Listeners>,
-    /// Time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Memory of each zone.
+    /// Memory limits of each zone.
     pub replica: ReplicaConfig,
-    /// Patience of each zone.
+    /// Timeouts and other settings of each zone.
     pub zone: RaftZoneConfig,
-    /// Times of each group.
+    /// Raft timing of each zone.
     pub group: GroupConfig,
-    /// How long the members of a zone that this node joins may take to reach it.
+    /// How long a joining node waits for a member to connect back to it.
     pub reached_within: Duration,
 }
 
-/// What a new zone's root is.
+/// The root directory of a new zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewRoot {
-    /// Seed of the positions of names.
+    /// Seed of the hash that orders directory entries.
     pub hash_seed: u64,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The group id.
     pub gid: u32,
-    /// Of a zone that is to be filled by [`Command::Import`] and then to take the place of a
-    /// directory: the zone that this stands in. Until [`ZoneNode::made`], it is among [`ZoneNode::unfinished`].
+    /// The parent zone's id, if the new zone is to be populated with [`Command::Import`] and then replace a directory
+    /// of the parent. [`ZoneNode::unfinished`] lists the zone until [`ZoneNode::finish_import`] is called.
     pub within: Option<[u8; 16]>,
 }
 
-/// A node.
+/// One machine's membership in all its replicated zones.
 pub struct ZoneNode {
     parts: NodeParts,
-    /// This process, to the others.
+    /// Identifies this process to other nodes.
     process: ProcessId,
     folder: ZoneFolder,
     flusher: Arc<Flusher>,
@@ -175,21 +178,21 @@ pub struct ZoneNode {
     closed: RwLock<Vec<ClosedZone>>,
     served: Arc<Zones>,
     server: Mutex<Option<Server>>,
-    /// Where others are told to find this node.
+    /// The addresses advertised to other nodes.
     addresses: Arc<RwLock<Vec<String>>>,
-    /// Zones that were opened so far.
+    /// Number of zones opened by this process.
     opened: AtomicU32,
-    /// The newest openings that other members have told of.
+    /// The latest incarnation ids reported by other members.
     greeted: openings::Greeted,
-    /// Zones that it is about to join.
+    /// Zones with a join in progress.
     joining: Mutex<BTreeSet<[u8; 16]>>,
-    // Last: its threads end when all else is gone.
+    // Declared last, so that its threads outlive the other fields.
     runtime: Mutex<Option<Runtime>>,
     handle: tokio::runtime::Handle,
 }
 
 impl ZoneNode {
-    /// A node whose zones are still closed.
+    /// Creates a node without opening any zone.
     pub fn new(parts: NodeParts) -> Result<Arc<ZoneNode>> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -197,7 +200,7 @@ impl ZoneNode {
             .thread_name("nexus-zones")
             .enable_all()
             .build()
-            .map_err(|error| Error::from_io("start the threads for zones", &error))?;
+            .map_err(|error| Error::from_io("start the zone runtime", &error))?;
         let flusher = Flusher::start(parts.log.clone())?;
         let folder = ZoneFolder::new(parts.folder.clone());
         let indexes: Vec<_> = folder.list()?.into_iter().map(|(index, _)| index).chain(folder.aside()?).collect();
@@ -224,7 +227,7 @@ impl ZoneNode {
         Ok(node)
     }
 
-    /// Opens all zones that this node takes part in; those that can't be are in [`ZoneNode::closed`] then.
+    /// Opens all of this node's zones. Those that fail to open are listed by [`ZoneNode::failed_zones`].
     pub fn open(&self) -> Vec<Arc<JoinedZone>> {
         let listed = self.folder.list().unwrap_or_else(|error| {
             self.closed.write().push(ClosedZone::unlisted(&error));
@@ -233,7 +236,7 @@ impl ZoneNode {
         if self.closed.read().is_empty()
             && let Err(error) = self.forget_gone(&listed)
         {
-            tracing::warn!("something is left of zones that this node has left: {error}");
+            tracing::warn!("cannot clean up zones that this node has left: {error}");
         }
         for (index, files) in listed {
             if let Err(error) = files.and_then(|files| self.start(index, &files)) {
@@ -245,25 +248,24 @@ impl ZoneNode {
         self.zones()
     }
 
-    /// Zones that directories were to become when a share was cut short, with the zones that those
-    /// directories stand in.
+    /// Returns the zones whose import was interrupted, each with the id of its parent zone.
     pub fn unfinished(&self) -> Vec<(Arc<JoinedZone>, [u8; 16])> {
         let zones = self.zones().into_iter();
         zones.filter_map(|joined| self.folder.making(joined.index()).map(|outer| (joined, outer))).collect()
     }
 
-    /// The zone is in its place.
+    /// Records that an imported zone has replaced its directory in the parent zone.
     pub fn made(&self, joined: &JoinedZone) -> Result<()> {
         self.folder.made(joined.index())
     }
 
-    /// Zones that could not be opened.
+    /// Returns the zones that failed to open.
     pub fn closed(&self) -> Vec<ClosedZone> {
         self.closed.read().clone()
     }
 
-    /// Answers other nodes from now on, at `address`; tells them to come to `advertised`, or,
-    /// where that is empty, to where it listens.
+    /// Starts the RPC server on `address` and returns the bound address. Other nodes are given `advertised`, or the
+    /// bound address if that is empty.
     pub fn listen(self: &Arc<ZoneNode>, address: SocketAddr, advertised: Vec<String>) -> Result<SocketAddr> {
         let mut server = self.server.lock();
         if let Some(server) = &*server {
@@ -286,27 +288,27 @@ impl ZoneNode {
         Ok(address)
     }
 
-    /// Where it listens, if it does.
+    /// Returns the RPC server's address, if it is running.
     pub fn listening(&self) -> Option<SocketAddr> {
         self.server.lock().as_ref().map(Server::address)
     }
 
-    /// Tells others from now on to come here.
+    /// Sets the addresses advertised to other nodes.
     pub fn advertise(&self, addresses: Vec<String>) {
         *self.addresses.write() = addresses;
     }
 
-    /// Where others are told to find it.
+    /// Returns the addresses advertised to other nodes.
     pub fn addresses(&self) -> Vec<String> {
         self.addresses.read().clone()
     }
 
-    /// All zones that are open.
+    /// Returns all open zones.
     pub fn zones(&self) -> Vec<Arc<JoinedZone>> {
         self.zones.read().values().cloned().collect()
     }
 
-    /// A zone by its id.
+    /// Returns the open zone with this id.
     pub fn zone(&self, id: ZoneId) -> Option<Arc<JoinedZone>> {
         self.zones.read().values().find(|joined| joined.id() == id).cloned()
     }
@@ -328,7 +330,7 @@ impl ZoneNode {
         Ok(joined)
     }
 
-    /// A number that rises with each opening of a zone, in this run and from one to the next.
+    /// Returns a proposal session number. It increases each time a zone is opened, also across restarts.
     fn session(&self) -> Result<u64> {
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
         Ok(u64::from(self.parts.log.epoch()?) << 32 | u64::from(opened))
@@ -339,13 +341,13 @@ impl ZoneNode {
         Member { name, addresses: self.addresses(), writer: self.parts.writer, witness: false }
     }
 
-    /// Founds a zone with this node as its only member.
+    /// Creates a zone with this node as its only member.
     pub fn found(&self, name: &str, root: NewRoot) -> Result<Arc<JoinedZone>> {
         if self.listening().is_none() {
-            return Err(Error::Unavailable("this node does not listen for others".into()));
+            return Err(Error::Unavailable("cannot create a zone: this node is not listening for other nodes".into()));
         }
         if !check_name(name) {
-            let why = "a zone's name has 1 to 255 bytes and no control characters: give another one";
+            let why = "invalid zone name: expected 1 to 255 bytes without control characters";
             return Err(Error::Unavailable(why.into()));
         }
         let zone = ZoneId(random()?);
@@ -394,7 +396,7 @@ impl ZoneNode {
         Ok(nexus_kernel::model::encode(&record)?.to_vec())
     }
 
-    /// An invitation to a zone, for one node, for so long.
+    /// Creates a single-use invitation that expires after `ttl`.
     pub fn invite(&self, joined: &JoinedZone, ttl: Duration) -> Result<Invite> {
         let token = Token::create().map_err(|error| Error::Io(error.to_string()))?;
         let now = u64::try_from(self.parts.clock.now().sec).unwrap_or(0);
@@ -411,10 +413,10 @@ impl ZoneNode {
         })
     }
 
-    /// An invitation for a witness alone.
+    /// Creates a single-use invitation that only a witness can redeem.
     pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<Invite> {
         if joined.zone().replica().commands() < WITNESS_VERSION {
-            let why = "members of the zone do not know witnesses yet: upgrade them first";
+            let why = "some members of the zone do not support witnesses: upgrade them first";
             return Err(Error::Unavailable(why.into()));
         }
         let invite = self.invite(joined, ttl)?;
@@ -423,21 +425,20 @@ impl ZoneNode {
         Ok(invite)
     }
 
-    /// Becomes a member of the zone that an invitation is for; done when this node has its state
-    /// and a vote.
+    /// Joins the invitation's zone. Returns once this node has caught up and is a voter.
     pub fn join(&self, invite: &Invite) -> Result<Arc<JoinedZone>> {
         self.join_as(invite, self.about())
     }
 
-    /// The same as a witness, which votes, and has none of the files.
+    /// Joins the invitation's zone as a witness, which votes but stores no files.
     pub fn witness(&self, invite: &Invite) -> Result<Arc<JoinedZone>> {
         self.join_as(invite, Member { witness: true, ..self.about() })
     }
 
     fn join_as(&self, invite: &Invite, about: Member) -> Result<Arc<JoinedZone>> {
-        // It can't be two members.
+        // Concurrent joins would make this node a member twice.
         if !self.joining.lock().insert(invite.zone.0) {
-            return Err(Error::Unavailable("this node is about to join that zone already: wait until it has".into()));
+            return Err(Error::Unavailable("this node is already joining that zone: wait for it to finish".into()));
         }
         let joined = self.join_once(invite, about);
         self.joining.lock().remove(&invite.zone.0);
@@ -446,7 +447,7 @@ impl ZoneNode {
 
     fn join_once(&self, invite: &Invite, about: Member) -> Result<Arc<JoinedZone>> {
         if self.zone(invite.zone).is_some() {
-            return Err(Error::Unavailable("this node takes part in that zone already".into()));
+            return Err(Error::Unavailable("this node is already a member of that zone".into()));
         }
         let clock = self.parts.clock.clone();
         let key = NodeKey::create().map_err(|error| bad_identity(&error))?;
@@ -454,7 +455,7 @@ impl ZoneNode {
         let (answer, _) = self
             .handle
             .block_on(client.join(invite, &key, about.clone(), JOIN))
-            .map_err(|error| Error::Unavailable(format!("the zone has not taken this node in: {error}")))?;
+            .map_err(|error| Error::Unavailable(format!("cannot join the zone: {error}")))?;
         let record = ZoneRecord { id: invite.zone.0, name: answer.zone_name, member: answer.member, about };
         let (certificate, ca) = (answer.certificate.to_vec(), answer.ca.to_vec());
         let files = ZoneFiles { record, ca, certificate, key: key.to_pem() };
@@ -466,14 +467,14 @@ impl ZoneNode {
             if began.elapsed() >= self.parts.reached_within && joined.zone().group().status().leader.is_none() {
                 self.forget(&joined)?;
                 return Err(Error::Unavailable(format!(
-                    "no member of the zone has reached this node at {}: others must be able to come there, or be told \
-                     another address (`nexus-fuse mount --advertise`); then join by a new invitation",
+                    "no member of the zone could connect to this node at {}: make it reachable or advertise another \
+                     address (`nexus-fuse mount --advertise`), then join with a new invitation",
                     self.addresses().join(", ")
                 )));
             }
             if Instant::now() >= until {
                 return Err(Error::Unavailable(
-                    "the zone's state has not come yet; joining goes on, see `zone status`".into(),
+                    "still catching up with the zone; the join continues (see `nexus-fuse zone status`)".into(),
                 ));
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -482,7 +483,7 @@ impl ZoneNode {
         Ok(joined)
     }
 
-    /// Another member that has one of these files or directories open, as far as they answer.
+    /// Returns the name of another member that has one of `inodes` open. Members that do not respond are skipped.
     pub fn held_elsewhere(&self, joined: &JoinedZone, inodes: &[Ino]) -> Option<String> {
         let members = joined.zone().group().status().membership.members;
         members.iter().filter(|(id, _)| **id != joined.member()).find_map(|(id, about)| {
@@ -495,14 +496,14 @@ impl ZoneNode {
         })
     }
 
-    /// Takes a member out of a zone: its certificate counts for nothing from then on, nor do invitations from before.
+    /// Removes a member from a zone. This revokes its certificate and all outstanding invitations.
     pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
         parting::leaves_files(joined, member)?;
         joined.block_on(parting::leaves_majority(joined, member))?;
         steward::remove(joined, member)
     }
 
-    /// Leaves a zone: the others go on without this node, which forgets all of it.
+    /// Leaves a zone and deletes this node's copy of it. The other members continue.
     pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         let status = joined.zone().group().status();
         let is_silent = status.quorum_silent.is_some_and(|silent| silent > SILENT);
@@ -527,7 +528,7 @@ impl ZoneNode {
         joined.close()
     }
 
-    /// Has all who wait for other members give up: this node is about to end.
+    /// Fails all operations that are waiting for other members. Called at the start of shutdown.
     pub fn stop_waiting(&self) {
         self.zones().iter().for_each(|joined| {
             joined.leases().end();
@@ -535,7 +536,7 @@ impl ZoneNode {
         });
     }
 
-    /// Ends all zones on this node in good order.
+    /// Hands over leadership, closes all zones and stops the RPC server.
     pub fn close(&self) -> Result<()> {
         self.hand_on_all();
         let mut first = Ok(());
@@ -566,13 +567,13 @@ impl Drop for ZoneNode {
 }
 
 fn bad_identity(error: &crate::cluster::rpc::PkiError) -> Error {
-    Error::Io(format!("the certificate of this node: {error}"))
+    Error::Io(format!("cannot use this node's certificate: {error}"))
 }
 
 fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes);
-    filled.map_err(|_| Error::Io("there are no random numbers".into()))?;
+    filled.map_err(|_| Error::Io("the system's random number generator failed".into()))?;
     Ok(bytes)
 }
 

@@ -1,7 +1,8 @@
-//! Zones that are open to members of the zones that they stand in. Such a one asks a node that is a member of
-//! both, over its connection in the outer zone, for an invitation to the inner: so it trusts nobody whom it did not
-//! trust before, and tells nobody else anything. Each zone knows only those that stand in itself, so a path through several
-//! zones is joined one after the other.
+//! Joining an open child zone without an invitation from a person.
+//!
+//! A member of the parent zone requests an invitation from a node that is a member of both zones, over their connection
+//! in the parent. It therefore trusts and contacts no new party. A zone knows only its direct children, so nested zones
+//! are joined one level at a time.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use super::serve::refused;
 use super::{JOIN, ZoneNode};
 use crate::cluster::rpc::{self, CallError, Invite, ZoneId};
 
-/// How long such an invitation holds: it is used at once.
+/// Lifetime of such an invitation, which is redeemed immediately.
 const VALID: Duration = Duration::from_secs(600);
 
 impl JoinedZone {
-    /// Whether members of zones that it stands in may join it.
+    /// Returns whether members of a parent zone may join this zone.
     pub fn is_open(&self) -> Result<bool> {
         let mut open = false;
         self.zone().read(&mut |state| {
@@ -28,7 +29,7 @@ impl JoinedZone {
         Ok(open)
     }
 
-    /// Says whether they may, from now on.
+    /// Sets whether members of a parent zone may join this zone.
     pub fn set_open(&self, open: bool) -> Result<()> {
         let value = open.then(|| vec![1]);
         self.zone().propose(&Command::SetSys { key: OPEN_KEY.to_owned(), value }).map(drop)
@@ -36,7 +37,7 @@ impl JoinedZone {
 }
 
 impl ZoneNode {
-    /// An invitation to a zone for a member of `outer`.
+    /// Creates an invitation to the zone `child` for a member of its parent `outer`.
     pub(super) fn invite_to_child(
         &self,
         outer: &JoinedZone,
@@ -44,19 +45,19 @@ impl ZoneNode {
         ttl: Duration,
     ) -> std::result::Result<Invite, rpc::Refusal> {
         let failed = |error: Error| refused(&error);
-        let unknown = || rpc::Refusal::NotFound("no zone of this node stands there".into());
+        let unknown = || rpc::Refusal::NotFound("this node has no such child zone".into());
         if !stands_in(&**outer.zone(), &child.0).map_err(failed)? {
             return Err(unknown());
         }
         let joined = self.zone(child).ok_or_else(unknown)?;
         if !joined.is_open().map_err(failed)? {
-            return Err(rpc::Refusal::Denied("it is not open to members of the zone that it stands in".into()));
+            return Err(rpc::Refusal::Denied("the zone is not open to members of its parent zone".into()));
         }
         self.invite(&joined, ttl.min(VALID)).map_err(failed)
     }
 
-    /// An invitation to a zone that stands in `outer`, from any member of both; those at `hints` are asked
-    /// first.
+    /// Requests an invitation to the zone `child` from the members of its parent `outer`. Members with an address in
+    /// `hints` are asked first.
     pub fn invitation_within(&self, outer: &JoinedZone, child: ZoneId, hints: &[String]) -> Result<Invite> {
         let members = outer.zone().group().status().membership.members;
         let mut others: Vec<_> = members.iter().filter(|(id, _)| **id != outer.member()).collect();
@@ -72,13 +73,13 @@ impl ZoneNode {
             }
         }
         Err(Error::Unavailable(if denied {
-            "the zone is not open to members of the zone around it: a member of it must invite this node (`nexus-fuse \
+            "the zone is not open to members of its parent zone: one of its members must invite this node (`nexus-fuse \
              zone invite`), or open it (`nexus-fuse zone open`)"
                 .into()
         } else if silent.is_empty() {
-            "no other member of the zone around it takes part in it: ask a member of it for an invitation".into()
+            "no other member of the parent zone is in this zone: ask one of its members for an invitation".into()
         } else {
-            format!("no member of both zones has answered; not reached: {}", silent.join(", "))
+            format!("no member of both zones responded; not reached: {}", silent.join(", "))
         }))
     }
 }

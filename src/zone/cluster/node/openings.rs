@@ -1,7 +1,8 @@
-//! Data folders that were copied, or put back as they were before: a member must not be two, nor forget what it
-//! has voted for. Each time that a folder opens a zone it adds a random number to those of the times before, and
-//! tells the others of all; whoever knows of one that is not among them knows a later state of that folder, or another
-//! that goes on from it.
+//! Detects a cloned or rolled-back data directory.
+//!
+//! Raft is unsafe if a member runs twice or forgets its vote. Each time a node opens a zone, it appends a random
+//! incarnation id to its history and sends the history to the other members. A peer that knows an id missing from that
+//! history has seen a later state or a clone of the data directory, and rejects the node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,13 +18,12 @@ use super::records::{opening_key, read};
 use crate::cluster::raft::{Member, MemberId, Membership};
 use crate::cluster::rpc::ZoneId;
 
-/// How long the others may take to answer before a zone is opened without them.
+/// How long to wait for the other members before opening the zone without their answer.
 const ANSWER: Duration = Duration::from_secs(1);
-/// Who has not answered is not asked again for so long: a node may have many zones with the same others.
+/// How long an unresponsive peer is skipped. A node may share many zones with the same peers.
 const SILENT: Duration = Duration::from_secs(30);
 
-/// The newest openings that other members have told of since this node was started, and who did not answer
-/// this one's.
+/// The latest incarnation id that each peer has reported to this process, and the peers that did not respond.
 #[derive(Default)]
 pub struct Greeted {
     newest: Mutex<HashMap<(ZoneId, MemberId), u64>>,
@@ -32,17 +32,17 @@ pub struct Greeted {
 
 fn copied() -> Error {
     Error::Corrupt(
-        "the data folder was copied from that of a member which runs or has run since, or is an older state of it"
+        "the data directory was copied from a member that has run since, or was rolled back to an older state"
             .into(),
     )
 }
 
 impl Greeted {
-    /// Whether a member that has opened the zone these times goes on from what is known of it here.
+    /// Returns whether a member's history contains every incarnation id that this node knows for it.
     pub fn goes_on(&self, joined: &JoinedZone, member: MemberId, openings: &[u64]) -> Result<bool> {
         let last = openings.last().copied().unwrap_or_default();
         if member == joined.member() {
-            // Somebody says that it is this member, and is not if it is another process.
+            // The caller claims to be this member, which is true only if it is this very process.
             return Ok(joined.openings().last() == Some(&last));
         }
         let told = told(joined, member)?;
@@ -56,7 +56,8 @@ impl Greeted {
         Ok(true)
     }
 
-    /// Asks the others, and whoever answers at this member's own addresses, before it takes part in a zone.
+    /// Sends the history to the other members before the zone is opened. Also sends it to this member's own addresses,
+    /// where the original of a clone would answer.
     pub async fn greet(
         &self,
         links: &Arc<ClientLinks>,
@@ -73,7 +74,7 @@ impl Greeted {
         };
         let asked = others.chain([(me, own)]).filter(|(_, other)| !is_silent(other)).map(|(id, other)| async move {
             let client = links.client(id, other).ok()?;
-            // What refuses the question may be of an older build.
+            // An error is ignored: the peer may be an older build without this RPC.
             let answer = client.greet(openings, addresses, ANSWER).await;
             if let Err(crate::cluster::rpc::CallError::Unreachable(_) | crate::cluster::rpc::CallError::TimedOut) =
                 answer
@@ -96,15 +97,15 @@ fn told(joined: &JoinedZone, member: MemberId) -> Result<Option<u64>> {
     Ok(told)
 }
 
-/// Writes into the state that this member has opened the zone. Where that knows of an opening that this
-/// folder does not, the member takes no more part.
+/// Records this node's incarnation id in the zone. If the zone has an id that is missing from the local history, shuts
+/// down the Raft group instead.
 pub fn tell(joined: &JoinedZone) -> Result<()> {
     let (openings, told) = (joined.openings(), told(joined, joined.member())?);
     let last = openings.last().copied().unwrap_or_default();
     match told {
         Some(told) if told == last => return Ok(()),
         Some(told) if !openings.contains(&told) => {
-            tracing::error!("zone {}: {}; this node takes no more part", joined.name(), copied());
+            tracing::error!("zone {}: {}; this node has stopped replicating it", joined.name(), copied());
             joined.zone().stop_waiting();
             joined.block_on(joined.zone().group().shut_down());
             return Ok(());

@@ -1,8 +1,8 @@
-//! Frees orphans of a zone: files without a name that no program uses any more, on whichever node.
+//! Reclaims orphans: unlinked files that no program on any node still uses.
 //!
-//! Whoever leads asks all members. That a member does not use an orphan stays true, as without a name no
-//! use begins anew: so what all have said no to can be freed at any later time, whoever leads by then. A
-//! member that does not answer is taken to use all of them, until it has been silent for [`SILENCE`].
+//! The leader polls all members. An unlinked file gains no new references, so once every member has reported it unused,
+//! any leader can free it at any later time. A member that does not respond is assumed to use all orphans until it has
+//! been silent for [`SILENCE`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -17,55 +17,57 @@ use super::leases::SILENCE;
 use super::pulse;
 use crate::cluster::raft::{MemberId, Role};
 
-/// How often it is looked for new ones.
+/// Interval of the check for new orphans.
 const TICK: Duration = Duration::from_millis(100);
-/// How often it is asked for those that are in use; from the first to the last, each time twice as long.
+/// Initial and maximum delay of the exponential backoff for orphans that are in use.
 const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
-/// How long a member may take to answer, and how much of that it may wait for what it has not applied yet
-/// and for its own calls that are under way.
+/// How long a member may take to respond.
 const ANSWER: Duration = Duration::from_secs(3);
+/// How much of that time it may spend catching up with the log.
 const BEHIND: Duration = Duration::from_secs(1);
+/// How much of that time it may spend waiting for its file operations in flight.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Orphans that are asked for at once.
+/// Maximum number of orphans in one request.
 const MOST_ASKED: usize = 65_536;
-/// Inodes and extents that one command frees at most.
+/// Maximum number of inodes that one command frees.
 const BATCH: usize = 64;
+/// Maximum number of extents that one command frees.
 const EXTENT_BUDGET: u32 = 4096;
 
-/// Which of these inodes programs on this node use, once `applied` entries are applied here. Waits; not to
-/// be called by a task.
+/// Returns those of `inodes` that programs on this node use, after waiting for `applied` entries to be applied. Must
+/// not be called from an async task.
 pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Result<Vec<Ino>> {
     if applied > 0 && !joined.zone().replica().wait_applied(applied - 1, BEHIND) {
         return Err(Error::Unavailable("this member is behind".into()));
     }
-    // Who can't tell is there, and may use any of them.
+    // If the answer is not known in time, report all of them as used.
     let used = joined.listeners().in_use(joined.index(), &inodes, SETTLE).unwrap_or(inodes);
-    // What it has used last may have a name by now that the others don't know.
+    // Flush the write-behind buffer: it may hold a new link to one of them that the others have not seen.
     joined.zone().flush()?;
     Ok(used)
 }
 
-/// What whoever leads knows of a zone's orphans.
+/// The leader's knowledge of a zone's orphans.
 #[derive(Default)]
 struct Watch {
-    /// In which term.
+    /// The term in which it was gathered.
     term: u64,
-    /// What was applied when it was last looked.
+    /// The applied index at the last scan.
     seen: Option<u64>,
-    /// Those that were in use when it was last asked.
+    /// Orphans that were in use at the last poll.
     used: BTreeSet<Ino>,
-    /// When and after which pause those are asked for again.
+    /// When to poll for those again, and the current backoff delay.
     next: Option<(Instant, Duration)>,
-    /// Members that have not answered since they were asked then, and again and again since.
+    /// Members that have failed every poll since the given time.
     silent: HashMap<MemberId, Instant>,
 }
 
 impl Watch {
-    /// Which of all orphans are to be asked for now.
+    /// Returns the orphans to ask about now.
     fn due(&mut self, all: &[Ino], now: Instant) -> Vec<Ino> {
         self.used.retain(|ino| all.binary_search(ino).is_ok());
         if self.used.is_empty() {
-            // Nobody was asked for a while.
+            // There has been a gap in the polling, so earlier silence does not count.
             self.silent.clear();
         }
         let again = self.next.is_some_and(|(at, _)| now >= at);
@@ -74,7 +76,8 @@ impl Watch {
         due
     }
 
-    /// Takes note of who answered what, `None` for no answer; which are free, and whether by silence alone.
+    /// Records the members' replies, with `None` for no reply. Returns the orphans that can be freed, and whether that
+    /// relies on a member's timeout.
     fn heard(
         &mut self,
         asked: &[Ino],
@@ -112,7 +115,7 @@ impl Watch {
     }
 }
 
-/// Frees a zone's orphans until it is gone.
+/// Reclaims orphans until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
     let mut watch = Watch::default();
     loop {
@@ -133,14 +136,14 @@ pub async fn run(zone: Weak<JoinedZone>) {
         match free(&joined, &mut watch, applied).await {
             Ok(()) => watch.seen = Some(applied),
             Err(error) => {
-                tracing::warn!("files without a name in zone {} can't be freed yet: {error}", joined.name());
+                tracing::warn!("cannot free unlinked files in zone {} yet: {error}", joined.name());
                 tokio::time::sleep(ASK_AGAIN.1).await;
             }
         }
     }
 }
 
-/// Asks for what is due, and frees what nobody uses.
+/// Polls the members about the orphans that are due, and frees the unused ones.
 async fn free(joined: &Arc<JoinedZone>, watch: &mut Watch, applied: u64) -> Result<()> {
     let zone = joined.zone().clone();
     let all = blocking(move || scan::orphans(&*zone, Ino(1), usize::MAX)).await?;
@@ -155,10 +158,10 @@ async fn free(joined: &Arc<JoinedZone>, watch: &mut Watch, applied: u64) -> Resu
         return Ok(());
     }
     if by_silence {
-        // The others may have heard of who is silent to this node, if it does not lead them any more.
-        joined.zone().group().read_index().await.map_err(|_| Error::Unavailable("another member leads".into()))?;
+        // Confirm leadership: if this node is partitioned away, the silent member may be alive for the others.
+        joined.zone().group().read_index().await.map_err(|_| Error::Unavailable("no longer the leader".into()))?;
         tracing::info!(
-            "zone {}: {} files without a name are freed that a silent member may use",
+            "zone {}: freeing {} unlinked files that an unreachable member may still use",
             joined.name(),
             free.len()
         );
@@ -178,7 +181,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
     tokio::task::spawn_blocking(work).await.map_err(|error| Error::Io(error.to_string()))?
 }
 
-/// What each member says that has files, this one too.
+/// Asks every data member, including this node, which of `inodes` it uses.
 async fn ask(joined: &Arc<JoinedZone>, inodes: &[Ino], applied: u64) -> Vec<(MemberId, Option<Vec<Ino>>)> {
     let members = joined.zone().group().status().membership.members;
     let users = members.iter().filter(|(_, about)| !about.witness);
@@ -220,7 +223,7 @@ mod tests {
         assert_eq!(watch.heard(&all, says(&[5], &[7]), began, began), (inos(&[6]), false));
         let left = inos(&[5, 7]);
         assert_eq!(watch.due(&left, after(began, 100)), []);
-        // A new one alone is asked for at once, and those that wait are not put off by it.
+        // A new orphan is polled at once, and does not delay the others.
         assert_eq!(watch.due(&inos(&[5, 7, 8]), after(began, 100)), inos(&[8]));
         assert_eq!(watch.heard(&inos(&[8]), says(&[], &[]), began, after(began, 100)), (inos(&[8]), false));
         assert_eq!(watch.due(&left, after(began, 200)), left);
@@ -244,17 +247,17 @@ mod tests {
         let silent = |a: &[u64]| vec![(A, Some(inos(a))), (B, None)];
         assert_eq!(watch.heard(&all, silent(&[]), began, after(began, 3000)), (vec![], false));
         assert_eq!(watch.heard(&all, silent(&[]), after(began, 14_000), after(began, 14_999)), (vec![], false));
-        // One word of it, and all begins anew.
+        // A single reply resets the member's timeout.
         let word = vec![(A, Some(vec![])), (B, Some(inos(&[5])))];
         assert_eq!(watch.heard(&all, word, began, after(began, 14_999)), (inos(&[6]), false));
         let all = inos(&[5]);
         assert_eq!(watch.heard(&all, silent(&[]), after(began, 15_000), after(began, 16_000)), (vec![], false));
         assert_eq!(watch.heard(&all, silent(&[5]), after(began, 30_000), after(began, 30_000)), (vec![], true));
         assert_eq!(watch.heard(&all, silent(&[]), after(began, 30_000), after(began, 30_000)), (all, true));
-        // Who is no member any more is not waited for.
+        // A removed member is not waited for.
         assert_eq!(watch.heard(&inos(&[9]), vec![(A, Some(vec![]))], began, began), (inos(&[9]), false));
         assert!(watch.silent.is_empty());
-        // Nor does an earlier silence count, after which nobody was asked.
+        // Silence before a gap in the polling does not count.
         let all = inos(&[10]);
         assert_eq!(watch.heard(&all, silent(&[]), began, began), (vec![], false));
         assert_eq!(watch.heard(&all, silent(&[]), began, after(began, 15_000)), (all.clone(), true));

@@ -1,35 +1,37 @@
-//! [`Pace`]: how much content is on its way between members at a time. On a fast line as much as keeps it busy; on a
-//! slow one so little that no call runs out of time, and heartbeats get through.
+//! An adaptive limit on the content in flight between members.
+//!
+//! The limit grows to saturate a fast link. On a slow link it shrinks, so that calls do not time out and heartbeats get
+//! through.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a call should take: longer than a way around the world, shorter than the time of an election.
+/// Target duration of a call: longer than an intercontinental round trip, shorter than the election timeout.
 const TARGET: Duration = Duration::from_millis(500);
 
-/// An amount that follows how long calls take.
+/// A byte limit that adapts to the duration of calls.
 pub struct Pace {
     bounds: RangeInclusive<u64>,
     amount: AtomicU64,
 }
 
 impl Pace {
-    /// Begins with the least.
+    /// Starts at the lower bound.
     pub fn within(bounds: RangeInclusive<u64>) -> Pace {
         Pace { amount: AtomicU64::new(*bounds.start()), bounds }
     }
 
-    /// What is right now.
+    /// Returns the current limit.
     pub fn get(&self) -> u64 {
         self.amount.load(Ordering::Relaxed)
     }
 
-    /// A call that was made at `amount` has taken this long.
+    /// Records the duration of a call made with `amount` bytes in flight.
     pub fn took(&self, amount: u64, time: Duration) {
         let fitting = (amount as f64 * TARGET.div_duration_f64(time).min(2.0)) as u64;
         let fitting = fitting.clamp(*self.bounds.start(), *self.bounds.end());
-        // A small one that was fast says nothing against more.
+        // A fast call never lowers the limit, even if it was small.
         match time <= TARGET {
             true => self.amount.fetch_max(fitting, Ordering::Relaxed),
             false => self.amount.fetch_min(fitting, Ordering::Relaxed),

@@ -1,4 +1,4 @@
-//! Whether a member can go now: the zone must go on without it, and no content may go with it.
+//! Safety checks before a member is removed: the zone must keep a quorum and must not lose content.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,39 +12,39 @@ use super::recopy::live;
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::replica_store::MirrorStore;
 
-/// How long a member has to show that it lives.
+/// Timeout of a liveness check.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// Refuses that a zone is left to witnesses alone.
+/// Fails if only witnesses would remain after removing `member`.
 pub fn leaves_files(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let membership = joined.zone().group().status().membership;
     let is_keeper = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
     match !is_keeper(&member) || membership.members.keys().any(|id| *id != member && is_keeper(id)) {
         true => Ok(()),
         false => Err(Error::Unavailable(
-            "only witnesses would be left, which have none of the files: have another member join first, or remove the \
+            "only witnesses would remain, and they store no files: add another member first, remove the \
              witnesses, or destroy the zone"
                 .into(),
         )),
     }
 }
 
-/// Refuses unless most of those who would be left answer. A change of members that has begun needs them, and can't be
-/// taken back: the zone would stand still.
+/// Fails unless a majority of the remaining voters responds. A membership change needs them and cannot be cancelled
+/// once begun, so the zone would stall.
 pub async fn leaves_majority(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let membership = joined.zone().group().status().membership;
     let votes = |id: &MemberId| membership.voters.iter().any(|voters| voters.contains(id));
     let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).collect();
     match silent(joined, &left, left.len() / 2 + 1).await {
         Some(names) if votes(&member) => Err(Error::Unavailable(format!(
-            "those who would be left have no majority, as there is no answer from {names}: wait until there is, or \
-             remove first who is gone for good (`nexus-fuse zone remove-member`)"
+            "the remaining members would have no majority (no answer from {names}): wait for them to return, or \
+             first remove those that are permanently gone (`nexus-fuse zone remove-member`)"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Refuses where this node may have the last copy of what another member has written. To be called by no task.
+/// Fails if this node may hold the last copy of another member's content. Must not be called from an async task.
 pub fn leaves_copies(joined: &JoinedZone, mirror: &MirrorStore) -> Result<()> {
     let members = joined.zone().group().status().membership.members;
     let others = || members.iter().filter(|(id, _)| **id != joined.member());
@@ -68,21 +68,21 @@ pub fn leaves_copies(joined: &JoinedZone, mirror: &MirrorStore) -> Result<()> {
                 continue;
             }
             Some(name) if name.is_empty() => {
-                "a former member has written: the leader takes that over within a minute, as `nexus-fuse zone status` \
-                 there tells"
+                "a former member: the leader adopts such data within a minute (see `nexus-fuse zone status` \
+                 on the leader)"
                     .to_owned()
             }
             Some(name) => format!(
-                "{name} has written, which does not answer: wait until it does, or remove it first if it is gone for good \
+                "{name}, which does not respond: wait for it to return, or remove it first if it is permanently gone \
                  (`nexus-fuse zone remove-member`)"
             ),
         };
-        return Err(Error::Unavailable(format!("this node may have the last copy of what {todo}")));
+        return Err(Error::Unavailable(format!("this node may have the last copy of data written by {todo}")));
     }
     Ok(())
 }
 
-/// The names of those that do not answer, unless `enough` do.
+/// Returns `None` once `enough` of the members respond, or else the names of those that do not.
 async fn silent(joined: &JoinedZone, members: &BTreeMap<&MemberId, &Member>, enough: usize) -> Option<String> {
     let until = Instant::now() + ANSWER;
     let ask = async |id: MemberId, about: &Member| {

@@ -138,7 +138,7 @@ impl Resolver<'_> {
             let kind = if named.removed { "removed" } else { "made" };
             changes.push(PathChange { next, kind, path, inode: named.inode });
         }
-        // A directory changes with each of its names, and so does what is named.
+        // A changed entry implies a change of its directory and of its inode, so those are not reported again.
         let implied: HashSet<Ino> =
             event.names.iter().flat_map(|named| named.inode.into_iter().chain([named.parent])).collect();
         for ino in event.inodes.iter().copied().filter(|ino| !implied.contains(ino)).collect::<BTreeSet<_>>() {

@@ -1,5 +1,7 @@
-//! Asks the other members how they are. Raft alone cannot say: only the leader hears from followers, and not at all
-//! while a zone is idle.
+//! Probes the health of the other members.
+//!
+//! Raft alone cannot provide this: only the leader hears from followers, and not even the leader while a zone is
+//! quiescent.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -57,7 +59,7 @@ impl ZoneNode {
         }
     }
 
-    /// What this node tells a member that probes it.
+    /// Returns the health that this node reports to a probe.
     pub(super) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
         let replica = joined.zone().replica();
         Ok(PeerHealth {

@@ -1,5 +1,6 @@
-//! Lets groups rest in which nothing happens, and tells other nodes, for all groups that rest
-//! under this one together, that it lives.
+//! Quiesces idle Raft groups and sends coalesced heartbeats for them.
+//!
+//! A node sends each peer one heartbeat that covers all the quiescent groups that it leads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -12,26 +13,27 @@ use super::joined::JoinedZone;
 use crate::cluster::raft::{MemberId, ProcessId, RestOffer, Vote};
 use crate::cluster::rpc::{Alive, CallError, MAX_RESTING, ZoneId};
 
-/// How often groups are looked at.
+/// Interval of the check for idle groups.
 const LOOK: Duration = Duration::from_millis(100);
-/// The same where there are none.
+/// Interval of that check while the node has no zones.
 const NONE: Duration = Duration::from_secs(1);
-/// How often others are told that this node lives.
+/// Interval between coalesced heartbeats.
 const PULSE: Duration = Duration::from_millis(500);
-/// How long one way to tell it may take, and how many are tried, one after the other.
+/// Timeout of one heartbeat attempt.
 const TELL: Duration = Duration::from_millis(400);
+/// Number of zones' connections that a heartbeat tries in turn.
 const WAYS: usize = 3;
-/// How long a follower may take to say whether it rests.
+/// Timeout of a follower's reply to an offer to quiesce.
 const ASK: Duration = Duration::from_secs(1);
-/// Groups that are asked to rest at once.
+/// Maximum number of groups that start to quiesce in one tick.
 const ASKING: usize = 16;
-/// How often tasks that look after a zone look at it while it rests.
+/// How often a zone's background tasks run while it is quiescent.
 const CALM: Duration = Duration::from_secs(10);
 
-/// A group that rests under this node: its zone, the follower, and this node's vote.
+/// One follower of a quiescent group led by this node: the zone, the follower and this node's vote.
 type Led = (Arc<JoinedZone>, MemberId, Vote);
 
-/// Looks after a node's groups until it is gone.
+/// Runs until the node is dropped.
 pub async fn run(node: Weak<ZoneNode>) {
     let (mut told, mut pause) = (Instant::now(), NONE);
     loop {
@@ -54,14 +56,14 @@ pub async fn run(node: Weak<ZoneNode>) {
     }
 }
 
-/// Done once a zone's group is awake, and at the latest after some time.
+/// Waits while a zone is quiescent, for at most [`CALM`].
 pub async fn rested(zone: &Weak<JoinedZone>) {
     let Some(rest) = zone.upgrade().map(|joined| joined.zone().group().rest().clone()) else { return };
-    // Late is what it waits for, too.
+    // A timeout is a normal outcome.
     let _ = tokio::time::timeout(CALM, rest.awake()).await;
 }
 
-/// Has a group rest, if all of its members that can be reached agree.
+/// Quiesces a group if all its reachable members agree.
 async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
     let group = joined.zone().group();
     let Some((vote, last)) = group.may_rest() else { return };
@@ -80,7 +82,7 @@ async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
             }
         }
     });
-    // Who can't be reached asks for votes when it can be, which wakes the others.
+    // An unreachable member requests votes when it returns, which wakes the group.
     let answers = join_all(asked).await.into_iter().filter_map(|(id, answer)| match answer {
         Ok(process) => Some(process.map(|process| (id, process))),
         Err(CallError::Unreachable(_) | CallError::TimedOut) => None,
@@ -88,11 +90,11 @@ async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
     });
     let answers: Option<Vec<_>> = answers.collect();
     if group.rest().agreed((me, vote), membership, answers, Instant::now()) {
-        tracing::debug!("zone {} rests", joined.name());
+        tracing::debug!("zone {} is quiescent", joined.name());
     }
 }
 
-/// The groups that rest under this node, by whom is to be told.
+/// Groups the followers of the quiescent groups that this node leads by their process.
 fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Led>> {
     let mut led: HashMap<ProcessId, Vec<Led>> = HashMap::new();
     for joined in zones {
@@ -105,12 +107,12 @@ fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Led>> {
     led
 }
 
-/// Tells one other node that this one lives.
+/// Sends the coalesced heartbeat to one peer.
 async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
     for some in led.chunks(MAX_RESTING) {
         let zones = some.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
         let Some(awake) = tell_some(&Alive { process, zones }, some).await else {
-            tracing::debug!("the node {peer:?} can't be told that this one lives");
+            tracing::debug!("cannot send a heartbeat to node {peer:?}");
             return;
         };
         let now = Instant::now();
@@ -124,7 +126,7 @@ async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
     }
 }
 
-/// Tells it over the connection of any of the zones.
+/// Sends one heartbeat over the connection of any of the zones.
 async fn tell_some(alive: &Alive, led: &[Led]) -> Option<Vec<ZoneId>> {
     for (joined, member, _) in led.iter().take(WAYS) {
         let membership = joined.zone().group().status().membership;
@@ -139,7 +141,7 @@ async fn tell_some(alive: &Alive, led: &[Led]) -> Option<Vec<ZoneId>> {
 }
 
 impl ZoneNode {
-    /// Notes that another node's process lives; which of its zones do not rest here under it.
+    /// Handles a coalesced heartbeat. Returns the zones in it that are not quiescent here under that leader.
     pub(super) fn heard(&self, alive: &Alive) -> Vec<ZoneId> {
         let now = Instant::now();
         let known: HashMap<ZoneId, Arc<JoinedZone>> =

@@ -1,5 +1,7 @@
-//! Keeps a [`Receipt`] in a zone's state for each of this node's blobs that is in a bucket, so that members with the
-//! same bucket can read it there; and takes those away whose blobs are gone.
+//! Publishes the bucket location of this node's uploaded blobs.
+//!
+//! Each blob gets a [`Receipt`] in the zone's `sys` table, so that members with access to the same bucket can read it
+//! directly. The records of deleted blobs are removed.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -11,13 +13,14 @@ use nexus_kernel::{Command, ContentStore, Result, Zone};
 use super::joined::JoinedZone;
 use super::pulse;
 
-/// Least time between two looks at a zone that changes, and how many times as long as a look it is.
+/// Minimum interval between scans of a changing zone.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The interval is at least this multiple of the last scan's duration.
 const REST: u32 = 100;
-/// Receipts that one pass writes or removes.
+/// Maximum number of records that one pass writes or removes.
 const AT_ONCE: usize = 4096;
 
-/// Looks after a zone's receipts until it is gone.
+/// Maintains the records until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer: u32) {
     let (mut seen, mut pause) = (None, PAUSE);
     loop {
@@ -37,20 +40,20 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
             due.iter().try_for_each(|command| joined.zone().propose(command).map(drop))?;
             Ok(looked)
         });
-        // A zone that takes no changes now will have changed by the time that it does.
+        // No retry is needed on failure: the applied index moves when the zone accepts changes again.
         seen = applied;
         match pass.await {
             Ok(Ok(looked)) => pause = PAUSE.max(looked * REST),
-            Ok(Err(error)) => tracing::debug!("a zone is not told now what is in buckets: {error}"),
+            Ok(Err(error)) => tracing::debug!("cannot publish blob locations yet: {error}"),
             Err(_) => return,
         }
     }
 }
 
-/// What is to be proposed. Who leads removes them, as their writer may be gone.
+/// Returns the commands to propose. The leader removes stale records, because their writer may be gone.
 fn due(joined: &JoinedZone, content: &dyn ContentStore, writer: u32) -> Result<Vec<Command>> {
     let zone: &dyn Zone = &**joined.zone();
-    // In this order: a blob is there before its receipt.
+    // Read in this order, because a blob is created before its record.
     let (told, blobs) = (receipts(zone)?, zone_blobs(zone)?);
     let leads = joined.zone().group().status().leader == Some(joined.member());
     let stale = told.iter().filter(|blob| leads && !blobs.contains_key(blob));

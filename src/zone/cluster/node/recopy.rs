@@ -1,6 +1,7 @@
-//! Looks after copies of content: makes up for those that are too few, as after a member was away
-//! or left, or the zone asks for more than before; has the leader take over what former members have left behind;
-//! and deletes those that the zone has forgotten.
+//! Repairs under-replicated content in the background.
+//!
+//! The task makes missing copies after a member was down or has left, or after the replica count was raised. On the
+//! leader it adopts the content of former members. It also deletes local copies of blobs that the zone has dropped.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -17,26 +18,27 @@ use super::pulse;
 use crate::cluster::raft::{Role, Span};
 use crate::cluster::replica_store::{MirrorStore, Ranges};
 
-/// How often it is asked whether something is to be done.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Delay of a pass after a write with too few copies. The delay after an incomplete pass doubles from this to `RETRY`.
 const SETTLE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(20);
-/// How often copies are looked at if nothing calls for it, and what is forgotten is deleted.
+/// Interval between passes while nothing is under-replicated.
 const CALM: Duration = Duration::from_secs(3600);
+/// Interval between sweeps for dropped blobs.
 const SWEEP: Duration = Duration::from_secs(60);
-/// How long a copy stays that the zone does not know of yet: longer than a change can be on its way.
+/// Grace period for a copy of a blob that the zone does not know yet. Longer than a proposal can be in flight.
 const UNKNOWN: Duration = Duration::from_secs(600);
-/// Blobs that members are asked about at once.
+/// Number of blobs in one `KeptContent` request.
 const BLOBS: usize = 8;
-/// Extents of a blob that are looked at.
+/// Maximum number of extents examined per blob.
 const EXTENTS: usize = 1 << 18;
-/// How long a member may take to say what it keeps.
+/// Timeout of a `KeptContent` request.
 const QUESTION: Duration = Duration::from_secs(10);
-/// Bytes that are sent at once.
+/// Bytes sent per step.
 const STEP: u64 = 4 << 20;
 
-/// Looks after a zone's copies until it is gone.
+/// Runs until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<dyn ContentStore>, writer: u32) {
     let began = Instant::now();
     let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
@@ -71,7 +73,7 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
                     inherited + left == 0
                 }
                 Err(error) => {
-                    tracing::warn!("copies of zone {}'s content can't be looked at now: {error}", joined.name());
+                    tracing::warn!("cannot check the content replicas of zone {}: {error}", joined.name());
                     false
                 }
             };
@@ -88,21 +90,24 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
             });
             let swept = swept.await;
             if let Ok(Err(error)) = swept {
-                tracing::warn!("copies that zone {} has forgotten can't be deleted: {error}", joined.name());
+                tracing::warn!("cannot delete obsolete content replicas of zone {}: {error}", joined.name());
             }
         }
     }
 }
 
-/// Nobody looks after the blobs of who is no member any more: the leader takes over what files have in them, which a
-/// member may have a copy of that was away before, and has the zone forget the rest. Answers how many bytes are left.
+/// On the leader, adopts the live data in former members' blobs and drops the emptied blobs. Returns the bytes that
+/// remain.
+///
+/// No other node maintains these blobs. A later pass can succeed where this one fails, once a member with a copy
+/// returns.
 fn inherit(joined: &JoinedZone) -> Result<u64> {
     let (zone, status) = (joined.zone(), joined.zone().group().status());
     if zone.replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some() {
         return Ok(0);
     }
     let left = || -> Result<Vec<_>> {
-        // In this order: who writes is a member before.
+        // Read in this order, because a writer becomes a member before it creates blobs.
         let (blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
         Ok(blobs.into_iter().filter(|(id, _)| members.values().all(|about| about.writer != id.origin().0)).collect())
     };
@@ -110,7 +115,7 @@ fn inherit(joined: &JoinedZone) -> Result<u64> {
         let live = left()?.into_iter().filter(|(_, blob)| blob.live > 0);
         for writer in live.map(|(id, _)| id.origin().0).collect::<BTreeSet<u32>>() {
             if let Err(error) = joined.listeners().adopt(joined.index(), writer) {
-                tracing::debug!("content of a former member of zone {} is not taken over yet: {error}", joined.name());
+                tracing::debug!("cannot adopt a former member's content in zone {} yet: {error}", joined.name());
             }
         }
         for (id, blob) in left()?.into_iter().filter(|(_, blob)| blob.live == 0) {
@@ -123,8 +128,8 @@ fn inherit(joined: &JoinedZone) -> Result<u64> {
     Ok(left()?.iter().map(|(_, blob)| blob.live).sum())
 }
 
-/// Sends what is missing of this node's content to the members that are to have it. Answers of
-/// how many bytes there are still too few copies.
+/// Sends the missing parts of this node's content to the members that should hold them. Returns the bytes that are
+/// still under-replicated.
 pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
     let copies: &ZoneCopies = joined.copies();
     let keepers = copies.keepers();
@@ -145,12 +150,12 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
             let client = copies.client(*id, member)?;
             match joined.block_on(client.kept_content(blobs, QUESTION)) {
                 Ok(ranges) => kept.push((client, ranges)),
-                Err(error) => tracing::debug!("member {id} does not say which copies it keeps: {error}"),
+                Err(error) => tracing::debug!("cannot list the content replicas on member {id}: {error}"),
             }
         }
         for (at, blob) in blobs.iter().enumerate() {
             let live = live(zone, *blob)?;
-            // Those that have most of it have the rest, too.
+            // Prefer the members that already have most of the blob.
             let mut targets: Vec<_> = kept
                 .iter()
                 .map(|(client, ranges)| (client, ranges.get(at).map(|kept| missing(&live, kept)).unwrap_or_default()))
@@ -163,9 +168,9 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
                 }
                 match send(joined, copies, client, *blob, &gaps) {
                     Ok(()) => done += 1,
-                    // Gone since, with those who had it.
+                    // The blob's files were deleted in the meantime.
                     Err(Error::NotFound) if !is_live(zone, *blob)? => done = needed,
-                    Err(error) => tracing::warn!("a copy of blob {:016x} can't be made: {error}", blob.0),
+                    Err(error) => tracing::warn!("cannot replicate blob {:016x}: {error}", blob.0),
                 }
             }
             if done < needed {
@@ -198,7 +203,7 @@ fn send(
     Ok(())
 }
 
-/// What files of the zone have in a blob, and rightly so.
+/// Returns the ranges of a blob that the zone's files refer to and that the zone may read.
 pub fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
     let mut live = Ranges::default();
     for extent in blob_extents(zone, blob, EXTENTS)?.0 {
@@ -213,14 +218,14 @@ fn missing(live: &Ranges, kept: &Ranges) -> Vec<(u64, u64)> {
     live.iter().flat_map(|(start, end)| kept.missing(start, end)).collect()
 }
 
-/// Deletes copies of blobs that the zone does not know, and was told of long enough ago.
+/// Deletes the copies of blobs that the zone does not know, once their grace period is over.
 pub fn drop_forgotten(zone: &dyn Zone, index: ZoneIndex, mirror: &MirrorStore, began: Instant) -> Result<u64> {
     let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= UNKNOWN;
     let candidates: Vec<_> = mirror.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
     if candidates.is_empty() {
         return Ok(0);
     }
-    // What was dropped elsewhere may not be known here yet; what was made there as well.
+    // Catch up first: this node may not yet have seen that a blob was created or dropped.
     zone.be_current(Interest::Anything)?;
     let mut dropped = 0;
     for (blob, touched) in candidates {

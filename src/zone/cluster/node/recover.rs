@@ -1,5 +1,6 @@
-//! Going on with a zone whose majority is lost for good: the members that are left make a group of
-//! their own, at a new term, with what they have.
+//! Recovers a zone that has permanently lost its quorum.
+//!
+//! The surviving members force a new membership at a much higher term, and continue with the log that they have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,32 +15,32 @@ use super::steward::invitations_void;
 use super::vouchers::Secrets;
 use crate::cluster::raft::{Batch, Entry, MemberId, Membership, Payload, Position, Vote};
 
-/// How long those that are left may take to agree on a leader.
+/// How long the survivors may take to elect a leader.
 const AGREE: Duration = Duration::from_secs(30);
-/// Terms that are left out, so that no election among those that are lost has one of them.
+/// Number of terms to skip, so that elections among the lost members never reach the new term.
 const TERMS: u64 = 1_000_000;
 
-/// What a recovery would do.
+/// The membership change that a recovery would force.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecoveryPlan {
-    /// The members from then on.
+    /// The membership after the recovery.
     pub membership: Membership,
-    /// Those that are lost: their ids and names.
+    /// The ids and names of the members that are given up.
     pub lost: BTreeMap<MemberId, String>,
 }
 
-/// Why there is none.
+/// Why a recovery cannot be planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoRecovery {
-    /// A majority is there, or would be.
+    /// The survivors form a quorum, so no recovery is needed.
     NotNeeded,
-    /// This node would be none of them.
+    /// This node is not a member of the zone.
     NotWithout,
-    /// One that is to stay is no member.
+    /// One of the nodes to keep is not a member of the zone.
     NoMember,
 }
 
-/// What is to be done where of `membership` only `me` and `keep` are left.
+/// Plans a recovery in which only `me` and `keep` survive.
 pub fn plan(membership: &Membership, me: MemberId, keep: &[MemberId]) -> std::result::Result<RecoveryPlan, NoRecovery> {
     let left: BTreeSet<MemberId> = keep.iter().copied().chain([me]).collect();
     if !membership.members.contains_key(&me) {
@@ -55,14 +56,15 @@ pub fn plan(membership: &Membership, me: MemberId, keep: &[MemberId]) -> std::re
     let (kept, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
         membership.members.clone().into_iter().partition(|(id, _)| left.contains(id));
     let lost = lost.into_iter().map(|(id, about)| (id, about.name)).collect();
-    // Whoever only learned votes now: nobody else is there.
+    // Surviving learners become voters, since there are no others.
     Ok(RecoveryPlan { membership: Membership { voters: vec![left], members: kept }, lost })
 }
 
 impl ZoneNode {
-    /// Goes on with a zone as `plan` says. The zone is closed and opened anew meanwhile; it is
-    /// what this answers from then on, once its members [agree](JoinedZone::agree). Must not be
-    /// called while a majority is there.
+    /// Forces the planned membership change. Must not be called while the zone has a quorum.
+    ///
+    /// This closes `joined` and returns the reopened zone, which is usable once [`JoinedZone::wait_for_leader`]
+    /// returns.
     pub fn recover(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Arc<JoinedZone>> {
         let index = joined.index();
         let files = self.folder.read_one(index)?;
@@ -71,11 +73,11 @@ impl ZoneNode {
         let state = log.state();
         let term = state.last.map_or(0, |last| last.term).max(state.vote.map_or(0, |vote| vote.term)) + TERMS;
         let first = state.last.map_or(0, |last| last.index + 1);
-        // Those that are lost are revoked by the log itself, whenever the others come to agree.
+        // The revocations go into the log as well, so they take effect whenever the survivors commit it.
         let payloads = [Payload::Membership(plan.membership.clone()), self.farewells(joined, plan)?];
         let entry = |(index, payload)| Entry { position: Position { term, index }, payload };
         let entries = (first..).zip(payloads).map(entry).collect();
-        // A vote of an older term than the last entry's is none.
+        // The saved vote must not be older than the last entry's term.
         wait(|flushed| log.save_vote(Vote { term, candidate: joined.member(), committed: false }, flushed))?;
         wait(|flushed| log.append(entries, flushed))?;
         self.start_with(index, &files, log)
@@ -94,13 +96,13 @@ impl ZoneNode {
 }
 
 impl JoinedZone {
-    /// Waits until the members of a zone that was recovered have a leader.
+    /// Waits until the members of a recovered zone have elected a leader.
     pub fn agree(&self) -> Result<()> {
         let until = Instant::now() + AGREE;
         while self.zone().be_current(Interest::Anything).is_err() {
             if Instant::now() >= until {
                 return Err(Error::Unavailable(
-                    "the members that are left do not agree yet; are all of them there? It goes on by itself".into(),
+                    "the remaining members have no leader yet: check that all are up; the recovery continues".into(),
                 ));
             }
         }
@@ -108,11 +110,11 @@ impl JoinedZone {
     }
 }
 
-/// Waits until a record is durable.
+/// Starts a log write and waits until it is durable.
 fn wait(save: impl FnOnce(crate::cluster::raft::Flushed) -> Result<()>) -> Result<()> {
     let (tell, told) = std::sync::mpsc::channel();
     save(Box::new(move |done| drop(tell.send(done))))?;
-    told.recv().map_err(|_| Error::Unavailable("the log has gone away".into()))?
+    told.recv().map_err(|_| Error::Unavailable("the WAL is closed".into()))?
 }
 
 #[cfg(test)]
@@ -138,7 +140,7 @@ mod tests {
         assert_eq!(plan(&five, MemberId(9), &[]), Err(NoRecovery::NotWithout));
         assert_eq!(plan(&five, MemberId(1), &ids(&[8])), Err(NoRecovery::NoMember));
         assert_eq!(plan(&membership(&[1]), MemberId(1), &[]), Err(NoRecovery::NotNeeded));
-        // While the members change, both sets must agree.
+        // In a joint configuration, both voter sets need a majority.
         let mut changing = membership(&[1, 2, 3]);
         changing.voters.push(BTreeSet::from([MemberId(1)]));
         assert_eq!(plan(&changing, MemberId(1), &[]).unwrap().lost.len(), 2);

@@ -1,5 +1,6 @@
-//! Finds out that this node is no member of a zone any more. The others stop to tell who is out, and refuse it: so it has
-//! to ask.
+//! Detects that this node has been removed from a zone.
+//!
+//! The other members stop replicating to a removed node and reject its requests, so it can only find out by asking.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -9,14 +10,14 @@ use super::joined::JoinedZone;
 use super::pulse;
 use crate::cluster::raft::{MemberId, Role};
 
-/// How often it is looked whether anything is heard of the others.
+/// Polling interval.
 const LOOK: Duration = Duration::from_secs(2);
-/// How long nothing is, before they are asked.
+/// How long this node must be without contact to a quorum before it asks.
 const SILENT: Duration = Duration::from_secs(4);
-/// How long a member hears of no leader before it listens to those whom it does not know: longer than it takes to elect one.
+/// How long a member must be without a leader before it accepts unknown peers. Longer than an election takes.
 const ALONE: Duration = Duration::from_secs(3);
 
-/// Looks until the zone is gone, or this node is out of it.
+/// Runs until the zone is closed or this node is found to be removed.
 pub async fn run(zone: Weak<JoinedZone>) {
     loop {
         tokio::time::sleep(LOOK).await;
@@ -29,7 +30,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if tokio::task::spawn_blocking(move || asked.is_turned_away()).await.unwrap_or(false) {
             tracing::warn!("this node was removed from zone {} by another member", joined.name());
             joined.removed.store(true, Ordering::Release);
-            // Nobody will take its changes.
+            // Its proposals can never commit.
             joined.zone().stop_waiting();
             return;
         }
@@ -37,22 +38,24 @@ pub async fn run(zone: Weak<JoinedZone>) {
 }
 
 impl JoinedZone {
-    /// Whether this node is known to be no member any more.
+    /// Returns whether this node is known to have been removed.
     pub fn is_removed(&self) -> bool {
         self.removed.load(Ordering::Acquire)
     }
 
-    /// Whether this member takes the word of a certificate and its vouchers for one that its state does not know. It
-    /// may have been away while that was taken in, and there may be nobody else left to hear it from; each leader is
-    /// elected by who has its log.
+    /// Returns whether to accept a peer that is missing from the local state, on the strength of its certificate and
+    /// membership proof.
+    ///
+    /// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
+    /// Raft still elects only a leader with an up-to-date log.
     pub(super) fn listens_to_unknown(&self, id: MemberId) -> bool {
         let status = self.zone().group().status();
         let is_alone = status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= ALONE);
         status.leader == Some(id) || is_alone
     }
 
-    /// Asks the others whether this node is out: one is enough that says so, where none takes it for a member. To be called
-    /// by no task.
+    /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
+    /// Must not be called from an async task.
     pub(super) fn is_turned_away(&self) -> bool {
         let members = self.zone().group().status().membership.members;
         let others = members.iter().filter(|(id, _)| **id != self.member());

@@ -1,7 +1,9 @@
-//! Renews this node's certificates. Every member has the CA's key in its own copy of the zone's state, and
-//! the others know a member by its key: so a node signs itself, and asks nobody. One that was away for longer than its
-//! certificate was valid does so when it opens the zone. That another node is a member is what its record in
-//! the state says, not its certificate: taking the record away revokes whatever it may sign.
+//! Renews this node's certificates.
+//!
+//! Every member has the CA's key in its replica of the zone, and peers identify a member by its pinned public key, so a
+//! node signs its own new certificate. If the certificate expired while the node was down, it is renewed when the zone
+//! is opened. Membership comes from the member's record and not from the certificate: deleting the record revokes any
+//! certificate that the node may sign.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,11 +19,12 @@ use super::vouchers::Secrets;
 use crate::cluster::raft::Replica;
 use crate::cluster::rpc::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa, Zones};
 
-/// Longest and shortest pause between two looks at a certificate; between them, one in so many of its time.
+/// Maximum and minimum interval between checks of a certificate.
 const LOOK: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(1));
+/// Number of checks over a certificate's lifetime, within those bounds.
 const LOOKS: i64 = 20;
 
-/// What renewing works with.
+/// The dependencies of the renewal task.
 pub struct Renewal {
     folder: ZoneFolder,
     served: Arc<Zones>,
@@ -29,14 +32,14 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Of the zones of a node.
+    /// Takes the dependencies from `node`.
     pub fn new(node: &ZoneNode) -> Renewal {
         let (folder, served) = (node.folder.clone(), node.served.clone());
         Renewal { folder, served, clock: node.parts.clock.clone() }
     }
 }
 
-/// Who this node is in a zone that it opens, by a new certificate if it is time for one.
+/// Loads this node's identity for a zone that is being opened, renewing the certificate if it is due.
 pub fn at_opening(
     node: &ZoneNode,
     index: ZoneIndex,
@@ -54,21 +57,20 @@ pub fn at_opening(
     let renewed = sign(replica, files, key, clock).and_then(|signed| {
         let Some((identity, der)) = signed else { return Ok(None) };
         node.folder.renew(index, &der)?;
-        tracing::info!("the certificate for zone {} was renewed", files.record.name);
+        tracing::info!("renewed the certificate for zone {}", files.record.name);
         Ok(Some(identity))
     });
     match renewed {
         Ok(Some(identity)) => Ok(identity),
         Ok(None) => kept,
         Err(error) => {
-            tracing::warn!("the certificate for zone {} can't be renewed: {error}", files.record.name);
+            tracing::warn!("cannot renew the certificate for zone {}: {error}", files.record.name);
             kept
         }
     }
 }
 
-/// A new certificate, if the state here has what it takes: the CA, and this node's key as the one that the
-/// others know it by.
+/// Signs a new certificate. Returns `None` unless the local state has the CA and has this node's key pinned.
 fn sign(
     replica: &Replica,
     files: &ZoneFiles,
@@ -90,7 +92,7 @@ fn sign(
     made().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))
 }
 
-/// Renews the certificate for a zone whenever it is time, until that is gone.
+/// Renews the certificate whenever it is due, until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>, with: Renewal) {
     let with = Arc::new(with);
     let mut pause = LOOK.1;
@@ -105,8 +107,8 @@ pub async fn run(zone: Weak<JoinedZone>, with: Renewal) {
         let (name, with) = (joined.name().to_owned(), with.clone());
         let renewed = tokio::task::spawn_blocking(move || with.renew(&joined)).await;
         match renewed.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
-            Ok(()) => tracing::info!("the certificate for zone {name} was renewed"),
-            Err(error) => tracing::warn!("the certificate for zone {name} can't be renewed yet: {error}"),
+            Ok(()) => tracing::info!("renewed the certificate for zone {name}"),
+            Err(error) => tracing::warn!("cannot renew the certificate for zone {name} yet: {error}"),
         }
     }
 }
@@ -116,7 +118,7 @@ impl Renewal {
         let files = self.folder.read_one(joined.index())?;
         let bad = |error: PkiError| Error::Io(error.to_string());
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
-        // Members from before there were pins have none.
+        // Members that joined with an older build have no pinned key yet.
         let mut pinned = false;
         joined.zone().read(&mut |state| {
             pinned = is_pinned(state, joined.member(), &key.fingerprint())?;
@@ -127,7 +129,7 @@ impl Renewal {
             joined.zone().propose(&Command::SetSys { key: pin_key(joined.member()), value })?;
         }
         let signed = sign(joined.zone().replica(), &files, &key, &*self.clock)?;
-        let (identity, der) = signed.ok_or_else(|| Error::Unavailable("the zone's state has no CA yet".into()))?;
+        let (identity, der) = signed.ok_or_else(|| Error::Unavailable("the zone has no CA yet".into()))?;
         self.folder.renew(joined.index(), &der)?;
         joined.links().renew(&identity).map_err(bad)?;
         self.served.put(&identity, &self.clock).map_err(bad)

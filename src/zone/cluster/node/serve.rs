@@ -1,4 +1,4 @@
-//! What this node answers to others.
+//! The node's RPC handlers: its implementations of [`Peer`] and [`Guard`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,23 +27,24 @@ use crate::cluster::rpc::{
     Proposal, Resolved, SnapshotHead, ZoneAddress, ZoneCa, ZoneId,
 };
 
-/// Bytes of a blob that are sent at a time.
+/// Size of the messages in which a blob is streamed.
 const PIECE: usize = 128 << 10;
 
 pub(super) fn refused(error: &Error) -> rpc::Refusal {
     match error {
-        Error::NotFound => rpc::Refusal::NotFound("there is no such thing here".into()),
-        Error::Invalid => rpc::Refusal::Invalid("the request makes no sense".into()),
+        Error::NotFound => rpc::Refusal::NotFound("no such item on this node".into()),
+        Error::Invalid => rpc::Refusal::Invalid("invalid request".into()),
         other => rpc::Refusal::Unavailable(other.to_string()),
     }
 }
 
 impl ZoneNode {
     fn asked(&self, zone: ZoneId) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
-        self.zone(zone).ok_or_else(|| rpc::Refusal::NotFound("this node takes no part in the zone".into()))
+        self.zone(zone).ok_or_else(|| rpc::Refusal::NotFound("this node is not a member of the zone".into()))
     }
 
-    /// For calls beyond those of consensus, which a member that is being removed takes part in to the end.
+    /// Returns the caller's zone, unless the caller is being removed. Raft's own RPCs skip this check, because a member
+    /// takes part in consensus until its removal commits.
     fn asked_by(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
         let joined = self.asked(caller.zone)?;
         match is_revoked(&joined, caller.member).map_err(|error| refused(&error))? {
@@ -67,7 +68,7 @@ impl ZoneNode {
 
 impl Guard for ZoneNode {
     fn admission(&self, caller: &Caller) -> Admission {
-        // It may be about to be opened.
+        // The zone may be about to be opened.
         let Some(joined) = self.zone(caller.zone) else { return Admission::Unknown };
         let (mut is_told_of, mut is_vouched) = (false, false);
         let admitted = joined.admissions().admits(joined.zone().replica(), caller, || {
@@ -81,7 +82,7 @@ impl Guard for ZoneNode {
                 is_vouched = Secrets::of(state)?.admit(caller);
                 Ok(())
             })?;
-            // Before the first state has come, the CA's word has to do: it signs members alone.
+            // Until this node has received the zone's state, it trusts the CA, which signs only for members.
             Ok(known || !any)
         });
         match admitted || !is_told_of && is_vouched && joined.listens_to_unknown(caller.member) {
@@ -104,11 +105,11 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             if joined.is_witness() && request.to == joined.member() {
-                return Err(rpc::Refusal::Denied("a witness does not lead".into()));
+                return Err(rpc::Refusal::Denied("a witness cannot be the leader".into()));
             }
             match joined.zone().group().on_transfer_leader(request).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(rpc::Refusal::Unavailable("this member can't lead now".into())),
+                Ok(false) => Err(rpc::Refusal::Unavailable("this member cannot become leader now".into())),
                 Err(error) => Err(refused(&error)),
             }
         })
@@ -148,9 +149,9 @@ impl Peer for ZoneNode {
     ) -> Answer<'_, Vote> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
-            // It has none of the files.
+            // A witness's state lacks the files.
             if joined.is_another_witness(caller.member) {
-                return Err(rpc::Refusal::Denied("a witness has no state to give".into()));
+                return Err(rpc::Refusal::Denied("a witness cannot send a Raft snapshot".into()));
             }
             let mark = Mark::decode(&head.membership).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
             let work = |work: &mut dyn FnMut() -> Result<()>| {
@@ -173,7 +174,7 @@ impl Peer for ZoneNode {
                 })?;
             }
             if !frames.is_empty() {
-                return Err(rpc::Refusal::Invalid("the snapshot ends within a piece".into()));
+                return Err(rpc::Refusal::Invalid("the Raft snapshot is truncated".into()));
             }
             let staged = tokio::task::block_in_place(|| incoming.finish()).map_err(|error| refused(&error))?;
             joined.zone().group().on_snapshot(head.vote, mark, staged).await.map_err(|error| refused(&error))
@@ -192,7 +193,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked_by(&caller)?;
             if joined.is_witness() {
-                return Err(rpc::Refusal::Denied("a witness keeps no content".into()));
+                return Err(rpc::Refusal::Denied("a witness stores no content".into()));
             }
             tokio::task::block_in_place(|| {
                 let mut blobs = parts.iter().map(|part| part.blob).chain(durable.iter().copied());
@@ -202,9 +203,9 @@ impl Peer for ZoneNode {
                     Ok(())
                 });
                 looked.map_err(|error| refused(&error))?;
-                // A new member's record may not have come yet; the others' blobs are theirs alone.
+                // A member may write only its own blobs. A new member's record may not have arrived yet.
                 if record.is_some_and(|record| blobs.any(|blob| blob.origin().0 != record.writer)) {
-                    return Err(rpc::Refusal::Denied("a member has copies made of its own content alone".into()));
+                    return Err(rpc::Refusal::Denied("a member may replicate only its own content".into()));
                 }
                 let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
                 let kept = self.parts.content.check_space(bytes);
@@ -235,7 +236,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             if offer.vote.candidate != caller.member {
-                return Err(rpc::Refusal::Denied("a member asks others to rest under itself alone".into()));
+                return Err(rpc::Refusal::Denied("only the leader may quiesce the zone".into()));
             }
             Ok(joined.zone().group().on_rest(&offer).then_some(self.process))
         })
@@ -264,7 +265,7 @@ impl Peer for ZoneNode {
                 let batch =
                     raft::Batch::decode(&proposal.bytes).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
                 if batch.member != caller.member {
-                    return Err(rpc::Refusal::Denied("a member proposes for itself alone".into()));
+                    return Err(rpc::Refusal::Denied("a member may propose only in its own name".into()));
                 }
                 let proposed = joined.zone().group().propose(proposal.bytes).await;
                 last = proposed.map_err(|refusal| Self::not_leader(&joined, &refusal))?;
@@ -295,7 +296,7 @@ impl Peer for ZoneNode {
             let session = LockSession { member: caller.member.0, number: session };
             match joined.leases().hear(session).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(rpc::Refusal::Denied("the locks of this session are over".into())),
+                Ok(false) => Err(rpc::Refusal::Denied("the lock session has expired".into())),
                 Err(refusal) => Err(Self::not_leader(&joined, &refusal)),
             }
         })
@@ -309,7 +310,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.asked_by(&caller)?;
             let (index, end) = (joined.index(), range.offset.saturating_add(range.len));
-            // Of this zone's content, and no other's.
+            // Serve only content that belongs to this zone.
             let known = find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?;
             let Some(hidden) = known.and_then(|_| joined.disclosed().hidden(range.blob, &(range.offset..end))) else {
                 return Err(rpc::Refusal::NotFound("the zone has no such blob".into()));
@@ -317,7 +318,7 @@ impl Peer for ZoneNode {
             let (content, mirror, hidden) = (self.parts.content.clone(), self.mirror.clone(), Arc::new(hidden));
             let is_own = range.blob.origin().0 == self.parts.writer;
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
-                return Err(rpc::Refusal::NotFound("it is in its store alone".into()));
+                return Err(rpc::Refusal::NotFound("the data is only in the object store".into()));
             }
             let chunks = stream::unfold(Some(range.offset), move |at| {
                 let (content, mirror, hidden) = (content.clone(), mirror.clone(), hidden.clone());
@@ -326,7 +327,7 @@ impl Peer for ZoneNode {
                     let len = Receipt::CHUNK.min(end - at);
                     let read = tokio::task::block_in_place(|| -> Result<Bytes> {
                         let mut bytes = vec![0; len as usize];
-                        // Whoever asks may make a copy of it.
+                        // Verify the checksums, because the caller may store a copy.
                         if is_own {
                             content.read_to_copy(range.blob, at, &mut bytes)?;
                         } else if !mirror.read_for(index, range.blob, at, &mut bytes)? {
@@ -397,7 +398,8 @@ impl Peer for ZoneNode {
 }
 
 impl ZoneNode {
-    /// Makes whoever has a token that was not used yet a member, to be taken in by the leader.
+    /// Redeems an invitation token, issues a certificate, and records the new member for the leader to add to the Raft
+    /// group.
     fn let_in(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, rpc::Refusal> {
         let denied = |why: &str| rpc::Refusal::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
@@ -413,7 +415,7 @@ impl ZoneNode {
             Ok(())
         })
         .map_err(failed)?;
-        let invite = invite.ok_or_else(|| denied("the invitation is not known: it was used, or taken back"))?;
+        let invite = invite.ok_or_else(|| denied("unknown invitation: it was used or revoked"))?;
         let record: InviteRecord = model::decode("invitation", &invite).map_err(failed)?;
         let now = self.parts.clock.now().sec;
         if u64::try_from(now).unwrap_or(0) >= record.expires_s {
@@ -424,11 +426,11 @@ impl ZoneNode {
         if let Some(id) = clash.map(|(id, _)| *id) {
             if membership.voters.iter().any(|voters| voters.contains(&id)) {
                 return Err(denied(
-                    "a member of the zone already has the data folder that this node's was copied or restored from: if \
-                     that one is gone for good, take it out first (`nexus-fuse zone remove-member`)",
+                    "this node's data directory was copied or restored from that of an existing member: if that \
+                     member is permanently gone, remove it first (`nexus-fuse zone remove-member`)",
                 ));
             }
-            // It was to join before, and was cut off or reached by nobody.
+            // The learner is left over from an earlier join of the same node that did not complete.
             ask_to_remove(joined, id, Parting::Removed).map_err(failed)?;
             membership = zone.group().status().membership;
         }
@@ -436,7 +438,7 @@ impl ZoneNode {
             return Err(denied("the invitation is for a witness: `nexus-fuse join INVITATION --witness`"));
         }
         if request.member.witness && zone.replica().commands() < WITNESS_VERSION {
-            return Err(denied("members of the zone do not know witnesses yet: upgrade them first"));
+            return Err(denied("some members of the zone do not support witnesses: upgrade them first"));
         }
         let mut used = zone.replica().commands().min(known_version());
         let lower_to_required = zone.read(&mut |state| {
@@ -446,7 +448,7 @@ impl ZoneNode {
         lower_to_required.map_err(failed)?;
         if request.commands < used {
             return Err(denied(&format!(
-                "the zone uses commands of version {used}, and that node's build knows no newer than {}: it must be \
+                "the zone uses command version {used}, but the joining node supports only up to {}: it must be \
                  upgraded first",
                 request.commands
             )));
@@ -457,10 +459,10 @@ impl ZoneNode {
         let secrets = Secrets::here(zone.replica()).map_err(failed)?;
         let certificate = ca.sign_vouched(&request.csr, id, |key| secrets.vouch(id, key), &*self.parts.clock);
         let certificate = certificate.map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
-        // Works once: of two that come with it at the same time, one is refused here.
+        // The compare-and-swap makes the token single-use, even for concurrent joins.
         let used = Command::CompareSys { key, expect: Some(invite.to_vec()), value: None };
         zone.propose(&used).map_err(|error| match error {
-            Error::Conflict => denied("the invitation was used already"),
+            Error::Conflict => denied("the invitation was already used"),
             other => refused(&other),
         })?;
         if is_for_witness {

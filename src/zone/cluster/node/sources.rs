@@ -1,4 +1,4 @@
-//! Who has bytes of another member's blob, and asking them: its writer, members with copies, and its bucket.
+//! Fetches ranges of another member's blob from its writer, from members with a copy, or from its bucket.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,38 +17,39 @@ use super::records::read;
 use crate::cluster::replica_store::{MirrorStore, Ranges};
 use crate::cluster::rpc::{BlobRange, CallError, PeerClient, Refusal};
 
-/// How long a store may take for a chunk, or a member for a piece of one, before the next is asked. A member that gives
-/// no sign of life at all loses its connection long before.
+/// Timeout for a chunk from a store, or for one message from a member, before the next source is tried. The connection
+/// to a dead member fails much sooner.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How long the writer may be silent where nobody else has it: longer than it waits for its own store.
+/// Timeout for the writer as the last resort. Longer than the writer's timeout for its own store.
 const LAST: Duration = Duration::from_secs(45);
-/// How long a member that failed is passed over, and a store.
+/// How long a member is skipped after a failure.
 const AWAY: Duration = Duration::from_secs(5);
+/// How long a store is skipped after a failure.
 const STORE_AWAY: Duration = Duration::from_secs(60);
 
-/// A member or its store, by the member's number as a writer.
+/// A member or its object store, identified by the member's writer id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Holder {
     Member(u32),
     Store(u32),
 }
 
-/// Who has failed lately, and until when that counts.
+/// Sources that failed recently, with the time until which each is skipped.
 #[derive(Default)]
 pub struct Absences(Mutex<HashMap<Holder, Instant>>);
 
-/// All that may have a blob.
+/// All places that may hold a blob.
 pub struct Sources {
     blob: BlobId,
-    /// Bytes that zones know it to have.
+    /// The blob's length according to the zones' metadata.
     len: u64,
-    /// Its writer, once for each zone with the blob. It may know by now that one has done with it, and another one has
-    /// not: what was a directory of a zone and is one within it has its content in both for a while.
+    /// The blob's writer, once for each zone that refers to the blob. After a directory becomes a child zone, both
+    /// zones refer to its content for a while, and the writer may already have dropped it from one of them.
     writers: Vec<Peer>,
     others: Vec<Peer>,
-    /// This node's copies, and the zones that it may have a part of the blob for.
+    /// The local replica store, and the zones for which it may hold part of the blob.
     mirror: (Arc<MirrorStore>, Vec<ZoneIndex>),
-    /// Its bucket, if this node uses the same.
+    /// The blob's bucket and locator, if this node has access to the same bucket.
     store: Option<(Arc<dyn ObjectStore>, Receipt)>,
     absences: Arc<Absences>,
 }
@@ -60,7 +61,7 @@ struct Peer {
 }
 
 impl Sources {
-    /// As the zones of `node` tell.
+    /// Finds the sources of `blob` in the zones of `node`.
     pub fn of(node: &ZoneNode, blob: BlobId, absences: Arc<Absences>) -> Result<Sources> {
         let (writers, others, mirror) = (Vec::new(), Vec::new(), (node.mirror.clone(), Vec::new()));
         let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, absences };
@@ -82,13 +83,13 @@ impl Sources {
         Ok(all)
     }
 
-    /// Whether zones know of nothing from there on.
+    /// Returns whether the blob's known length is at most `offset`.
     pub fn ends_before(&self, offset: u64) -> bool {
         self.len <= offset
     }
 
-    /// The chunk that begins at `start`, at least `needed` bytes of it, from the first that has it whole and answers
-    /// promptly. What a member has on its disk costs no request, so members come before the store.
+    /// Fetches at least `needed` bytes of the chunk at `start` from the first source that has them and responds in
+    /// time. Members are tried before the store, because reading their disks costs no store request.
     pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
         let range = start..start + self.len.saturating_sub(start).min(Receipt::CHUNK).max(needed);
         let has_store = self.store.is_some() && self.is_there(self.store_holder());
@@ -100,19 +101,19 @@ impl Sources {
         if !has_store {
             return None;
         }
-        let late = |_| Err(Error::Unavailable("it does not answer in time".into()));
+        let late = |_| Err(Error::Unavailable("timed out".into()));
         let stored = tokio::time::timeout(LIMIT, self.stored(&range)).await.unwrap_or_else(late);
         if let Err(error) = &stored
             && *error != Error::NotFound
             && self.is_there(self.store_holder())
         {
-            tracing::warn!("blob {:016x} is not read from its store, but from its writer: {error}", self.blob.0);
+            tracing::warn!("cannot read blob {:016x} from its store; falling back to its writer: {error}", self.blob.0);
             self.absences.0.lock().insert(self.store_holder(), Instant::now() + STORE_AWAY);
         }
         stored.ok()
     }
 
-    /// Bytes from members' copies, which may have nothing around them.
+    /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
     pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();
         others.sort_by_key(|peer| !self.is_there(peer.holder));
@@ -127,7 +128,8 @@ impl Sources {
         self.pieced(range, &answering).await
     }
 
-    /// The same where nobody has all of them: while the member that keeps a writer's copies is away, another one does.
+    /// Assembles `range` from partial copies. They arise when the writer switches to another member while its usual
+    /// target is down.
     async fn pieced(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
         let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
         let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
@@ -150,7 +152,7 @@ impl Sources {
         had.missing(range.start, range.end).is_empty().then(|| bytes.into())
     }
 
-    /// Bytes within one chunk from anybody, however slow, and whoever has failed before.
+    /// Fetches a range within one chunk from any source, including slow ones and those that failed recently.
     pub async fn any(self, range: Range<u64>) -> Result<Bytes> {
         if let Some(bytes) = self.copy(&range).await {
             return Ok(bytes);
@@ -169,7 +171,7 @@ impl Sources {
         Err(failed)
     }
 
-    /// Bytes within one chunk from the store, which gives all of the chunk for its checksum.
+    /// Reads a range within one chunk from the store. Fetches the whole chunk to verify its checksum.
     async fn stored(&self, range: &Range<u64>) -> Result<Bytes> {
         let (store, receipt) = self.store.as_ref().ok_or(Error::NotFound)?;
         let number = range.start / Receipt::CHUNK;
@@ -178,12 +180,12 @@ impl Sources {
         let wanted = (range.start - start) as usize..(range.end - start) as usize;
         if receipt.sums.get(number as usize) != Some(&crc32c::crc32c(&bytes)) || bytes.len() < wanted.end {
             let (blob, address) = (self.blob.0, &receipt.address);
-            return Err(Error::Corrupt(format!("blob {blob:016x} in {address} is damaged behind byte {start}")));
+            return Err(Error::Corrupt(format!("blob {blob:016x} in {address} is damaged after byte {start}")));
         }
         Ok(bytes.slice(wanted))
     }
 
-    /// Asks the writer, also if it was away a moment ago.
+    /// Fetches from the writer, bypassing the reconnect backoff.
     async fn insist(&self, writer: &Peer, range: &Range<u64>) -> Result<Bytes> {
         writer.client.end_pause();
         self.ask(writer, range, false, LAST).await
@@ -197,7 +199,7 @@ impl Sources {
             Err(error) => {
                 self.absences.0.lock().insert(peer.holder, Instant::now() + AWAY);
                 let (blob, name) = (self.blob.0, &peer.name);
-                Err(Error::Io(format!("blob {blob:016x} is on {name} alone, which does not send it now: {error}")))
+                Err(Error::Io(format!("cannot fetch blob {blob:016x} from {name}, which has the only copy: {error}")))
             }
         }
     }
@@ -211,12 +213,12 @@ impl Sources {
     }
 }
 
-/// The parts of a range that are `kept`, and not `had` yet.
+/// Returns the parts of `range` that are in `kept` and not in `had`.
 fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
     kept.iter().flat_map(|(start, end)| had.missing(start.max(range.start), end.min(range.end))).collect()
 }
 
-/// All bytes of a range.
+/// Fetches all of `range` from one member.
 async fn receive(client: &PeerClient, range: BlobRange, limit: Duration) -> std::result::Result<Bytes, CallError> {
     let mut pieces = client.fetch_blob(range, limit).await?;
     let mut bytes = BytesMut::with_capacity(range.len as usize);
@@ -225,6 +227,6 @@ async fn receive(client: &PeerClient, range: BlobRange, limit: Duration) -> std:
     }
     match bytes.len() as u64 == range.len {
         true => Ok(bytes.freeze()),
-        false => Err(CallError::Protocol("less came than was asked for".into())),
+        false => Err(CallError::Protocol("received fewer bytes than requested".into())),
     }
 }

@@ -1,6 +1,7 @@
-//! Looks after a zone's members: whoever leads takes in those who were let in, and takes out
-//! those who are to go. What is to be done stands in the zone's state, so it is done whoever
-//! leads, and goes on where a leader was cut off.
+//! The membership reconciler: the leader's loop that completes joins and removals.
+//!
+//! Pending changes are records in the zone's `sys` table, so a new leader resumes where its predecessor stopped. The
+//! same loop compacts the Raft log, ends abandoned pauses and moves leadership.
 
 use std::ops::ControlFlow;
 use std::sync::Weak;
@@ -17,37 +18,37 @@ use super::witness;
 use super::{parting, pulse};
 use crate::cluster::raft::{GroupStatus, Member, MemberId, PAUSE_LEASE, Role};
 
-/// How often it looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often the log is relieved.
+/// Interval between checks whether the Raft log can be compacted.
 const RELIEF: Duration = Duration::from_secs(2);
-/// Bytes of entries in memory from which on a snapshot is to make them unnecessary.
+/// Size of the in-memory Raft log above which it is compacted.
 const MOST_LOG_BYTES: usize = 16 << 20;
-/// How often a witness offers that another leads.
+/// Interval between a witness's attempts to transfer leadership.
 const OFFER: Duration = Duration::from_secs(1);
-/// How many entries a member may lack that is to lead: it gets them before.
+/// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.
 const NEAR: u64 = 256;
-/// How long a member that is to go may take to be out.
+/// Timeout of a member's removal.
 const REMOVAL: Duration = Duration::from_secs(30);
-/// The same for one that leaves, whose content is copied first.
+/// Timeout of a voluntary leave, which first copies the member's content.
 const PARTING: Duration = Duration::from_secs(3600);
 
-/// How a member goes. The numbers are values of [`LEAVING`] records.
+/// How a member departs. The discriminants are stored in [`LEAVING`] records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Parting {
-    /// By itself: what it alone has is taken over first.
+    /// It leaves voluntarily. Its content must be adopted first.
     Leaving = 1,
-    /// Taken out by another.
+    /// Another member removes it.
     Removed = 2,
 }
 
-/// Members that were let in; their value is an encoded [`Member`].
+/// Prefix of the records of members waiting to be added. The value is an encoded [`Member`].
 pub const JOINING: &str = "joining/";
-/// Members that are to go.
+/// Prefix of the records of members waiting to be removed.
 pub const LEAVING: &str = "leaving/";
 
-/// Looks after a zone until it is gone.
+/// Runs until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
     let (mut seen, mut relieved, mut offered) = (None, Instant::now(), None);
     let (mut mark, mut leadership) = (Watched::default(), Leadership::default());
@@ -66,11 +67,11 @@ pub async fn run(zone: Weak<JoinedZone>) {
             if joined.zone().group().status().role == Role::Leader
                 && let Err(error) = witness::note(&joined).await
             {
-                tracing::debug!("how far all members are is not noted yet: {error}");
+                tracing::debug!("cannot record the fully replicated index yet: {error}");
             }
             let relief = tokio::task::spawn_blocking(move || log.relieve()).await;
             if let Ok(Err(error)) = relief {
-                tracing::warn!("the log of zone {} can't be relieved: {error}", joined.name());
+                tracing::warn!("cannot release WAL space of zone {}: {error}", joined.name());
             }
         }
         let status = joined.zone().group().status();
@@ -81,7 +82,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             continue;
         }
         if joined.is_witness() {
-            // Offering it stops changes for a moment.
+            // A transfer blocks proposals briefly, so attempts are rate-limited.
             if offered.is_none_or(|at: Instant| at.elapsed() >= OFFER) && witness::hand_on(&joined).await {
                 offered = Some(Instant::now());
             }
@@ -94,7 +95,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
             && joined.zone().group().transfer(next).await.is_ok()
         {
-            tracing::info!("zone {}: member {next} is to lead, as it makes most of the changes", joined.name());
+            tracing::info!("zone {}: transferring leadership to member {next}, which writes the most", joined.name());
         }
         let applied = joined.zone().replica().applied();
         if seen == Some(applied) {
@@ -103,14 +104,14 @@ pub async fn run(zone: Weak<JoinedZone>) {
         match tend(&joined).await {
             Ok(all) => seen = all.then_some(applied),
             Err(error) => {
-                tracing::warn!("the members of zone {} can't be changed yet: {error}", joined.name());
+                tracing::warn!("cannot change the membership of zone {} yet: {error}", joined.name());
                 tokio::time::sleep(PAUSE * 5).await;
             }
         }
     }
 }
 
-/// Whether a member can lead at once, and for long.
+/// Returns whether `next` can take over promptly and is not about to leave.
 fn may_lead(joined: &JoinedZone, status: &GroupStatus, next: MemberId) -> bool {
     let votes = status.membership.voters.iter().all(|voters| voters.contains(&next));
     let has_files = status.membership.members.get(&next).is_some_and(|about| !about.witness);
@@ -120,12 +121,12 @@ fn may_lead(joined: &JoinedZone, status: &GroupStatus, next: MemberId) -> bool {
     votes && has_files && is_near && matches!(joined.zone().replica().paused(), Ok(None)) && stays()
 }
 
-/// A mark that pauses the zone, and since when it is as it is.
+/// The zone's pause marker, and when this node first saw its current value.
 #[derive(Default)]
 struct Watched(Option<(bytes::Bytes, Instant)>);
 
 impl Watched {
-    /// Ends a pause whose maker does not renew it.
+    /// Ends a pause whose owner has stopped renewing it.
     async fn end_left_behind(&mut self, joined: &JoinedZone) -> Result<()> {
         let Some(mark) = joined.zone().replica().paused()? else {
             self.0 = None;
@@ -143,7 +144,7 @@ impl Watched {
             }
         }
         self.0 = None;
-        tracing::info!("zone {} goes on: who has paused it is gone", joined.name());
+        tracing::info!("resuming zone {}: the node that paused it is gone", joined.name());
         match propose(joined, Command::Pause { expect: Some(mark.to_vec()), mark: None }).await {
             Err(Error::Conflict) => Ok(()),
             other => other,
@@ -151,10 +152,10 @@ impl Watched {
     }
 }
 
-/// Changes the members as the state asks for; `false` if some are still to get a vote.
+/// Applies the pending membership changes. Returns `false` if a new member is not a voter yet.
 async fn tend(joined: &JoinedZone) -> Result<bool> {
     let group = joined.zone().group().clone();
-    // One that can't go yet may be waiting for another to.
+    // Continue after a failure: one removal may be blocked until another completes.
     let mut parted = Ok(());
     for (id, value) in listed(joined, LEAVING)? {
         let how = if value.as_ref() == [Parting::Leaving as u8] { Parting::Leaving } else { Parting::Removed };
@@ -168,7 +169,7 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
             continue;
         }
         tracing::info!(
-            "{} is a member of zone {}, found at {}",
+            "{} is a member of zone {} at {}",
             member.name,
             joined.name(),
             member.addresses.join(", ")
@@ -183,7 +184,7 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
     let group = joined.zone().group();
     let membership = group.status().membership;
     if id == joined.member() {
-        // Somebody else leads it out.
+        // Another leader has to perform this node's removal.
         let Some(other) = membership.another_keeper(id) else { return Ok(()) };
         return group.transfer(other).await;
     }
@@ -195,41 +196,44 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
         let adopted = tokio::task::spawn_blocking(move || listeners.adopt(index, writer)).await;
         match adopted.map_err(|error| Error::Io(error.to_string()))? {
             Err(error) if how == Parting::Leaving => return Err(error),
-            // That it can't be kept here does not say that it is lost.
+            // A full local disk does not mean that the content is lost, so retry later.
             Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
-            // Who is removed may be gone for good, with what it had.
-            Err(error) => tracing::error!("content of member {id} is lost, unless one with a copy comes back: {error}"),
+            // A removed member may be permanently gone, along with its content.
+            Err(error) => tracing::error!("content of member {id} is lost, unless a member with a copy returns: {error}"),
             Ok(()) => {}
         }
     }
     parting::leaves_majority(joined, id).await?;
     group.remove(id).await?;
-    tracing::info!("member {id} is no member of zone {} any more", joined.name());
+    tracing::info!("removed member {id} from zone {}", joined.name());
     propose(joined, Secrets::here(joined.zone().replica())?.renewed()?).await?;
     propose_all(joined, farewell(id)?).await
 }
 
-/// What takes back all invitations that are not used yet: nothing tells which of them a member knows that is removed.
+/// Returns the commands that revoke all outstanding invitations. There is no telling which of them a removed member
+/// knows.
 pub(super) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
     let void = |(name, _)| Command::SetSys { key: format!("{INVITES}{name}"), value: None };
     Ok(records(joined, INVITES)?.into_iter().map(void).collect())
 }
 
-/// Has a member removed on somebody's word. The leader voids invitations for voters alone: it also removes who was cut
-/// off while joining, and comes again with one.
+/// Removes a member at a user's request.
+///
+/// The leader revokes invitations only when it removes a voter, because it also removes learners that come back with a
+/// new invitation after a failed join. So for a learner they are revoked here.
 pub fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
     let votes = joined.zone().group().status().membership.voters.iter().any(|voters| voters.contains(&id));
     ask_to_remove(joined, id, Parting::Removed)?;
     if votes { Ok(()) } else { joined.block_on(propose_all(joined, invitations_void(joined)?)) }
 }
 
-/// Whether a member is being removed by another.
+/// Returns whether another member has requested the removal of `id`.
 pub(super) fn is_revoked(joined: &JoinedZone, id: MemberId) -> Result<bool> {
     let mark = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(&format!("{LEAVING}{id}")))?;
     Ok(mark.is_some_and(|how| how.as_ref() == [Parting::Removed as u8]))
 }
 
-/// One after the other; a conflict is as good as done.
+/// Proposes the commands in order, treating a conflict as success.
 async fn propose_all(joined: &JoinedZone, commands: Vec<Command>) -> Result<()> {
     for command in commands {
         match propose(joined, command).await {
@@ -250,13 +254,13 @@ async fn propose(joined: &JoinedZone, command: Command) -> Result<()> {
     proposed.map_err(|error| Error::Io(error.to_string()))?.map(drop)
 }
 
-/// Members whose names stand behind a prefix.
+/// Returns the records under `prefix` by the member id in their keys.
 fn listed(joined: &JoinedZone, prefix: &str) -> Result<Vec<(MemberId, bytes::Bytes)>> {
     let member = |(digits, value): (String, _)| Some((MemberId(u64::from_str_radix(&digits, 16).ok()?), value));
     Ok(records(joined, prefix)?.into_iter().filter_map(member).collect())
 }
 
-/// Records whose names begin with a prefix, by the rest of them.
+/// Returns the records under `prefix` by the rest of their keys.
 fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Bytes)>> {
     let mut found = Vec::new();
     joined.zone().read(&mut |state: &dyn MetaRead| {
@@ -271,21 +275,21 @@ fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Byte
     Ok(found)
 }
 
-/// Has whoever leads take a member out, and waits until it has.
+/// Asks the leader to remove a member, and waits until it has.
 pub fn ask_to_remove(joined: &JoinedZone, member: MemberId, how: Parting) -> Result<()> {
     let is_there = || joined.zone().group().status().membership.members.contains_key(&member);
     if !is_there() {
         return Err(Error::NotFound);
     }
     if member == joined.member() {
-        // Nobody takes over what the others don't know.
+        // Commit pending writes first: only content that the others know of can be adopted.
         joined.zone().sync()?;
     }
-    // Revoked first: it is not to come back while it is taken out.
+    // The record revokes a removed member at once, so it cannot rejoin during its removal.
     joined.zone().propose(&Command::SetSys { key: format!("{LEAVING}{member}"), value: Some(vec![how as u8]) })?;
     let until = Instant::now() + if how == Parting::Leaving { PARTING } else { REMOVAL };
     while is_there() {
-        // The others have stopped to tell who is out, which therefore has to ask.
+        // A removed node no longer receives the log, so it has to ask.
         if member == joined.member() {
             let others = joined.zone().group().status().membership.members;
             let mut others = others.iter().filter(|(id, _)| **id != member);
@@ -294,7 +298,7 @@ pub fn ask_to_remove(joined: &JoinedZone, member: MemberId, how: Parting) -> Res
             }
         }
         if Instant::now() >= until {
-            return Err(Error::Unavailable("the member is to go, but is not out yet; see `zone status`".into()));
+            return Err(Error::Unavailable("the removal is still in progress; see `nexus-fuse zone status`".into()));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

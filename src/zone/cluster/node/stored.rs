@@ -1,5 +1,4 @@
-//! [`StoredZone`]: a zone as this node has it on disk, for whoever only looks: its metastore, with
-//! the entries of the log on top that are known to be agreed on.
+//! Read-only, offline access to a replicated zone: its metastore plus the Raft log entries known to be committed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,12 +9,12 @@ use super::files::{ZoneFiles, ZoneFolder};
 use crate::cluster::raft::{Deaf, Flusher, GroupLog, Metastores, Replica, ReplicaConfig};
 use crate::log::NodeLog;
 
-/// A zone that is not open.
+/// A replicated zone read from disk without starting its Raft group.
 pub struct StoredZone {
     replica: Replica,
 }
 
-/// There is nothing to be replaced.
+/// Refuses to replace the metastore.
 struct Fixed;
 
 impl Metastores for Fixed {
@@ -28,7 +27,7 @@ impl Metastores for Fixed {
     }
 }
 
-/// The zones in a folder: their places, what to call them, and whether their files can be read.
+/// Lists the zones under `folder`: each one's index, its display name, and its files or the error from reading them.
 pub fn stored_zones(folder: &Path) -> Result<Vec<(ZoneIndex, String, Result<ZoneFiles>)>> {
     let folder = ZoneFolder::new(folder.to_owned());
     let titled = |(index, files): (ZoneIndex, Result<ZoneFiles>)| {
@@ -40,14 +39,14 @@ pub fn stored_zones(folder: &Path) -> Result<Vec<(ZoneIndex, String, Result<Zone
 }
 
 impl StoredZone {
-    /// The zone whose files these are, in `metastore` and in `log`, of which nothing is changed.
+    /// Loads a zone from `metastore` and `log` without modifying either.
     pub fn open(
         index: ZoneIndex,
         files: &ZoneFiles,
         log: Arc<NodeLog>,
         metastore: Arc<dyn Metastore>,
     ) -> Result<StoredZone> {
-        // All of it stays in memory: nothing can be drained.
+        // The memtable cannot be flushed, so it must be unbounded.
         let config = ReplicaConfig { memtable_bytes: u64::MAX / 4, cache_bytes: 1 << 20 };
         let replica = Replica::open(files.record.member, 0, metastore, Arc::new(Fixed), Arc::new(Deaf), config)?;
         let replica = if files.record.about.witness { replica.of_witness() } else { replica };
@@ -67,7 +66,7 @@ impl StoredZone {
         Ok(StoredZone { replica })
     }
 
-    /// Runs `read` on its state.
+    /// Runs `read` on the zone's metadata.
     pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.replica.state().read(read)
     }

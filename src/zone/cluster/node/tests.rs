@@ -1,4 +1,4 @@
-//! Nodes of one process that talk over the loopback, as they would over any network.
+//! Tests with several nodes in one process, connected over loopback.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Listeners for Nobody {
     }
 }
 
-/// A machine whose node can be started and stopped.
+/// The persistent state of a machine, on which a node can be started repeatedly.
 struct Machine {
     dir: tempfile::TempDir,
     disk: SimDisk,
@@ -191,7 +191,7 @@ fn nodes_join_by_invitation_and_have_the_same_files() {
     agree(&[&a, &b, &c]);
     let report = c.report().unwrap();
     assert_eq!((report.members.len(), report.has_quorum, report.name.as_str()), (3, true, "project"));
-    // One goes for good, and may not come back.
+    // Remove one member permanently.
     nodes[0].remove_member(&a, c.member()).unwrap();
     assert_eq!(a.report().unwrap().members.len(), 2);
     create(&**b.zone(), "after c").unwrap();
@@ -207,7 +207,7 @@ fn a_member_that_was_away_catches_up_and_a_leader_that_stops_is_replaced() {
     let joined: Vec<_> =
         [1, 2].map(|n| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap()).into();
     create(&**a.zone(), "before").unwrap();
-    // The founder leads. It stops without a word, as far as the others can tell.
+    // Stop the first node, which is the leader.
     nodes[0].close().unwrap();
     drop(a);
     let since = Instant::now();
@@ -246,7 +246,7 @@ fn a_member_answers_queries_as_of_all_that_was_acknowledged() {
         seen = found.index;
     }
     assert!(ask(crate::cluster::rpc::Query::Lookup(Ino::ROOT, b"none".to_vec())).records.is_empty());
-    // In pages, each name once.
+    // Paging returns each name once.
     let (mut after, mut names) = (0, std::collections::BTreeSet::new());
     loop {
         let page = ask(crate::cluster::rpc::Query::ReadDir(Ino::ROOT, after, 7)).records;
@@ -255,12 +255,12 @@ fn a_member_answers_queries_as_of_all_that_was_acknowledged() {
         for record in &page {
             let bytes = record.slice(8..);
             let dentry = nexus_kernel::model::Dentry::decode(&bytes).unwrap();
-            assert!(names.insert(dentry.name.to_vec()), "twice");
+            assert!(names.insert(dentry.name.to_vec()), "duplicate name");
         }
     }
     assert_eq!(names.len(), 30);
     assert!(ask(crate::cluster::rpc::Query::Extents(Ino::ROOT, 0, 9)).records.is_empty());
-    // What changes is told, whoever is asked, from where the answer was on.
+    // Both the local and a remote feed report the changes after the query's index.
     create(&**a.zone(), "told").unwrap();
     for by in [None, Some(a.member())] {
         let events = b.changes(Some(seen), by, Duration::from_secs(20)).unwrap();
@@ -282,7 +282,7 @@ fn a_copied_data_folder_is_refused() {
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
-/// The machine's clock, two years on.
+/// The system clock plus two years.
 struct Later;
 
 impl Clock for Later {
@@ -303,14 +303,14 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
     let ids: Vec<_> = node.zones().iter().map(|joined| joined.id()).collect();
     node.close().unwrap();
     drop(node);
-    // Both certificates have expired, and are made anew.
+    // Both certificates have expired and are renewed.
     let node = machine.node_at(Arc::new(Later));
     let zones = node.open();
     assert_eq!(zones.iter().map(|joined| joined.id()).collect::<Vec<_>>(), ids);
     assert!(has(&**zones[0].zone(), "first") && has(&**zones[1].zone(), "second"));
     node.close().unwrap();
     drop((zones, node));
-    // Each has the other's key, until they are put back. The clock is right again.
+    // Swap the two zones' keys, with the clock correct again.
     let key = |zone: &str| machine.dir.path().join("zones").join(zone).join("node.key");
     let swap = || {
         let keys = ["1", "2"].map(|zone| std::fs::read(key(zone)).unwrap());
@@ -328,7 +328,7 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
     node.close().unwrap();
     drop(node);
     swap();
-    // One of the two has no record any more; the certificate still tells which zone it is.
+    // Delete one zone's record. Its certificate still identifies the zone.
     let record = machine.dir.path().join("zones").join(closed[0].index.unwrap().to_string()).join("zone");
     let bytes = std::fs::read(&record).unwrap();
     std::fs::remove_file(&record).unwrap();
@@ -358,7 +358,7 @@ fn a_zone_whose_log_is_ahead_of_an_empty_metastore_is_not_opened() {
     let until = Instant::now() + Duration::from_secs(20);
     while joined.zone().group().status().purged.is_none() {
         assert!(Instant::now() < until, "nothing is purged");
-        // It purges up to the snapshot before, which it does not wait for.
+        // Compaction purges up to the previous Raft snapshot and does not wait for the new one.
         node.handle.block_on(joined.zone().group().compact());
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -378,7 +378,7 @@ fn of_a_zone_that_was_left_nothing_is_kept_after_the_next_start() {
     let node = machine.started();
     let [left, cut_short, stays] = ["left", "cut short", "stays"].map(|name| node.found(name, ROOT).unwrap());
     node.leave(&left).unwrap();
-    // The other one's end is cut short right after it has begun.
+    // Interrupt the second zone's deletion just after its first step.
     node.folder.set_aside(cut_short.index()).unwrap();
     node.close().unwrap();
     let indexes = [&left, &cut_short, &stays].map(|joined| joined.index());
@@ -387,7 +387,7 @@ fn of_a_zone_that_was_left_nothing_is_kept_after_the_next_start() {
         let node = machine.started();
         let zones = node.open();
         assert_eq!(zones.iter().map(|joined| joined.index()).collect::<Vec<_>>(), indexes[2..]);
-        assert_eq!(node.parts.log.zones(), indexes[2..], "the log would never be given back");
+        assert_eq!(node.parts.log.zones(), indexes[2..], "the WAL retains records of a deleted zone");
         assert_eq!(indexes.map(|index| machine.metastores.exists(index).unwrap()), [false, false, true]);
         assert_eq!(node.folder.aside().unwrap(), []);
         node.close().unwrap();

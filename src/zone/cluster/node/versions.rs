@@ -1,4 +1,4 @@
-//! Announces in a zone's state which commands this node's build knows, and that it has opened the zone.
+//! Publishes this node's command version and incarnation id after it opens a zone.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use super::joined::JoinedZone;
 use super::{openings, pulse};
 use crate::cluster::raft::{announced, version_key};
 
-/// How often it is tried again.
+/// Retry interval.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Announces it, until the state says so.
+/// Retries until both are committed.
 pub async fn run(zone: Weak<JoinedZone>) {
     loop {
         let Some(joined) = zone.upgrade() else { return };
-        // A member that has not got the state yet was announced by who let it in.
+        // Until a new member has caught up, the version recorded at its join applies.
         if joined.has_vote() {
             let done = tokio::task::spawn_blocking(move || announce(&joined)).await;
             match done.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
                 Ok(()) => return,
-                Err(error) => tracing::debug!("what this node's build knows is not announced yet: {error}"),
+                Err(error) => tracing::debug!("cannot announce this node's version yet: {error}"),
             }
         }
         tokio::time::sleep(AGAIN).await;

@@ -1,9 +1,11 @@
-//! Tells members that the state here has not heard of yet from former ones, who still have the CA's key and can make
-//! themselves a certificate under any new id.
+//! Membership proofs, which distinguish new members from removed ones.
 //!
-//! Whenever a member is out, the zone gets a new secret, which that one never sees. A certificate has a *voucher* for
-//! each of the newest secrets: a MAC of its member and key. So whoever was taken in since this node last heard of the
-//! zone shows one for the newest secret here, and nobody who was out before that can.
+//! A removed member still has the CA's key and can sign itself a certificate with a fresh id. A node that was offline
+//! cannot tell that from the certificate of a member that joined meanwhile.
+//!
+//! So each removal adds a zone secret that the removed member never sees. A certificate carries one proof for each
+//! recent secret: a MAC of its member id and key. A member that joined while this node was offline has a proof for this
+//! node's newest secret, and a member removed before that secret existed does not.
 
 use nexus_kernel::model;
 use nexus_kernel::{Command, MetaRead, Result};
@@ -13,39 +15,40 @@ use super::records::read;
 use crate::cluster::raft::{MemberId, Replica};
 use crate::cluster::rpc::{Caller, Fingerprint, Vouchers};
 
-/// The secrets, the newest first; as many as a certificate has vouchers.
+/// Key of the secrets, newest first. There are at most as many as a certificate has proofs.
 const SECRETS_KEY: &str = "zone/secrets";
 
-/// What a zone's state has of them; none before the first member is out.
+/// A zone's secrets. Empty until the first member is removed.
 #[derive(Default)]
 pub struct Secrets(Vec<[u8; 32]>);
 
 impl Secrets {
-    /// Those of a state.
+    /// Reads the secrets from `state`.
     pub fn of(state: &dyn MetaRead) -> Result<Secrets> {
         Ok(Secrets(read(state, SECRETS_KEY)?.unwrap_or_default()))
     }
 
-    /// Those of a replica's newest state.
+    /// Reads the secrets from a replica's latest state.
     pub fn here(replica: &Replica) -> Result<Secrets> {
         let mut secrets = Secrets::default();
         replica.state().read(&mut |state| Secrets::of(state).map(|found| secrets = found))?;
         Ok(secrets)
     }
 
-    /// What adds a new one. To be proposed only once the member is sent nothing any more.
+    /// Returns the command that adds a new secret. Propose it only once the removed member no longer receives the log.
     pub fn renewed(mut self) -> Result<Command> {
         self.0.insert(0, super::random()?);
         self.0.truncate(Vouchers::MOST);
         Ok(Command::SetSys { key: SECRETS_KEY.to_owned(), value: Some(model::encode(&self.0)?.to_vec()) })
     }
 
-    /// For a certificate.
+    /// Computes the proofs for a new certificate.
     pub fn vouch(&self, member: MemberId, key: &Fingerprint) -> Vouchers {
         self.0.iter().map(|secret| voucher(secret, member, key)).collect()
     }
 
-    /// Whether a certificate was made by somebody who was a member since the last one went.
+    /// Returns whether the caller's certificate was signed by a node that was still a member after the last known
+    /// removal.
     pub fn admit(&self, caller: &Caller) -> bool {
         self.0.first().is_none_or(|secret| caller.vouchers.has(voucher(secret, caller.member, &caller.key)))
     }

@@ -1,8 +1,8 @@
-//! What clients of a zone are told that hold no replica of it: reads of metadata, and changes as they come.
+//! The change feed, and metadata queries for clients without a replica.
 //!
-//! The newest changes are kept, a fixed amount of them, whoever watches. Each watcher takes them at its own pace, and
-//! where it left off if its connection broke. Nobody waits for it: what is there no more when it comes for it
-//! is left out, and that it is told.
+//! A fixed-size ring holds the most recent changes, whether or not anyone watches. Each watcher reads at its own speed
+//! and can resume after a reconnect. Watchers exert no backpressure: one that falls behind the ring is told that it
+//! missed changes.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -25,23 +25,23 @@ use super::serve::refused;
 use crate::cluster::raft::{Change, Listener, MemberId};
 use crate::cluster::rpc::{self, BoxStream, NamedChange, Query, QueryAnswer, WatchEvent};
 
-/// Bytes of changes that are kept, about.
+/// Approximate capacity of the ring.
 const KEPT_BYTES: usize = 512 << 10;
-/// Inodes and names of one entry that are told; beyond, only that there were changes.
+/// Maximum number of inodes, and of names, in one event. A larger entry is reported as missed changes.
 const MOST_CHANGES: usize = 4096;
-/// Watchers of a zone at once.
+/// Maximum number of concurrent watchers of a zone.
 const MOST_WATCHERS: usize = 64;
-/// How long a reader waits for a state that others have told it of.
+/// How long a query waits for the replica to reach the requested index.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// Changes that come within this time are answered together.
+/// Events that follow each other within this time are returned together.
 const TOGETHER: Duration = Duration::from_millis(20);
-/// Events that are answered together at the most.
+/// Maximum number of events returned together.
 const MOST_EVENTS: usize = 512;
 
-/// The newest changes of a zone, and who waits for the next.
+/// A zone's recent changes and their watchers.
 pub struct Hub {
     ring: Mutex<Ring>,
-    /// One more than the index of the last entry that is in the ring, or was; `None` once the zone is closed.
+    /// The index after the last applied entry. `None` once the zone is closed.
     next: watch::Sender<Option<u64>>,
     watchers: AtomicUsize,
 }
@@ -50,9 +50,9 @@ pub struct Hub {
 struct Ring {
     events: VecDeque<WatchEvent>,
     bytes: usize,
-    /// All changes from this index on are there.
+    /// The ring holds all changes from this index on.
     floor: u64,
-    /// Of the entry that is being applied.
+    /// The event for the entry that is being applied.
     building: WatchEvent,
     is_replaced: bool,
 }
@@ -94,7 +94,7 @@ impl Ring {
         }
     }
 
-    /// What there is from `from` on, if anything.
+    /// Returns the first event at or after the index `from`, if any.
     fn from(&self, from: u64) -> Option<WatchEvent> {
         if from < self.floor {
             return Some(WatchEvent { next: self.floor, fell_behind: true, ..WatchEvent::default() });
@@ -104,7 +104,7 @@ impl Ring {
     }
 }
 
-/// Names that came and went by a command.
+/// Returns the directory entries that a command added and removed.
 fn names(command: &Command, outcome: &Outcome) -> Vec<NamedChange> {
     let changed = outcome.inode.map(|(ino, _)| ino);
     let named = |parent: &Ino, name: &[u8], inode, removed| NamedChange {
@@ -129,7 +129,7 @@ fn names(command: &Command, outcome: &Outcome) -> Vec<NamedChange> {
     }
 }
 
-/// Counts a watcher for as long as it is there.
+/// Holds one of the watcher slots until it is dropped.
 struct Watcher(Arc<Hub>);
 
 impl Drop for Watcher {
@@ -139,12 +139,12 @@ impl Drop for Watcher {
 }
 
 impl Hub {
-    /// One that nothing has come to.
+    /// Creates an empty feed.
     pub fn new() -> Arc<Hub> {
         Arc::new(Hub { ring: Mutex::default(), next: watch::Sender::new(Some(0)), watchers: AtomicUsize::new(0) })
     }
 
-    /// Changes from this index on will come.
+    /// Sets the index of the first entry that the feed will receive.
     pub fn begin(&self, next: u64) {
         self.ring.lock().floor = next;
         self.next.send_replace(Some(next));
@@ -160,12 +160,13 @@ impl Hub {
         names.collect()
     }
 
-    /// Ends all watches.
+    /// Ends all watch streams.
     pub fn close(&self) {
         self.next.send_replace(None);
     }
 
-    /// Changes from `from` on, or from now on; `None` where too many watch.
+    /// Streams the changes from the index `from`, or from now. Returns `None` if there are too many watchers or the
+    /// feed is closed.
     pub fn watch(self: &Arc<Hub>, from: Option<u64>) -> Option<BoxStream<WatchEvent>> {
         if self.watchers.fetch_add(1, Ordering::AcqRel) >= MOST_WATCHERS {
             self.watchers.fetch_sub(1, Ordering::AcqRel);
@@ -190,11 +191,11 @@ impl Hub {
     }
 }
 
-/// Tells a hub of changes, and whoever else is to hear of them.
+/// A listener that records changes in the feed and forwards them to another listener.
 pub struct Overheard {
-    /// Who else.
+    /// The wrapped listener.
     pub listener: Arc<dyn Listener>,
-    /// The hub.
+    /// The feed.
     pub hub: Arc<Hub>,
 }
 
@@ -239,7 +240,7 @@ impl Listener for Overheard {
 }
 
 impl JoinedZone {
-    /// Answers a query, as of now. Waits; not to be called by a task.
+    /// Serves a linearizable query. Blocks, so it must not be called from an async task.
     pub(super) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, rpc::Refusal> {
         if self.is_witness() {
             return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
@@ -261,16 +262,19 @@ impl JoinedZone {
         }
     }
 
-    /// Watches the zone here.
+    /// Streams changes from the local feed.
     pub(super) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, rpc::Refusal> {
         if self.is_witness() {
             return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
         }
-        self.hub().watch(from).ok_or_else(|| rpc::Refusal::Unavailable("too many watch this zone here".into()))
+        self.hub().watch(from).ok_or_else(|| rpc::Refusal::Unavailable("too many watchers of this zone".into()))
     }
 
-    /// The next changes from `from` on, or from now on, as this member or another tells them. Waits so long for
-    /// one; the first event says where the zone is. Not to be called by a task.
+    /// Returns the next changes from the index `from`, or from now, as reported by the member `by` or else by this
+    /// node.
+    ///
+    /// The first event carries only the starting index. The call then waits up to `at_most` for a change. It must not
+    /// be made from an async task.
     pub fn changes(&self, from: Option<u64>, by: Option<MemberId>, at_most: Duration) -> Result<Vec<WatchEvent>> {
         let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
         self.block_on(async {
@@ -295,7 +299,7 @@ impl JoinedZone {
     }
 }
 
-/// A number in front of a record.
+/// Prefixes a record with a big-endian number.
 fn numbered(number: u64, record: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(8 + record.len());
     bytes.put_u64(number);
@@ -356,12 +360,12 @@ mod tests {
         let mut slow = hub.watch(None).unwrap();
         assert_eq!(slow.next().await.unwrap(), WatchEvent { next: 10, ..WatchEvent::default() });
         setting(&hub, &[Ino(5)], 11);
-        // An entry that changes nothing is not told.
+        // An entry that changes nothing produces no event.
         setting(&hub, &[], 12);
         setting(&hub, &[Ino(6)], 13);
         let event = slow.next().await.unwrap();
         assert_eq!((event.next, event.inodes), (11, vec![Ino(5)]));
-        // Another goes on from there, as often as it likes.
+        // Other watchers can resume from that index, repeatedly.
         for _ in 0..2 {
             let mut again = hub.watch(Some(11)).unwrap();
             again.next().await.unwrap();
@@ -375,12 +379,12 @@ mod tests {
         let told = slow.next().await.unwrap();
         assert!(told.fell_behind && told.inodes.is_empty() && told.next > 13 && told.next < 59, "{told:?}");
         assert_eq!(slow.next().await.unwrap().next, told.next + 1);
-        // One entry with too much of it.
+        // An entry with too many changes.
         setting(&hub, &[many.as_slice(), &[Ino(9)]].concat(), 60);
         let mut last = hub.watch(Some(59)).unwrap();
         last.next().await.unwrap();
         assert_eq!(last.next().await.unwrap(), WatchEvent { next: 60, fell_behind: true, ..WatchEvent::default() });
-        // A state that came from another member.
+        // A Raft snapshot was installed.
         hub.ring.lock().is_replaced = true;
         setting(&hub, &[], 90);
         assert_eq!(last.next().await.unwrap(), WatchEvent { next: 90, fell_behind: true, ..WatchEvent::default() });

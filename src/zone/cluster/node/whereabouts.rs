@@ -1,6 +1,7 @@
-//! Tells a zone's members where this node is found, once that is elsewhere than they think. They can't reach it then,
-//! but it reaches them: it asks whoever leads to take it in once more, with its new addresses. If all have moved, somebody
-//! has to say where they are.
+//! Announces a change of this node's addresses.
+//!
+//! The other members cannot reach a node that has moved, but it can reach them: it asks the leader to add it again with
+//! the new addresses. If all members have moved, an operator supplies an address with [`ZoneNode::locate`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,19 +16,20 @@ use super::{JOIN, ZoneNode, bad_identity, pulse};
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::rpc::{PeerClient, Timing, check_address};
 
-/// How often it is looked; and how long it takes at the most until it is told once more.
+/// Polling interval.
 const LOOK: Duration = Duration::from_secs(1);
+/// Maximum delay between repeated announcements.
 const AGAIN: Duration = Duration::from_secs(60);
 
 impl ZoneNode {
-    /// Looks for a member at another address than the zone knows, and tells it where this node is. Fails if it does not
-    /// answer there.
+    /// Contacts a member at an address that the membership does not list, and sends it this node's addresses. Fails if
+    /// the member does not respond there.
     pub fn locate(&self, joined: &JoinedZone, member: MemberId, address: &str) -> Result<()> {
         if !check_address(address) {
-            return Err(Error::Unavailable(format!("{address} is no address: write it as HOST:PORT")));
+            return Err(Error::Unavailable(format!("invalid address {address}: expected HOST:PORT")));
         }
         let about = joined.zone().group().status().membership.members.remove(&member).ok_or(Error::NotFound)?;
-        // One of its own, which looks nowhere else.
+        // A separate client, so that no other address is tried.
         let (identity, target) = (joined.links().identity(), (member, vec![address.to_owned()]));
         let client = PeerClient::new(&identity, target, self.parts.clock.clone(), &self.handle, Timing::default());
         let client = client.map_err(|error| bad_identity(&error))?;
@@ -36,7 +38,7 @@ impl ZoneNode {
                 joined.found_at(member, vec![address.to_owned()]);
                 return Ok(());
             }
-            Ok(false) => "it knows this data folder as a copy, or an older state, of another".to_owned(),
+            Ok(false) => "it rejects this data directory as a copy or an older state of another".to_owned(),
             Err(error) => error.to_string(),
         };
         Err(Error::Unavailable(format!("{} can't be reached at {address}: {why}", about.name)))
@@ -44,7 +46,7 @@ impl ZoneNode {
 }
 
 impl JoinedZone {
-    /// Looks for a member at these addresses first.
+    /// Tries these addresses first for a member.
     pub(super) fn found_at(&self, member: MemberId, addresses: Vec<String>) {
         if let Some(about) = self.zone().group().status().membership.members.get(&member) {
             self.links().found_at(member, about, addresses);
@@ -52,7 +54,7 @@ impl JoinedZone {
     }
 }
 
-/// Looks after that until the zone is gone. `addresses` are the node's; none, as long as it does not listen.
+/// Runs until the zone is closed. `addresses` are the node's advertised addresses, empty until it listens.
 pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
     let (mut pause, mut last) = (LOOK, Vec::new());
     loop {
@@ -60,7 +62,7 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         let Some(joined) = zone.upgrade() else { return };
         let known = joined.zone().group().status().membership.members.remove(&joined.member());
         let addresses = addresses.read().clone();
-        // While it begins to listen, they change.
+        // The addresses change while the server starts, so wait until they are stable.
         let is_settled = !addresses.is_empty() && std::mem::replace(&mut last, addresses.clone()) == addresses;
         let moved = known.filter(|known| is_settled && known.addresses != addresses);
         let Some(known) = moved else {
@@ -73,11 +75,11 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         let name = joined.name().to_owned();
         let told = tokio::task::spawn_blocking(move || tell(&joined, &about)).await;
         match told {
-            Ok(Ok(())) => tracing::info!("the members of zone {name} are told of this node's new addresses"),
-            Ok(Err(error)) => tracing::warn!("the members of zone {name} can't be told of new addresses yet: {error}"),
+            Ok(Ok(())) => tracing::info!("announced this node's new addresses to zone {name}"),
+            Ok(Err(error)) => tracing::warn!("cannot announce this node's new addresses to zone {name} yet: {error}"),
             Err(_) => return,
         }
-        // Who leads may be of a build that takes no notice.
+        // Back off, because a leader with an older build ignores the announcement.
         pause = (pause * 2).min(AGAIN);
     }
 }

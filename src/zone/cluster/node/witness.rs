@@ -1,8 +1,9 @@
-//! Witnesses among a zone's members: they vote and hold the log, and lead only where no other can, until one can.
+//! Log retention and leadership hand-over for witnesses.
 //!
-//! Where a member that has the files is away, the others agree with a witness, so that it can be the only one
-//! left with the newest entries. It keeps what not all members have: whoever leads notes how far they are in
-//! the zone's state. Then it is elected, as its log is the longest, gives the others what they lack, and hands on.
+//! A witness votes and stores the Raft log, but no files. While a data member is down, the others commit with the
+//! witness's vote, so the witness can end up as the only survivor with the newest entries. It therefore retains the
+//! entries that not all data members have; the leader records that index in the zone. With the longest log, the witness
+//! wins the election, brings a data member up to date, and transfers leadership to it.
 
 use nexus_kernel::model;
 use nexus_kernel::{Error, Result, Zone};
@@ -12,23 +13,23 @@ use super::records::read;
 use super::steward;
 use crate::cluster::raft::{EVERYWHERE_KEY, MemberId, Membership};
 
-/// Bytes of entries that a witness keeps at the most. Beyond, the oldest are cut off: a member that lacks them has
-/// to have the state of another that has it.
+/// Maximum size of a witness's log. Beyond it the oldest entries are dropped, and a member that lacks them needs a Raft
+/// snapshot from a data member.
 const MOST_LOG_BYTES: usize = 32 << 20;
-/// Another number of them, for tests; only in builds with debug assertions.
+/// Overrides [`MOST_LOG_BYTES`] for tests, in builds with debug assertions only.
 const BYTES_VARIABLE: &str = "NEXUS_WITNESS_LOG_BYTES";
-/// Bytes that it cuts off at least, and those that are worth a note of how far all are.
+/// Minimum number of bytes worth a compaction, or an update of the fully replicated index.
 const STEP_BYTES: usize = 1 << 20;
-/// Entries that are worth one.
+/// Minimum number of entries worth an update of the fully replicated index.
 const STEP: u64 = 1000;
 
-/// Cuts off of this witness' log what all others have, and the oldest of it where it is too long.
+/// Drops the entries of this witness's log that all data members have, and the oldest ones if the log is too large.
 pub async fn cut_off(joined: &JoinedZone) {
     let log = joined.log();
     let everywhere = match noted(joined) {
         Ok(noted) => noted.filter(|index| log.bytes() >= STEP_BYTES + log.bytes_after(*index)),
         Err(error) => {
-            tracing::warn!("how far the members of zone {} are can't be read: {error}", joined.name());
+            tracing::warn!("cannot read the fully replicated index of zone {}: {error}", joined.name());
             None
         }
     };
@@ -44,7 +45,7 @@ fn most_bytes() -> usize {
     set.and_then(|text| text.parse().ok()).unwrap_or(MOST_LOG_BYTES)
 }
 
-/// Has a member lead that has the files, as soon as one has the whole log; whether one was asked.
+/// Transfers leadership to a data member that has the whole log. Returns whether there was one.
 pub async fn hand_on(joined: &JoinedZone) -> bool {
     let status = joined.zone().group().status();
     let has_all = |id: &MemberId| {
@@ -53,13 +54,12 @@ pub async fn hand_on(joined: &JoinedZone) -> bool {
     };
     let Some(id) = status.membership.keepers().find(has_all) else { return false };
     if let Err(error) = joined.zone().group().transfer(id).await {
-        tracing::debug!("a witness leads zone {} for now: {error}", joined.name());
+        tracing::debug!("a witness remains leader of zone {} for now: {error}", joined.name());
     }
     true
 }
 
-/// Where this member leads, and a witness is there: notes how far all others are, if that has changed by
-/// enough.
+/// On the leader of a zone with a witness, records the index that all data members have, if it has advanced enough.
 pub async fn note(joined: &JoinedZone) -> Result<()> {
     let status = joined.zone().group().status();
     if joined.is_witness() || !status.membership.has_witness() {
@@ -78,8 +78,8 @@ pub async fn note(joined: &JoinedZone) -> Result<()> {
     Ok(())
 }
 
-/// Up to where all members other than `me` that have the files have the log: `Some(None)` where one has nothing
-/// that is known of, `None` where there is no other.
+/// Returns the lowest match index among the data members other than `me`: `Some(None)` if one of them has none, and
+/// `None` if there are no such members.
 fn everywhere(
     membership: &Membership,
     me: MemberId,
@@ -98,7 +98,7 @@ fn noted(joined: &JoinedZone) -> Result<Option<u64>> {
     Ok(noted)
 }
 
-/// The answer to what only a member can do that has the files.
+/// Returns the error for an operation that needs a data member.
 pub fn no_files(what: &str) -> Error {
     Error::Unavailable(format!("a witness has none of the zone's files: {what}"))
 }
@@ -118,7 +118,7 @@ mod tests {
             members: ids.iter().map(|id| (*id, Member { witness: id.0 == 4, ..Member::default() })).collect(),
         };
         let at = |id, index| (MemberId(id), Some(Position { term: 1, index }));
-        // The leader itself does not count, nor does a witness.
+        // Neither the leader nor a witness counts.
         let matched = [at(1, 99), at(2, 7), at(3, 9), at(4, 1)];
         assert_eq!(everywhere(&membership, MemberId(1), &matched), Some(Some(7)));
         assert_eq!(everywhere(&membership, MemberId(1), &[at(2, 7), (MemberId(3), None)]), Some(None));

@@ -1,4 +1,4 @@
-//! Content that several zones name.
+//! Tests of reading content across members and zones.
 
 use nexus_kernel::content::{Audience, ContentSync, Staged, WriteHint};
 use nexus_kernel::disk::DiskSpace;
@@ -8,7 +8,7 @@ use nexus_kernel::{BlobId, ContentStore, StoreId};
 use super::*;
 use crate::cluster::replica_store::Part;
 
-/// Has all blobs of one writer, full of one byte; they may not fit their checksums.
+/// A store that holds all blobs of one writer, filled with one byte. If the flag is set, they fail their checksums.
 struct Full(u32, u8, bool);
 
 impl ContentSync for Full {
@@ -53,7 +53,7 @@ impl ContentStore for Full {
     }
 }
 
-/// Makes a file that has a hundred bytes of a blob, which nobody is asked to copy.
+/// Creates a file that refers to 100 bytes of a blob, without replicating them.
 fn refer(joined: &JoinedZone, blob: BlobId) {
     joined.set_replicas(1).unwrap();
     let zone = &**joined.zone();
@@ -86,7 +86,7 @@ fn what_is_damaged_at_its_writer_comes_from_a_copy() {
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
-/// Members with content of their own, the first of which has founded the zone.
+/// Starts `N` members of one zone, each with its own content. The first one creates the zone.
 fn members<const N: usize>() -> ([Machine; N], [Arc<ZoneNode>; N], [Arc<JoinedZone>; N]) {
     let machine = |writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) };
     let machines = std::array::from_fn(|n| machine(n as u32 + 1));
@@ -125,7 +125,7 @@ fn who_may_have_the_last_copy_does_not_leave() {
     assert!(has(&**joined[1].zone(), "file"));
     nodes[1].mirror.put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob]).unwrap();
     let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
-    assert!(refused.contains("last copy of what node 4 has written"), "{refused}");
+    assert!(refused.contains("last copy of data written by node 4"), "{refused}");
     nodes[..3].iter().for_each(|node| node.close().unwrap());
 }
 
@@ -138,7 +138,7 @@ fn a_member_gets_nothing_by_making_a_file_of_what_is_not_the_zones() {
     let shared = SharedContent::new(machines[1].content.clone(), 2);
     shared.connect(&nodes[1]);
     assert!(shared.read(blob, 0, &mut [0; 100]).is_err());
-    assert!(!joined[0].zone().is_entitled(blob, 0, 100), "nor would the collector copy it");
+    assert!(!joined[0].zone().is_entitled(blob, 0, 100), "GC must not copy it either");
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
@@ -164,7 +164,7 @@ fn what_one_zone_has_done_with_is_fetched_by_another() {
             [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());
         zones.push((a, others));
     }
-    // One member does not hear that the outer zone has no use for it any more.
+    // One member does not learn that the outer zone has dropped the blob.
     let (a, others) = &zones[0];
     nodes[1].handle.block_on(others[0].zone().group().shut_down());
     let name = SmallBytes::from_slice(b"file");

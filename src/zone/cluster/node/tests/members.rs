@@ -1,4 +1,4 @@
-//! Members that can't be reached, or are found elsewhere than before.
+//! Tests of membership changes, and of members that are unreachable or have moved.
 
 use super::*;
 use crate::cluster::node::vouchers::Secrets;
@@ -21,9 +21,9 @@ fn who_is_reached_by_nobody_does_not_join_and_holds_up_nobody() {
     assert!(nodes[1].zones().is_empty());
     create(&**a.zone(), "by one alone").unwrap();
     let c = nodes[2].join(&invite()).unwrap();
-    // Once others are told the right address, it joins as if it had never tried.
+    // With the right address advertised, the failed attempt does not get in the way.
     nodes[1].advertise(vec![nodes[1].listening().unwrap().to_string()]);
-    // Asked for twice at once, it is one member all the same.
+    // Two concurrent joins add one member.
     let invites = [invite(), invite()];
     let joined = std::thread::scope(|scope| {
         let joining = invites.each_ref().map(|invite| scope.spawn(|| nodes[1].join(invite)));
@@ -48,7 +48,7 @@ fn invitations_are_void_also_if_who_is_removed_had_no_vote() {
     let learner = a.zone().group().status().membership.members.into_keys().find(|id| *id != a.member()).unwrap();
     nodes[0].remove_member(&a, learner).unwrap();
     let refused = nodes[2].join(&spare).err().unwrap().to_string();
-    assert!(refused.contains("taken back"), "{refused}");
+    assert!(refused.contains("revoked"), "{refused}");
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
@@ -60,7 +60,7 @@ fn a_member_is_found_at_its_new_address() {
     let mut joined: Vec<_> =
         [1, 2].map(|n| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap()).into_iter().collect();
     joined.insert(0, a);
-    // The founder, which leads, first: whoever leads then is not whom the next one knows as leader.
+    // Move the leader first, so that the second node to move does not know the new leader.
     for moved in [0, 1] {
         nodes[moved].close().unwrap();
         create(&**joined[(moved + 1) % 3].zone(), &format!("without {moved}")).unwrap();
@@ -75,7 +75,7 @@ fn a_member_is_found_at_its_new_address() {
             let members = joined.zone().group().status().membership.members;
             !members.values().any(|member| member.addresses == here)
         }) {
-            assert!(Instant::now() < until, "the others look for member {moved} at its old address");
+            assert!(Instant::now() < until, "the others still have the old address of member {moved}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -104,19 +104,19 @@ fn members_that_have_all_moved_are_told_of_one_another() {
     let at = |n: usize| nodes[n].addresses().remove(0);
     let nobody = nodes[2].locate(&joined[2], member_a, "127.0.0.1:1").unwrap_err().to_string();
     assert!(nobody.contains("can't be reached at 127.0.0.1:1"), "{nobody}");
-    // It can't lead, as it was away before, so the other has to find it, too.
+    // Node 2 has missed entries and cannot be leader, so node 0 has to learn its address too.
     nodes[2].locate(&joined[2], member_a, &at(0)).unwrap();
     create(&**joined[2].zone(), "by two").unwrap();
     nodes[0].locate(&joined[0], member_b, &at(1)).unwrap();
     create(&**joined[1].zone(), "by all").unwrap();
     assert!(has(&**joined[1].zone(), "without c") && has(&**joined[2].zone(), "by all"));
     agree(&joined.iter().collect::<Vec<_>>());
-    // It is known where it is by now, and still not there.
+    // A wrong address fails even though the right one is known.
     assert!(nodes[0].locate(&joined[0], member_b, "127.0.0.1:1").is_err());
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
-/// It knows none of those who are left, and they have no majority without it.
+/// The returning node knows none of the live members, and they have no quorum without it.
 #[test]
 fn who_was_away_while_others_were_replaced_goes_on_with_those_who_are_there() {
     let machines = [1, 2, 3, 4].map(Machine::new);
@@ -183,12 +183,12 @@ fn who_was_removed_gets_back_in_neither_by_an_invitation_nor_by_the_key_of_the_c
     let (genuine, forged, zone) = (vouched_by(&b), vouched_by(&c), b.id());
     drop((a, b, c));
     nodes.iter().rev().for_each(|node| node.close().unwrap());
-    // A member that hears of no leader listens to those whom it does not know.
+    // A member without a leader accepts unknown peers.
     let alone = machines[1].started();
     alone.open();
     let admission =
         |vouchers| alone.admission(&Caller { zone, member, certificate: Fingerprint([3; 32]), key, vouchers });
-    wait_until("who is vouched for is listened to", &|| admission(genuine) == Admission::Member);
+    wait_until("a peer with a valid proof is accepted", &|| admission(genuine) == Admission::Member);
     assert_eq!(admission(forged), Admission::Unknown);
     alone.close().unwrap();
 }

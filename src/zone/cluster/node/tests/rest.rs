@@ -1,4 +1,4 @@
-//! Groups in which nothing happens rest, and wake at whatever happens.
+//! Tests that idle groups quiesce, and wake on any activity.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn leads(joined: &Arc<JoinedZone>) -> bool {
     joined.zone().group().status().role == Role::Leader
 }
 
-/// Three nodes with a zone each has founded and the others have joined.
+/// Three nodes and three zones. Each node creates one zone and joins the others.
 struct Three {
     machines: [Machine; 3],
     nodes: Vec<Arc<ZoneNode>>,
@@ -47,7 +47,7 @@ impl Three {
         self.nodes[node].zones().into_iter().find(|joined| joined.name() == name).unwrap()
     }
 
-    /// The zone that node 0 has founded, at all.
+    /// Returns the zone created by node 0, as opened on each node.
     fn first(&self) -> Vec<Arc<JoinedZone>> {
         (0..3).map(|node| self.named(node, "zone 0")).collect()
     }
@@ -59,7 +59,7 @@ impl Three {
 
 fn await_rest(three: &Three) {
     let all: Vec<_> = three.nodes.iter().flat_map(|node| node.zones()).collect();
-    wait_until("all rest", || all.iter().all(rests));
+    wait_until("all zones are quiescent", || all.iter().all(rests));
 }
 
 #[test]
@@ -68,10 +68,10 @@ fn idle_zones_rest_and_stay_so_until_something_happens() {
     await_rest(&three);
     let zones = three.first();
     let terms: Vec<u64> = zones.iter().map(|joined| joined.zone().group().status().term).collect();
-    // Longer than a leader that is not heard stays one.
+    // Wait longer than the election timeout.
     let until = Instant::now() + Duration::from_secs(4);
     while Instant::now() < until {
-        assert!(zones.iter().all(rests), "nothing happens");
+        assert!(zones.iter().all(rests), "an idle zone woke up");
         let reports: Vec<_> = zones.iter().map(|joined| joined.report().unwrap()).collect();
         assert!(reports.iter().all(|report| report.has_quorum && report.group.resting), "{reports:?}");
         std::thread::sleep(Duration::from_millis(50));
@@ -86,7 +86,7 @@ fn idle_zones_rest_and_stay_so_until_something_happens() {
         await_rest(&three);
     }
     let after: Vec<u64> = zones.iter().map(|joined| joined.zone().group().status().term).collect();
-    assert_eq!(terms, after, "nobody stood for leader");
+    assert_eq!(terms, after, "an election took place");
     three.close();
 }
 
@@ -102,9 +102,9 @@ fn a_leader_that_dies_while_its_zones_rest_is_replaced() {
     let others: Vec<_> = zones.iter().enumerate().filter(|(place, _)| *place != leader).map(|(_, one)| one).collect();
     create(&**others[0].zone(), "without it").unwrap();
     let took = began.elapsed();
-    println!("the first change came {took:?} after its end, which takes two seconds, began");
+    println!("the first change committed {took:?} after the leader began its two-second shutdown");
     assert!(took < Duration::from_secs(5), "{took:?}");
-    // A zone of which a member lacks something does not rest.
+    // A zone does not quiesce while a member lags.
     std::thread::sleep(Duration::from_secs(1));
     assert!(!others.iter().any(|joined| rests(joined)));
     three.nodes[leader] = three.machines[leader].node();
@@ -126,11 +126,11 @@ fn members_come_and_go_while_a_zone_rests() {
     let leader = zones.iter().position(leads).unwrap();
     let (to, gone) = ((leader + 1) % 3, (leader + 2) % 3);
     three.nodes[leader].transfer(&zones[leader], zones[to].member()).unwrap();
-    wait_until("the other leads", || leads(&zones[to]));
+    wait_until("leadership has moved", || leads(&zones[to]));
     await_rest(&three);
     three.nodes[leader].remove_member(&zones[leader], zones[gone].member()).unwrap();
     assert_eq!(zones[to].report().unwrap().members.len(), 2);
     create(&**zones[leader].zone(), "of two").unwrap();
-    wait_until("the two rest", || rests(&zones[leader]) && rests(&zones[to]));
+    wait_until("both members are quiescent", || rests(&zones[leader]) && rests(&zones[to]));
     three.close();
 }
