@@ -6,7 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={file}");
     }
     let descriptors = protox::compile(files, ["."])?;
-    // `Bytes` are slices of the message that came in, not copies of it.
+    // `Bytes` fields share the received message's buffer instead of copying it.
     tonic_prost_build::configure().bytes(".nexus.zone.v1").build_transport(false).compile_fds(descriptors)?;
     Ok(())
 }

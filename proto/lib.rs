@@ -1,6 +1,6 @@
-//! What the nodes of a zone say to each other: the messages and services of `nexus.zone.v1`,
-//! generated from the `.proto` files beside this one. Nothing here checks anything; nexus-zone
-//! turns messages into checked types, in one place.
+//! The gRPC messages and services of `nexus.zone.v1`, generated from the `.proto` files in this directory.
+//!
+//! This crate validates nothing: nexus-zone converts the messages to validated types.
 
 #[allow(
     missing_docs,

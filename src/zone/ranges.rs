@@ -1,8 +1,8 @@
-//! Sets of byte ranges.
+//! A set of `u64` values, stored as ranges.
 
 use std::collections::BTreeMap;
 
-/// Bytes, as ranges that neither overlap nor touch.
+/// A set of offsets, stored as half-open ranges that neither overlap nor touch.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ranges(BTreeMap<u64, u64>);
 
@@ -23,7 +23,7 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
-    /// The parts of `[start, end)` that are not in it, in order.
+    /// Returns the parts of `[start, end)` that are not in the set, in order.
     pub fn missing(&self, start: u64, end: u64) -> Vec<(u64, u64)> {
         let (mut at, mut gaps) = (start, Vec::new());
         let before = self.0.range(..=start).next_back().map(|(from, to)| (*from, *to));
@@ -43,22 +43,22 @@ impl Ranges {
         gaps
     }
 
-    /// The ranges, in order.
+    /// Iterates over the ranges in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.0.iter().map(|(from, to)| (*from, *to))
     }
 
-    /// How many ranges it takes.
+    /// Returns the number of ranges.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Bytes in all.
+    /// Returns the total length of the ranges.
     pub fn bytes(&self) -> u64 {
         self.0.iter().map(|(from, to)| to - from).sum()
     }

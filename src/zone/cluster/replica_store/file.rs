@@ -1,8 +1,8 @@
-//! One blob's copy: records of a head and the bytes that it tells of, one after the other.
+//! The file that holds the local copy of one blob: a sequence of records, each a header followed by data.
 //!
-//! A head says how much of the file was durable when it was written. What is behind the
-//! largest such length may have come to the disk in any order before a crash, and is held
-//! against its checksum when the file is opened; all before it is as it was written.
+//! A header records how much of the file was durable when it was written. Data after the largest such length may have
+//! reached the disk in any order before a crash, so its checksums are verified when the file is opened. Everything
+//! before it is trusted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use crate::ranges::Ranges;
 
 const MAGIC: [u8; 4] = *b"NXM1";
 const HEAD: usize = 32;
-/// Bytes that are read at a time where they are held against a checksum.
+/// Buffer size for checksum verification.
 const STEP: usize = 256 << 10;
-/// So much at once is written to the disk while more is coming.
+/// Writeback starts immediately for records above this size, so that it overlaps with receiving the next.
 const MUCH: u64 = 256 << 10;
 
-/// What stands before some bytes.
+/// A record's header.
 struct Head {
-    /// Where in the blob they belong.
+    /// The data's offset in the blob.
     offset: u64,
     len: u32,
     crc: u32,
-    /// Bytes of the file that were durable.
+    /// The durable length of the file when the record was written.
     durable: u64,
 }
 
@@ -67,7 +67,7 @@ impl Head {
     }
 }
 
-/// A blob's copy.
+/// The local copy of one blob.
 pub struct MirrorFile {
     file: Arc<dyn DiskFile>,
     state: Mutex<State>,
@@ -75,15 +75,15 @@ pub struct MirrorFile {
 
 #[derive(Default)]
 struct State {
-    /// By offset in the blob: how many bytes lie where in the file. No two overlap.
+    /// Maps a blob offset to a length and a file offset. The ranges do not overlap.
     index: BTreeMap<u64, (u64, u64)>,
-    /// Where in the file the bytes of each record lie, in order.
+    /// All records, in file order.
     records: Vec<Record>,
     end: u64,
     durable: u64,
 }
 
-/// What a head tells of bytes, and where they lie in the file.
+/// A record's header fields, and the file offset `at` of its data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Record {
     at: u64,
@@ -99,7 +99,7 @@ impl State {
         ranges
     }
 
-    /// The gaps in `[start, end)`.
+    /// Returns the gaps in `[start, end)`.
     fn missing(&self, start: u64, end: u64) -> Vec<(u64, u64)> {
         let mut near = Ranges::default();
         let first = self.index.range(..=start).next_back();
@@ -109,7 +109,7 @@ impl State {
         near.missing(start, end)
     }
 
-    /// Notes bytes of the blob; what was there before stays, as a blob's bytes never change.
+    /// Indexes a record. Ranges that are already present keep their location, since a blob's bytes never change.
     fn note(&mut self, record: Record) {
         let Record { at, offset, len, .. } = record;
         for (start, end) in self.missing(offset, offset + u64::from(len)) {
@@ -118,21 +118,21 @@ impl State {
         self.records.push(record);
     }
 
-    /// Forgets a record; what it covered may be in another.
+    /// Drops a record and rebuilds the index, since other records may cover the same range.
     fn forget(&mut self, record: Record) {
         self.index.clear();
         let records = std::mem::take(&mut self.records);
         records.into_iter().filter(|other| *other != record).for_each(|other| self.note(other));
     }
 
-    /// Parts of `[start, end)` that are here: the offset in the blob of each, its length, and where it lies.
+    /// Returns the blob offset, length and file offset of the stored ranges that may overlap `[start, end)`.
     fn parts(&self, start: u64, end: u64) -> Vec<(u64, u64, u64)> {
         let first = self.index.range(..=start).next_back();
         let parts = first.into_iter().chain(self.index.range(start.saturating_add(1)..end));
         parts.map(|(start, (len, at))| (*start, *len, *at)).collect()
     }
 
-    /// The records that those parts are from.
+    /// Returns the records that hold the data of `[start, end)`.
     fn sources(&self, start: u64, end: u64) -> Vec<Record> {
         let before = |at: u64| self.records.partition_point(|record| record.at <= at).checked_sub(1);
         let source = |(.., at): (u64, u64, u64)| self.records.get(before(at)?).copied();
@@ -143,7 +143,7 @@ impl State {
 }
 
 impl MirrorFile {
-    /// A copy with what an earlier run left in `file`.
+    /// Recovers a copy from `file`, truncating any torn tail.
     pub fn open(blob: BlobId, file: Arc<dyn DiskFile>) -> Result<MirrorFile> {
         let len = file.len()?;
         let mut records = Vec::new();
@@ -172,7 +172,7 @@ impl MirrorFile {
         }
         if state.end < durable {
             tracing::error!(
-                "the copy of blob {:016x} is damaged from byte {} on; it is fetched again",
+                "the copy of blob {:016x} is damaged after byte {}; it will be fetched again",
                 blob.0,
                 state.end
             );
@@ -184,7 +184,7 @@ impl MirrorFile {
         Ok(MirrorFile { file, state: Mutex::new(state) })
     }
 
-    /// Adds bytes of the blob; they are durable after [`MirrorFile::sync`].
+    /// Appends data of the blob. It is durable after [`MirrorFile::sync`].
     pub fn put(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let len = u32::try_from(bytes.len()).map_err(|_| Error::Invalid)?;
         let to = offset.checked_add(u64::from(len)).ok_or(Error::Invalid)?;
@@ -204,7 +204,7 @@ impl MirrorFile {
         Ok(())
     }
 
-    /// Makes durable what was put before.
+    /// Makes all earlier writes durable.
     pub fn sync(&self) -> Result<()> {
         let end = {
             let state = self.state.lock();
@@ -219,7 +219,7 @@ impl MirrorFile {
         Ok(())
     }
 
-    /// Fills `buf`, if all of it is here.
+    /// Fills `buf` and returns `true` if the whole range is present.
     pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<bool> {
         let end = offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
         let parts = {
@@ -238,8 +238,8 @@ impl MirrorFile {
         Ok(true)
     }
 
-    /// Holds `len` bytes from `offset` on against their checksums; whether all of them are here. What does not fit is not
-    /// from then on, so that its writer sends it anew.
+    /// Verifies the checksums of a range, and returns whether all of it is present and intact. Damaged records are
+    /// dropped, so that the writer sends them again.
     pub fn check(&self, blob: BlobId, offset: u64, len: u64) -> Result<bool> {
         let end = offset.checked_add(len).ok_or(Error::Invalid)?;
         loop {
@@ -258,18 +258,18 @@ impl MirrorFile {
                 }
             }
             let Some(record) = damaged else { return Ok(true) };
-            tracing::error!("the copy of blob {:016x} is damaged behind byte {}", blob.0, record.offset);
+            tracing::error!("the copy of blob {:016x} is damaged after byte {}", blob.0, record.offset);
             self.state.lock().forget(record);
         }
     }
 
-    /// What is here and durable.
+    /// Syncs the file and returns the ranges that it holds.
     pub fn durable(&self) -> Result<Ranges> {
         self.sync()?;
         Ok(self.state.lock().covered())
     }
 
-    /// Bytes of the file, and how many ranges it keeps in memory.
+    /// Returns the file's length and the number of its in-memory index entries.
     pub fn size(&self) -> (u64, usize) {
         let state = self.state.lock();
         (state.end, state.index.len() + state.records.len())

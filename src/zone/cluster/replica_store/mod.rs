@@ -1,6 +1,7 @@
-//! Copies of other members' content on this node's disk, so that what a member has synced is
-//! not lost with its disk. A blob of another member is a file here, `<zone>/<blob>.mir`, to
-//! which ranges of it are appended as they come; it goes when the zone has forgotten the blob.
+//! Stores copies of other members' content, so that synced data survives the loss of its writer's disk.
+//!
+//! Each blob has a file `<zone>/<blob>.mir`, to which ranges are appended as they arrive. The file is deleted after the
+//! zone drops the blob.
 
 mod file;
 mod store;

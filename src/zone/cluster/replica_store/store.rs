@@ -1,4 +1,4 @@
-//! All copies on a node, by zone.
+//! The directory of all content replicas on a node, with a cache of open files.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -14,24 +14,25 @@ use smallvec::SmallVec;
 use super::file::MirrorFile;
 use crate::ranges::Ranges;
 
-/// Files that stay open, and ranges of theirs that stay in memory, while nobody uses them.
+/// Maximum number of idle files that are kept open.
 const MOST_OPEN: usize = 128;
+/// Maximum number of in-memory index entries of those files.
 const MOST_RANGES: usize = 1 << 18;
 
-/// Some bytes of a blob.
+/// A range of a blob with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
     /// The blob.
     pub blob: BlobId,
-    /// Where in it they belong.
+    /// The data's offset in the blob.
     pub offset: u64,
-    /// The bytes.
+    /// The data.
     pub bytes: Bytes,
 }
 
 type Key = (ZoneIndex, BlobId);
 
-/// Copies of other members' content.
+/// This node's copies of other members' content.
 pub struct MirrorStore {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
@@ -40,19 +41,19 @@ pub struct MirrorStore {
 
 #[derive(Default)]
 struct State {
-    /// Copies that there are, by blob, as a read knows no zone.
+    /// The zones that have a copy of each blob. Keyed by blob, because a read does not name a zone.
     known: BTreeMap<BlobId, SmallVec<[ZoneIndex; 1]>>,
     open: HashMap<Key, Arc<MirrorFile>>,
-    /// Open files, those used last at the end.
+    /// The open files, least recently used first.
     order: VecDeque<Key>,
-    /// When something was added last, in this run.
+    /// When this process last wrote to each copy.
     touched: HashMap<Key, Instant>,
-    /// Zones with files whose names are not durable yet.
+    /// Zones whose directory needs an fsync for new files.
     new_names: BTreeSet<ZoneIndex>,
 }
 
 impl MirrorStore {
-    /// With what earlier runs left in `folder`, which is made once something is to be kept.
+    /// Loads the copies of `zones` from `folder`, which is created on the first write.
     pub fn open(disk: Arc<dyn Disk>, folder: PathBuf, zones: &[ZoneIndex]) -> Result<MirrorStore> {
         let mut state = State::default();
         for zone in zones {
@@ -60,7 +61,7 @@ impl MirrorStore {
                 Err(Error::NotFound) => continue,
                 other => other?,
             };
-            // An earlier run may have been killed before they were durable.
+            // The previous process may have been killed before it synced the directory.
             state.new_names.insert(*zone);
             for (name, _) in names {
                 if let Some(blob) = name.strip_suffix(".mir").and_then(|id| u64::from_str_radix(id, 16).ok()) {
@@ -79,8 +80,7 @@ impl MirrorStore {
         self.dir(zone).join(format!("{:016x}.mir", blob.0))
     }
 
-    /// Keeps bytes of a zone's blobs, and makes the blobs of `durable` durable, all that was
-    /// kept of them before, too.
+    /// Stores `parts`, and makes everything stored so far for the blobs in `durable` durable.
     pub fn put(&self, zone: ZoneIndex, parts: &[Part], durable: &[BlobId]) -> Result<()> {
         for part in parts {
             self.file((zone, part.blob), true)?.put(part.offset, &part.bytes)?;
@@ -89,7 +89,7 @@ impl MirrorStore {
         for blob in &blobs {
             self.file((zone, *blob), false)?.sync()?;
         }
-        // Held, so that nobody takes a name for durable that is not yet.
+        // Hold the lock across the fsync, so that no other caller sees the flag cleared too early.
         let mut state = self.state.lock();
         if !blobs.is_empty() && state.new_names.contains(&zone) {
             self.disk.sync_dir(&self.dir(zone))?;
@@ -98,22 +98,22 @@ impl MirrorStore {
         Ok(())
     }
 
-    /// Whether any zone has a copy of any part of a blob.
+    /// Returns whether any zone has a copy of any part of `blob`.
     pub fn knows(&self, blob: BlobId) -> bool {
         self.state.lock().known.get(&blob).is_some_and(|zones| !zones.is_empty())
     }
 
-    /// Fills `buf`, if a zone's copy has all of it.
+    /// Fills `buf` and returns `true` if some zone's copy has the whole range.
     pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, |file| file.read(offset, buf))
     }
 
-    /// The same for whoever makes another copy, if what is here fits its checksums still.
+    /// Reads like [`MirrorStore::read`], but verifies the checksums first. For callers that make another copy.
     pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, |file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?))
     }
 
-    /// The same for another member of a zone, out of what is kept for that zone.
+    /// Reads and verifies a range from the copy held for `zone` only. For requests from that zone's members.
     pub fn read_for(&self, zone: ZoneIndex, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         match self.file((zone, blob), false) {
             Err(Error::NotFound) => Ok(false),
@@ -121,7 +121,7 @@ impl MirrorStore {
         }
     }
 
-    /// Whether the copy that any zone has of a blob has what `read` wants.
+    /// Calls `read` on each zone's copy of `blob` until it returns `true`.
     fn find(&self, blob: BlobId, mut read: impl FnMut(&MirrorFile) -> Result<bool>) -> Result<bool> {
         let zones = self.state.lock().known.get(&blob).cloned().unwrap_or_default();
         for zone in zones {
@@ -134,7 +134,7 @@ impl MirrorStore {
         Ok(false)
     }
 
-    /// What is here of a blob, durably.
+    /// Returns the ranges of `blob` that are stored durably for `zone`.
     pub fn ranges(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
         match self.file((zone, blob), false) {
             Ok(file) => file.durable(),
@@ -143,14 +143,14 @@ impl MirrorStore {
         }
     }
 
-    /// The blobs that a zone has copies of here, and when something was added to each in this run.
+    /// Lists the blobs with a copy for `zone`, each with the time at which this process last wrote to it.
     pub fn blobs(&self, zone: ZoneIndex) -> Vec<(BlobId, Option<Instant>)> {
         let state = self.state.lock();
         let of_zone = state.known.iter().filter(|(_, zones)| zones.contains(&zone));
         of_zone.map(|(blob, _)| (*blob, state.touched.get(&(zone, *blob)).copied())).collect()
     }
 
-    /// Bytes of a zone's files here.
+    /// Returns the total size of a zone's files.
     pub fn bytes(&self, zone: ZoneIndex) -> u64 {
         let names = self.disk.list(&self.dir(zone)).unwrap_or_default();
         names.iter().map(|(_, len)| len).sum()
@@ -161,7 +161,8 @@ impl MirrorStore {
         self.remove_one(&mut self.state.lock(), (zone, blob))
     }
 
-    /// The same, unless something was added to it since [`MirrorStore::blobs`] told when that was last; whether it did.
+    /// Deletes the copy of a blob unless it was written to after [`MirrorStore::blobs`] returned `touched`. Returns
+    /// whether it was deleted.
     pub fn remove_untouched(&self, zone: ZoneIndex, blob: BlobId, touched: Option<Instant>) -> Result<bool> {
         let mut state = self.state.lock();
         let is_as_told = state.touched.get(&(zone, blob)).copied() == touched;
@@ -187,7 +188,7 @@ impl MirrorStore {
         Ok(())
     }
 
-    /// The file of a copy.
+    /// Opens a copy's file, creating it if `make` is set.
     fn file(&self, key: Key, make: bool) -> Result<Arc<MirrorFile>> {
         let mut state = self.state.lock();
         if make {
@@ -237,8 +238,8 @@ impl State {
         }
     }
 
-    /// Closes what was not used for longest, where there is much. A file in use stays: two
-    /// openings of one would overwrite each other's records.
+    /// Closes the least recently used files while a limit is exceeded. Files in use stay open, because two handles to
+    /// one file would overwrite each other's records.
     fn shrink(&mut self) {
         let mut ranges: usize = self.open.values().map(|file| file.size().1).sum();
         let mut at = 0;

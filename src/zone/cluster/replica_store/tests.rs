@@ -1,4 +1,4 @@
-//! Copies, also across power cuts.
+//! Tests of the replica store, including simulated power cuts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ fn open(disk: &SimDisk) -> MirrorStore {
     MirrorStore::open(Arc::new(disk.clone()), PathBuf::from("/mirror"), &[ZONE]).unwrap()
 }
 
-/// What a blob has at each place, as content never changes.
+/// Returns deterministic content for a range of a blob.
 fn content(blob: BlobId, offset: u64, len: u64) -> Bytes {
     (offset..offset + len).map(|at| (at.wrapping_mul(31) ^ (at >> 8) ^ blob.0) as u8).collect()
 }
@@ -32,13 +32,13 @@ fn what_was_put_is_read_and_nothing_else() {
     let mut buf = vec![0; 70];
     assert!(store.read(blob, 90, &mut buf).unwrap());
     assert_eq!(buf, content(blob, 90, 70));
-    assert!(!store.read(blob, 89, &mut buf).unwrap(), "a gap is no zeros");
+    assert!(!store.read(blob, 89, &mut buf).unwrap(), "a gap must not read as zeros");
     assert!(!store.read(blob, 91, &mut buf).unwrap());
     assert!(!store.read(BlobId(8), 0, &mut buf).unwrap());
     assert_eq!(store.ranges(ZONE, blob).unwrap().iter().collect::<Vec<_>>(), [(90, 160)]);
     let before = store.bytes(ZONE);
     store.put(ZONE, &[part(blob, 95, 20)], &[blob]).unwrap();
-    assert_eq!(store.bytes(ZONE), before, "what is there is not kept again");
+    assert_eq!(store.bytes(ZONE), before, "duplicate data is not stored");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn copies_are_removed_alone_and_with_their_zone() {
     store.put(ZoneIndex(4), &[part(blobs[0], 5, 10)], &blobs[..1]).unwrap();
     store.remove(ZONE, blobs[0]).unwrap();
     assert!(!store.read(blobs[0], 0, &mut [0; 5]).unwrap());
-    assert!(store.read(blobs[0], 5, &mut [0; 5]).unwrap(), "the other zone's is its own");
+    assert!(store.read(blobs[0], 5, &mut [0; 5]).unwrap(), "the other zone's copy remains");
     store.remove_zone(ZONE).unwrap();
     assert!(!store.read(blobs[1], 0, &mut [0; 5]).unwrap());
     assert_eq!(open(&disk).blobs(ZONE), []);
@@ -79,13 +79,13 @@ fn more_files_than_stay_open_are_all_read() {
         let mut buf = [0; 20];
         assert!(store.read(BlobId(id), id, &mut buf).unwrap());
         assert_eq!(buf[..], content(BlobId(id), id, 20)[..]);
-        // Added to after it was closed and opened again.
+        // Append to a file that was evicted and reopened.
         store.put(ZONE, &[part(BlobId(id), id + 20, 5)], &[BlobId(id)]).unwrap();
         assert!(store.read(BlobId(id), id + 1, &mut [0; 24]).unwrap());
     }
 }
 
-/// Power is cut at random; what was durable is there, and what is there is right.
+/// After a power cut at a random point, all durable data is present and all present data is correct.
 #[test]
 fn power_cuts_lose_nothing_that_was_durable() {
     for seed in 0..60u64 {
@@ -137,7 +137,7 @@ fn what_is_damaged_is_copied_by_nobody_and_taken_anew() {
     let (store, blob) = (open(&disk), BlobId(7));
     store.put(ZONE, &[part(blob, 0, 50), part(blob, 50, 50), part(blob, 100, 50)], &[blob]).unwrap();
     let (path, _) = disk.files().into_iter().next().unwrap();
-    // In the second record; each begins with 32 bytes of its own.
+    // Damage the second record. Each record has a 32-byte header.
     disk.damage(&path, 2 * 32 + 50 + 10, 1).unwrap();
     let mut buf = [0; 50];
     assert!(store.read_to_copy(blob, 0, &mut buf).unwrap());

@@ -1,5 +1,4 @@
-//! A member's connection to another member of its zone: opened at the first call, kept, and
-//! opened anew when it broke.
+//! The RPC client for one member of a zone. It connects on first use and reconnects after a failure.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,20 +29,20 @@ use super::{tls, watching};
 use crate::cluster::raft::{MemberId, Position, ProcessId, RestOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
-/// Why a call has no answer.
+/// Why an RPC failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CallError {
-    /// The peer says no.
+    /// The peer returned an error.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// There is no connection, or it broke: whether the peer has done it is not known. The
-    /// text says why. Until its next attempt a client answers this at once.
+    /// The connection failed or broke, so the outcome of the call is unknown. During its reconnect backoff a client
+    /// returns this error immediately.
     #[error("cannot reach the peer: {0}")]
     Unreachable(String),
-    /// The time is up: whether the peer has done it is not known.
-    #[error("the peer did not answer in time")]
+    /// The call timed out, so its outcome is unknown.
+    #[error("timed out waiting for the peer")]
     TimedOut,
-    /// What came back makes no sense, or what was to be sent cannot be said; the text says why.
+    /// The reply is malformed, or the request cannot be encoded.
     #[error("{0}")]
     Protocol(String),
 }
@@ -58,7 +57,7 @@ impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         use std::error::Error;
         let text = status.message().to_owned();
-        // Only what happened on this side has a source.
+        // Only errors raised on this side have a source.
         if let Some(mut error) = status.source() {
             // The outer errors only name the layers of the HTTP stack.
             while let Some(source) = error.source() {
@@ -82,8 +81,9 @@ impl From<Status> for CallError {
     }
 }
 
-/// A connection to one member of one zone. Clones share it. Calls go out at the same time, 256
-/// at most; each has its own time limit, after which it is given up on both sides.
+/// A connection to one member of one zone, shared by all clones.
+///
+/// Up to 256 calls run concurrently. Each has its own timeout, after which both sides cancel it.
 #[derive(Clone)]
 pub struct PeerClient {
     zone: ZoneId,
@@ -95,8 +95,8 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// A client of `member`, at addresses `HOST:PORT` that are tried in turn. It connects at the
-    /// first call, on the runtime of `handle`. Fails if the identity is of no use for TLS.
+    /// Creates a client for `member`, whose `HOST:PORT` addresses are tried in order. It connects on the first call, on
+    /// the runtime of `handle`. Fails if `identity` cannot be used for TLS.
     pub fn new(
         identity: &NodeIdentity,
         (member, addresses): (MemberId, Vec<String>),
@@ -114,43 +114,42 @@ impl PeerClient {
         Ok(PeerClient { zone, member, target, clock, transport, api: api.max_encoding_message_size(MAX_LARGE) })
     }
 
-    /// The member.
+    /// Returns the id of the member that this client calls.
     pub fn member(&self) -> MemberId {
         self.member
     }
 
-    /// Whether nobody listens at any of its addresses, and all say so.
+    /// Returns whether all the member's addresses refuse connections, which shows that its process is gone.
     pub async fn is_gone(&self) -> bool {
         self.target.is_gone().await
     }
 
-    /// Has the next call try to connect, however lately that has failed: for who has nobody else to ask.
+    /// Lets the next call connect immediately, despite recent failures. For callers that have no other peer to try.
     pub fn end_pause(&self) {
         self.target.end_pause();
     }
 
-    /// Where to look for it from the next connection on.
+    /// Sets the addresses for future connections.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         self.target.set_addresses(addresses);
     }
 
-    /// What to show from the next connection on. Fails if the identity is of another zone, or
-    /// of no use for TLS.
+    /// Sets the identity for future connections. Fails if it belongs to another zone or cannot be used for TLS.
     pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), PkiError> {
         if identity.certificate().zone != self.zone {
-            return Err(PkiError::Certificate("it is of another zone".into()));
+            return Err(PkiError::Certificate("it belongs to another zone".into()));
         }
         let config = tls::client(identity, &self.clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
         self.target.set_tls(config);
         Ok(())
     }
 
-    /// Asks for a vote.
+    /// Sends a Raft vote or pre-vote request.
     pub async fn vote(&self, request: VoteRequest, limit: Duration) -> Result<VoteReply, CallError> {
         Ok(convert::vote_reply(self.step(Step::Vote(request), limit).await?)?)
     }
 
-    /// Hands the leader's office on.
+    /// Notifies the member of a leadership transfer.
     pub async fn transfer_leader(&self, request: TransferLeader, limit: Duration) -> Result<(), CallError> {
         self.step(Step::Transfer(request), limit).await.map(drop)
     }
@@ -159,10 +158,10 @@ impl PeerClient {
         within(limit, self.transport.clone().step_message(convert::to_step(self.zone, step))).await
     }
 
-    /// Sends appends as they come from the stream, without waiting for replies; these come back
-    /// in the same order, one each. Either end closes it: ending `appends` ends the replies
-    /// once all are in, dropping the replies drops `appends`. An append that cannot be encoded
-    /// ends the stream with [`CallError::Protocol`]. `limit` is for opening it alone.
+    /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `limit` applies only to opening it.
+    ///
+    /// When `appends` ends, the replies end after the last outstanding one. Dropping the replies drops `appends`. An
+    /// append that cannot be encoded ends the stream with [`CallError::Protocol`].
     pub async fn replicate(
         &self,
         appends: impl Stream<Item = Append> + Send + 'static,
@@ -178,8 +177,8 @@ impl PeerClient {
         Ok(Box::pin(replies.chain(end)))
     }
 
-    /// Sends a snapshot, as many bytes as its head says, in pieces of any size. `limit` is for
-    /// all of it. If `bytes` ends early, the peer refuses the snapshot.
+    /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `limit` covers the whole transfer. The
+    /// peer rejects the snapshot if `bytes` ends early.
     pub async fn install_snapshot(
         &self,
         head: SnapshotHead,
@@ -196,22 +195,22 @@ impl PeerClient {
         Ok(convert::vote(reply.vote)?)
     }
 
-    /// Which of these inodes, at most 65,536, the member has open; with `as_of`, which of them its programs
-    /// use in any way once it has applied the entry before that index.
+    /// Returns those of `inodes` (at most 65,536) that the member has open. With `as_of`, returns those that its
+    /// programs use in any way once it has applied all entries before that index.
     pub async fn held(&self, inodes: &[Ino], as_of: Option<u64>, limit: Duration) -> Result<Vec<Ino>, CallError> {
         let (header, inodes) = (convert::to_header(self.zone), convert::to_inodes(inodes));
         let request = proto::HeldRequest { header, inodes, as_of };
         Ok(convert::inodes(within(limit, self.transport.clone().held(request)).await?.inodes)?)
     }
 
-    /// Has the member keep bytes of blobs that this node has written, at most 15 MiB, and make
-    /// durable all that it was sent of `durable`.
+    /// Stores up to 15 MiB of this node's blobs on the member, and makes everything sent so far for the blobs in
+    /// `durable` durable.
     pub async fn keep_content(&self, parts: Vec<Part>, durable: &[BlobId], limit: Duration) -> Result<(), CallError> {
         let request = convert::to_content(self.zone, parts, durable)?;
         within(limit, self.transport.clone().keep_content(request)).await.map(drop)
     }
 
-    /// What the member keeps durably of these blobs, at most 4,096, one for each.
+    /// Returns the ranges that the member durably holds of each of `blobs` (at most 4,096).
     pub async fn kept_content(&self, blobs: &[BlobId], limit: Duration) -> Result<Vec<Ranges>, CallError> {
         let request = proto::KeptContentRequest {
             header: convert::to_header(self.zone),
@@ -222,7 +221,7 @@ impl PeerClient {
         let kept = convert::kept(reply.blobs)?;
         match kept.len() == blobs.len() {
             true => Ok(kept),
-            false => Err(CallError::Protocol("the reply is of other blobs than were asked for".into())),
+            false => Err(CallError::Protocol("the reply lists the wrong number of blobs".into())),
         }
     }
 
@@ -239,27 +238,27 @@ impl PeerClient {
         }))
     }
 
-    /// Asks the member to await no heartbeats; its process, if it does.
+    /// Asks the member to quiesce the zone. Returns its process id if it agrees.
     pub async fn rest(&self, offer: &RestOffer, limit: Duration) -> Result<Option<ProcessId>, CallError> {
         let request = convert::to_rest(self.zone, offer);
         Ok(convert::rest_reply(&within(limit, self.transport.clone().rest(request)).await?)?)
     }
 
-    /// Tells the member of the times that this node's data folder has opened the zone, and where this node is found
-    /// now; whether it goes on from where it was.
+    /// Sends this node's incarnation history and current addresses. Returns `false` if the member recognises the data
+    /// directory as a clone or an older state.
     pub async fn greet(&self, openings: &[u64], addresses: &[String], limit: Duration) -> Result<bool, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::GreetRequest { header, openings: openings.to_vec(), addresses: addresses.to_vec() };
         Ok(within(limit, self.transport.clone().greet(request)).await?.goes_on)
     }
 
-    /// Tells the member that this process leads zones still; those of them that do not rest there.
+    /// Sends a coalesced heartbeat. Returns the zones in it that are not quiescent on the member.
     pub async fn alive(&self, alive: &Alive, limit: Duration) -> Result<Vec<ZoneId>, CallError> {
         let request = convert::to_alive(self.zone, alive);
         Ok(convert::zones(&within(limit, self.transport.clone().alive(request)).await?.awake)?)
     }
 
-    /// Puts a batch into the log, all or none, at most 15 MiB; gives its entry's place.
+    /// Appends a batch of up to 15 MiB to the Raft log atomically, and returns the position of its entry.
     pub async fn propose(&self, proposals: Vec<Proposal>, limit: Duration) -> Result<Position, CallError> {
         use proto::propose_reply::Outcome;
         let request = convert::to_proposals(self.zone, proposals)?;
@@ -270,12 +269,12 @@ impl PeerClient {
         }
     }
 
-    /// An index that, once applied, makes a read see all that was acknowledged before.
+    /// Requests a Raft read index. A read made after applying it sees every change acknowledged before the call.
     pub async fn read_index(&self, limit: Duration) -> Result<u64, CallError> {
         Ok(self.index(false, limit).await?.0)
     }
 
-    /// The same; and whether the member, which leads, commits nothing without this one for a time.
+    /// Requests a read index and a read lease. Returns the index, and whether the leader granted the lease.
     pub async fn pledge(&self, limit: Duration) -> Result<(u64, bool), CallError> {
         self.index(true, limit).await
     }
@@ -291,7 +290,7 @@ impl PeerClient {
         }
     }
 
-    /// Tells the leader that this node's locks of a session are in use.
+    /// Renews this node's lock session with the leader.
     pub async fn renew_locks(&self, session: u64, limit: Duration) -> Result<(), CallError> {
         use proto::renew_locks_reply::Outcome;
         let request = proto::RenewLocksRequest { header: convert::to_header(self.zone), session };
@@ -302,8 +301,8 @@ impl PeerClient {
         }
     }
 
-    /// The bytes of a range, in pieces of at most 1 MiB, checked; fewer if the blob ends before,
-    /// never more. `limit` is for the first piece and then for each.
+    /// Streams a range of a blob in checksummed pieces of at most 1 MiB. The stream is shorter if the blob ends early,
+    /// and never longer. `limit` applies to each piece.
     pub async fn fetch_blob(
         &self,
         range: BlobRange,
@@ -321,7 +320,7 @@ impl PeerClient {
             };
             let next = next.and_then(|bytes| match left.checked_sub(bytes.len() as u64) {
                 Some(left) => Ok((bytes, left)),
-                None => Err(CallError::Protocol("more bytes came than were asked for".into())),
+                None => Err(CallError::Protocol("received more bytes than requested".into())),
             });
             Some(match next {
                 Ok((bytes, left)) => (Ok(bytes), Some((chunks, left))),
@@ -330,14 +329,15 @@ impl PeerClient {
         })))
     }
 
-    /// Reads metadata as of now, and at least of what is before `at_least`.
+    /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
     pub async fn query(&self, at_least: u64, query: Query, limit: Duration) -> Result<QueryAnswer, CallError> {
         let request = watching::to_query(self.zone, at_least, query);
         Ok(watching::answer(within(limit, self.api.clone().query(request)).await?)?)
     }
 
-    /// Changes from `from` on, or from now on, as they come; the first event says where the zone is. `limit` is for
-    /// opening it alone. Who takes them too slowly misses some, and is told so.
+    /// Streams the changes from the index `from`, or from now. `limit` applies only to opening the stream.
+    ///
+    /// The first event carries only the starting index. A slow reader misses changes and gets an event that says so.
     pub async fn watch(
         &self,
         from: Option<u64>,
@@ -348,8 +348,8 @@ impl PeerClient {
         Ok(Box::pin(replies_of(events, |event| Ok(watching::event(event)?))))
     }
 
-    /// Makes an invitation that holds for `ttl`, whole seconds up to 2^32-1: to this zone, or to one that
-    /// stands in it.
+    /// Requests an invitation to this zone or to its child zone `child`. `ttl` is sent in whole seconds, up to
+    /// `u32::MAX`.
     pub async fn invite(&self, child: Option<ZoneId>, ttl: Duration, limit: Duration) -> Result<Invite, CallError> {
         use proto::invite_reply::Outcome;
         let ttl_s = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
@@ -363,8 +363,8 @@ impl PeerClient {
     }
 }
 
-/// Appends as they go out; ends before one that can't be encoded. A type of its own, since the
-/// compiler can't tell of a closure here that it may go to another thread.
+/// Encodes a stream of appends, and ends at the first that cannot be encoded. This is a named type because the compiler
+/// cannot prove the equivalent closure `Send`.
 struct Encoded {
     zone: ZoneId,
     appends: BoxStream<Append>,
@@ -384,12 +384,12 @@ impl Stream for Encoded {
     }
 }
 
-/// A reply that says nothing.
+/// Returns the error for a reply without an outcome.
 pub(super) fn empty() -> CallError {
     CallError::Protocol("the reply is empty".into())
 }
 
-/// An answer within its time.
+/// Runs a call with a timeout.
 pub(super) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -401,7 +401,7 @@ pub(super) async fn within<T>(
     }
 }
 
-/// Replies as they come; the first error is the last of them.
+/// Converts a stream of replies, ending it after the first error.
 fn replies_of<W: 'static + Send, T: Send + 'static>(
     replies: Streaming<W>,
     convert: fn(W) -> Result<T, CallError>,

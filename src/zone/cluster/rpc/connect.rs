@@ -1,4 +1,4 @@
-//! How a client comes to a connection: addresses in turn, TLS, a pause after failures.
+//! Establishes client connections: tries each address in turn, runs the TLS handshake, and backs off after failures.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -24,31 +24,31 @@ use super::cork::Corked;
 use super::line::Line;
 use super::tls;
 
-/// How long an address has to say that nobody listens there.
+/// How long to wait for an address to refuse a connection.
 const KNOCK: Duration = Duration::from_millis(200);
-/// How long a sign of life may take while other bytes move; where none do, a [`Line`] ends the wait sooner.
+/// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`Line`] times out sooner.
 const PING: Duration = Duration::from_secs(20);
-/// Most bytes in a frame: with the 16 KiB that are usual, each is a system call at both ends.
+/// Maximum HTTP/2 frame size. With the default of 16 KiB, each frame costs a system call at both ends.
 pub(super) const FRAME: u32 = 256 << 10;
-/// Bytes that a member may send before the other one has taken them: of one call, and of all on a connection. With less
-/// than a few messages of content, one end waits while the other works.
+/// HTTP/2 flow-control window of one call. It must hold several content messages, or the two ends take turns waiting.
 pub(super) const CALL_WINDOW: u32 = 4 << 20;
+/// HTTP/2 flow-control window of a connection.
 pub(super) const WINDOW: u32 = 8 << 20;
-/// Most calls of one client at once.
+/// Maximum number of concurrent calls of one client.
 const MAX_CALLS: usize = 256;
 
-/// A client's times.
+/// A client's timeouts and reconnect backoff.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// How long connecting to one address may take, TLS included.
+    /// Timeout for connecting to one address, including the TLS handshake.
     pub connect: Duration,
-    /// The pause after a first failure; it doubles with each further one...
+    /// The backoff after the first failure. It doubles with each further failure.
     pub backoff: Duration,
-    /// ... up to this. Of each pause, a random part between a half and all is made.
+    /// The maximum backoff. Each delay is jittered to between half and all of its nominal value.
     pub max_backoff: Duration,
-    /// A connection on which calls are in progress is asked for a sign of life this often...
+    /// Interval between keepalive pings while calls are in flight.
     pub keepalive: Duration,
-    /// ... and is cut if none comes in this time.
+    /// How long to wait for a reply to a ping before closing the connection.
     pub keepalive_timeout: Duration,
 }
 
@@ -64,7 +64,7 @@ impl Default for Timing {
     }
 }
 
-/// Whom a client wants to reach, and what it shows.
+/// A client's destination, TLS configuration and backoff state.
 pub(super) struct Target {
     name: String,
     state: Mutex<State>,
@@ -111,7 +111,7 @@ impl Target {
     }
 }
 
-/// Opens connections for a tonic channel, which asks for one whenever it has none.
+/// Opens connections on behalf of a tonic channel.
 #[derive(Clone)]
 pub(super) struct Connector {
     target: Arc<Target>,
@@ -123,14 +123,14 @@ impl Connector {
         Connector { target, timing }
     }
 
-    /// A channel that connects when it is first used.
+    /// Returns a channel that connects on first use.
     pub(super) fn channel(self, handle: &Handle) -> Channel {
         let _entered = handle.enter();
-        // The address says nothing: the connector knows better.
+        // The URI is a placeholder: the connector has the real addresses.
         Endpoint::from_static("http://zone.nexus")
             .http2_keep_alive_interval(self.timing.keepalive)
             .keep_alive_timeout(PING)
-            // Connections of zones in which nothing happens cost nothing.
+            // Connections of idle zones send nothing.
             .keep_alive_while_idle(false)
             .concurrency_limit(MAX_CALLS)
             .buffer_size(MAX_CALLS)
@@ -145,8 +145,7 @@ impl Connector {
         let (addresses, config) = {
             let mut state = self.target.state.lock();
             let now = Instant::now();
-            // A connection that broke at once, most likely because the peer refused it, is one
-            // that failed.
+            // A connection that broke immediately, most likely because the peer rejected it, counts as a failure.
             match state.connected.take() {
                 Some(at) if now.duration_since(at) < self.timing.max_backoff => self.failed(&mut state),
                 Some(_) => (state.failures, state.not_before) = (0, None),
@@ -173,14 +172,14 @@ impl Connector {
         }
         self.failed(&mut self.target.state.lock());
         match failures.is_empty() {
-            true => Err(io::Error::other("no address of it is known")),
+            true => Err(io::Error::other("no known address")),
             false => Err(io::Error::other(failures.join("; "))),
         }
     }
 
     fn failed(&self, state: &mut State) {
         let most = self.timing.backoff.saturating_mul(1 << state.failures.min(16)).min(self.timing.max_backoff);
-        // Half of the pause, and a random part of the other half.
+        // Jitter: between half and all of the delay.
         let random = RandomState::new().hash_one(state.failures) % 1024;
         let pause = most / 2 + (most / 2).mul_f64(random as f64 / 1024.0);
         state.failures = state.failures.saturating_add(1);
@@ -221,7 +220,8 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        // A task of its own: the channel stops where its caller gives up, as one that asks a far member for a vote does.
+        // Connect in a separate task, so that it completes even if the caller times out first, as a vote request to a
+        // distant member does.
         let connecting = tokio::spawn(self.clone().connect());
         Box::pin(async move { connecting.await? })
     }

@@ -1,5 +1,7 @@
-//! Messages to checked types and back: the one place where a field is believed. Each function
-//! refuses what is missing, out of range or inconsistent, and none panics.
+//! Converts between protobuf messages and validated types.
+//!
+//! All fields received from the network are validated here or in `convert_watch`. Each function rejects missing,
+//! out-of-range or inconsistent fields, and none panics.
 
 use std::time::Duration;
 
@@ -17,44 +19,44 @@ use super::pki::MAX_DER;
 use crate::cluster::raft::{BEFORE_ANNOUNCEMENTS, Entry, Member, MemberId, Position, ProcessId, RestOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
-/// Version of the protocol that this build speaks, the only one.
+/// The only protocol version that this build supports.
 pub const PROTOCOL_VERSION: u32 = 1;
-/// Largest chunk of a stream, in bytes.
+/// Maximum size of a stream chunk, in bytes.
 pub const MAX_CHUNK: usize = 1 << 20;
-/// Most bytes of the proposals of one batch, or of the entries of one append.
+/// Maximum total size of the proposals in a batch or the entries in an append, in bytes.
 pub const MAX_BATCH: usize = 15 << 20;
-/// Largest encoded membership, in bytes.
+/// Maximum size of an encoded membership, in bytes.
 const MAX_MEMBERSHIP: usize = 1 << 20;
-/// Most entries of an append, and proposals of a batch.
+/// Maximum number of entries in an append, or of proposals in a batch.
 const MAX_ITEMS: usize = 65_536;
-/// Most openings of a zone that are told of.
+/// Maximum length of an incarnation history.
 pub const MAX_OPENINGS: usize = 512;
-/// Most inodes that are asked for at once.
+/// Maximum number of inodes in a message.
 pub const MAX_INODES: usize = 65_536;
-/// Most entries of a directory, or extents of a file, in an answer.
+/// Maximum number of directory entries or extents in a reply.
 pub const MAX_ENTRIES: usize = 1024;
-/// Most blobs that one message is about.
+/// Maximum number of blobs in a message.
 pub const MAX_BLOBS: usize = 4096;
-/// Most zones that one sign of life is for.
+/// Maximum number of zones in a coalesced heartbeat.
 pub const MAX_RESTING: usize = 4096;
-/// Most names of a path.
+/// Maximum number of path components.
 const MAX_COMPONENTS: usize = 4096;
-/// Longest text of a refusal, in bytes.
+/// Maximum length of an error message, in bytes.
 const MAX_TEXT: usize = 4096;
 
-/// What is wrong with a message.
+/// Describes an invalid message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Malformed(pub(super) String);
 
 type Result<T> = std::result::Result<T, Malformed>;
 
-/// A step, checked.
+/// A validated `StepRequest`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// A request for a vote.
+    /// A vote or pre-vote request.
     Vote(VoteRequest),
-    /// The leader hands its office on.
+    /// A leadership transfer.
     Transfer(TransferLeader),
 }
 
@@ -67,19 +69,19 @@ fn need<T>(field: Option<T>, what: &str) -> Result<T> {
 }
 
 fn limit(len: usize, most: usize, what: &str) -> Result<()> {
-    if len > most { wrong(format!("{what}: {len}, but at most {most} are taken")) } else { Ok(()) }
+    if len > most { wrong(format!("too many {what}: {len} (the limit is {most})")) } else { Ok(()) }
 }
 
 fn fixed<const N: usize>(bytes: &[u8], what: &str) -> Result<[u8; N]> {
     bytes.try_into().map_err(|_| Malformed(format!("{what} has {} bytes instead of {N}", bytes.len())))
 }
 
-/// The head of a request for `zone`.
+/// Builds the header of a request for `zone`.
 pub(super) fn to_header(zone: ZoneId) -> Option<proto::Header> {
     Some(proto::Header { version: PROTOCOL_VERSION, zone: Bytes::copy_from_slice(&zone.0) })
 }
 
-/// A zone's id.
+/// Parses a zone id.
 pub(super) fn zone(bytes: &[u8]) -> Result<ZoneId> {
     fixed(bytes, "the zone's id").map(ZoneId)
 }
@@ -185,7 +187,7 @@ pub(super) fn vote_reply(reply: proto::StepReply) -> Result<VoteReply> {
     Ok(VoteReply { vote: vote(reply.vote)?, granted: reply.granted, last: position(reply.last) })
 }
 
-/// Fails if an entry cannot be encoded, or if all are too long together.
+/// Encodes an append. Fails if an entry cannot be encoded or the entries exceed the limits.
 pub(super) fn to_append(zone: ZoneId, append: &Append) -> Result<proto::AppendRequest> {
     let encode = |entry: &Entry| entry.encode().map(Bytes::from).map_err(|error| Malformed(error.to_string()));
     let entries = append.entries.iter().map(encode).collect::<Result<Vec<_>>>()?;
@@ -215,7 +217,7 @@ pub(super) fn append(request: proto::AppendRequest) -> Result<Append> {
             return wrong(format!("the entry at {} does not follow the one before it", entry.position));
         }
         if entry.position.term > vote.term {
-            return wrong(format!("the entry at {} is of a later term than its leader's", entry.position));
+            return wrong(format!("the entry at {} has a later term than the leader", entry.position));
         }
         before = Some(entry.position);
         entries.push(entry);
@@ -276,7 +278,7 @@ pub(super) fn chunk(chunk: proto::Chunk) -> Result<Bytes> {
     limit(chunk.bytes.len(), MAX_CHUNK, "bytes of a chunk")?;
     match crc32c::crc32c(&chunk.bytes) == chunk.crc32c {
         true => Ok(chunk.bytes),
-        false => wrong("a chunk's checksum is wrong"),
+        false => wrong("checksum mismatch in a chunk"),
     }
 }
 
@@ -296,9 +298,9 @@ pub(super) fn content(request: proto::KeepContentRequest) -> Result<(Vec<Part>, 
     let bytes = request.parts.iter().map(|part| part.bytes.len()).sum();
     check_content(request.parts.len(), bytes, request.durable.len())?;
     let part = |part: proto::ContentPart| match part.offset.checked_add(part.bytes.len() as u64) {
-        None => wrong("content beyond the end of all blobs"),
-        Some(_) if part.bytes.is_empty() => wrong("content without bytes"),
-        Some(_) if crc32c::crc32c(&part.bytes) != part.crc32c => wrong("the checksum of content is wrong"),
+        None => wrong("the content's range overflows"),
+        Some(_) if part.bytes.is_empty() => wrong("empty content"),
+        Some(_) if crc32c::crc32c(&part.bytes) != part.crc32c => wrong("checksum mismatch in content"),
         Some(_) => Ok(Part { blob: BlobId(part.blob), offset: part.offset, bytes: part.bytes }),
     };
     let parts = request.parts.into_iter().map(part).collect::<Result<_>>()?;
@@ -328,7 +330,7 @@ pub(super) fn kept(blobs: Vec<proto::KeptBlob>) -> Result<Vec<Ranges>> {
         for bounds in kept.bounds.chunks(2) {
             match bounds {
                 [start, end] if start < end => ranges.add(*start, *end),
-                _ => return wrong("what is kept of a blob is no list of ranges"),
+                _ => return wrong("invalid list of ranges"),
             }
         }
         Ok(ranges)
@@ -341,14 +343,14 @@ pub(super) fn to_inodes(inodes: &[Ino]) -> Vec<u64> {
 }
 
 pub(super) fn openings(openings: Vec<u64>) -> Result<Vec<u64>> {
-    limit(openings.len(), MAX_OPENINGS, "openings")?;
-    if openings.is_empty() { wrong("no opening") } else { Ok(openings) }
+    limit(openings.len(), MAX_OPENINGS, "incarnation ids")?;
+    if openings.is_empty() { wrong("the incarnation history is empty") } else { Ok(openings) }
 }
 
 pub(super) fn inodes(inodes: Vec<u64>) -> Result<Vec<Ino>> {
     limit(inodes.len(), MAX_INODES, "inodes")?;
     match inodes.iter().find(|ino| **ino == 0 || **ino > Ino::MAX.0) {
-        Some(ino) => wrong(format!("{ino} is no inode")),
+        Some(ino) => wrong(format!("invalid inode number {ino}")),
         None => Ok(inodes.into_iter().map(Ino).collect()),
     }
 }
@@ -376,7 +378,7 @@ pub(super) fn proposals(request: proto::ProposeRequest) -> Result<Vec<Proposal>>
 
 fn check_batch(items: usize, bytes: usize) -> Result<()> {
     if items == 0 {
-        return wrong("a batch without proposals");
+        return wrong("the batch is empty");
     }
     limit(items, MAX_ITEMS, "proposals")?;
     limit(bytes, MAX_BATCH, "bytes of proposals")
@@ -420,7 +422,7 @@ pub(super) fn blob_range(request: &proto::FetchBlobRequest) -> Result<BlobRange>
     }
     match range.offset.checked_add(range.len) {
         Some(_) => Ok(range),
-        None => wrong("the range ends beyond all numbers"),
+        None => wrong("the range overflows"),
     }
 }
 
@@ -457,7 +459,7 @@ pub(super) fn join(request: proto::JoinRequest) -> Result<JoinRequest> {
         },
         commands: match request.commands {
             0 => BEFORE_ANNOUNCEMENTS,
-            version => u8::try_from(version).map_err(|_| Malformed("a version above 255".into()))?,
+            version => u8::try_from(version).map_err(|_| Malformed("the command version exceeds 255".into()))?,
         },
     })
 }
@@ -489,7 +491,7 @@ pub(super) fn joined(joined: proto::Joined) -> Result<Joined> {
 
 pub(super) fn ttl(request: &proto::InviteRequest) -> Result<Duration> {
     match request.ttl_s {
-        0 => wrong("an invitation that never holds"),
+        0 => wrong("the invitation's lifetime is zero"),
         seconds => Ok(Duration::from_secs(u64::from(seconds))),
     }
 }
@@ -507,10 +509,10 @@ pub(super) fn invite(text: &str) -> Result<Invite> {
 }
 
 pub(super) fn components(components: Vec<Bytes>) -> Result<Vec<Vec<u8>>> {
-    limit(components.len(), MAX_COMPONENTS, "names")?;
+    limit(components.len(), MAX_COMPONENTS, "path components")?;
     let component = |bytes: Bytes| match Name::new(&bytes) {
         Ok(name) => Ok(name.as_bytes().to_vec()),
-        Err(error) => wrong(format!("a name of the path: {error}")),
+        Err(error) => wrong(format!("invalid path component: {error}")),
     };
     components.into_iter().map(component).collect()
 }
@@ -532,7 +534,7 @@ pub(super) fn to_resolved(resolved: Resolved) -> proto::ResolveReply {
     proto::ResolveReply { outcome: Some(outcome) }
 }
 
-/// The answer to a question for `asked` names.
+/// Validates the reply to a request with `asked` path components.
 pub(super) fn resolved(reply: proto::ResolveReply, asked: usize) -> Result<Resolved> {
     use proto::resolve_reply::Outcome;
     let address = |address: proto::ZoneAddress| {

@@ -1,7 +1,7 @@
-//! [`Corked`]: a connection that sends in one piece what is written to it in one moment.
+//! Coalesces small writes to a connection.
 //!
-//! A call's head, its message and its end come from different tasks, and HTTP/2 flushes after each: three TLS records,
-//! three packets, and the other end is woken three times.
+//! A call's headers, message and trailers come from different tasks, and HTTP/2 flushes after each. Without coalescing,
+//! that makes three TLS records, three packets and three wake-ups of the peer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,14 +9,14 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that are held back: those of a TLS record.
+/// Maximum number of buffered bytes: the size of one TLS record.
 const HELD: usize = 16 << 10;
 
-/// Holds small writes back until the tasks that are ready have had their turn. No timer is waited for.
+/// Buffers small writes until the other runnable tasks have had a turn. It uses no timer.
 pub(super) struct Corked<S> {
     stream: S,
     held: Vec<u8>,
-    /// Whether a flush has waited since the last write.
+    /// Whether a flush has yielded since the last write.
     has_yielded: bool,
 }
 

@@ -1,5 +1,4 @@
-//! Who a zone and its members are to each other: ids, the names that certificates carry, and
-//! fingerprints.
+//! Zone ids, the DNS names in certificates, fingerprints and membership proofs.
 
 use std::fmt;
 
@@ -7,43 +6,43 @@ use ring::digest;
 
 use crate::cluster::raft::MemberId;
 
-/// What all names of zones end in. It is no domain of the public DNS.
+/// The suffix of all zone names. It is not a public DNS domain.
 const SUFFIX: &str = ".zone.nexus";
 
-/// A zone: a random number, given when it is made.
+/// A zone's id, chosen at random when the zone is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ZoneId(pub [u8; 16]);
 
-/// SHA-256 of a certificate's DER.
+/// SHA-256 of a DER certificate or of a public key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Fingerprint(pub [u8; 32]);
 
-/// A text that is no id: it has the wrong length, or a character other than `0-9a-f`.
+/// The text is not an id: it has the wrong length, or a character other than `0-9a-f`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not an id: {expected} digits of 0-9a-f are needed")]
+#[error("invalid id: expected {expected} lower-case hexadecimal digits")]
 pub struct ParseIdError {
-    /// How many digits it needs.
+    /// The required number of digits.
     pub expected: usize,
 }
 
 impl ZoneId {
-    /// A zone's id from its 32 hexadecimal digits, lower case.
+    /// Parses 32 lower-case hexadecimal digits.
     pub fn parse(text: &str) -> Result<ZoneId, ParseIdError> {
         parse_hex(text).map(ZoneId)
     }
 
-    /// `<zone>.zone.nexus`: what a joiner calls any member.
+    /// Returns `<zone>.zone.nexus`, the server name that a joining node uses for any member.
     pub(super) fn dns_name(self) -> String {
         format!("{self}{SUFFIX}")
     }
 
-    /// `<member>.<zone>.zone.nexus`: what a member's certificate says that it is.
+    /// Returns `<member>.<zone>.zone.nexus`, the name in a member's certificate.
     pub(super) fn member_dns_name(self, member: MemberId) -> String {
         format!("{member}.{self}{SUFFIX}")
     }
 }
 
-/// The zone that a name is of, and the member if it is a member's.
+/// Parses a zone's or a member's DNS name.
 pub(super) fn parse_dns_name(name: &str) -> Option<(ZoneId, Option<MemberId>)> {
     let labels = name.strip_suffix(SUFFIX)?;
     match labels.split_once('.') {
@@ -56,13 +55,13 @@ pub(super) fn parse_dns_name(name: &str) -> Option<(ZoneId, Option<MemberId>)> {
 }
 
 impl Fingerprint {
-    /// The fingerprint of a certificate's DER.
+    /// Computes the fingerprint of `der`.
     pub fn of(der: &[u8]) -> Fingerprint {
         Fingerprint(sha256(&[der]))
     }
 }
 
-/// SHA-256 of `parts`, one after the other.
+/// Computes the SHA-256 of the concatenated `parts`.
 pub(super) fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut context = digest::Context::new(&digest::SHA256);
     parts.iter().for_each(|part| context.update(part));
@@ -83,7 +82,7 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Exactly `N` bytes from lower-case hexadecimal digits: one text for each value.
+/// Parses exactly `N` bytes of hexadecimal digits. Only lower case is accepted, so that each value has one spelling.
 fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
     let wrong = ParseIdError { expected: N * 2 };
     let nibble = |digit: u8| match digit {
@@ -103,20 +102,21 @@ fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
     Ok(out)
 }
 
-/// Proofs in a certificate that its signer knew secrets of the zone, which former members do not; 0 stands for none.
+/// MACs in a certificate which prove that its signer knew zone secrets that removed members do not. Zero marks an
+/// unused slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Vouchers([u64; Vouchers::MOST]);
 
 impl Vouchers {
-    /// How many there can be.
+    /// Maximum number of proofs in a certificate.
     pub const MOST: usize = 16;
 
-    /// Whether this is one of them.
+    /// Returns whether the set contains this proof.
     pub fn has(&self, voucher: u64) -> bool {
         voucher != 0 && self.0.contains(&voucher)
     }
 
-    /// Reads what `Display` writes; what is no number is left out.
+    /// Parses the output of `Display`, skipping words that are not numbers.
     pub(super) fn parse(text: &str) -> Vouchers {
         text.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok()).collect()
     }

@@ -1,4 +1,4 @@
-//! Invitations: a text that a person hands on, which lets a node become a member once.
+//! Invitations: single-use join tokens, and their text form for copy and paste.
 
 use std::fmt;
 
@@ -12,78 +12,78 @@ use super::identity::{Fingerprint, ZoneId, sha256};
 const SCHEME: &str = "nexus://";
 const PATH: &str = "/join/";
 const VERSION: u8 = 1;
-/// Bytes before the zone's name: version, zone, fingerprint, token, expiry, the name's length.
+/// Size of the payload before the zone's name: version, zone id, CA fingerprint, token, expiry and name length.
 const FIXED: usize = 1 + 16 + 32 + 32 + 8 + 1;
-/// Longest text of an invitation, in bytes.
+/// Maximum length of an invitation's text, in bytes.
 pub(super) const MAX_TEXT: usize = 4 << 10;
-/// Most addresses of a node, or in an invitation.
+/// Maximum number of addresses of a node or in an invitation.
 pub const MAX_ADDRESSES: usize = 16;
-/// Longest name of a zone or member, in bytes.
+/// Maximum length of a zone's or member's name, in bytes.
 pub(super) const MAX_NAME: usize = 255;
 
-/// The right to join once: 32 random bytes.
+/// A secret of 32 random bytes that allows one join.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(pub [u8; 32]);
 
-/// A token as a zone keeps it: who reads the zone's metadata cannot join with it.
+/// The hash of a token. A zone stores only this, so reading its metadata does not reveal usable tokens.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TokenHash(pub [u8; 32]);
 
-/// What lets a node join a zone.
+/// Everything that a node needs to join a zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Invite {
-    /// Where members listen, `HOST:PORT`, best first; 1 to [`MAX_ADDRESSES`].
+    /// Between 1 and [`MAX_ADDRESSES`] member addresses as `HOST:PORT`, in order of preference.
     pub addresses: Vec<String>,
-    /// The zone.
+    /// The zone's id.
     pub zone: ZoneId,
-    /// The zone's name for people, up to 255 bytes.
+    /// The zone's name, at most 255 bytes.
     pub zone_name: String,
-    /// Of the zone's CA: the joiner trusts no other.
+    /// The fingerprint of the zone's CA, the only one that the joining node trusts.
     pub ca: Fingerprint,
-    /// The right to join.
+    /// The single-use token.
     pub token: Token,
-    /// Until when it holds, in seconds from 1970 on.
+    /// Expiry time, in seconds since the Unix epoch.
     pub expires_s: u64,
 }
 
-/// Why a text is no invitation. Each says what to do.
+/// Why an invitation cannot be parsed or created.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InviteError {
-    /// It is something else.
+    /// The text is not an invitation.
     #[error("not an invitation: it should look like nexus://HOST:PORT/join/...; copy it as `invite` printed it")]
     NotAnInvite,
-    /// Its end is missing.
-    #[error("the invitation is cut: its end is missing; copy all of it")]
+    /// The text is truncated.
+    #[error("the invitation is truncated; copy all of it")]
     Cut,
-    /// Some character is another.
+    /// The text is corrupted.
     #[error("the invitation is mistyped: its checksum is wrong; copy it as `invite` printed it")]
     Mistyped,
-    /// It is of a later version.
-    #[error("the invitation is of version {0}, and this build knows {VERSION}; use a newer nexus")]
+    /// The invitation has a newer format version.
+    #[error("the invitation has version {0}, but this build supports only {VERSION}; upgrade Nexus")]
     Version(u8),
-    /// An address in it cannot be one.
+    /// An address is not `HOST:PORT`.
     #[error("the invitation's address {0:?} is not HOST:PORT")]
     Address(String),
-    /// It held until then (seconds from 1970 on).
+    /// The invitation has expired.
     #[error("the invitation has expired; ask for a new one")]
     Expired {
-        /// When it expired, in seconds from 1970 on.
+        /// Expiry time, in seconds since the Unix epoch.
         at_s: u64,
     },
-    /// Its parts cannot be said in a text; the text says which.
+    /// The invitation cannot be created, for the given reason.
     #[error("cannot make an invitation: {0}")]
     Make(String),
 }
 
 impl Token {
-    /// A new one. Fails only where there are no random numbers.
+    /// Generates a token. Fails only if the system's random number generator does.
     pub fn create() -> Result<Token, InviteError> {
         let mut bytes = [0; 32];
         SystemRandom::new().fill(&mut bytes).map_err(|_| InviteError::Make("no random numbers".into()))?;
         Ok(Token(bytes))
     }
 
-    /// What the zone keeps of it.
+    /// Returns the hash that the zone stores.
     pub fn hash(&self) -> TokenHash {
         TokenHash(sha256(&[b"nexus invite token 1", &self.0]))
     }
@@ -96,9 +96,10 @@ impl fmt::Debug for Token {
 }
 
 impl Invite {
-    /// `nexus://HOST:PORT[,HOST:PORT]/join/<base64url>`. The last part holds all else, and a
-    /// CRC-32C over all of it and the addresses. Fails if an address is none, if there are
-    /// none or too many, or if the name is too long.
+    /// Formats the invitation as `nexus://HOST:PORT[,HOST:PORT]/join/<base64url>`.
+    ///
+    /// The last part holds the other fields, and a CRC-32C of them and of the addresses. Fails if an address or the
+    /// name is invalid, or if there are no addresses or too many.
     pub fn to_text(&self) -> Result<String, InviteError> {
         if self.addresses.is_empty() || self.addresses.len() > MAX_ADDRESSES {
             return Err(InviteError::Make(format!("it needs 1 to {MAX_ADDRESSES} addresses")));
@@ -126,8 +127,9 @@ impl Invite {
         Ok(text)
     }
 
-    /// Reads what [`Invite::to_text`] wrote, also after copy and paste: quotes, brackets, punctuation and words around
-    /// it are ignored, and so are line wraps within it. What has expired by `now` is refused.
+    /// Parses the output of [`Invite::to_text`], and rejects an invitation that has expired by `now`.
+    ///
+    /// Tolerates copy and paste: surrounding quotes, brackets, punctuation and words are ignored, as are line wraps.
     pub fn parse(text: &str, now: Timestamp) -> Result<Invite, InviteError> {
         let invite = Invite::parse_any_age(text)?;
         if u64::try_from(now.sec).unwrap_or(0) >= invite.expires_s {
@@ -136,7 +138,7 @@ impl Invite {
         Ok(invite)
     }
 
-    /// As [`Invite::parse`], whether it has expired or not.
+    /// Parses an invitation like [`Invite::parse`], without checking its expiry.
     pub fn parse_any_age(text: &str) -> Result<Invite, InviteError> {
         let start = text.to_ascii_lowercase().find(SCHEME).filter(|_| text.len() <= 4 * MAX_TEXT);
         let Some(rest) = start.and_then(|start| text.get(start + SCHEME.len()..)) else {
@@ -170,7 +172,7 @@ impl Invite {
         if !encoded.chars().all(is_base64url) {
             return Err(InviteError::Mistyped);
         }
-        // What is cut in the middle of a group may not be whole bytes: some are, before it.
+        // Text truncated within a base64 group may not decode. Decode the complete groups to classify the error.
         let whole = encoded.len() / 4 * 4;
         let payload = match URL_SAFE_NO_PAD.decode(encoded) {
             Ok(payload) => payload,
@@ -230,7 +232,7 @@ fn is_paste_artifact(c: char) -> bool {
         )
 }
 
-/// How long a payload says that it is.
+/// Returns the total length that a payload declares.
 fn wanted(payload: &[u8]) -> Option<usize> {
     payload.get(FIXED - 1).map(|name| FIXED + usize::from(*name) + 4)
 }
@@ -245,13 +247,13 @@ fn checksum(addresses: &str, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(addresses.as_bytes()), payload)
 }
 
-/// Whether a name may be a zone's or a member's: 1 to 255 bytes, no control characters.
+/// Returns whether `name` is a valid zone or member name: 1 to 255 bytes without control characters.
 pub fn check_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= MAX_NAME && !name.chars().any(char::is_control)
 }
 
-/// Whether a text is `HOST:PORT`: a DNS name, an IPv4 address or an IPv6 one in brackets, and
-/// a port from 1 to 65535.
+/// Returns whether `text` is `HOST:PORT`: a DNS name, an IPv4 address or a bracketed IPv6 address, and a port from 1 to
+/// 65535.
 pub fn check_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let digits = !port.is_empty() && port.len() <= 5 && port.bytes().all(|byte| byte.is_ascii_digit());
@@ -294,7 +296,7 @@ mod tests {
         assert_eq!(Invite::parse(&format!(" {text}\n"), at(999)), Ok(invite()));
         assert_eq!(Invite::parse(&text, at(1000)), Err(InviteError::Expired { at_s: 1000 }));
         assert_eq!(Invite::parse_any_age(&text), Ok(invite()));
-        assert!(!format!("{:?}", invite()).contains("7, 7"), "a log does not give the token away");
+        assert!(!format!("{:?}", invite()).contains("7, 7"), "Debug output must not reveal the token");
         assert_ne!(Token([7; 32]).hash().0, [7; 32]);
     }
 
@@ -341,7 +343,7 @@ mod tests {
                 let changed = String::from_utf8(bytes).unwrap();
                 let error = Invite::parse(&changed, at(0)).unwrap_err();
                 match place {
-                    // The first character holds the version alone.
+                    // The first two characters encode the version.
                     place if place == start || place == start + 1 => {}
                     place if place > start => {
                         assert!(matches!(error, InviteError::Mistyped | InviteError::Cut), "{changed}: {error:?}")

@@ -1,5 +1,4 @@
-//! What a node says to a zone that it is no member of: it joins with an invitation, or asks
-//! the way of a path.
+//! The RPC client for a node that is not a member yet. It can join a zone and resolve paths.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +21,10 @@ use super::service::MAX_SMALL;
 use super::{convert, tls};
 use crate::cluster::raft::Member;
 
-/// How often a joiner goes on to whom a member names as the leader.
+/// Maximum number of attempts when following redirects to the leader.
 const MAX_HOPS: usize = 5;
 
-/// A stranger's connection to a zone, known by its id and its CA's fingerprint. It trusts any
-/// member of it, and nobody else.
+/// An anonymous client of a zone. It trusts exactly the members certified by the CA with the given fingerprint.
 pub struct JoinClient {
     zone: ZoneAddress,
     clock: Arc<dyn Clock>,
@@ -35,22 +33,23 @@ pub struct JoinClient {
 }
 
 impl JoinClient {
-    /// A client for a zone at these addresses, on the runtime of `handle`.
+    /// Creates a client for `zone` that runs on the runtime of `handle`.
     pub fn new(zone: ZoneAddress, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
         JoinClient { zone, clock, handle, timing }
     }
 
-    /// A client for the zone of an invitation.
+    /// Creates a client for the zone of an invitation.
     pub fn invited(invite: &Invite, clock: Arc<dyn Clock>, handle: Handle, timing: Timing) -> JoinClient {
         let zone = ZoneAddress { zone: invite.zone, addresses: invite.addresses.clone(), ca: invite.ca };
         JoinClient::new(zone, clock, handle, timing)
     }
 
-    /// Becomes a member: sends the invitation's token and a request for `key`, and checks that
-    /// what comes back is a certificate of that key, for that zone, by the pinned CA. A member
-    /// that does not lead says who does, and is followed, a few times. `limit` is for each.
+    /// Joins the zone by sending the invitation's token and a signing request for `key`.
     ///
-    /// A [`CallError::TimedOut`] or [`CallError::Unreachable`] may leave the token used.
+    /// Verifies that the returned certificate is for that key and zone, and is signed by the pinned CA. Follows a few
+    /// redirects to the leader; `limit` applies to each attempt.
+    ///
+    /// After [`CallError::TimedOut`] or [`CallError::Unreachable`], the token may have been consumed.
     pub async fn join(
         &self,
         invite: &Invite,
@@ -74,10 +73,10 @@ impl JoinClient {
                 None => return Err(empty()),
             }
         }
-        Err(Refusal::Unavailable("its members send each other's way; there may be no leader".into()).into())
+        Err(Refusal::Unavailable("too many redirects; the zone may have no leader".into()).into())
     }
 
-    /// Where a path leads, one hop. The names must be valid ones.
+    /// Resolves a path up to the first mount point. The components must be valid file names.
     pub async fn resolve(&self, components: Vec<Vec<u8>>, limit: Duration) -> Result<Resolved, CallError> {
         let asked = components.len();
         let components = components.into_iter().map(Bytes::from).collect();
@@ -94,18 +93,18 @@ impl JoinClient {
     }
 
     fn check(&self, joined: Joined, key: &NodeKey) -> Result<(Joined, NodeIdentity), CallError> {
-        let wrong = |text: &str| Err(CallError::Protocol(format!("what the zone gave is refused: {text}")));
+        let wrong = |text: &str| Err(CallError::Protocol(format!("invalid join reply: {text}")));
         if joined.zone != self.zone.zone {
-            return wrong("it is of another zone");
+            return wrong("it is for another zone");
         }
         if Fingerprint::of(&joined.ca) != self.zone.ca {
-            return wrong("its CA is not the one of the invitation");
+            return wrong("its CA does not match the invitation");
         }
         let identity: Result<_, PkiError> = key.identity(&joined.certificate, &joined.ca, &*self.clock);
         let identity = identity.map_err(protocol)?;
         match (identity.certificate().zone, identity.certificate().member) == (joined.zone, joined.member) {
             true => Ok((joined, identity)),
-            false => wrong("its certificate is of another member"),
+            false => wrong("its certificate is for another member"),
         }
     }
 }

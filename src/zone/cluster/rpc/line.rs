@@ -1,7 +1,7 @@
-//! [`Line`]: a connection that is given up when the other end is silent, and not when the way there is slow.
+//! A TCP stream with an inactivity timeout, which tells a silent peer from a slow link.
 //!
-//! HTTP/2 asks a quiet peer for a sign of life, but the question waits behind all that is being sent: by its own time
-//! limit, whatever fills a slow line would break it. So the limit is kept here, where it is seen whether bytes move.
+//! An HTTP/2 ping queues behind all the data being sent, so a short ping timeout would break any saturated slow link.
+//! The timeout is therefore enforced at the socket, where it is visible whether bytes are moving.
 
 use std::io;
 use std::pin::Pin;
@@ -14,25 +14,27 @@ use tokio::time::{Instant, Sleep};
 
 use super::connect::Timing;
 
-/// Bytes that wait in a socket beside those on their way, about. What is urgent waits behind them.
+/// `TCP_NOTSENT_LOWAT`: roughly how many unsent bytes the socket may buffer. Urgent messages queue behind them.
 const UNSENT: u32 = 64 << 10;
-/// How long a full line may take nothing: a lost packet stops it for a while, and what it has taken is not there yet.
+/// Timeout while the send buffer is full. It is longer, because packet loss stalls the link for a while and the
+/// buffered data has yet to arrive.
 const FULL: Duration = Duration::from_secs(3);
 
-/// Sets a socket up for messages between members.
+/// Sets the socket options for traffic between members.
 pub(super) fn tune(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     socket2::SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT)
 }
 
-/// A client's end. Reading fails once something was sent after a quiet time, as such a question is, and nothing comes.
+/// The client's end of a connection. It fails if something is sent after a quiet period, as a ping is, and nothing
+/// arrives in time.
 pub(super) struct Line {
     tcp: TcpStream,
     timing: Timing,
     heard: Instant,
-    /// Whether the last write had to wait.
+    /// Whether the last write blocked.
     is_full: bool,
-    /// Whether something has to come by `deadline`.
+    /// Whether data must arrive by `deadline`.
     is_due: bool,
     deadline: Pin<Box<Sleep>>,
 }
@@ -59,7 +61,7 @@ impl Line {
         };
         self.is_due = true;
         self.deadline.as_mut().reset(until);
-        // One task writes and reads, and is to be woken by it.
+        // Register the waker. The same task both reads and writes.
         let _ = self.deadline.as_mut().poll(context);
         written
     }
@@ -72,7 +74,7 @@ impl AsyncRead for Line {
             (self.heard, self.is_due) = (Instant::now(), false);
         } else if self.is_due {
             ready!(self.deadline.as_mut().poll(context));
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "it gives no sign of life")));
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped responding")));
         }
         read
     }
@@ -90,9 +92,9 @@ impl AsyncWrite for Line {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.tcp).poll_write_vectored(context, parts);
         let written = self.wrote(context, written);
-        // HTTP/2 reads nothing while a question of its own can't be written.
+        // HTTP/2 does not read while its ping cannot be written, so check the deadline here too.
         if written.is_pending() && self.is_due && self.deadline.as_mut().poll(context).is_ready() {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing")));
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped accepting data")));
         }
         written
     }

@@ -1,5 +1,6 @@
-//! What a node answers to others, in plain types: the port between the network and the rest
-//! of the zone tier. Everything in a request has been checked when a [`Peer`] sees it.
+//! The interface between the RPC layer and the node, in plain Rust types.
+//!
+//! Every request has been authenticated and validated by the time a [`Peer`] sees it.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,212 +15,213 @@ pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
 use crate::cluster::raft::{Member, MemberId, Position, ProcessId, RestOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
-/// A stream without an end of its own type.
+/// A boxed, sendable stream.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
-/// An answer that is on its way. It is dropped, wherever it waits, once nobody waits for it.
+/// The future returned by an RPC handler. It is dropped at any await point if the caller cancels.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, Refusal>> + Send + 'a>>;
 
-/// Why a peer did not do what it was asked.
+/// An error returned by an RPC handler.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// Another member leads the zone: ask that one. Only the calls that only a leader can
-    /// answer (propose, read index, join, invite) carry it; others say `Unavailable` for it.
-    #[error("this member does not lead the zone")]
+    /// The request must go to the leader. Only the leader-only calls (propose, read index, renew locks, join, invite)
+    /// transmit this variant; the others turn it into `Unavailable`.
+    #[error("this member is not the zone's leader")]
     NotLeader {
-        /// Who does, if that is known.
+        /// The leader, if known.
         leader: Option<MemberId>,
-        /// Where it listens, best first.
+        /// The leader's addresses, in order of preference.
         addresses: Vec<String>,
     },
-    /// Not now; the text says why. Asking again may help.
+    /// A temporary failure. A retry may succeed.
     #[error("unavailable: {0}")]
     Unavailable(String),
-    /// The asker may not; the text says why. Asking again does not help.
+    /// The caller is not permitted to do this. A retry does not help.
     #[error("denied: {0}")]
     Denied(String),
-    /// There is no such thing; the text says what.
+    /// The requested item does not exist.
     #[error("not found: {0}")]
     NotFound(String),
-    /// The request makes no sense, or is of another version; the text says why.
+    /// The request is malformed or has an unsupported version.
     #[error("invalid: {0}")]
     Invalid(String),
 }
 
-/// Who asks: a member of the zone, by its certificate.
+/// The authenticated sender of a request, as identified by its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Caller {
-    /// The zone that the connection and the request are for.
+    /// The zone of the connection and the request.
     pub zone: ZoneId,
-    /// The member.
+    /// The caller's member id.
     pub member: MemberId,
     /// SHA-256 of its certificate.
     pub certificate: Fingerprint,
     /// SHA-256 of the public key in it.
     pub key: Fingerprint,
-    /// The vouchers in it.
+    /// The membership proofs in its certificate.
     pub vouchers: Vouchers,
 }
 
-/// The answer to one [`Append`].
+/// The reply to one [`Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendReply {
     /// All entries are in the log.
     Success,
-    /// Only those up to here are in the log yet; `None`: none is.
+    /// The log matches only up to this position, or not at all if `None`.
     Partial(Option<Position>),
     /// `previous` is not in the log.
     Conflict,
-    /// The member has voted for somebody else since.
+    /// The member has a higher vote than the sender.
     HigherVote(Vote),
 }
 
-/// What a snapshot's bytes are.
+/// The metadata sent ahead of a Raft snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotHead {
     /// The leader's vote.
     pub vote: Vote,
-    /// A name, unique in the zone: 1 to 255 bytes, no control characters.
+    /// An id that is unique in the zone: 1 to 255 bytes without control characters.
     pub id: String,
-    /// The last entry that it contains, if any.
+    /// The last log entry that the Raft snapshot includes, if any.
     pub last: Option<Position>,
-    /// The encoded membership as of then, at most 1 MiB.
+    /// The encoded membership at that entry, at most 1 MiB.
     pub membership: Bytes,
-    /// How many bytes follow.
+    /// The size of the data that follows.
     pub total_bytes: u64,
 }
 
-/// An encoded proposal, at most 15 MiB with all others of its batch.
+/// An encoded proposal. A whole batch is limited to 15 MiB.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposal {
-    /// The proposal.
+    /// The encoded commands.
     pub bytes: Bytes,
-    /// How long an answer is of use, in whole milliseconds up to 2^32-1.
+    /// How long the proposer will wait. Sent in whole milliseconds, up to `u32::MAX`.
     pub deadline: Duration,
 }
 
-/// Some bytes of a blob.
+/// A byte range of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlobRange {
     /// The blob.
     pub blob: BlobId,
-    /// The first byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// How many; `offset + len` does not overflow.
+    /// The length. `offset + len` does not overflow.
     pub len: u64,
-    /// Only if the member need not ask its store for them. Older builds ask it all the same.
+    /// Serve the range only from local disk, without reading the object store. Older builds ignore this.
     pub at_hand: bool,
 }
 
-/// A node asks to become a member.
+/// A node's request to become a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinRequest {
-    /// From its invitation.
+    /// The token from its invitation.
     pub token: Token,
-    /// A PKCS#10 request, DER: the only field that [`crate::cluster::rpc::ZoneCa::sign`] is yet to check.
+    /// A PKCS#10 request, DER. This is the only field that is still unvalidated;
+    /// [`ZoneCa::sign`](crate::cluster::pki::ZoneCa::sign) checks it.
     pub csr: Bytes,
-    /// What the others are to know of it.
+    /// The node's entry for the membership.
     pub member: Member,
-    /// The newest version of commands that it knows.
+    /// The newest command version that the node supports.
     pub commands: u8,
 }
 
-/// What a new member is given.
+/// The reply to a successful join.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Joined {
-    /// Its certificate, DER.
+    /// The new member's certificate, DER.
     pub certificate: Bytes,
-    /// The CA's, DER.
+    /// The CA's certificate, DER.
     pub ca: Bytes,
-    /// The zone.
+    /// The zone's id.
     pub zone: ZoneId,
-    /// The zone's name for people.
+    /// The zone's name.
     pub zone_name: String,
     /// The encoded membership, at most 1 MiB.
     pub membership: Bytes,
-    /// Its id as a member.
+    /// The new member's id.
     pub member: MemberId,
 }
 
-/// A read of metadata.
+/// A metadata query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Query {
     /// An inode's attributes.
     Inode(Ino),
-    /// What a name is the name of, and its attributes.
+    /// The inode and attributes for a name in a directory.
     Lookup(Ino, Vec<u8>),
-    /// Entries of a directory behind a position, so many.
+    /// The entries of a directory after a position, up to a limit.
     ReadDir(Ino, u64, usize),
-    /// Extents of a file that end behind an offset, so many.
+    /// The extents of a file that end after an offset, up to a limit.
     Extents(Ino, u64, usize),
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueryAnswer {
-    /// It is as of what is before this index.
+    /// The result reflects all log entries before this index.
     pub index: u64,
-    /// As the query asks for; see the `.proto` file.
+    /// The encoded records. `zone_api.proto` describes them for each query.
     pub records: Vec<Bytes>,
 }
 
-/// A name that came or went.
+/// A directory entry that was added or removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedChange {
-    /// In which directory.
+    /// The directory.
     pub parent: Ino,
-    /// The name.
+    /// The entry's name.
     pub name: Bytes,
-    /// What it is the name of, if that is known.
+    /// The entry's inode, if known.
     pub inode: Option<Ino>,
-    /// Whether it is gone.
+    /// Whether the entry was removed.
     pub removed: bool,
 }
 
-/// What an entry of the log changed.
+/// The changes made by one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WatchEvent {
-    /// Where to go on.
+    /// The index at which to resume watching.
     pub next: u64,
     /// Inodes that changed.
     pub inodes: Vec<Ino>,
-    /// Names that came and went.
+    /// Directory entries that were added or removed.
     pub names: Vec<NamedChange>,
-    /// Changes before `next` were left out.
+    /// Whether changes before `next` were missed.
     pub fell_behind: bool,
 }
 
-/// Where a zone is to be found.
+/// How to reach and authenticate a zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZoneAddress {
-    /// The zone.
+    /// The zone's id.
     pub zone: ZoneId,
-    /// Where its members listen, best first; at most [`crate::cluster::rpc::MAX_ADDRESSES`].
+    /// At most [`MAX_ADDRESSES`](crate::cluster::pki::MAX_ADDRESSES) member addresses, in order of preference.
     pub addresses: Vec<String>,
-    /// Of its CA: whom to trust there.
+    /// The fingerprint of the zone's CA.
     pub ca: Fingerprint,
 }
 
-/// One hop of a path's way.
+/// The result of one step of path resolution.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Resolved {
-    /// The asked zone has the path itself.
+    /// The path lies within the queried zone.
     Here(ZoneAddress),
-    /// The path leads over a mount point.
+    /// The path crosses a mount point.
     Mount {
-        /// How many components lead to it, at least 1 and at most as many as were asked for.
+        /// The number of components up to the mount point: at least 1, and at most the number requested.
         depth: usize,
         /// The zone that is mounted there.
         zone: ZoneAddress,
     },
 }
 
-/// A process lives, and leads zones in which nothing happens.
+/// A coalesced heartbeat, which covers all the quiescent zones that one process leads.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Alive {
-    /// The process.
+    /// The sending process.
     pub process: ProcessId,
-    /// At most [`crate::cluster::rpc::MAX_RESTING`] zones, with the terms that it leads them at.
+    /// At most [`MAX_RESTING`](super::MAX_RESTING) zones, each with the sender's term as leader.
     pub zones: Vec<(ZoneId, u64)>,
 }
 
@@ -236,45 +238,49 @@ pub struct PeerHealth {
     pub under_replicated_bytes: u64,
 }
 
-/// What a node knows of whoever shows a certificate of a zone's CA.
+/// The authorisation status of a certificate signed by a zone's CA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// It is a member, or to be taken for one.
+    /// The holder is a member, or is accepted as one.
     Member,
-    /// It was one, and is none any more, or not with this certificate.
+    /// The holder was removed, or is not a member with this certificate.
     Revoked,
-    /// Nothing: this node may have been away while it was taken in, or have no part in the zone now.
+    /// This node does not know the holder. It may have been down when the holder joined, or may not have the zone open.
     Unknown,
 }
 
-/// Whether a certificate is still a member's. Asked at every request and at every message of a
-/// stream, so it must be quick: a look into a table, no disk, no network.
+/// Decides whether a certificate belongs to a current member.
+///
+/// It is called for every request and every stream message, so it must be fast: a table lookup, without disk or network
+/// I/O.
 pub trait Guard: Send + Sync + 'static {
-    /// What `caller` is in its zone now, with this certificate.
+    /// Returns the caller's current status in its zone.
     fn admission(&self, caller: &Caller) -> Admission;
 }
 
-/// A node, as the others of its zones see it. One serves all zones of the node; each call
-/// says which is meant. Calls come at the same time, and in any order but for the messages of
-/// one stream. The futures and streams may be dropped at any point.
+/// The RPC handlers of a node.
+///
+/// One implementation serves all the node's zones; each call names its zone. Calls arrive concurrently and unordered,
+/// except for the messages of one stream. The returned futures and streams may be dropped at any point.
 pub trait Peer: Send + Sync + 'static {
-    /// Votes, or says how it would.
+    /// Handles a Raft vote or pre-vote request.
     fn vote(&self, caller: Caller, request: VoteRequest) -> Answer<'_, VoteReply>;
 
-    /// Takes over, or notes who does.
+    /// Handles a leadership transfer to this or another member.
     fn transfer_leader(&self, caller: Caller, request: TransferLeader) -> Answer<'_, ()>;
 
-    /// Takes entries. Gives one reply for each, in their order; the input ends where the leader
-    /// ended it or the connection broke. An error ends the stream.
+    /// Handles an AppendEntries stream, with one reply per append, in order. The input ends when the leader closes it
+    /// or the connection breaks. An error ends the stream.
     fn replicate(
         &self,
         caller: Caller,
         appends: BoxStream<Append>,
     ) -> Answer<'_, BoxStream<Result<AppendReply, Refusal>>>;
 
-    /// Takes a snapshot, and says what the member has voted for now. The chunks have been
-    /// checked; they are as many bytes as the head says, or the last item is an error that says
-    /// why they end early, and the snapshot is void.
+    /// Installs a Raft snapshot and returns this member's current vote.
+    ///
+    /// The chunks' checksums have been verified. Either they add up to `head.total_bytes`, or the last item is an error
+    /// and the snapshot must be discarded.
     fn install_snapshot(
         &self,
         caller: Caller,
@@ -282,15 +288,14 @@ pub trait Peer: Send + Sync + 'static {
         chunks: BoxStream<Result<Bytes, String>>,
     ) -> Answer<'_, Vote>;
 
-    /// Which of these inodes are open here; with `as_of`, one more than the index of an entry, which of
-    /// them programs use here in any way once that is applied. At most 65,536 are asked for.
+    /// Returns those of `inodes` (at most 65,536) that are open on this node. With `as_of`, returns those that programs
+    /// use in any way once all entries before that index are applied.
     fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> Answer<'_, Vec<Ino>>;
 
-    /// Keeps bytes of blobs that the caller has written, and makes all durable that was kept of
-    /// `durable`.
+    /// Stores copies of the caller's content, and makes everything stored so far for the blobs in `durable` durable.
     fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> Answer<'_, ()>;
 
-    /// What is kept durably of these blobs, at most 4,096, one for each.
+    /// Returns the ranges that this node durably holds of each of `blobs` (at most 4,096).
     fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> Answer<'_, Vec<Ranges>>;
 
     /// This member's health in the caller's zone, if it reports any.
@@ -298,48 +303,53 @@ pub trait Peer: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Awaits no heartbeats from now on, if it knows of nothing that happens; this process, if so.
+    /// Handles the leader's offer to quiesce the zone. Returns this process's id if the member is idle and has stopped
+    /// expecting heartbeats.
     fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>>;
 
-    /// Whether the caller, whose data folder has opened the zone these times, goes on from where it was: the
-    /// newest opening that is known of it is among them. At most [`crate::cluster::rpc::MAX_OPENINGS`], the newest last. The
-    /// caller is found at `addresses`, if it says where.
+    /// Checks the caller's incarnation history, and returns whether it contains the latest id that this node knows for
+    /// the caller.
+    ///
+    /// `openings` has at most [`MAX_OPENINGS`](super::MAX_OPENINGS) ids, oldest first. `addresses` are the caller's
+    /// current addresses, or empty.
     fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> Answer<'_, bool>;
 
-    /// Notes a sign of life; which of the zones do not rest here. The caller's zone says nothing
-    /// of the others: that the process is their leader's must be known from them.
+    /// Handles a coalesced heartbeat, and returns the zones in it that are not quiescent here.
+    ///
+    /// The caller is authenticated for one zone only. For each listed zone, the implementation must check that the
+    /// process is that zone's leader.
     fn alive(&self, caller: Caller, alive: Alive) -> Answer<'_, Vec<ZoneId>>;
 
-    /// Puts a batch into the log, all in one entry, whose position is the answer.
+    /// Appends a batch to the Raft log as one entry, and returns its position.
     fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> Answer<'_, Position>;
 
-    /// An index that, once applied, makes a read see all that was acknowledged before the call.
+    /// Returns a Raft read index. A read made after applying it sees every change acknowledged before the call.
     fn read_index(&self, caller: Caller) -> Answer<'_, u64>;
 
-    /// The same; and whether nothing is committed without the caller for a time, which only the leader can say.
+    /// Returns a read index, and whether the caller is granted a read lease. During the lease the leader commits
+    /// nothing without the caller.
     fn pledge(&self, caller: Caller) -> Answer<'_, (u64, bool)>;
 
-    /// Hears that the caller's locks of a session are in use. Denied if they have ended.
+    /// Renews the caller's lock session. Fails with `Denied` if the session has ended.
     fn renew_locks(&self, caller: Caller, session: u64) -> Answer<'_, ()>;
 
-    /// The bytes of a range, fewer if the blob ends before, in pieces of any size.
+    /// Streams a range of a blob in pieces of any size. The stream is shorter if the blob ends early.
     fn fetch_blob(&self, caller: Caller, range: BlobRange) -> Answer<'_, BoxStream<Result<Bytes, Refusal>>>;
 
-    /// Makes whoever has this token a member. The asker is a stranger.
+    /// Admits the holder of an invitation token as a member. The caller is unauthenticated.
     fn join(&self, zone: ZoneId, request: JoinRequest) -> Answer<'_, Joined>;
 
-    /// Makes an invitation that holds for `ttl`, whole seconds: to the caller's zone, or to one that
-    /// stands in that and is open to its members.
+    /// Creates an invitation, valid for `ttl` in whole seconds, to the caller's zone or to its open child zone `child`.
     fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> Answer<'_, Invite>;
 
-    /// Reads metadata, as of now; also at least of what is before `at_least`.
+    /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
     fn query(&self, caller: Caller, at_least: u64, query: Query) -> Answer<'_, QueryAnswer>;
 
-    /// Tells of changes from `from` on, or from now on, as they come. Nobody waits for who does not take them:
-    /// what is too long ago is left out, and that told.
+    /// Streams the changes from the index `from`, or from now. A slow reader exerts no backpressure: it misses changes
+    /// and gets an event that says so.
     fn watch(&self, caller: Caller, from: Option<u64>) -> Answer<'_, BoxStream<Result<WatchEvent, Refusal>>>;
 
-    /// Where the path of these names, each a valid one, leads: from the zone's root on, at most
-    /// 4,096 names. The asker may be a stranger: say nothing but what the way needs.
+    /// Resolves a path of at most 4,096 valid components from the zone's root. The caller may be unauthenticated, so
+    /// the reply must reveal only what the next step needs.
     fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> Answer<'_, Resolved>;
 }

@@ -1,5 +1,6 @@
-//! A zone's public key infrastructure: its CA, the nodes' keys, and the certificates that
-//! bind a key to a member. All keys are Ed25519; time comes from the caller's clock.
+//! A zone's CA, the nodes' keys, and the certificates that bind a key to a member.
+//!
+//! All keys are Ed25519. Time comes from the caller's clock.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -20,39 +21,39 @@ use super::identity::{Fingerprint, Vouchers, ZoneId, parse_dns_name};
 use super::tls;
 use crate::cluster::raft::MemberId;
 
-/// So long before it is made a certificate begins: clocks of nodes may be apart by as much.
+/// How far certificates are backdated, to tolerate clock skew between nodes.
 const SKEW: Duration = Duration::hours(24);
-/// How long a member's certificate is valid.
+/// Lifetime of a member's certificate.
 const NODE_VALIDITY: Duration = Duration::days(365);
-/// How long a CA is: nothing renews it.
+/// Lifetime of a CA, which is never renewed.
 const CA_VALIDITY: Duration = Duration::days(50 * 365);
-/// The same in seconds, for tests; only in builds with debug assertions.
+/// Overrides [`NODE_VALIDITY`], in seconds, for tests. Only builds with debug assertions read it.
 const VALIDITY_VARIABLE: &str = "NEXUS_CERTIFICATE_SECONDS";
-/// A certificate is to be renewed when less than this part of its time is left: one in so many.
+/// A certificate is renewed when less than `1 / RENEWAL_PART` of its lifetime remains.
 const RENEWAL_PART: i64 = 3;
-/// Largest certificate or signing request that is looked at, in bytes; ours have some 600.
+/// Maximum size of a certificate or signing request, in bytes. Ours have about 600.
 pub(super) const MAX_DER: usize = 8 << 10;
-/// Largest PEM text that is looked at, in bytes.
+/// Maximum size of a PEM text, in bytes.
 const MAX_PEM: usize = 64 << 10;
 
-/// Why a key, a certificate or a request is not taken.
+/// Why a key, certificate or signing request was rejected or could not be created.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PkiError {
-    /// A signing request; the text says what is wrong with it.
-    #[error("the certificate signing request is refused: {0}")]
+    /// The signing request is invalid.
+    #[error("invalid certificate signing request: {0}")]
     Request(String),
-    /// A certificate; the text says what is wrong with it.
-    #[error("the certificate is refused: {0}")]
+    /// The certificate is invalid.
+    #[error("invalid certificate: {0}")]
     Certificate(String),
-    /// A private key; the text says what is wrong with it.
-    #[error("the private key is refused: {0}")]
+    /// The private key is invalid.
+    #[error("invalid private key: {0}")]
     Key(String),
-    /// A clock that is out of the range of certificates, or no random numbers.
-    #[error("cannot make a certificate: {0}")]
+    /// Creation failed: the clock is out of range for a certificate, or the random number generator failed.
+    #[error("cannot create a certificate: {0}")]
     Make(String),
 }
 
-/// A zone's certificate authority. Who has its key decides who is a member.
+/// A zone's certificate authority, including its private key.
 pub struct ZoneCa {
     zone: ZoneId,
     certificate: CertificateDer<'static>,
@@ -62,26 +63,26 @@ pub struct ZoneCa {
 /// A node's private key for one zone. It never leaves the node.
 pub struct NodeKey(KeyPair);
 
-/// What a certificate of a zone says, once its signature has been checked.
+/// The fields of a member's certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerCertificate {
-    /// The zone.
+    /// The zone's id.
     pub zone: ZoneId,
-    /// The member.
+    /// The member's id.
     pub member: MemberId,
     /// SHA-256 of its DER.
     pub fingerprint: Fingerprint,
     /// SHA-256 of its public key.
     pub key: Fingerprint,
-    /// What its signer knew of the zone's secrets.
+    /// The membership proofs added by its signer.
     pub vouchers: Vouchers,
-    /// First and last second that it is valid, from 1970 on.
+    /// The first second of validity, since the Unix epoch.
     pub not_before_s: i64,
-    /// See `not_before_s`.
+    /// The last second of validity, since the Unix epoch.
     pub not_after_s: i64,
 }
 
-/// A node as a member: its key and certificate, and the CA that vouches for it.
+/// A node's credentials in one zone: its key, its certificate and the CA's certificate.
 #[derive(Clone)]
 pub struct NodeIdentity {
     certificate: PeerCertificate,
@@ -91,24 +92,23 @@ pub struct NodeIdentity {
 }
 
 impl ZoneCa {
-    /// The CA of a new zone. Fails only where there are no random numbers, or where the clock
-    /// is out of the range of certificates.
+    /// Creates the CA of a new zone. Fails only if the random number generator fails or the clock is out of range.
     pub fn create(zone: ZoneId, clock: &dyn Clock) -> Result<ZoneCa, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(make)?;
         let mut params = params(&zone.dns_name(), clock, CA_VALIDITY)?;
-        // It signs members, never another CA.
+        // The CA may sign members only, never another CA.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(make)?.der().clone();
         Ok(ZoneCa { zone, certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Its certificate and private key, as PEM. Whoever reads it is the CA: keep it secret.
+    /// Returns the certificate and private key as PEM. The result must be kept secret.
     pub fn to_pem(&self) -> String {
         format!("{}{}", certificate_pem(&self.certificate), self.issuer.key().serialize_pem())
     }
 
-    /// Reads what [`ZoneCa::to_pem`] wrote. The key must be the certificate's.
+    /// Parses the output of [`ZoneCa::to_pem`], and verifies that the key matches the certificate.
     pub fn from_pem(text: &str) -> Result<ZoneCa, PkiError> {
         let key = read_key(text)?;
         let certificate = read_certificate(text)?;
@@ -116,36 +116,38 @@ impl ZoneCa {
             if parsed.public_key().subject_public_key.data.as_ref() == key.public_key_raw() {
                 Ok(())
             } else {
-                Err(PkiError::Key("it is not the key of the CA's certificate".into()))
+                Err(PkiError::Key("it does not match the CA's certificate".into()))
             }
         })?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(bad_certificate)?;
         Ok(ZoneCa { zone, certificate, issuer })
     }
 
-    /// The zone.
+    /// Returns the zone's id.
     pub fn zone(&self) -> ZoneId {
         self.zone
     }
 
-    /// Its certificate, DER.
+    /// Returns the CA's certificate, DER.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// SHA-256 of its certificate: what an invitation carries.
+    /// Returns the fingerprint of the CA's certificate, which invitations pin.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
     }
 
-    /// A certificate for `member`, valid for a year, for the key of a PKCS#10 request (DER).
-    /// Of the request only the key is taken, and it must be Ed25519 and have signed it. The
-    /// caller has checked that whoever sent it may be that member.
+    /// Issues a one-year certificate for `member` from a PKCS#10 request in DER.
+    ///
+    /// Only the request's public key is used. It must be Ed25519 and must have signed the request. The caller is
+    /// responsible for authorising the requester.
     pub fn sign(&self, csr: &[u8], member: MemberId, clock: &dyn Clock) -> Result<Vec<u8>, PkiError> {
         self.sign_vouched(csr, member, |_| Vouchers::default(), clock)
     }
 
-    /// The same, with the vouchers for that key as its subject's organizational unit.
+    /// Issues a certificate like [`ZoneCa::sign`], with membership proofs in the subject's organizational unit. `vouch`
+    /// computes them from the fingerprint of the request's key.
     pub fn sign_vouched(
         &self,
         csr: &[u8],
@@ -175,17 +177,17 @@ impl fmt::Debug for ZoneCa {
 }
 
 impl NodeKey {
-    /// A new key.
+    /// Generates a key.
     pub fn create() -> Result<NodeKey, PkiError> {
         KeyPair::generate_for(&PKCS_ED25519).map(NodeKey).map_err(make)
     }
 
-    /// As PEM, for a file that only the node reads.
+    /// Returns the key as PEM, for a file that only this node can read.
     pub fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// Reads what [`NodeKey::to_pem`] wrote.
+    /// Parses the output of [`NodeKey::to_pem`].
     pub fn from_pem(text: &str) -> Result<NodeKey, PkiError> {
         read_key(text).map(NodeKey)
     }
@@ -195,25 +197,25 @@ impl NodeKey {
         Fingerprint::of(self.0.public_key_raw())
     }
 
-    /// A request for a certificate of this key: PKCS#10, DER.
+    /// Creates a PKCS#10 signing request for this key, in DER.
     pub fn csr(&self) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         Ok(params.serialize_request(&self.0).map_err(make)?.der().to_vec())
     }
 
-    /// This key with its certificate, for servers and clients. The certificate must be of this
-    /// key, signed by `ca` (both DER), and valid now.
+    /// Combines this key with its certificate for use in TLS. The certificate must be for this key, signed by `ca`, and
+    /// currently valid. Both are DER.
     pub fn identity(&self, certificate: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<NodeIdentity, PkiError> {
         let peer = PeerCertificate::verify(certificate, ca, clock)?;
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(bad_certificate)?;
         if parsed.public_key().subject_public_key.data.as_ref() != self.0.public_key_raw() {
-            return Err(PkiError::Certificate("it is of another key than this node's".into()));
+            return Err(PkiError::Certificate("it does not match this node's key".into()));
         }
         let ca = CertificateDer::from(ca.to_vec());
         Ok(NodeIdentity {
             certificate: peer,
-            // The CA goes along for joiners, who know only its fingerprint.
+            // The chain includes the CA for joining nodes, which know only its fingerprint.
             chain: vec![CertificateDer::from(certificate.to_vec()), ca.clone()],
             key: Arc::new(PrivatePkcs8KeyDer::from(self.0.serialize_der())),
             ca,
@@ -228,15 +230,15 @@ impl fmt::Debug for NodeKey {
 }
 
 impl PeerCertificate {
-    /// Checks that `ca` has signed this certificate for a member of its zone (both DER), and
-    /// that it is valid now.
+    /// Verifies that `ca` signed the certificate for a member of its zone, and that it is currently valid. Both are
+    /// DER.
     pub fn verify(der: &[u8], ca: &[u8], clock: &dyn Clock) -> Result<PeerCertificate, PkiError> {
         let certificate = PeerCertificate::parse(der)?;
         let ca = CertificateDer::from(ca.to_vec());
         let zone = parse_ca(&ca, |_| Ok(()))?;
         if zone != certificate.zone {
             return Err(PkiError::Certificate(format!(
-                "it is of zone {}, but its CA of zone {zone}",
+                "it is for zone {}, but its CA is for zone {zone}",
                 certificate.zone
             )));
         }
@@ -245,12 +247,12 @@ impl PeerCertificate {
         Ok(certificate)
     }
 
-    /// The zone that a certificate names, whoever signed it.
+    /// Returns the zone that a certificate names, without verifying the signature.
     pub fn zone_of(der: &[u8]) -> Option<ZoneId> {
         PeerCertificate::parse(der).ok().map(|parsed| parsed.zone)
     }
 
-    /// What a certificate says, whoever signed it.
+    /// Parses a certificate without verifying the signature.
     pub fn parse(der: &[u8]) -> Result<PeerCertificate, PkiError> {
         let parsed = parse_certificate(der)?;
         let names = parsed.subject_alternative_name().map_err(bad_certificate)?;
@@ -269,19 +271,19 @@ impl PeerCertificate {
                 not_before_s: parsed.validity().not_before.timestamp(),
                 not_after_s: parsed.validity().not_after.timestamp(),
             }),
-            _ => Err(PkiError::Certificate(format!("it is of {name:?}, which is no member of a zone"))),
+            _ => Err(PkiError::Certificate(format!("its name {name:?} is not that of a zone member"))),
         }
     }
 }
 
 impl PeerCertificate {
-    /// Seconds that it was meant for.
+    /// Returns the certificate's lifetime in seconds, excluding the backdating.
     pub fn lifetime_s(&self) -> i64 {
         self.not_after_s.saturating_sub(self.not_before_s).saturating_sub(SKEW.whole_seconds())
     }
 
-    /// Whether it is time to renew it: two thirds of its time are over, or it is not valid yet, as
-    /// the clock was wrong when it was made.
+    /// Returns whether the certificate should be renewed: two thirds of its lifetime have passed, or it is not valid
+    /// yet because it was issued with a wrong clock.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let left = self.not_after_s.saturating_sub(now.sec);
         now.sec < self.not_before_s || left.saturating_mul(RENEWAL_PART) < self.lifetime_s()
@@ -289,17 +291,17 @@ impl PeerCertificate {
 }
 
 impl NodeIdentity {
-    /// What the certificate says.
+    /// Returns the parsed certificate.
     pub fn certificate(&self) -> &PeerCertificate {
         &self.certificate
     }
 
-    /// The certificate, DER.
+    /// Returns the certificate, DER.
     pub fn certificate_der(&self) -> &[u8] {
         self.chain.first().map_or(&[], |der| der)
     }
 
-    /// The CA's certificate, DER.
+    /// Returns the CA's certificate, DER.
     pub fn ca(&self) -> &[u8] {
         &self.ca
     }
@@ -319,7 +321,7 @@ impl fmt::Debug for NodeIdentity {
     }
 }
 
-/// A request whose signature is right, and whose key is of the one kind that we use.
+/// Parses a signing request, and verifies its signature and key type.
 fn parse_csr(der: &[u8]) -> Result<CertificateSigningRequestParams, PkiError> {
     let refused = |why: &str| PkiError::Request(why.into());
     if der.len() > MAX_DER {
@@ -327,7 +329,7 @@ fn parse_csr(der: &[u8]) -> Result<CertificateSigningRequestParams, PkiError> {
     }
     match X509CertificationRequest::from_der(der) {
         Ok(([], _)) => {}
-        Ok(_) => return Err(refused("something follows it")),
+        Ok(_) => return Err(refused("it has trailing data")),
         Err(_) => return Err(refused("it is not a PKCS#10 request")),
     }
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(der))
@@ -344,24 +346,24 @@ fn parse_certificate(der: &[u8]) -> Result<X509Certificate<'_>, PkiError> {
     }
     match X509Certificate::from_der(der) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok(_) => Err(PkiError::Certificate("something follows it".into())),
+        Ok(_) => Err(PkiError::Certificate("it has trailing data".into())),
         Err(error) => Err(bad_certificate(error)),
     }
 }
 
-/// The zone that a CA's certificate is for, if `check` has nothing against it.
+/// Parses a CA certificate, runs `check` on it, and returns its zone.
 fn parse_ca(der: &[u8], check: impl FnOnce(&X509Certificate<'_>) -> Result<(), PkiError>) -> Result<ZoneId, PkiError> {
     let parsed = parse_certificate(der)?;
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let zone = match name.and_then(parse_dns_name) {
         Some((zone, None)) if parsed.is_ca() => zone,
-        _ => return Err(PkiError::Certificate("it is not that of a zone's CA".into())),
+        _ => return Err(PkiError::Certificate("it is not a zone's CA certificate".into())),
     };
     check(&parsed)?;
     Ok(zone)
 }
 
-/// How long a member's new certificate is valid.
+/// Returns the lifetime of new member certificates.
 fn node_validity() -> Duration {
     static SHORT: OnceLock<Option<i64>> = OnceLock::new();
     let short = SHORT.get_or_init(|| {
@@ -371,7 +373,7 @@ fn node_validity() -> Duration {
     short.map_or(NODE_VALIDITY, Duration::seconds)
 }
 
-/// What all our certificates have in common.
+/// Returns the parameters common to CA and member certificates.
 fn params(name: &str, clock: &dyn Clock, validity: Duration) -> Result<CertificateParams, PkiError> {
     let now = OffsetDateTime::from_unix_timestamp(clock.now().sec).map_err(make)?;
     let end = |time: Option<OffsetDateTime>| time.ok_or_else(|| PkiError::Make("the clock is out of range".into()));
@@ -437,7 +439,7 @@ mod tests {
         assert_eq!((again.zone(), again.fingerprint()), (zone, ca.fingerprint()));
         let key = NodeKey::create().unwrap();
         let key = NodeKey::from_pem(&key.to_pem()).unwrap();
-        // The one that was read signs for the one that was made.
+        // The CA parsed from PEM issues certificates that verify against the original.
         let der = again.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
         let identity = key.identity(&der, ca.certificate(), &*clock).unwrap();
         let expected = PeerCertificate {
@@ -462,7 +464,7 @@ mod tests {
         clock.advance(YEAR_S / 3 + 1);
         assert!(matches!(PeerCertificate::verify(&der, ca.certificate(), &*clock), Err(PkiError::Certificate(_))));
         clock.advance(-2 * YEAR_S);
-        assert!(renewed.certificate().is_due(clock.now()), "it was made by a clock that was far ahead");
+        assert!(renewed.certificate().is_due(clock.now()), "issued by a clock that was far ahead");
         clock.advance(2 * YEAR_S);
         assert!(PeerCertificate::verify(renewed.certificate_der(), ca.certificate(), &*clock).is_ok());
     }
@@ -480,8 +482,8 @@ mod tests {
         }
         let thief = NodeKey::create().unwrap();
         assert!(matches!(thief.identity(&der, ca.certificate(), &*clock), Err(PkiError::Certificate(_))));
-        assert!(PeerCertificate::verify(ca.certificate(), ca.certificate(), &*clock).is_err(), "a CA is no member");
-        assert!(PeerCertificate::verify(&der, &der, &*clock).is_err(), "a member is no CA");
+        assert!(PeerCertificate::verify(ca.certificate(), ca.certificate(), &*clock).is_err(), "a CA is not a member");
+        assert!(PeerCertificate::verify(&der, &der, &*clock).is_err(), "a member is not a CA");
         // The certificate of one CA with the key of another.
         let mixed = format!("{}{}", certificate_pem(ca.certificate()), twin.issuer.key().serialize_pem());
         assert!(matches!(ZoneCa::from_pem(&mixed), Err(PkiError::Key(_))));
@@ -491,7 +493,7 @@ mod tests {
     fn of_a_request_only_a_proven_ed25519_key_is_taken() {
         let clock = TestClock::new();
         let ca = ZoneCa::create(ZoneId([1; 16]), &*clock).unwrap();
-        // It asks to be another member, and a CA.
+        // The request claims to be another member, and a CA.
         let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let mut greedy = params(&ca.zone().member_dns_name(MemberId(1)), &*clock, CA_VALIDITY).unwrap();
         greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -508,6 +510,6 @@ mod tests {
         *forged.last_mut().unwrap() ^= 1;
         assert!(matches!(ca.sign(&forged, MemberId(9), &*clock), Err(PkiError::Request(_))));
         let long = [NodeKey::create().unwrap().csr().unwrap(), vec![0]].concat();
-        assert_eq!(ca.sign(&long, MemberId(9), &*clock), Err(PkiError::Request("something follows it".into())));
+        assert_eq!(ca.sign(&long, MemberId(9), &*clock), Err(PkiError::Request("it has trailing data".into())));
     }
 }

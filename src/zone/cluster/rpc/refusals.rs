@@ -1,4 +1,4 @@
-//! What a server refused: counted for each reason, logged at most once in ten seconds each.
+//! Counts and logs the connections and requests that the server refuses.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// How often a reason is logged at most.
+/// Minimum interval between log messages for one reason.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Declares the reasons, each with its text.
+/// Declares [`Reason`] with a label for each variant.
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// Why something was refused.
+        /// Why a connection or request was refused.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         pub enum Reason {
             $($(#[$doc])* $name,)*
         }
 
         impl Reason {
-            /// All of them.
+            /// All reasons.
             pub const ALL: &[Reason] = &[$(Reason::$name),*];
 
-            /// What a log and a table of figures call it.
+            /// Returns the label used in logs and error messages.
             pub fn as_str(self) -> &'static str {
                 match self { $(Reason::$name => $text,)* }
             }
@@ -31,35 +31,35 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// More connections than the server takes, or than it takes of strangers.
+    /// The limit on connections, or on anonymous connections, is reached.
     TooManyConnections = "too many connections",
-    /// No TLS of ours, or none that was done in time.
+    /// The TLS handshake failed or timed out.
     Handshake = "no TLS handshake",
-    /// A handshake for a zone or member that is not here.
+    /// The handshake names a zone or member that this node does not serve.
     WrongName = "wrong server name",
-    /// A certificate that is not of the zone's CA.
+    /// The certificate is not signed by the zone's CA.
     BadCertificate = "bad certificate",
-    /// A certificate that is not valid any more, at the handshake or since.
+    /// The certificate had expired at the handshake, or has expired since.
     Expired = "expired certificate",
-    /// A request that needs a certificate, on a connection without.
+    /// The request needs a certificate, but the connection is anonymous.
     NoCertificate = "no certificate",
-    /// A certificate that is a member's no more.
+    /// The certificate no longer belongs to a member.
     Revoked = "revoked certificate",
-    /// A certificate of which this node does not know whether it is a member's.
+    /// This node does not know whether the certificate belongs to a member.
     Unknown = "unknown member",
-    /// A request for another zone than the connection's.
+    /// The request names another zone than the connection does.
     OtherZone = "request for another zone",
-    /// A zone that is no longer here.
+    /// This node no longer serves the zone.
     ZoneGone = "zone gone",
-    /// A request of a version that this build does not know.
+    /// The request has an unsupported protocol version.
     Version = "unknown protocol version",
-    /// A message with a field that cannot be.
+    /// The message has an invalid field.
     Malformed = "malformed message",
-    /// A message beyond its limit.
+    /// The message exceeds the size limit.
     TooLarge = "message too large",
-    /// More requests at once than the node takes.
+    /// The limit on concurrent requests is reached.
     Busy = "too many requests",
-    /// An answer or a message of a stream that took too long.
+    /// A handler, or the next message of a stream, timed out.
     Timeout = "timed out",
 }
 
@@ -81,12 +81,12 @@ impl Default for Refusals {
 }
 
 impl Refusals {
-    /// How often it was the reason so far.
+    /// Returns the number of refusals for `reason`.
     pub fn count(&self, reason: Reason) -> u64 {
         self.slots.get(reason as usize).map_or(0, |slot| slot.0.load(Ordering::Relaxed))
     }
 
-    /// Counts one, and logs it if none of its kind was logged of late.
+    /// Counts a refusal and logs it, at most once per [`LOG_EVERY`] for each reason.
     pub(super) fn note(&self, reason: Reason, who: impl fmt::Display, text: impl fmt::Display) {
         let Some((count, logged)) = self.slots.get(reason as usize) else { return };
         count.fetch_add(1, Ordering::Relaxed);
@@ -98,6 +98,6 @@ impl Refusals {
         let more = std::mem::take(&mut logged.since);
         logged.at = Some(Instant::now());
         drop(logged);
-        tracing::warn!("refused {who}: {}: {text} ({more} more since the last)", reason.as_str());
+        tracing::warn!("refused {who}: {}: {text} ({more} similar messages suppressed)", reason.as_str());
     }
 }

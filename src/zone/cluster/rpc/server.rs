@@ -1,5 +1,7 @@
-//! One listener for all zones of a node: TLS with the zone that the client's hello names, then
-//! HTTP/2, each request bound to the certificate of its connection.
+//! The RPC server: one listener for all of a node's zones.
+//!
+//! The TLS server name selects the zone. HTTP/2 then runs over the connection, and each request is bound to the
+//! connection's certificate.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,31 +34,30 @@ use super::service::Service;
 use super::tls;
 use crate::cluster::raft::MemberId;
 
-/// What a server takes at once, and for how long. All bounds are of the whole node but for the
-/// streams, which are a connection's.
+/// The server's limits and timeouts. The stream limits are per connection; the others are per node.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Connections, those in a handshake included.
+    /// Maximum number of connections, including those still in the handshake.
     pub connections: usize,
-    /// Of them without a certificate.
+    /// Maximum number of anonymous connections, which have no client certificate.
     pub strangers: usize,
-    /// How long a connection without a certificate lasts.
+    /// Maximum lifetime of an anonymous connection.
     pub stranger_life: Duration,
-    /// Requests that have no answer yet.
+    /// Maximum number of requests in flight.
     pub requests: usize,
-    /// Requests and streams of one connection.
+    /// Maximum number of concurrent HTTP/2 streams on a member's connection.
     pub streams: u32,
-    /// The same without a certificate.
+    /// Maximum number of concurrent HTTP/2 streams on an anonymous connection.
     pub stranger_streams: u32,
-    /// How long TLS may take.
+    /// Timeout of the TLS handshake.
     pub handshake: Duration,
-    /// How long an answer may take, and the next chunk of a snapshot or a blob.
+    /// Timeout of a handler, and of each chunk of a Raft snapshot or a blob.
     pub answer: Duration,
-    /// A quiet connection is asked for a sign of life this often...
+    /// Interval between keepalive pings on a quiet connection.
     pub keepalive: Duration,
-    /// ... and is cut if none comes in this time.
+    /// How long to wait for a reply to a ping before closing the connection.
     pub keepalive_timeout: Duration,
-    /// How long requests in progress may take when the server shuts down.
+    /// Grace period for requests in flight at shutdown.
     pub shutdown: Duration,
 }
 
@@ -78,12 +79,12 @@ impl Default for Limits {
     }
 }
 
-/// Part of a certificate's time that a connection lasts, and the shortest and longest that it does.
+/// The fraction of a certificate's remaining lifetime for which its connection stays open.
 const LIFE_PART: f64 = 5.0 / 6.0;
+/// Bounds on the lifetime of a member's connection.
 const LIFE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
 
-/// The zones that a node serves, each with the identity that it shows there. They come, go and
-/// are renewed while the server runs.
+/// The zones that a node serves, each with its TLS identity. It can be changed while the server runs.
 #[derive(Default)]
 pub struct Zones(RwLock<HashMap<ZoneId, ZoneTls>>);
 
@@ -94,8 +95,8 @@ struct ZoneTls {
 }
 
 impl Zones {
-    /// Serves a zone from now on, or shows new connections another certificate. Fails if the
-    /// identity is of no use for TLS.
+    /// Starts to serve a zone, or replaces its certificate for new connections. Fails if `identity` cannot be used for
+    /// TLS.
     pub fn put(&self, identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> std::result::Result<(), PkiError> {
         let config = tls::server(identity, clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
         let member = identity.certificate().member;
@@ -103,7 +104,7 @@ impl Zones {
         Ok(())
     }
 
-    /// Serves a zone no more: new connections and requests on old ones are refused.
+    /// Stops serving a zone. New connections, and requests on existing ones, are refused.
     pub fn remove(&self, zone: ZoneId) {
         self.0.write().remove(&zone);
     }
@@ -112,30 +113,30 @@ impl Zones {
         self.0.read().contains_key(&zone)
     }
 
-    /// What to show a client whose hello names this.
+    /// Looks up a TLS server name.
     fn find(&self, name: &str) -> Option<(ZoneId, ZoneTls)> {
         let (zone, member) = parse_dns_name(name)?;
         let found = self.0.read().get(&zone).cloned()?;
-        // Another member was at this address before.
+        // The client may want another member that had this address before.
         member.is_none_or(|member| member == found.member).then_some((zone, found))
     }
 }
 
-/// What a server is made of.
+/// The dependencies and settings of a [`Server`].
 pub struct ServerParts {
-    /// Answers.
+    /// Handles the requests.
     pub peer: Arc<dyn Peer>,
-    /// Says whose certificates still count.
+    /// Decides which certificates belong to members.
     pub guard: Arc<dyn Guard>,
-    /// The zones.
+    /// The zones to serve.
     pub zones: Arc<Zones>,
-    /// For the validity of certificates.
+    /// The clock against which certificates are checked.
     pub clock: Arc<dyn Clock>,
-    /// Bounds.
+    /// Limits and timeouts.
     pub limits: Limits,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 pub(super) struct Shared {
     pub(super) parts: ServerParts,
     pub(super) refusals: Arc<Refusals>,
@@ -147,11 +148,11 @@ pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) remote: SocketAddr,
     pub(super) zone: ZoneId,
-    /// Who it is, and the last second of its certificate. None is a stranger.
+    /// The caller and its certificate's expiry time. `None` on an anonymous connection.
     pub(super) caller: Option<(Caller, i64)>,
 }
 
-/// A server that runs. Dropping it ends it, without waiting.
+/// A running server. Dropping it stops it without waiting.
 pub struct Server {
     address: SocketAddr,
     refusals: Arc<Refusals>,
@@ -160,8 +161,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves what comes to `listener`, on the runtime of `handle`, which must have its I/O and
-    /// its timers enabled. Fails if the listener cannot be used there.
+    /// Serves `listener` on the runtime of `handle`, which must have I/O and timers enabled. Fails if the listener
+    /// cannot be registered with it.
     pub fn start(listener: std::net::TcpListener, handle: &Handle, parts: ServerParts) -> Result<Server> {
         let failed = |error| Error::from_io("cannot listen for other nodes", &error);
         listener.set_nonblocking(true).map_err(failed)?;
@@ -176,21 +177,21 @@ impl Server {
         Ok(Server { address, refusals, stop, task })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it has refused so far.
+    /// Returns the counts of refused connections and requests.
     pub fn refusals(&self) -> &Refusals {
         &self.refusals
     }
 
-    /// Takes nothing more, and waits for the requests in progress up to [`Limits::shutdown`].
+    /// Stops accepting connections, and waits up to [`Limits::shutdown`] for the requests in flight.
     pub async fn shutdown(mut self) {
         self.stop.send_replace(true);
         if let Some(task) = self.task.take() {
-            // It fails only if the runtime ended it first.
+            // This fails only if the runtime has already cancelled the task.
             let _ended = task.await;
         }
     }
@@ -202,7 +203,7 @@ impl Drop for Server {
     }
 }
 
-/// Takes connections until it is told to stop.
+/// Accepts connections until the server is stopped.
 async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::Receiver<bool>) {
     let limits = &shared.parts.limits;
     let connections = Arc::new(Semaphore::new(limits.connections));
@@ -215,8 +216,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::
             taken = listener.accept() => match taken {
                 Ok(taken) => taken,
                 Err(error) => {
-                    tracing::warn!("cannot take a connection: {error}");
-                    // Out of descriptors, most likely: let some be closed.
+                    tracing::warn!("cannot accept a connection: {error}");
+                    // Most likely out of file descriptors: wait for some to be closed.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }
@@ -227,7 +228,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::
                 let run = run(tcp, remote, Arc::clone(&shared), Arc::clone(&strangers), stopped.clone(), permit);
                 tasks.spawn(run);
             }
-            Err(_) => shared.refusals.note(Reason::TooManyConnections, remote, "all are taken"),
+            Err(_) => shared.refusals.note(Reason::TooManyConnections, remote, "the limit is reached"),
         }
     }
     drop(listener);
@@ -235,7 +236,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::
     tasks.shutdown().await;
 }
 
-/// One connection, from its handshake to its end.
+/// Serves one connection, starting with its handshake.
 async fn run(
     tcp: TcpStream,
     remote: SocketAddr,
@@ -252,7 +253,7 @@ async fn run(
     let (stream, connection) = match shaken {
         Ok(Ok(done)) => done,
         Ok(Err((reason, text))) => return shared.refusals.note(reason, remote, text),
-        Err(_) => return shared.refusals.note(Reason::Handshake, remote, "it took too long"),
+        Err(_) => return shared.refusals.note(Reason::Handshake, remote, "timed out"),
     };
     let is_stranger = connection.caller.is_none();
     let _place = match is_stranger.then(|| strangers.try_acquire_owned()).transpose() {
@@ -276,7 +277,7 @@ async fn run(
         .keep_alive_timeout(limits.keepalive_timeout);
     let serving = http.serve_connection(TokioIo::new(Corked::new(stream)), service);
     let mut serving = std::pin::pin!(serving);
-    // How a connection ends is of no interest: whoever had requests on it is told.
+    // Connection errors are ignored here, because the affected requests report them.
     tokio::select! {
         _ended = serving.as_mut() => return,
         () = tokio::time::sleep(life) => if is_stranger { return },
@@ -286,13 +287,13 @@ async fn run(
     let _ended = serving.await;
 }
 
-/// How long a member's connection lasts before it is to come anew, where its certificate is valid for
-/// `left_s` seconds more: it has a new one by then, and no request of it meets the end of the old one.
+/// Returns the lifetime of a connection whose certificate expires in `left_s` seconds. The member has renewed the
+/// certificate by then and reconnects, so no request runs into the expiry.
 fn member_life(left_s: i64) -> Duration {
     Duration::from_secs(u64::try_from(left_s).unwrap_or(0)).mul_f64(LIFE_PART).clamp(LIFE.0, LIFE.1)
 }
 
-/// TLS with the zone that the client names, and who the client is.
+/// Runs the TLS handshake for the zone that the client names, and identifies the client.
 async fn handshake(
     tcp: TcpStream,
     remote: SocketAddr,
@@ -307,7 +308,7 @@ async fn handshake(
     let stream = hello.into_stream(found.config).await.map_err(failed)?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol().is_none() {
-        return Err((Reason::Handshake, "the client does not ask for HTTP/2".into()));
+        return Err((Reason::Handshake, "the client does not offer HTTP/2".into()));
     }
     let caller = match session.peer_certificates().and_then(|chain| chain.first()) {
         None => None,
@@ -315,7 +316,7 @@ async fn handshake(
             let certificate =
                 PeerCertificate::parse(der).map_err(|error| (Reason::BadCertificate, error.to_string()))?;
             if certificate.zone != zone {
-                return Err((Reason::BadCertificate, format!("it is of zone {}", certificate.zone)));
+                return Err((Reason::BadCertificate, format!("it is for zone {}", certificate.zone)));
             }
             let PeerCertificate { member, fingerprint, key, vouchers, .. } = certificate;
             let caller = Caller { zone, member, certificate: fingerprint, key, vouchers };
@@ -335,13 +336,13 @@ fn classify(error: &std::io::Error) -> Reason {
     }
 }
 
-/// One request: whether it may be made at all is decided before any of its body is read.
+/// Serves one request. Limits and authorisation are checked before the body is read.
 async fn answer(
     connection: Arc<Connection>,
     request: Request<Incoming>,
 ) -> std::result::Result<Response<Body>, Infallible> {
     let Ok(_permit) = connection.shared.requests.try_acquire() else {
-        return Ok(connection.refuse(Reason::Busy, "all requests that it takes are in progress").into_http());
+        return Ok(connection.refuse(Reason::Busy, "the limit is reached").into_http());
     };
     Ok(Service::new(Arc::clone(&connection)).call(request).await)
 }

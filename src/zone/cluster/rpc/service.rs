@@ -1,5 +1,5 @@
-//! The services of the `.proto` files over a [`Peer`](super::peer::Peer): who asks is checked,
-//! what is asked is converted, and nothing is decided.
+//! Implements the gRPC services on top of a [`Peer`](super::peer::Peer). It authorises callers and converts messages,
+//! and has no other logic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,17 +25,17 @@ use super::watching;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
-/// What a stranger may call.
+/// The methods that anonymous clients may call.
 const OPEN: [&str; 2] = ["JoinZone", "Resolve"];
-/// What may bring a batch of 15 MiB.
+/// The methods whose requests may carry a 15 MiB batch.
 const LARGE: [&str; 3] = ["ReplicateEntries", "Propose", "KeepContent"];
-/// Largest message of such a call, in bytes.
+/// Maximum message size of the [`LARGE`] methods, in bytes.
 pub(super) const MAX_LARGE: usize = 16 << 20;
-/// Largest message of any other, in bytes: a chunk, or a membership.
+/// Maximum message size of the other methods, in bytes. It fits a chunk or a membership.
 pub(super) const MAX_SMALL: usize = 2 * MAX_CHUNK;
-/// Largest message of a stranger, in bytes: a path of 4,096 bytes, or a signing request.
+/// Maximum message size for anonymous clients, in bytes. It fits a 4,096-byte path or a signing request.
 const MAX_STRANGER: usize = 64 << 10;
-/// Longest text of a refusal, in bytes.
+/// Maximum length of an error message, in bytes.
 const MAX_TEXT: usize = 1024;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -46,7 +46,7 @@ type Outgoing<T> = BoxStream<Result<T, Status>>;
 pub(super) struct Service(Arc<Connection>);
 
 impl Connection {
-    /// Counts and logs a refusal, and makes the answer of it.
+    /// Counts and logs a refusal, and returns the status to reply with.
     pub(super) fn refuse(&self, reason: Reason, text: &str) -> Status {
         match &self.caller {
             Some((caller, _)) => {
@@ -76,7 +76,7 @@ impl Connection {
         self.refuse(Reason::Malformed, &error.0)
     }
 
-    /// What a decoder refused: it has its reason already, but is not counted.
+    /// Counts an error from tonic's decoder, and returns the status to reply with.
     fn undecoded(&self, status: &Status) -> Status {
         match status.code() {
             Code::OutOfRange => self.refuse(Reason::TooLarge, status.message()),
@@ -85,11 +85,11 @@ impl Connection {
         }
     }
 
-    /// Whether a request is one of this connection's zone, in a version that we speak.
+    /// Verifies that a request has a supported version and is for this connection's zone.
     fn check(&self, header: Option<&proto::Header>) -> Result<ZoneId, Status> {
         let header = header.ok_or_else(|| self.refuse(Reason::Malformed, "the header is missing"))?;
         if header.version != PROTOCOL_VERSION {
-            let text = format!("version {} is asked for, and this node knows {PROTOCOL_VERSION}", header.version);
+            let text = format!("the request has version {}, but this node supports {PROTOCOL_VERSION}", header.version);
             return Err(self.refuse(Reason::Version, &text));
         }
         let zone = convert::zone(&header.zone).map_err(|error| self.malformed(error))?;
@@ -102,44 +102,44 @@ impl Connection {
         Ok(zone)
     }
 
-    /// The same, and whether whoever asks is a member still.
+    /// Verifies the request's header, and that the caller is still a member.
     fn member(&self, header: Option<&proto::Header>) -> Result<Caller, Status> {
         self.check(header)?;
         self.current()
     }
 
-    /// The member at the other end, if it still is one.
+    /// Returns the caller, if it is still a member.
     fn current(&self) -> Result<Caller, Status> {
         let Some((caller, not_after_s)) = &self.caller else {
-            return Err(self.refuse(Reason::NoCertificate, "this call needs one of the zone"));
+            return Err(self.refuse(Reason::NoCertificate, "this call is for members only"));
         };
         if self.shared.parts.clock.now().sec > *not_after_s {
             return Err(self.refuse(Reason::Expired, "renew it, and connect again"));
         }
         match self.shared.parts.guard.admission(caller) {
             Admission::Member => Ok(*caller),
-            Admission::Revoked => Err(self.refuse(Reason::Revoked, "it is no member's")),
-            Admission::Unknown => Err(self.refuse(Reason::Unknown, "this node was not told of it yet")),
+            Admission::Revoked => Err(self.refuse(Reason::Revoked, "it does not belong to a member")),
+            Admission::Unknown => Err(self.refuse(Reason::Unknown, "this node has no record of it yet")),
         }
     }
 
-    /// An answer within the time for it.
+    /// Runs a handler with the server's timeout.
     async fn within<T>(&self, answer: Answer<'_, T>) -> Result<Result<T, Refusal>, Status> {
         let limit = self.shared.parts.limits.answer;
         tokio::time::timeout(limit, answer).await.map_err(|_| self.late(limit))
     }
 
-    /// An answer whose refusals have no place in the reply.
+    /// Runs a handler whose reply has no field for errors, so that they become a gRPC status.
     async fn plain<T>(&self, answer: Answer<'_, T>) -> Result<T, Status> {
         self.within(answer).await?.map_err(status)
     }
 
     fn late(&self, limit: Duration) -> Status {
-        self.refuse(Reason::Timeout, &format!("{} s have passed", limit.as_secs_f32()))
+        self.refuse(Reason::Timeout, &format!("after {} s", limit.as_secs_f32()))
     }
 }
 
-/// A refusal as a status.
+/// Converts a handler's error to a gRPC status.
 fn status(refusal: Refusal) -> Status {
     let mut text = match &refusal {
         Refusal::NotLeader { .. } => refusal.to_string(),
@@ -162,7 +162,7 @@ impl Service {
         Service(connection)
     }
 
-    /// Answers a request, or refuses it before its body is read.
+    /// Dispatches a request, or refuses it before its body is read.
     pub(super) async fn call(self, request: HttpRequest<Incoming>) -> HttpResponse<Body> {
         let connection = Arc::clone(&self.0);
         let path = request.uri().path();
@@ -187,7 +187,7 @@ impl Service {
             return Status::unimplemented("no such service").into_http();
         };
         let Ok(response) = answered;
-        // What a decoder refuses never comes to a method.
+        // Decoding errors never reach a method, so count them here.
         if let Some(refused) = response.extensions().get::<Status>() {
             match refused.code() {
                 Code::OutOfRange if !refused.message().starts_with(Reason::TooLarge.as_str()) => {
@@ -232,7 +232,7 @@ impl ZoneTransportService for Service {
         let appends = appends(Arc::clone(&self.0), request.into_inner(), Arc::clone(&failure));
         let replies = self.0.plain(self.0.shared.parts.peer.replicate(caller, appends)).await?;
         let replies = replies.map(|reply| reply.map(convert::to_append_reply).map_err(status));
-        // Once the replies to what was right are out, the leader is told what was wrong.
+        // Report an invalid append after the replies to the valid ones before it.
         let end = stream::once(async move { failure.lock().take() });
         let replies = replies.chain(end.filter_map(|failure| std::future::ready(failure.map(Err))));
         Ok(Response::new(Box::pin(replies)))
@@ -246,12 +246,12 @@ impl ZoneTransportService for Service {
         let first = first.map_err(|error| self.0.undecoded(&error))?;
         let head = match first.and_then(|first| first.part) {
             Some(Part::Head(head)) => head,
-            _ => return Err(self.0.refuse(Reason::Malformed, "a snapshot begins with its head")),
+            _ => return Err(self.0.refuse(Reason::Malformed, "a snapshot must begin with its head")),
         };
         let caller = self.0.member(head.header.as_ref())?;
         let head = convert::snapshot_head(head).map_err(|error| self.0.malformed(error))?;
         let chunks = chunks(Arc::clone(&self.0), parts, &head);
-        // Each chunk has its own time; only what comes after them has not.
+        // Each chunk has its own timeout. The installation that follows has none.
         let vote = self.0.shared.parts.peer.install_snapshot(caller, head, chunks).await.map_err(status)?;
         Ok(Response::new(proto::SnapshotReply { vote: convert::to_vote(vote) }))
     }
@@ -312,7 +312,7 @@ impl ZoneTransportService for Service {
     }
 }
 
-/// Appends as they come; the first that is refused ends them, and its status is left behind.
+/// Validates a stream of appends. It ends at the first invalid one, whose status is left in `failure`.
 fn appends(
     connection: Arc<Connection>,
     requests: Streaming<proto::AppendRequest>,
@@ -336,7 +336,7 @@ fn appends(
     }))
 }
 
-/// A snapshot's chunks as they come, exactly as many bytes as its head says.
+/// Validates a Raft snapshot's chunks, which must add up to the size in its head.
 fn chunks(
     connection: Arc<Connection>,
     parts: Streaming<proto::SnapshotPart>,
@@ -367,14 +367,14 @@ async fn next_chunk(
     let malformed = |text: &str| Err(connection.refuse(Reason::Malformed, text));
     let bytes = match next.map_err(|error| connection.undecoded(&error))?.map(|part| part.part) {
         None if left == 0 => return Ok(None),
-        None => return malformed(&format!("the snapshot is cut: {left} bytes are missing")),
+        None => return malformed(&format!("the snapshot is truncated: {left} bytes are missing")),
         Some(Some(Part::Chunk(chunk))) => convert::chunk(chunk).map_err(|error| connection.malformed(error))?,
-        Some(_) => return malformed("after a snapshot's head come chunks"),
+        Some(_) => return malformed("expected a snapshot chunk"),
     };
     connection.current()?;
     match u64::try_from(bytes.len()) {
         Ok(len) if (1..=left).contains(&len) => Ok(Some(bytes)),
-        _ => malformed("a chunk is empty, or more than the snapshot has left"),
+        _ => malformed("a chunk is empty or exceeds the snapshot's size"),
     }
 }
 
@@ -494,7 +494,7 @@ impl ZoneApiService for Service {
     }
 }
 
-/// Bytes in chunks.
+/// Splits `bytes` into chunks of at most [`MAX_CHUNK`].
 pub(super) fn split(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let len = bytes.len().min(MAX_CHUNK);

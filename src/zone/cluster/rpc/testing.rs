@@ -1,11 +1,11 @@
-//! Helpers of this folder's tests.
+//! A manual clock for the PKI and RPC tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use nexus_kernel::{Clock, Timestamp};
 
-/// A clock that stands until it is told.
+/// A clock that moves only when it is advanced.
 pub(crate) struct TestClock(AtomicI64);
 
 impl TestClock {

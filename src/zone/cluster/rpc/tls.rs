@@ -1,5 +1,6 @@
-//! TLS as zones use it: version 1.3, ring, both sides with certificates of the zone's CA, and
-//! the time from the caller's clock. No session is resumed, so that each is verified.
+//! TLS configurations: TLS 1.3 with ring, mutually authenticated by the zone's CA.
+//!
+//! Time comes from the caller's clock. Session resumption is disabled, so every connection's certificate is verified.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,11 +19,10 @@ use rustls::{
 use super::identity::{Fingerprint, ZoneId};
 use super::pki::{NodeIdentity, PeerCertificate};
 
-/// HTTP/2, and nothing else.
+/// The only accepted application protocol, HTTP/2.
 const ALPN: &[u8] = b"h2";
 
-/// What a server shows the clients of one zone, and asks of them. A client need not have a
-/// certificate; if it has one, it must be the zone's.
+/// Builds the server configuration for one zone. A client certificate is optional, but must be from the zone's CA.
 pub(super) fn server(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<ServerConfig, Error> {
     let provider = provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(identity.ca_der())?, Arc::clone(&provider))
@@ -40,7 +40,7 @@ pub(super) fn server(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<
     Ok(config)
 }
 
-/// What a member shows other members: they must be those that they are called by.
+/// Builds a member's client configuration. The server's certificate must name the member that is being called.
 pub(super) fn client(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<ClientConfig, Error> {
     let provider = provider();
     let verifier = verifier(identity.ca_der(), &provider)?;
@@ -52,8 +52,8 @@ pub(super) fn client(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<
     Ok(finish(config))
 }
 
-/// What a node shows that is no member yet: nothing. It trusts any member of the zone whose
-/// CA has this fingerprint.
+/// Builds the client configuration for a non-member. It presents no certificate, and trusts any member certified by the
+/// CA with the fingerprint `ca`.
 pub(super) fn stranger(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) -> Result<ClientConfig, Error> {
     let provider = provider();
     let config = ClientConfig::builder_with_details(Arc::clone(&provider), Time::of(clock))
@@ -64,7 +64,7 @@ pub(super) fn stranger(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) ->
     Ok(finish(config))
 }
 
-/// Checks that `ca` has signed a member's certificate, and that it is valid now.
+/// Verifies that `ca` signed a member's certificate, and that it is currently valid.
 pub(super) fn verify_member(
     der: &CertificateDer<'_>,
     ca: &CertificateDer<'static>,
@@ -75,7 +75,7 @@ pub(super) fn verify_member(
     verifier(ca, &provider())?.verify_server_cert(der, &[], &name, &[], unix_time(clock)).map(|_| ())
 }
 
-/// A name for a handshake.
+/// Converts a DNS name to a TLS server name.
 pub(super) fn server_name(name: &str) -> Result<ServerName<'static>, Error> {
     ServerName::try_from(name.to_owned()).map_err(|error| Error::General(error.to_string()))
 }
@@ -102,7 +102,7 @@ fn verifier(ca: &CertificateDer<'static>, provider: &Arc<CryptoProvider>) -> Res
         .map_err(|error| Error::General(error.to_string()))
 }
 
-/// The caller's clock for rustls.
+/// Adapts a [`Clock`] for rustls.
 struct Time(Arc<dyn Clock>);
 
 impl Time {
@@ -127,7 +127,7 @@ fn unix_time(clock: &dyn Clock) -> UnixTime {
     UnixTime::since_unix_epoch(std::time::Duration::from_secs(u64::try_from(clock.now().sec).unwrap_or(0)))
 }
 
-/// Trusts whoever a CA vouches for that is known only by its fingerprint.
+/// Verifies a server against a CA that is known only by its fingerprint.
 #[derive(Debug)]
 struct Pinned {
     zone: ZoneId,
@@ -161,7 +161,7 @@ impl ServerCertVerifier for Pinned {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("only TLS 1.3 is spoken".into()))
+        Err(Error::General("only TLS 1.3 is supported".into()))
     }
 
     fn verify_tls13_signature(

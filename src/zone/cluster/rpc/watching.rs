@@ -1,4 +1,4 @@
-//! Messages of queries and watches, to plain types and back.
+//! Converts the messages of the `Query` and `Watch` RPCs to and from validated types.
 
 use bytes::Bytes;
 use nexus_kernel::{Ino, Name};
@@ -13,21 +13,21 @@ type Result<T> = std::result::Result<T, Malformed>;
 fn inode(ino: u64) -> Result<Ino> {
     match (1..=Ino::MAX.0).contains(&ino) {
         true => Ok(Ino(ino)),
-        false => Err(Malformed(format!("{ino} is no inode"))),
+        false => Err(Malformed(format!("invalid inode number {ino}"))),
     }
 }
 
 fn entries(limit: u32) -> Result<usize> {
     match usize::try_from(limit) {
         Ok(limit) if (1..=MAX_ENTRIES).contains(&limit) => Ok(limit),
-        _ => Err(Malformed(format!("{limit} entries are asked for, and at most {MAX_ENTRIES} are given"))),
+        _ => Err(Malformed(format!("invalid limit {limit}: expected 1 to {MAX_ENTRIES}"))),
     }
 }
 
 fn name(bytes: Bytes) -> Result<Bytes> {
     match Name::new(&bytes) {
         Ok(_) => Ok(bytes),
-        Err(error) => Err(Malformed(format!("a name: {error}"))),
+        Err(error) => Err(Malformed(format!("invalid name: {error}"))),
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn to_answer(answer: QueryAnswer) -> proto::QueryReply {
 pub(super) fn answer(reply: proto::QueryReply) -> Result<QueryAnswer> {
     match reply.records.len() <= MAX_ENTRIES {
         true => Ok(QueryAnswer { index: reply.index, records: reply.records }),
-        false => Err(Malformed("more records came than may be asked for".into())),
+        false => Err(Malformed("the reply has too many records".into())),
     }
 }
 

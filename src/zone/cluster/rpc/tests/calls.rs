@@ -1,4 +1,4 @@
-//! Every call, there and back.
+//! Round trips of every RPC.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,7 +158,7 @@ fn a_snapshot_and_a_blob_arrive_whole_or_not_at_all() {
         assert_eq!(
             pieces,
             [Ok(Bytes::from_static(b"ab")), Err(Refusal::Unavailable("gone".into()).into())],
-            "an error is not an end"
+            "an error must not look like the end of the stream"
         );
         let more = client.fetch_blob(BlobRange { len: 1, ..broken }, LIMIT).await.unwrap().next().await;
         assert!(matches!(more, Some(Err(CallError::Protocol(_)))), "more than asked for: {more:?}");
@@ -175,12 +175,12 @@ fn a_stranger_joins_once_and_is_a_member_then() {
     let invite = world.invite();
     let key = NodeKey::create().unwrap();
     let joiner = world.joiner(&invite);
-    // The first member that it asks does not lead, and says who does.
+    // The first member contacted redirects to the leader.
     *world.fake.leader_at.lock() = Some(world.address());
     let (joined, identity) = world.runtime.block_on(joiner.join(&invite, &key, newcomer(), LIMIT)).unwrap();
     assert_eq!((joined.zone, joined.member, joined.zone_name.as_str()), (ZONE, CLIENT, "home"));
     assert_eq!(world.runtime.block_on(world.client_of(&identity, SERVER).read_index(LIMIT)), Ok(77));
-    // The token is used.
+    // The token has been consumed.
     let again = world.runtime.block_on(joiner.join(&invite, &key, newcomer(), LIMIT)).unwrap_err();
     assert!(matches!(again, CallError::Refused(Refusal::Denied(_))), "{again:?}");
     let resolve = |names: &[&str]| {
@@ -204,7 +204,7 @@ fn a_joiner_trusts_nobody_but_the_invited_zone() {
         let refused = world.runtime.block_on(world.joiner(&wrong).join(&wrong, &key, newcomer(), LIMIT)).unwrap_err();
         assert!(matches!(refused, CallError::Unreachable(_)), "{refused:?}");
     }
-    assert_eq!(world.fake.tokens.lock().len(), 1, "the token went to nobody");
+    assert_eq!(world.fake.tokens.lock().len(), 1, "the token was not sent");
 }
 
 #[test]
@@ -216,19 +216,19 @@ fn a_client_comes_back_and_tries_the_next_address() {
     world.runtime.block_on(world.server.take().unwrap().shutdown());
     assert!(matches!(read(&world), Err(CallError::Unreachable(_))));
     let next = World::new();
-    // The same identity at another place, behind an address where nobody is.
+    // The same member id at a new address, listed after one where nothing listens.
     let der = next.fake.ca.lock().certificate().to_vec();
     assert_ne!(der, world.identity.ca(), "another CA of the same zone");
     client.set_addresses(vec!["127.0.0.1:1".into(), next.address()]);
     client.set_identity(&member(&next.fake.ca.lock(), MemberId(5), &next.clock)).unwrap();
     let deadline = std::time::Instant::now() + LIMIT;
     while read(&world) != Ok(77) {
-        assert!(std::time::Instant::now() < deadline, "it does not come back");
+        assert!(std::time::Instant::now() < deadline, "the client did not reconnect");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// A node whose clock is wrong by hours joins, asks and answers.
+/// A node whose clock is off by hours can join, and can act as client and as server.
 #[test]
 fn clocks_may_be_apart_by_hours() {
     for hours in [-20, -1, 1, 20] {

@@ -1,4 +1,4 @@
-//! A cut connection: nothing is closed, and nothing comes any more.
+//! Tests a connection that silently drops all traffic without being closed.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use super::fake::{LIMIT, World, append};
 use crate::cluster::rpc::{AppendReply, CallError};
 
-/// Carries bytes both ways until it is cut; then it swallows them, and closes nothing.
+/// A TCP proxy that can be switched to discard all traffic.
 struct Wire {
     address: String,
     cut: Arc<AtomicBool>,
@@ -21,7 +21,7 @@ struct Wire {
 }
 
 impl Wire {
-    /// A wire for one connection.
+    /// Starts a proxy to `address` for one connection.
     fn to(address: String) -> Wire {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (cut, end) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
@@ -78,6 +78,6 @@ fn it_is_noticed_by_a_stream_that_waits() {
     });
     assert!(matches!(last, Some(Err(CallError::Unreachable(_)))), "{last:?}");
     println!("noticed after {took:?}");
-    // 1.75 s by the default timing, and room for a busy machine.
+    // The default timing gives 1.75 s; the rest is slack for a busy machine.
     assert!(took < Duration::from_secs(4), "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! A peer that answers by rote, and a zone of two members to ask it.
+//! A [`Peer`] with canned replies, and a two-member zone to call it from.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn append(index: u64, bytes: usize) -> Append {
     }
 }
 
-/// What a peer was asked, and what it knows.
+/// A peer that records its calls and gives canned replies.
 pub(super) struct Fake {
     pub(super) ca: Mutex<ZoneCa>,
     pub(super) clock: Arc<TestClock>,
@@ -301,7 +301,7 @@ impl Peer for Arc<Fake> {
     }
 }
 
-/// A server and what a client of it needs.
+/// A running server, and the credentials of a client.
 pub(super) struct World {
     pub(super) runtime: Runtime,
     pub(super) clock: Arc<TestClock>,
@@ -373,7 +373,7 @@ impl World {
         JoinClient::invited(invite, self.clock.clone(), self.runtime.handle().clone(), Timing::default())
     }
 
-    /// An invitation to this server.
+    /// Returns an invitation that points at this server.
     pub(super) fn invite(&self) -> Invite {
         let mut invite = self.runtime.block_on(self.client().invite(None, Duration::from_secs(60), LIMIT)).unwrap();
         invite.addresses = vec![self.address()];

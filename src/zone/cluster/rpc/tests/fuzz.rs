@@ -1,4 +1,4 @@
-//! Every parser takes anything without a panic: valid inputs with seeded changes, and noise.
+//! Feeds mutated and random input to every parser, which must not panic.
 
 use bytes::Bytes;
 use nexus_kernel::{BlobId, Ino};
@@ -48,7 +48,7 @@ fn messages() {
     let offer = RestOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };
     let alive = Alive { process: offer.process, zones: vec![(ZONE, 5), (ZoneId([7; 16]), 600)] };
 
-    /// Decodes as the server or client does, then converts.
+    /// Fuzzes each message type through protobuf decoding and validation.
     macro_rules! each {
         ($($message:ty, $valid:expr, $convert:expr;)*) => {{
             let mut seed = 0;
@@ -125,7 +125,7 @@ fn invitations() {
     let text = invite.to_text().unwrap();
     fuzz(100, text.as_bytes(), |bytes| match Invite::parse_any_age(&String::from_utf8_lossy(bytes)) {
         Ok(parsed) => {
-            assert_eq!(parsed, invite, "what is changed is never taken for another invitation");
+            assert_eq!(parsed, invite, "a mutation must not yield a different invitation");
             true
         }
         Err(_) => false,
@@ -142,7 +142,7 @@ fn certificates_requests_and_keys() {
     fuzz(200, &csr, |bytes| ca.sign(bytes, CLIENT, &*clock).is_ok());
     let (taken, rounds) = fuzz(201, &der, |bytes| match PeerCertificate::verify(bytes, ca.certificate(), &*clock) {
         Ok(certificate) => {
-            assert_eq!(bytes, der, "a signature covers all of it");
+            assert_eq!(bytes, der, "the signature covers the whole certificate");
             assert_eq!(certificate.member, CLIENT);
             true
         }

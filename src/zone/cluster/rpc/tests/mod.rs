@@ -1,4 +1,4 @@
-//! The network in-process over loopback, with a peer that answers by rote.
+//! In-process tests of the RPC layer over loopback, against a fake peer.
 
 mod calls;
 mod cut;

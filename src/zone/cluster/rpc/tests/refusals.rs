@@ -1,4 +1,4 @@
-//! Whoever may not is refused, and it is counted why.
+//! Tests that unauthorised and invalid requests are refused and counted.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ use crate::cluster::rpc::connect::{Connector, Target};
 use crate::cluster::rpc::*;
 use crate::cluster::rpc::{convert, tls};
 
-/// Waits until a reason has been counted.
+/// Waits until a refusal for `reason` has been counted.
 fn counted(world: &World, reason: Reason) {
     let deadline = Instant::now() + LIMIT;
     while world.count(reason) == 0 {
@@ -29,7 +29,7 @@ fn counted(world: &World, reason: Reason) {
     }
 }
 
-/// A channel that shows what it is told, to whom it is told.
+/// Opens a channel with the given TLS configuration and server name.
 fn channel(world: &World, config: rustls::ClientConfig, name: String) -> Channel {
     let target = Arc::new(Target::new(name, vec![world.address()], config));
     Connector::new(target, Timing::default()).channel(world.runtime.handle())
@@ -76,7 +76,7 @@ fn a_certificate_of_another_zone_or_ca_is_refused() {
     for zone in [ZoneId([0xcc; 16]), ZONE] {
         let other = ZoneCa::create(zone, &*world.clock).unwrap();
         let identity = member(&other, CLIENT, &world.clock);
-        // It trusts the server, as a thief of the address would.
+        // This client trusts the server's CA, so it is the server that rejects the handshake.
         let clock: Arc<dyn Clock> = world.clock.clone();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = rustls::RootCertStore::empty();
@@ -94,7 +94,7 @@ fn a_certificate_of_another_zone_or_ca_is_refused() {
         let request = proto::ReadIndexRequest { header: convert::to_header(ZONE), pledge: false };
         let refused = world.runtime.block_on(ZoneApiServiceClient::new(channel).read_index(request));
         assert!(matches!(CallError::from(refused.unwrap_err()), CallError::Unreachable(_)));
-        // And as a member that does not know the server's CA.
+        // A client that trusts only its own CA fails as well.
         let client = world.client_of(&identity, SERVER);
         assert!(matches!(world.runtime.block_on(client.read_index(LIMIT)), Err(CallError::Unreachable(_))));
     }
@@ -133,7 +133,7 @@ fn an_expired_certificate_is_refused_on_old_connections_and_new() {
     let refused = world.runtime.block_on(client.read_index(LIMIT));
     assert!(matches!(refused, Err(CallError::Refused(Refusal::Denied(_)))), "{refused:?}");
     assert_eq!(world.count(Reason::Expired), 1);
-    // The server has a new certificate, the client has not.
+    // Renew the server's certificate, but not the client's.
     let renewed = member(&world.fake.ca.lock(), SERVER, &world.clock);
     let clock: Arc<dyn Clock> = world.clock.clone();
     world.zones.put(&renewed, &clock).unwrap();
@@ -195,7 +195,7 @@ fn noise_and_plain_http_are_refused_and_the_server_lives() {
     {
         let mut stream = TcpStream::connect(world.server().address()).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        // It may be cut while it still writes.
+        // The server may close the connection during the write.
         let _written = stream.write_all(bytes);
         let mut rest = Vec::new();
         let _read = stream.read_to_end(&mut rest);
@@ -219,12 +219,12 @@ fn strangers_have_few_places_and_not_for_long() {
     };
     let first = stranger_channel(&world);
     assert!(resolve(first.clone()));
-    assert!(!resolve(stranger_channel(&world)), "the only place is taken");
+    assert!(!resolve(stranger_channel(&world)), "the only anonymous slot is taken");
     counted(&world, Reason::TooManyConnections);
-    assert_eq!(world.runtime.block_on(world.client().read_index(LIMIT)), Ok(77), "members have theirs");
+    assert_eq!(world.runtime.block_on(world.client().read_index(LIMIT)), Ok(77), "members are not affected");
     let deadline = Instant::now() + LIMIT;
     while !resolve(stranger_channel(&world)) {
-        assert!(Instant::now() < deadline, "its life does not end");
+        assert!(Instant::now() < deadline, "the anonymous connection did not expire");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,5 +1,5 @@
-//! How quick a stream of appends is, over loopback with TLS. Not a test of the gate:
-//! `cargo test --release -p nexus-zone --lib net::tests::speed -- --ignored --nocapture`.
+//! A benchmark of the append stream over loopback with TLS. Run it with `cargo test --release -p nexus-zone --lib
+//! rpc::tests::speed -- --ignored --nocapture`.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use super::fake::{LIMIT, World, append};
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn appends_of_200_bytes() {
     let world = World::new();
     for window in [1, 64] {
@@ -16,15 +16,15 @@ fn appends_of_200_bytes() {
         let (rate, mut times) = world.runtime.block_on(run(&world, window, Duration::from_secs(3)));
         times.sort_unstable();
         let at = |part: usize| times[(times.len() - 1) * part / 100].as_micros();
-        println!("{window} in flight: {rate:.0} appends/s, {} us median, {} us of 99%", at(50), at(99));
-        // Each answer that is counted is to an append that the peer was given, in order.
+        println!("{window} in flight: {rate:.0} appends/s, median {} us, p99 {} us", at(50), at(99));
+        // Every counted reply belongs to an append that the peer received, in order.
         let appended = world.fake.appended.lock();
         assert!(appended.len() >= times.len() && appended.len() <= times.len() + window, "{}", appended.len());
         assert!(appended.iter().zip(0..).all(|(index, place)| *index == place * 4));
     }
 }
 
-/// Appends a second, and how long each took.
+/// Returns the appends per second and the latency of each.
 async fn run(world: &World, window: usize, time: Duration) -> (f64, Vec<Duration>) {
     let (sender, receiver) = tokio::sync::mpsc::channel(window);
     let appends = stream::unfold(receiver, |mut receiver| async move { Some((receiver.recv().await?, receiver)) });
