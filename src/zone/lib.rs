@@ -1,7 +1,14 @@
-//! The zone tier: the node log, which makes commands durable; local zones, which it orders too;
-//! and zones that several nodes have: their groups (`raft`), their network (`net`), and a node's
-//! part in them (`node`); and copies of a zone's metadata (`backup`). Content is reached through the kernel's port alone, and of FUSE nothing
-//! is known here.
+//! Zones: the units in which Nexus orders, stores and replicates metadata.
+//!
+//! - [`Wal`] makes commands durable. All zones of a node share one.
+//! - [`LocalZone`] is a zone on a single node: the WAL, a memtable, and a metastore as its checkpoint.
+//! - [`backup`] writes and reads backups of a zone's metadata.
+//! - `cluster` replicates zones between nodes with Raft over gRPC. It is behind the default feature `cluster`; without
+//!   it, the crate needs no async runtime, gRPC or TLS.
+//!
+//! File content is reached only through the kernel's ports, and nothing here depends on FUSE.
+
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "parts of the shared modules serve only `cluster`"))]
 
 pub mod backup;
 #[cfg(feature = "cluster")]
@@ -22,8 +29,3 @@ pub use crate::digest::digest;
 pub use crate::export::{ExportError, Pair, export};
 pub use crate::local::{Access, Background, LocalZone, NewZone, Subtree, ZoneConfig, ZoneParts};
 pub use crate::wal::{Preallocate, SpaceClass, Truncation, Wal, WalConfig, WalStats};
-
-// UNRELEASED
-mod log {
-    pub use crate::wal::Wal as NodeLog;
-}

@@ -53,7 +53,7 @@ mod tests {
     use nexus_kernel::{Command, Metastore, Timestamp};
 
     use super::*;
-    use crate::cluster::raft::{Batch, Deaf, Entry, MemberId, Metastores, Payload, Position, ReplicaConfig};
+    use crate::cluster::raft::{Batch, Entry, MemberId, Metastores, NoopListener, Payload, Position, ReplicaConfig};
     use crate::cluster::rpc::{Fingerprint, ZoneId};
 
     struct Nowhere;
@@ -79,7 +79,7 @@ mod tests {
     fn a_member_is_looked_for_again_once_records_have_changed() {
         let config = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 };
         let (store, places) = (Arc::new(MemoryMetastore::new()), Arc::new(Nowhere));
-        let replica = Replica::open(MemberId(1), 1, store, places, Arc::new(Deaf), config).unwrap();
+        let replica = Replica::open(MemberId(1), 1, store, places, Arc::new(NoopListener), config).unwrap();
         let now = Timestamp { sec: 1, nsec: 0 };
         apply(&replica, 0, &Command::Format { id: [1; 16], hash_seed: 1, mode: 0o755, uid: 0, gid: 0, now });
         let caller = Caller {

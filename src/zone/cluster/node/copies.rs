@@ -22,7 +22,7 @@ use super::links::ClientLinks;
 use super::pace::Pace;
 use super::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
 use super::shortfall::{Shortfall, Target};
-use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, Patience, Replica, Span};
+use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span};
 use crate::cluster::replica_store::Part;
 use crate::cluster::rpc::PeerClient;
 
@@ -87,7 +87,7 @@ pub struct CopyParts {
     /// The blob ranges that the zone may read.
     pub disclosed: Arc<Disclosed>,
     /// How long a writer waits for a member to accept a copy.
-    pub patience: Arc<Patience>,
+    pub patience: Arc<QuorumTimeout>,
 }
 
 struct Shared {

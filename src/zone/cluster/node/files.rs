@@ -124,7 +124,8 @@ impl ZoneFolder {
             }
             other => other.map_err(failed("read", &dir.join(name))),
         };
-        let key = String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("the zone's key file is not UTF-8".into()))?;
+        let key =
+            String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("the zone's key file is not UTF-8".into()))?;
         Ok(ZoneFiles {
             record: model::decode("zone record", &read(RECORD)?)?,
             ca: read(CA)?,
@@ -138,7 +139,9 @@ impl ZoneFolder {
         fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
         let path = self.0.join(LAST);
         let last = match fs::read_to_string(&path) {
-            Ok(text) => text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?,
+            Ok(text) => {
+                text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(failed("read", &path)(error)),
         };

@@ -74,8 +74,7 @@ impl ZoneNode {
         }
         if leader != Some(joined.member()) {
             return Err(Error::Unavailable(
-                "this node is not the leader: run the command on the leader shown by `nexus-fuse zone status`"
-                    .into(),
+                "this node is not the leader: run the command on the leader shown by `nexus-fuse zone status`".into(),
             ));
         }
         self.handle.block_on(async {

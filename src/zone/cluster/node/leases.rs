@@ -375,7 +375,9 @@ pub async fn run(zone: Weak<JoinedZone>) {
 fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
     for &session in over {
         match joined.zone().propose(&Command::EndLocks { session }) {
-            Ok(_) => tracing::info!("zone {}: released the locks of member {}", joined.name(), MemberId(session.member)),
+            Ok(_) => {
+                tracing::info!("zone {}: released the locks of member {}", joined.name(), MemberId(session.member))
+            }
             Err(error) => tracing::warn!("cannot release expired locks in zone {} yet: {error}", joined.name()),
         }
     }

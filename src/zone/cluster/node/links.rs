@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::cluster::raft::{
-    Append, AppendReply, Link, Links, Mark, Member, MemberId, Outgoing, Position, Refusal, TransferLeader, Vote,
-    VoteReply, VoteRequest,
+    Append, AppendReply, AppliedState, Link, Links, Member, MemberId, Outgoing, Position, Refusal, TransferLeader,
+    Vote, VoteReply, VoteRequest,
 };
 use crate::cluster::rpc::{self, CallError, NodeIdentity, PeerClient, PkiError, Proposal, SnapshotHead, Timing};
 
@@ -221,7 +221,8 @@ impl Link for ClientLink {
             let replies = client?.replicate(appends, QUESTION).await.map_err(failed)?;
             let replies = replies.map(move |reply| {
                 let reply = reply.map_err(failed)?;
-                let (previous, last) = sent.lock().pop_front().ok_or_else(|| Error::Io("unexpected append reply".into()))?;
+                let (previous, last) =
+                    sent.lock().pop_front().ok_or_else(|| Error::Io("unexpected append reply".into()))?;
                 Ok(match reply {
                     rpc::AppendReply::Success => AppendReply::Matched(last),
                     rpc::AppendReply::Partial(at) => AppendReply::Matched(at),
@@ -237,7 +238,12 @@ impl Link for ClientLink {
         .boxed()
     }
 
-    fn snapshot(&self, vote: Vote, mark: Mark, state: Arc<dyn MetaSnapshot>) -> BoxFuture<'static, Result<Vote>> {
+    fn snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        state: Arc<dyn MetaSnapshot>,
+    ) -> BoxFuture<'static, Result<Vote>> {
         let (client, to_witness) = (self.0.clone(), self.1);
         let outgoing = move |state| if to_witness { Outgoing::to_witness(state) } else { Outgoing::new(state) };
         async move {

@@ -61,7 +61,7 @@ use crate::cluster::rpc::{
     Fingerprint, Invite, JoinClient, Limits, NodeKey, Server, ServerParts, Timing, Token, ZoneCa, ZoneId, Zones,
     check_name,
 };
-use crate::log::NodeLog;
+use crate::wal::Wal;
 
 use files::{ZoneFolder, ZoneRecord};
 use records::{CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key};
@@ -127,7 +127,7 @@ pub struct NodeParts {
     /// The disk that `mirror` is on.
     pub disk: Arc<dyn Disk>,
     /// The node's WAL.
-    pub log: Arc<NodeLog>,
+    pub log: Arc<Wal>,
     /// The node's content store.
     pub content: Arc<dyn ContentStore>,
     /// The node's writer id, which is part of the id of every blob that it writes.

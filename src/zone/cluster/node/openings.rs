@@ -32,8 +32,7 @@ pub struct Greeted {
 
 fn copied() -> Error {
     Error::Corrupt(
-        "the data directory was copied from a member that has run since, or was rolled back to an older state"
-            .into(),
+        "the data directory was copied from a member that has run since, or was rolled back to an older state".into(),
     )
 }
 
@@ -105,7 +104,7 @@ pub fn tell(joined: &JoinedZone) -> Result<()> {
     match told {
         Some(told) if told == last => return Ok(()),
         Some(told) if !openings.contains(&told) => {
-            tracing::error!("zone {}: {}; this node has stopped replicating it", joined.name(), copied());
+            tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), copied());
             joined.zone().stop_waiting();
             joined.block_on(joined.zone().group().shut_down());
             return Ok(());

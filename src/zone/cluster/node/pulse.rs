@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::ZoneNode;
 use super::joined::JoinedZone;
-use crate::cluster::raft::{MemberId, ProcessId, RestOffer, Vote};
+use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::rpc::{Alive, CallError, MAX_RESTING, ZoneId};
 
 /// Interval of the check for idle groups.
@@ -71,7 +71,7 @@ async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
         return;
     }
     let (me, membership) = (joined.member(), group.status().membership);
-    let offer = RestOffer { vote, last, process };
+    let offer = QuiesceOffer { vote, last, process };
     let others = membership.members.iter().filter(|(id, _)| **id != me);
     let asked = others.map(|(id, about)| {
         let client = joined.links().client(*id, about);

@@ -20,7 +20,9 @@ use super::records::{
 };
 use super::steward::{JOINING, Parting, ask_to_remove, is_revoked};
 use super::vouchers::Secrets;
-use crate::cluster::raft::{self, Mark, MemberId, Position, ProcessId, RestOffer, Vote, WITNESS_VERSION, version_key};
+use crate::cluster::raft::{
+    self, AppliedState, MemberId, Position, ProcessId, QuiesceOffer, Vote, WITNESS_VERSION, version_key,
+};
 use crate::cluster::replica_store::{Part, Ranges};
 use crate::cluster::rpc::{
     self, Admission, Answer, BlobRange, BoxStream, Caller, Fingerprint, Guard, Invite, JoinRequest, Joined, Peer,
@@ -153,7 +155,8 @@ impl Peer for ZoneNode {
             if joined.is_another_witness(caller.member) {
                 return Err(rpc::Refusal::Denied("a witness cannot send a Raft snapshot".into()));
             }
-            let mark = Mark::decode(&head.membership).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
+            let mark =
+                AppliedState::decode(&head.membership).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
             let work = |work: &mut dyn FnMut() -> Result<()>| {
                 tokio::task::block_in_place(work).map_err(|error| refused(&error))
             };
@@ -232,7 +235,7 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>> {
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>> {
         Box::pin(async move {
             let joined = self.asked(caller.zone)?;
             if offer.vote.candidate != caller.member {

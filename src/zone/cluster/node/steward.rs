@@ -168,12 +168,7 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
             all = false;
             continue;
         }
-        tracing::info!(
-            "{} is a member of zone {} at {}",
-            member.name,
-            joined.name(),
-            member.addresses.join(", ")
-        );
+        tracing::info!("{} is a member of zone {} at {}", member.name, joined.name(), member.addresses.join(", "));
         joined.copies().shortfall().recheck.notify_one();
         set(joined, format!("{JOINING}{id}"), None).await?;
     }
@@ -199,7 +194,9 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
             // A full local disk does not mean that the content is lost, so retry later.
             Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
             // A removed member may be permanently gone, along with its content.
-            Err(error) => tracing::error!("content of member {id} is lost, unless a member with a copy returns: {error}"),
+            Err(error) => {
+                tracing::error!("content of member {id} is lost, unless a member with a copy returns: {error}")
+            }
             Ok(()) => {}
         }
     }

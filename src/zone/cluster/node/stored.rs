@@ -6,8 +6,8 @@ use std::sync::Arc;
 use nexus_kernel::{Error, MetaRead, Metastore, Result, ZoneIndex};
 
 use super::files::{ZoneFiles, ZoneFolder};
-use crate::cluster::raft::{Deaf, Flusher, GroupLog, Metastores, Replica, ReplicaConfig};
-use crate::log::NodeLog;
+use crate::cluster::raft::{Flusher, GroupLog, Metastores, NoopListener, Replica, ReplicaConfig};
+use crate::wal::Wal;
 
 /// A replicated zone read from disk without starting its Raft group.
 pub struct StoredZone {
@@ -43,12 +43,13 @@ impl StoredZone {
     pub fn open(
         index: ZoneIndex,
         files: &ZoneFiles,
-        log: Arc<NodeLog>,
+        log: Arc<Wal>,
         metastore: Arc<dyn Metastore>,
     ) -> Result<StoredZone> {
         // The memtable cannot be flushed, so it must be unbounded.
         let config = ReplicaConfig { memtable_bytes: u64::MAX / 4, cache_bytes: 1 << 20 };
-        let replica = Replica::open(files.record.member, 0, metastore, Arc::new(Fixed), Arc::new(Deaf), config)?;
+        let replica =
+            Replica::open(files.record.member, 0, metastore, Arc::new(Fixed), Arc::new(NoopListener), config)?;
         let replica = if files.record.about.witness { replica.of_witness() } else { replica };
         let flusher = Flusher::start(log)?;
         let group = GroupLog::open(flusher.clone(), index);

@@ -14,8 +14,8 @@ use nexus_kernel::{
 use parking_lot::Mutex;
 
 use super::*;
-use crate::cluster::raft::{Deaf, Listener, Metastores, Patience, RestConfig};
-use crate::{LogConfig, NodeLog};
+use crate::cluster::raft::{Listener, Metastores, NoopListener, QuiescenceConfig, QuorumTimeout};
+use crate::{Wal, WalConfig};
 
 mod content;
 mod members;
@@ -57,7 +57,7 @@ struct Nobody;
 
 impl Listeners for Nobody {
     fn listener(&self, _index: ZoneIndex) -> Arc<dyn Listener> {
-        Arc::new(Deaf)
+        Arc::new(NoopListener)
     }
 
     fn adopt(&self, _index: ZoneIndex, _writer: u32) -> Result<()> {
@@ -80,7 +80,7 @@ struct Machine {
     metastores: Arc<InMemory>,
     writer: u32,
     content: Arc<dyn ContentStore>,
-    rest: RestConfig,
+    rest: QuiescenceConfig,
 }
 
 impl Machine {
@@ -91,7 +91,7 @@ impl Machine {
             metastores: Arc::default(),
             writer,
             content: Arc::new(NoContent),
-            rest: RestConfig::default(),
+            rest: QuiescenceConfig::default(),
         }
     }
 
@@ -102,7 +102,7 @@ impl Machine {
     fn node_at(&self, clock: Arc<dyn Clock>) -> Arc<ZoneNode> {
         let content = self.content.clone();
         let disk = Arc::new(self.disk.clone());
-        let log = NodeLog::open(disk.clone(), Path::new("/log"), content.clone(), LogConfig::default()).unwrap();
+        let log = Wal::open(disk.clone(), Path::new("/log"), content.clone(), WalConfig::default()).unwrap();
         ZoneNode::new(NodeParts {
             folder: self.dir.path().join("zones"),
             mirror: "/mirror".into(),
@@ -116,7 +116,7 @@ impl Machine {
             clock,
             replica: ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 20 },
             zone: RaftZoneConfig {
-                patience: Arc::new(Patience::new(Duration::from_secs(20))),
+                patience: Arc::new(QuorumTimeout::new(Duration::from_secs(20))),
                 ..RaftZoneConfig::default()
             },
             group: GroupConfig {

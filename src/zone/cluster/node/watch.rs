@@ -348,7 +348,7 @@ mod tests {
     fn setting(hub: &Arc<Hub>, inodes: &[Ino], next: u64) {
         let (command, outcome) = (Command::ReserveInos { count: 1 }, Outcome::default());
         let change = Change { command: &command, outcome: &outcome, inodes, ours: false };
-        let heard = Overheard { listener: Arc::new(crate::cluster::raft::Deaf), hub: hub.clone() };
+        let heard = Overheard { listener: Arc::new(crate::cluster::raft::NoopListener), hub: hub.clone() };
         heard.applied(&change);
         heard.reached(next);
     }

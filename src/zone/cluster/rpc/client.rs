@@ -26,7 +26,7 @@ use super::peer::{
 use super::service::{MAX_LARGE, MAX_SMALL, split};
 use super::{NodeIdentity, PkiError};
 use super::{tls, watching};
-use crate::cluster::raft::{MemberId, Position, ProcessId, RestOffer, Vote};
+use crate::cluster::raft::{MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
 /// Why an RPC failed.
@@ -239,7 +239,7 @@ impl PeerClient {
     }
 
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.
-    pub async fn rest(&self, offer: &RestOffer, limit: Duration) -> Result<Option<ProcessId>, CallError> {
+    pub async fn rest(&self, offer: &QuiesceOffer, limit: Duration) -> Result<Option<ProcessId>, CallError> {
         let request = convert::to_rest(self.zone, offer);
         Ok(convert::rest_reply(&within(limit, self.transport.clone().rest(request)).await?)?)
     }

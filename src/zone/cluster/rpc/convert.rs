@@ -16,7 +16,7 @@ use super::peer::{
     TransferLeader, VoteReply, VoteRequest, ZoneAddress,
 };
 use super::pki::MAX_DER;
-use crate::cluster::raft::{BEFORE_ANNOUNCEMENTS, Entry, Member, MemberId, Position, ProcessId, RestOffer, Vote};
+use crate::cluster::raft::{BEFORE_ANNOUNCEMENTS, Entry, Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
 /// The only protocol version that this build supports.
@@ -134,7 +134,7 @@ pub(super) fn step(request: proto::StepRequest) -> Result<Step> {
     })
 }
 
-pub(super) fn to_rest(zone: ZoneId, offer: &RestOffer) -> proto::RestRequest {
+pub(super) fn to_rest(zone: ZoneId, offer: &QuiesceOffer) -> proto::RestRequest {
     let process = Bytes::copy_from_slice(&offer.process.0);
     proto::RestRequest {
         header: to_header(zone),
@@ -144,10 +144,10 @@ pub(super) fn to_rest(zone: ZoneId, offer: &RestOffer) -> proto::RestRequest {
     }
 }
 
-pub(super) fn rest(request: proto::RestRequest) -> Result<RestOffer> {
+pub(super) fn rest(request: proto::RestRequest) -> Result<QuiesceOffer> {
     let process = ProcessId(fixed(&request.process, "the process")?);
     let last = need(position(request.last), "the last entry")?;
-    Ok(RestOffer { vote: vote(request.vote)?, last, process })
+    Ok(QuiesceOffer { vote: vote(request.vote)?, last, process })
 }
 
 pub(super) fn rest_reply(reply: &proto::RestReply) -> Result<Option<ProcessId>> {

@@ -12,7 +12,7 @@ use nexus_kernel::{BlobId, Ino};
 use super::identity::{Fingerprint, Vouchers, ZoneId};
 use super::invite::{Invite, Token};
 pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
-use crate::cluster::raft::{Member, MemberId, Position, ProcessId, RestOffer, Vote};
+use crate::cluster::raft::{Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 
 /// A boxed, sendable stream.
@@ -305,7 +305,7 @@ pub trait Peer: Send + Sync + 'static {
 
     /// Handles the leader's offer to quiesce the zone. Returns this process's id if the member is idle and has stopped
     /// expecting heartbeats.
-    fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>>;
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>>;
 
     /// Checks the caller's incarnation history, and returns whether it contains the latest id that this node knows for
     /// the caller.

@@ -30,7 +30,7 @@ impl Three {
     fn new() -> Three {
         let mut machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
         for machine in &mut machines {
-            machine.rest = RestConfig { after: Duration::from_millis(500), ..RestConfig::default() };
+            machine.rest = QuiescenceConfig { after: Duration::from_millis(500), ..QuiescenceConfig::default() };
         }
         let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
         for place in 0..3 {

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use nexus_kernel::{BlobId, Clock, Ino};
 
 use super::fake::{CLIENT, LIMIT, SERVER, World, ZONE, append, at, member, newcomer, vote};
-use crate::cluster::raft::{MemberId, ProcessId, RestOffer};
+use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer};
 use crate::cluster::replica_store::Part;
 use crate::cluster::rpc::testing::TestClock;
 use crate::cluster::rpc::*;
@@ -37,9 +37,9 @@ fn what_one_member_asks_another_comes_back() {
         let kept = client.kept_content(&[BlobId(9), BlobId(1)], LIMIT).await.unwrap();
         let kept: Vec<Vec<_>> = kept.iter().map(|ranges| ranges.iter().collect()).collect();
         assert_eq!(kept, [vec![(0, 10), (20, 25 + MAX_BATCH as u64)], vec![]]);
-        let offer = RestOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };
+        let offer = QuiesceOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };
         assert_eq!(client.rest(&offer, LIMIT).await, Ok(Some(offer.process)));
-        assert_eq!(client.rest(&RestOffer { last: at(2, 9), ..offer }, LIMIT).await, Ok(None));
+        assert_eq!(client.rest(&QuiesceOffer { last: at(2, 9), ..offer }, LIMIT).await, Ok(None));
         let here = ["here:1".to_owned()];
         assert_eq!(client.greet(&[3, 7, 9], &here, LIMIT).await, Ok(true));
         assert_eq!(client.greet(&[3, 7, 9], &[], LIMIT).await, Ok(false));

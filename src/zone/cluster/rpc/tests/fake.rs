@@ -10,7 +10,7 @@ use nexus_kernel::{BlobId, Clock, Ino};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::raft::{Entry, Member, MemberId, Payload, Position, ProcessId, RestOffer, Vote};
+use crate::cluster::raft::{Entry, Member, MemberId, Payload, Position, ProcessId, QuiesceOffer, Vote};
 use crate::cluster::replica_store::{Part, Ranges};
 use crate::cluster::rpc::testing::TestClock;
 use crate::cluster::rpc::*;
@@ -155,7 +155,7 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn rest(&self, caller: Caller, offer: RestOffer) -> Answer<'_, Option<ProcessId>> {
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>> {
         self.called(caller);
         Box::pin(async move { Ok(offer.last.index.is_multiple_of(2).then_some(offer.process)) })
     }

@@ -6,7 +6,7 @@ use nexus_proto as proto;
 use prost::Message;
 
 use super::fake::{CLIENT, ZONE, append, at, newcomer, vote};
-use crate::cluster::raft::{ProcessId, RestOffer};
+use crate::cluster::raft::{ProcessId, QuiesceOffer};
 use crate::cluster::replica_store::{Part, Ranges};
 use crate::cluster::rpc::convert::{self, Step};
 use crate::cluster::rpc::testing::TestClock;
@@ -45,7 +45,7 @@ fn messages() {
     let not_leader = Refusal::NotLeader { leader: Some(CLIENT), addresses: vec!["a:1".into()] };
     let components = vec![Bytes::from_static(b"name")];
 
-    let offer = RestOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };
+    let offer = QuiesceOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };
     let alive = Alive { process: offer.process, zones: vec![(ZONE, 5), (ZoneId([7; 16]), 600)] };
 
     /// Fuzzes each message type through protobuf decoding and validation.
