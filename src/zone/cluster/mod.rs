@@ -1,6 +1,18 @@
-//! Zones replicated between machines: consensus, the RPC layer, and a node's part in each zone.
+//! Zones replicated between nodes.
+//!
+//! [`node::ZoneNode`] is the entry point. It ties together:
+//!
+//! - [`raft`], which replicates each zone's metadata;
+//! - [`replication`], which copies file content between members and fetches it on demand;
+//! - [`membership`], which adds, removes and recovers members;
+//! - `locks`, which expires the file locks of nodes that have failed;
+//! - [`pki`], which issues and verifies certificates and invitations;
+//! - [`rpc`], which carries all traffic between nodes.
 
+mod locks;
+pub mod membership;
 pub mod node;
+pub mod pki;
 pub mod raft;
-pub mod replica_store;
+pub mod replication;
 pub mod rpc;

@@ -11,23 +11,25 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::admissions::Admissions;
-use super::copies::{CopyParts, ZoneCopies, encode_replicas};
-use super::disclosed::Disclosed;
-use super::files::ZoneFiles;
-use super::leases::{self, LeaseParts, Leases};
-use super::links::ClientLinks;
-use super::paths::NameCache;
+use super::change_feed::{Hub, Overheard};
+use super::change_paths::NameCache;
 use super::probe::{Probe, Probes};
-use super::records::REPLICAS_KEY;
-use super::watch::{Hub, Overheard};
-use super::{Listeners, ZoneNode};
-use super::{orphans, receipts, recopy, removed, renewal, steward, versions, whereabouts};
+use super::zone_dirs::ZoneFiles;
+use super::{Listeners, ZoneNode, orphans};
+use crate::cluster::locks;
+use crate::cluster::locks::{LeaseParts, Leases};
+use crate::cluster::membership::records::REPLICAS_KEY;
+use crate::cluster::membership::{address_update, reconciler, removal_detection, versions};
+use crate::cluster::pki::auth_cache::Admissions;
+use crate::cluster::pki::{NodeIdentity, NodeKey, ZoneId, renewal};
 use crate::cluster::raft::{
     Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role,
 };
-use crate::cluster::replica_store::MirrorStore;
-use crate::cluster::rpc::{NodeIdentity, NodeKey, ZoneId};
+use crate::cluster::replication::MirrorStore;
+use crate::cluster::replication::grants::Disclosed;
+use crate::cluster::replication::replicator::{CopyParts, ZoneCopies, encode_replicas};
+use crate::cluster::replication::{locators, replica_repair};
+use crate::cluster::rpc::links::ClientLinks;
 
 /// An open zone that this node is a member of.
 pub struct JoinedZone {
@@ -49,10 +51,10 @@ pub struct JoinedZone {
     runtime: Handle,
     listeners: Arc<dyn Listeners>,
     writer: u32,
-    pub(super) probes: Probes,
-    pub(super) names: NameCache,
+    pub(crate) probes: Probes,
+    pub(crate) names: NameCache,
     /// Set once this node learns that another member has removed it.
-    pub(super) removed: AtomicBool,
+    pub(crate) removed: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -127,7 +129,7 @@ pub struct ZoneReport {
 
 impl JoinedZone {
     /// Opens a zone. Must run on the node's runtime.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         node: &ZoneNode,
         index: ZoneIndex,
         files: &ZoneFiles,
@@ -135,7 +137,7 @@ impl JoinedZone {
     ) -> Result<JoinedZone> {
         let parts = &node.parts;
         let record = &files.record;
-        let bad = |error: crate::cluster::rpc::PkiError| {
+        let bad = |error: crate::cluster::pki::PkiError| {
             Error::Corrupt(format!("cannot use the certificate for zone {}: {error}", record.name))
         };
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
@@ -226,42 +228,46 @@ impl JoinedZone {
     }
 
     /// Starts the zone's background tasks.
-    pub(super) fn look_after(self: &Arc<JoinedZone>, node: &ZoneNode) {
+    pub(crate) fn look_after(self: &Arc<JoinedZone>, node: &ZoneNode) {
         self.tasks.lock().extend([
-            self.runtime.spawn(steward::run(Arc::downgrade(self))),
+            self.runtime.spawn(reconciler::run(Arc::downgrade(self))),
             self.runtime.spawn(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
             self.runtime.spawn(versions::run(Arc::downgrade(self))),
-            self.runtime.spawn(removed::run(Arc::downgrade(self))),
-            self.runtime.spawn(whereabouts::run(Arc::downgrade(self), node.addresses.clone())),
+            self.runtime.spawn(removal_detection::run(Arc::downgrade(self))),
+            self.runtime.spawn(address_update::run(Arc::downgrade(self), node.addresses.clone())),
         ]);
         if self.is_witness {
             // A witness has no files, locks or content to maintain.
             return;
         }
-        let recopier =
-            recopy::run(Arc::downgrade(self), node.mirror.clone(), node.parts.content.clone(), node.parts.writer);
-        let leases = leases::run(Arc::downgrade(self));
+        let recopier = replica_repair::run(
+            Arc::downgrade(self),
+            node.mirror.clone(),
+            node.parts.content.clone(),
+            node.parts.writer,
+        );
+        let leases = locks::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
             self.runtime.spawn(recopier),
-            self.runtime.spawn(receipts::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
+            self.runtime.spawn(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
             self.runtime.spawn(leases),
             self.runtime.spawn(orphans),
         ]);
     }
 
     /// Returns the feed of recent changes.
-    pub(super) fn hub(&self) -> &Arc<Hub> {
+    pub(crate) fn hub(&self) -> &Arc<Hub> {
         &self.hub
     }
 
     /// Returns the content replicator.
-    pub(super) fn copies(&self) -> &Arc<ZoneCopies> {
+    pub(crate) fn copies(&self) -> &Arc<ZoneCopies> {
         &self.copies
     }
 
     /// Returns the blob ranges that this node has granted to the zone.
-    pub(super) fn disclosed(&self) -> &Arc<Disclosed> {
+    pub(crate) fn disclosed(&self) -> &Arc<Disclosed> {
         &self.disclosed
     }
 
@@ -271,22 +277,22 @@ impl JoinedZone {
     }
 
     /// Returns this node's incarnation history, oldest first.
-    pub(super) fn openings(&self) -> &[u64] {
+    pub(crate) fn openings(&self) -> &[u64] {
         &self.openings
     }
 
     /// Returns the cache of authorised peers.
-    pub(super) fn admissions(&self) -> &Admissions {
+    pub(crate) fn admissions(&self) -> &Admissions {
         &self.admissions
     }
 
     /// Returns the lock session manager.
-    pub(super) fn leases(&self) -> &Arc<Leases> {
+    pub(crate) fn leases(&self) -> &Arc<Leases> {
         &self.leases
     }
 
     /// Runs a future on the node's runtime. Must not be called from an async task.
-    pub(super) fn block_on<T>(&self, answer: impl Future<Output = T>) -> T {
+    pub(crate) fn block_on<T>(&self, answer: impl Future<Output = T>) -> T {
         self.runtime.block_on(answer)
     }
 
@@ -327,7 +333,7 @@ impl JoinedZone {
     }
 
     /// Returns whether the member `id` is a witness.
-    pub(super) fn is_another_witness(&self, id: MemberId) -> bool {
+    pub(crate) fn is_another_witness(&self, id: MemberId) -> bool {
         self.zone.group().status().membership.members.get(&id).is_some_and(|about| about.witness)
     }
 
@@ -342,17 +348,17 @@ impl JoinedZone {
     }
 
     /// Returns the local Raft log.
-    pub(super) fn log(&self) -> &Arc<GroupLog> {
+    pub(crate) fn log(&self) -> &Arc<GroupLog> {
         &self.log
     }
 
     /// Returns the callbacks into the rest of the node.
-    pub(super) fn listeners(&self) -> &Arc<dyn Listeners> {
+    pub(crate) fn listeners(&self) -> &Arc<dyn Listeners> {
         &self.listeners
     }
 
     /// Returns the connections to the members.
-    pub(super) fn links(&self) -> &Arc<ClientLinks> {
+    pub(crate) fn links(&self) -> &Arc<ClientLinks> {
         &self.links
     }
 
@@ -363,7 +369,7 @@ impl JoinedZone {
     }
 
     /// Bytes that this node wrote and that have fewer copies than the zone requires.
-    pub(super) fn under_replicated_bytes(&self) -> Result<u64> {
+    pub(crate) fn under_replicated_bytes(&self) -> Result<u64> {
         if let Some(bytes) = self.copies.shortfall().own_bytes(&self.copies.target()) {
             return Ok(bytes);
         }
@@ -416,7 +422,7 @@ impl JoinedZone {
     }
 
     /// Stops the background tasks and closes the zone.
-    pub(super) fn close(&self) -> Result<()> {
+    pub(crate) fn close(&self) -> Result<()> {
         self.leases.end();
         self.hub.close();
         self.tasks.lock().drain(..).for_each(|task| task.abort());

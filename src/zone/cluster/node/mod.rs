@@ -3,41 +3,17 @@
 //! [`ZoneNode`] owns the async runtime, the RPC server and one [`JoinedZone`] for each zone that the node is a member
 //! of. It creates, joins and leaves zones, and serves the other members' requests.
 
-mod admissions;
-mod closed;
-mod content;
-mod copies;
-mod disclosed;
-mod ending;
-mod files;
-mod joined;
-mod leadership;
-mod leases;
-mod links;
-mod open;
-mod openings;
+mod change_feed;
+mod change_paths;
+mod failed;
+pub(crate) mod handlers;
+pub(crate) mod heartbeat;
+pub(crate) mod joined;
+mod lifecycle;
 mod orphans;
-mod pace;
-mod parting;
-mod paths;
 mod probe;
-mod pulse;
-mod receipts;
-mod recopy;
-mod records;
-mod recover;
-mod removed;
-mod renewal;
-mod serve;
-mod shortfall;
-mod sources;
-mod steward;
 mod stored;
-mod versions;
-mod vouchers;
-mod watch;
-mod whereabouts;
-mod witness;
+pub(crate) mod zone_dirs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
@@ -52,29 +28,28 @@ use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Interest, Metastore
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Runtime;
 
+use crate::cluster::pki::{Fingerprint, Invite, NodeKey, Token, ZoneCa, ZoneId, check_name};
 use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
     Role, WITNESS_VERSION, version_key,
 };
-use crate::cluster::replica_store::MirrorStore;
-use crate::cluster::rpc::{
-    Fingerprint, Invite, JoinClient, Limits, NodeKey, Server, ServerParts, Timing, Token, ZoneCa, ZoneId, Zones,
-    check_name,
-};
+use crate::cluster::replication::MirrorStore;
+use crate::cluster::rpc::{JoinClient, Limits, Server, ServerParts, Timing, Zones};
 use crate::wal::Wal;
 
-use files::{ZoneFolder, ZoneRecord};
-use records::{CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key};
+use crate::cluster::membership::records::{
+    CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
+};
+use crate::cluster::membership::{incarnation, reconciler, removal_checks};
+use zone_dirs::{ZoneFolder, ZoneRecord};
 
 pub use crate::cluster::rpc::{NamedChange, WatchEvent};
-pub use closed::ClosedZone;
-pub use content::SharedContent;
-pub use files::ZoneFiles;
+pub use change_paths::PathChange;
+pub use failed::ClosedZone;
 pub use joined::{Alone, JoinedZone, MemberStatus, ZoneReport};
-pub use paths::PathChange;
 pub use probe::Probe;
-pub use recover::{NoRecovery, RecoveryPlan, plan as plan_recovery};
 pub use stored::{StoredZone, stored_zones};
+pub use zone_dirs::ZoneFiles;
 
 /// Bounds on the runtime's worker threads, of which there is one per two CPUs. Tasks are short and mostly sequential,
 /// so extra threads would only add wake-ups. Slow work leaves the workers through `block_in_place`.
@@ -86,7 +61,7 @@ const SILENT: Duration = Duration::from_secs(3);
 /// Maximum number of inodes in one `Held` request.
 const MOST_ASKED: usize = 65_536;
 /// Timeout of a join request and of other administrative RPCs.
-const JOIN: Duration = Duration::from_secs(30);
+pub(crate) const JOIN: Duration = Duration::from_secs(30);
 
 /// Manages the metastore of each replicated zone.
 pub trait ZoneMetastores: Send + Sync {
@@ -168,27 +143,27 @@ pub struct NewRoot {
 
 /// One machine's membership in all its replicated zones.
 pub struct ZoneNode {
-    parts: NodeParts,
+    pub(crate) parts: NodeParts,
     /// Identifies this process to other nodes.
     process: ProcessId,
-    folder: ZoneFolder,
+    pub(crate) folder: ZoneFolder,
     flusher: Arc<Flusher>,
-    mirror: Arc<MirrorStore>,
+    pub(crate) mirror: Arc<MirrorStore>,
     zones: RwLock<BTreeMap<ZoneIndex, Arc<JoinedZone>>>,
     closed: RwLock<Vec<ClosedZone>>,
-    served: Arc<Zones>,
+    pub(crate) served: Arc<Zones>,
     server: Mutex<Option<Server>>,
     /// The addresses advertised to other nodes.
     addresses: Arc<RwLock<Vec<String>>>,
     /// Number of zones opened by this process.
     opened: AtomicU32,
     /// The latest incarnation ids reported by other members.
-    greeted: openings::Greeted,
+    greeted: incarnation::Greeted,
     /// Zones with a join in progress.
     joining: Mutex<BTreeSet<[u8; 16]>>,
     // Declared last, so that its threads outlive the other fields.
     runtime: Mutex<Option<Runtime>>,
-    handle: tokio::runtime::Handle,
+    pub(crate) handle: tokio::runtime::Handle,
 }
 
 impl ZoneNode {
@@ -223,7 +198,7 @@ impl ZoneNode {
             runtime: Mutex::new(Some(runtime)),
             handle,
         });
-        node.handle.spawn(pulse::run(Arc::downgrade(&node)));
+        node.handle.spawn(heartbeat::run(Arc::downgrade(&node)));
         Ok(node)
     }
 
@@ -319,7 +294,12 @@ impl ZoneNode {
         self.start_with(index, files, Arc::new(log))
     }
 
-    fn start_with(&self, index: ZoneIndex, files: &ZoneFiles, log: Arc<GroupLog>) -> Result<Arc<JoinedZone>> {
+    pub(crate) fn start_with(
+        &self,
+        index: ZoneIndex,
+        files: &ZoneFiles,
+        log: Arc<GroupLog>,
+    ) -> Result<Arc<JoinedZone>> {
         let joined = Arc::new(self.handle.block_on(JoinedZone::open(self, index, files, log))?);
         if let Err(error) = self.served.put(&joined.identity(), &self.parts.clock) {
             joined.close()?;
@@ -331,7 +311,7 @@ impl ZoneNode {
     }
 
     /// Returns a proposal session number. It increases each time a zone is opened, also across restarts.
-    fn session(&self) -> Result<u64> {
+    pub(crate) fn session(&self) -> Result<u64> {
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
         Ok(u64::from(self.parts.log.epoch()?) << 32 | u64::from(opened))
     }
@@ -498,9 +478,9 @@ impl ZoneNode {
 
     /// Removes a member from a zone. This revokes its certificate and all outstanding invitations.
     pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
-        parting::leaves_files(joined, member)?;
-        joined.block_on(parting::leaves_majority(joined, member))?;
-        steward::remove(joined, member)
+        removal_checks::leaves_files(joined, member)?;
+        joined.block_on(removal_checks::leaves_majority(joined, member))?;
+        reconciler::remove(joined, member)
     }
 
     /// Leaves a zone and deletes this node's copy of it. The other members continue.
@@ -511,18 +491,18 @@ impl ZoneNode {
             return self.forget(joined);
         }
         if status.membership.members.len() > 1 {
-            parting::leaves_files(joined, joined.member())?;
-            joined.block_on(parting::leaves_majority(joined, joined.member()))?;
-            parting::leaves_copies(joined, &self.mirror)?;
+            removal_checks::leaves_files(joined, joined.member())?;
+            joined.block_on(removal_checks::leaves_majority(joined, joined.member()))?;
+            removal_checks::leaves_copies(joined, &self.mirror)?;
             if status.role == Role::Leader {
                 self.hand_on(joined)?;
             }
-            steward::ask_to_remove(joined, joined.member(), steward::Parting::Leaving)?;
+            reconciler::ask_to_remove(joined, joined.member(), reconciler::Parting::Leaving)?;
         }
         self.forget(joined)
     }
 
-    fn close_one(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+    pub(crate) fn close_one(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         self.served.remove(joined.id());
         self.zones.write().remove(&joined.index());
         joined.close()
@@ -566,11 +546,11 @@ impl Drop for ZoneNode {
     }
 }
 
-fn bad_identity(error: &crate::cluster::rpc::PkiError) -> Error {
+pub(crate) fn bad_identity(error: &crate::cluster::pki::PkiError) -> Error {
     Error::Io(format!("cannot use this node's certificate: {error}"))
 }
 
-fn random<const N: usize>() -> Result<[u8; N]> {
+pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes);
     filled.map_err(|_| Error::Io("the system's random number generator failed".into()))?;

@@ -12,9 +12,9 @@ use futures_util::future::join_all;
 use nexus_kernel::scan;
 use nexus_kernel::{Command, Error, Ino, Result, Zone};
 
+use super::heartbeat;
 use super::joined::JoinedZone;
-use super::leases::SILENCE;
-use super::pulse;
+use crate::cluster::locks::SILENCE;
 use crate::cluster::raft::{MemberId, Role};
 
 /// Interval of the check for new orphans.
@@ -121,7 +121,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
     loop {
         tokio::time::sleep(TICK).await;
         if watch.used.is_empty() {
-            pulse::rested(&zone).await;
+            heartbeat::rested(&zone).await;
         }
         let Some(joined) = zone.upgrade() else { return };
         let status = joined.zone().group().status();

@@ -31,7 +31,7 @@ pub enum Probe {
 
 /// The results of the latest probe of a zone's members.
 #[derive(Clone, Default)]
-pub(super) struct Round {
+pub(crate) struct Round {
     /// Entries that this node had applied before it sent the probes. Members are measured against this, so that
     /// entries committed meanwhile do not count as lag.
     pub applied: u64,
@@ -40,7 +40,7 @@ pub(super) struct Round {
 
 /// Keeps the latest [`Round`] until it expires.
 #[derive(Default)]
-pub(super) struct Probes(Mutex<Option<(Instant, Round)>>);
+pub(crate) struct Probes(Mutex<Option<(Instant, Round)>>);
 
 impl Probes {
     pub fn latest(&self) -> Round {
@@ -60,7 +60,7 @@ impl ZoneNode {
     }
 
     /// Returns the health that this node reports to a probe.
-    pub(super) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
+    pub(crate) fn own_health(&self, joined: &JoinedZone) -> Result<PeerHealth> {
         let replica = joined.zone().replica();
         Ok(PeerHealth {
             applied: replica.applied(),

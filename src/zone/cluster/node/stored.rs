@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nexus_kernel::{Error, MetaRead, Metastore, Result, ZoneIndex};
 
-use super::files::{ZoneFiles, ZoneFolder};
+use super::zone_dirs::{ZoneFiles, ZoneFolder};
 use crate::cluster::raft::{Flusher, GroupLog, Metastores, NoopListener, Replica, ReplicaConfig};
 use crate::wal::Wal;
 

@@ -16,18 +16,18 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::connect::{Connector, Target, Timing, explain};
-use super::convert::{self, Malformed, Step};
-use super::identity::ZoneId;
-use super::invite::Invite;
+use super::convert::{Malformed, Step};
 use super::peer::{
     Alive, Append, AppendReply, BlobRange, BoxStream, PeerHealth, Proposal, Query, QueryAnswer, Refusal, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
 use super::service::{MAX_LARGE, MAX_SMALL, split};
-use super::{NodeIdentity, PkiError};
-use super::{tls, watching};
+use super::{convert, convert_watch};
+use crate::cluster::pki::identity::ZoneId;
+use crate::cluster::pki::invite::Invite;
+use crate::cluster::pki::{NodeIdentity, PkiError, tls};
 use crate::cluster::raft::{MemberId, Position, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::replica_store::{Part, Ranges};
+use crate::cluster::replication::{Part, Ranges};
 
 /// Why an RPC failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -331,8 +331,8 @@ impl PeerClient {
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
     pub async fn query(&self, at_least: u64, query: Query, limit: Duration) -> Result<QueryAnswer, CallError> {
-        let request = watching::to_query(self.zone, at_least, query);
-        Ok(watching::answer(within(limit, self.api.clone().query(request)).await?)?)
+        let request = convert_watch::to_query(self.zone, at_least, query);
+        Ok(convert_watch::answer(within(limit, self.api.clone().query(request)).await?)?)
     }
 
     /// Streams the changes from the index `from`, or from now. `limit` applies only to opening the stream.
@@ -345,7 +345,7 @@ impl PeerClient {
     ) -> Result<BoxStream<Result<WatchEvent, CallError>>, CallError> {
         let request = proto::WatchRequest { header: convert::to_header(self.zone), from };
         let events = within(limit, self.api.clone().watch(request)).await?;
-        Ok(Box::pin(replies_of(events, |event| Ok(watching::event(event)?))))
+        Ok(Box::pin(replies_of(events, |event| Ok(convert_watch::event(event)?))))
     }
 
     /// Requests an invitation to this zone or to its child zone `child`. `ttl` is sent in whole seconds, up to

@@ -21,8 +21,8 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::cork::Corked;
-use super::line::Line;
-use super::tls;
+use super::idle_timeout::Line;
+use crate::cluster::pki::tls;
 
 /// How long to wait for an address to refuse a connection.
 const KNOCK: Duration = Duration::from_millis(200);

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use nexus_kernel::{BlobId, Ino, Name};
 use nexus_proto as proto;
 
-use super::identity::{Fingerprint, ZoneId};
-use super::invite::{Invite, MAX_ADDRESSES, Token, check_address, check_name};
 use super::peer::{
     Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Proposal, Refusal, Resolved, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, ZoneAddress,
 };
-use super::pki::MAX_DER;
+use crate::cluster::pki::certificates::MAX_DER;
+use crate::cluster::pki::identity::{Fingerprint, ZoneId};
+use crate::cluster::pki::invite::{Invite, MAX_ADDRESSES, Token, check_address, check_name};
 use crate::cluster::raft::{BEFORE_ANNOUNCEMENTS, Entry, Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::replica_store::{Part, Ranges};
+use crate::cluster::replication::{Part, Ranges};
 
 /// The only protocol version that this build supports.
 pub const PROTOCOL_VERSION: u32 = 1;

@@ -13,12 +13,13 @@ use tonic::transport::Channel;
 
 use super::client::{CallError, empty, within};
 use super::connect::{Connector, Target, Timing};
-use super::identity::Fingerprint;
-use super::invite::Invite;
+use super::convert;
 use super::peer::{JoinRequest, Joined, Refusal, Resolved, ZoneAddress};
-use super::pki::{NodeIdentity, NodeKey, PkiError};
 use super::service::MAX_SMALL;
-use super::{convert, tls};
+use crate::cluster::pki::certificates::{NodeIdentity, NodeKey, PkiError};
+use crate::cluster::pki::identity::Fingerprint;
+use crate::cluster::pki::invite::Invite;
+use crate::cluster::pki::tls;
 use crate::cluster::raft::Member;
 
 /// Maximum number of attempts when following redirects to the leader.

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use futures_util::Stream;
 use nexus_kernel::{BlobId, Ino};
 
-use super::identity::{Fingerprint, Vouchers, ZoneId};
-use super::invite::{Invite, Token};
+use crate::cluster::pki::identity::{Fingerprint, Vouchers, ZoneId};
+use crate::cluster::pki::invite::{Invite, Token};
 pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
 use crate::cluster::raft::{Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::replica_store::{Part, Ranges};
+use crate::cluster::replication::{Part, Ranges};
 
 /// A boxed, sendable stream.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;

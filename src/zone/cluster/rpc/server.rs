@@ -26,12 +26,12 @@ use tonic::body::Body;
 
 use super::connect::{CALL_WINDOW, FRAME, WINDOW};
 use super::cork::Corked;
-use super::identity::{ZoneId, parse_dns_name};
 use super::peer::{Caller, Guard, Peer};
-use super::pki::{NodeIdentity, PeerCertificate, PkiError};
 use super::refusals::{Reason, Refusals};
 use super::service::Service;
-use super::tls;
+use crate::cluster::pki::certificates::{NodeIdentity, PeerCertificate, PkiError};
+use crate::cluster::pki::identity::{ZoneId, parse_dns_name};
+use crate::cluster::pki::tls;
 use crate::cluster::raft::MemberId;
 
 /// The server's limits and timeouts. The stream limits are per connection; the others are per node.
@@ -300,7 +300,7 @@ async fn handshake(
     shared: &Arc<Shared>,
 ) -> std::result::Result<(TlsStream<TcpStream>, Connection), (Reason, String)> {
     let failed = |error: std::io::Error| (classify(&error), error.to_string());
-    super::line::tune(&tcp).map_err(failed)?;
+    super::idle_timeout::tune(&tcp).map_err(failed)?;
     let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.map_err(failed)?;
     let name = hello.client_hello().server_name().map(str::to_owned);
     let name = name.ok_or((Reason::WrongName, "none given".to_owned()))?;

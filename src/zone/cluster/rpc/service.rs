@@ -16,12 +16,12 @@ use tonic::body::Body;
 use tonic::codegen::Service as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::convert::{self, MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
-use super::identity::ZoneId;
+use super::convert::{MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
 use super::peer::{Admission, Answer, Append, BoxStream, Caller, PeerHealth, Refusal, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
-use super::watching;
+use super::{convert, convert_watch};
+use crate::cluster::pki::identity::ZoneId;
 
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
@@ -476,9 +476,9 @@ impl ZoneApiService for Service {
     async fn query(&self, request: Request<proto::QueryRequest>) -> Reply<proto::QueryReply> {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
-        let (at_least, query) = watching::query(request).map_err(|error| self.0.malformed(error))?;
+        let (at_least, query) = convert_watch::query(request).map_err(|error| self.0.malformed(error))?;
         let answer = self.0.plain(self.0.shared.parts.peer.query(caller, at_least, query)).await?;
-        Ok(Response::new(watching::to_answer(answer)))
+        Ok(Response::new(convert_watch::to_answer(answer)))
     }
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Reply<Self::WatchStream> {
@@ -488,7 +488,7 @@ impl ZoneApiService for Service {
         let connection = Arc::clone(&self.0);
         let events = events.map(move |event| {
             connection.current()?;
-            event.map(watching::to_event).map_err(status)
+            event.map(convert_watch::to_event).map_err(status)
         });
         Ok(Response::new(Box::pin(events)))
     }

@@ -6,7 +6,8 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
-use crate::cluster::replica_store::Part;
+use crate::cluster::replication::Part;
+use crate::cluster::replication::SharedContent;
 
 /// A store that holds all blobs of one writer, filled with one byte. If the flag is set, they fail their checksums.
 struct Full(u32, u8, bool);

@@ -1,8 +1,9 @@
 //! Tests of membership changes, and of members that are unreachable or have moved.
 
 use super::*;
-use crate::cluster::node::vouchers::Secrets;
-use crate::cluster::rpc::{Admission, Caller, Fingerprint, Guard, Vouchers};
+use crate::cluster::pki::proofs::Secrets;
+use crate::cluster::pki::{Fingerprint, Vouchers};
+use crate::cluster::rpc::{Admission, Caller, Guard};
 
 const TTL: Duration = Duration::from_secs(60);
 

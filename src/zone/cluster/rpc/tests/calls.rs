@@ -8,9 +8,10 @@ use futures_util::{StreamExt, stream};
 use nexus_kernel::{BlobId, Clock, Ino};
 
 use super::fake::{CLIENT, LIMIT, SERVER, World, ZONE, append, at, member, newcomer, vote};
+use crate::cluster::pki::testing::TestClock;
+use crate::cluster::pki::*;
 use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer};
-use crate::cluster::replica_store::Part;
-use crate::cluster::rpc::testing::TestClock;
+use crate::cluster::replication::Part;
 use crate::cluster::rpc::*;
 
 #[test]

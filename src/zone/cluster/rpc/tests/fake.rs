@@ -10,9 +10,10 @@ use nexus_kernel::{BlobId, Clock, Ino};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
+use crate::cluster::pki::testing::TestClock;
+use crate::cluster::pki::*;
 use crate::cluster::raft::{Entry, Member, MemberId, Payload, Position, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::replica_store::{Part, Ranges};
-use crate::cluster::rpc::testing::TestClock;
+use crate::cluster::replication::{Part, Ranges};
 use crate::cluster::rpc::*;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(20);

@@ -6,12 +6,13 @@ use nexus_proto as proto;
 use prost::Message;
 
 use super::fake::{CLIENT, ZONE, append, at, newcomer, vote};
+use crate::cluster::pki::testing::TestClock;
+use crate::cluster::pki::*;
 use crate::cluster::raft::{ProcessId, QuiesceOffer};
-use crate::cluster::replica_store::{Part, Ranges};
-use crate::cluster::rpc::convert::{self, Step};
-use crate::cluster::rpc::testing::TestClock;
-use crate::cluster::rpc::watching;
+use crate::cluster::replication::{Part, Ranges};
+use crate::cluster::rpc::convert::Step;
 use crate::cluster::rpc::*;
+use crate::cluster::rpc::{convert, convert_watch};
 use crate::testing::fuzz;
 
 #[test]
@@ -101,11 +102,11 @@ fn messages() {
         proto::Joined, convert::to_joined(joined), convert::joined;
         proto::InviteRequest, proto::InviteRequest { header: None, ttl_s: 60, child: Bytes::from_static(&[7; 16]) },
             |request: proto::InviteRequest| convert::ttl(&request).and_then(|_| convert::child(&request));
-        proto::QueryRequest, watching::to_query(ZONE, 3, Query::ReadDir(Ino(1), 7, 9)), watching::query;
-        proto::QueryRequest, watching::to_query(ZONE, 0, Query::Lookup(Ino(1), b"name".to_vec())), watching::query;
-        proto::QueryReply, watching::to_answer(QueryAnswer { index: 5, records: vec![Bytes::from_static(b"r")] }),
-            watching::answer;
-        proto::WatchEvent, watching::to_event(event), watching::event;
+        proto::QueryRequest, convert_watch::to_query(ZONE, 3, Query::ReadDir(Ino(1), 7, 9)), convert_watch::query;
+        proto::QueryRequest, convert_watch::to_query(ZONE, 0, Query::Lookup(Ino(1), b"name".to_vec())), convert_watch::query;
+        proto::QueryReply, convert_watch::to_answer(QueryAnswer { index: 5, records: vec![Bytes::from_static(b"r")] }),
+            convert_watch::answer;
+        proto::WatchEvent, convert_watch::to_event(event), convert_watch::event;
         proto::ResolveRequest, proto::ResolveRequest { header: None, components },
             |request: proto::ResolveRequest| convert::components(request.components);
         proto::ResolveReply, convert::to_resolved(mount), |reply| convert::resolved(reply, 1);
@@ -153,6 +154,6 @@ fn certificates_requests_and_keys() {
     fuzz(203, ca.to_pem().as_bytes(), |bytes| ZoneCa::from_pem(&String::from_utf8_lossy(bytes)).is_ok());
     fuzz(204, key.to_pem().as_bytes(), |bytes| NodeKey::from_pem(&String::from_utf8_lossy(bytes)).is_ok());
     fuzz(205, ZONE.member_dns_name(CLIENT).as_bytes(), |bytes| {
-        crate::cluster::rpc::identity::parse_dns_name(&String::from_utf8_lossy(bytes)).is_some()
+        crate::cluster::pki::identity::parse_dns_name(&String::from_utf8_lossy(bytes)).is_some()
     });
 }

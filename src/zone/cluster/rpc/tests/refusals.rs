@@ -15,10 +15,12 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::fake::{CLIENT, LIMIT, SERVER, World, ZONE, append, member};
+use crate::cluster::pki::tls;
+use crate::cluster::pki::*;
 use crate::cluster::raft::MemberId;
 use crate::cluster::rpc::connect::{Connector, Target};
+use crate::cluster::rpc::convert;
 use crate::cluster::rpc::*;
-use crate::cluster::rpc::{convert, tls};
 
 /// Waits until a refusal for `reason` has been counted.
 fn counted(world: &World, reason: Reason) {

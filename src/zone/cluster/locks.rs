@@ -1,0 +1,459 @@
+//! Lock sessions, which tie a node's file locks to its liveness.
+//!
+//! A node that holds locks renews its session with the leader. When a session goes unrenewed for too long, the leader
+//! proposes a command that releases its locks. There is no traffic while no node holds locks.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::locks::{LockSessions, LockSignal};
+use nexus_kernel::machine::{lock_sessions, locks_ended};
+use nexus_kernel::model::LockSession;
+use nexus_kernel::{Command, Error, Result, Zone};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use crate::cluster::node::JoinedZone;
+use crate::cluster::raft::{Consensus, MemberId, Refusal, Replica, Role};
+use crate::cluster::rpc;
+use crate::cluster::rpc::CallError;
+use crate::cluster::rpc::links::ClientLinks;
+
+/// How long a node considers its locks valid after sending a successful renewal.
+const LEASE: Duration = Duration::from_secs(10);
+/// How long the leader waits for a renewal before it releases a session's locks. It exceeds [`LEASE`], so the holder
+/// knows that it has lost its locks before another node gets them, even with clock drift.
+pub const SILENCE: Duration = Duration::from_secs(15);
+/// Interval between renewals.
+const RENEWAL: Duration = Duration::from_secs(3);
+/// How long a session without locks is still renewed.
+const UNUSED: Duration = Duration::from_secs(20);
+/// Polling interval of the background task.
+const TICK: Duration = Duration::from_millis(500);
+/// Timeout of one request to the leader.
+const QUESTION: Duration = Duration::from_secs(2);
+/// How long the first lock request waits for the leader to start a session.
+const BEGIN: Duration = Duration::from_secs(10);
+/// How long to wait for a new leader before retrying the last one.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The dependencies of a [`Leases`].
+pub struct LeaseParts {
+    /// The zone's local state machine.
+    pub replica: Arc<Replica>,
+    /// The zone's Raft group.
+    pub group: Arc<dyn Consensus>,
+    /// Connections to the members.
+    pub links: Arc<ClientLinks>,
+    /// The runtime on which RPCs run.
+    pub runtime: Handle,
+}
+
+/// Manages this node's lock session in a zone and, on the leader, expires those of other members.
+pub struct Leases {
+    parts: LeaseParts,
+    own: Mutex<Own>,
+    watch: Mutex<Watch>,
+    ended: AtomicBool,
+    /// Set while `EndLocks` commands are being proposed.
+    ending: AtomicBool,
+}
+
+/// This node's current session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Own {
+    number: u64,
+    /// When the lease expires. `None` before the first renewal.
+    until: Option<Instant>,
+    /// When a lock request last used the session.
+    used: Instant,
+}
+
+/// The next action for this node's session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Due {
+    Nothing,
+    Renew(u64),
+}
+
+impl Own {
+    fn holds(&self, number: u64, now: Instant) -> bool {
+        number == self.number && self.until.is_some_and(|until| now < until)
+    }
+
+    /// Moves on to the next session number, unless this one was never used.
+    fn begin_anew(&mut self) {
+        if self.until.take().is_some() {
+            self.number += 1;
+        }
+    }
+
+    /// Extends the lease after the leader acknowledged a renewal sent at `sent`. Returns `false` if the acknowledgement
+    /// is for an earlier session, or came too late, which ends the session.
+    fn renewed(&mut self, number: u64, sent: Instant, now: Instant) -> bool {
+        if number != self.number {
+            return false;
+        }
+        if self.until.is_some_and(|until| now >= until) || now >= sent + LEASE {
+            self.until = Some(now);
+            self.begin_anew();
+            return false;
+        }
+        self.until = Some(sent + LEASE);
+        true
+    }
+
+    /// Returns the next action. `has_locks` reports whether a session holds any locks.
+    fn due(&mut self, now: Instant, has_locks: impl FnOnce(u64) -> bool) -> Due {
+        let Some(until) = self.until else { return Due::Nothing };
+        if now >= until {
+            self.begin_anew();
+            return Due::Nothing;
+        }
+        if now + LEASE < until + RENEWAL {
+            return Due::Nothing;
+        }
+        if now >= self.used + UNUSED && !has_locks(self.number) {
+            self.begin_anew();
+            return Due::Nothing;
+        }
+        Due::Renew(self.number)
+    }
+}
+
+/// The leader's record of each member's last renewal.
+#[derive(Default, Debug)]
+struct Watch {
+    /// The term in which the renewals were received.
+    term: u64,
+    heard: HashMap<u64, (u64, Instant)>,
+}
+
+impl Watch {
+    /// Discards the renewals of earlier terms, because another member may have been leader in between.
+    fn lead(&mut self, term: u64) {
+        if term != self.term {
+            *self = Watch { term, ..Watch::default() };
+        }
+    }
+
+    fn hear(&mut self, session: LockSession, now: Instant) {
+        self.heard.insert(session.member, (session.number, now));
+    }
+
+    /// Returns those of `sessions` whose locks must be released. A session seen for the first time gets a full timeout,
+    /// because it may have been renewed with an earlier leader.
+    fn overdue(
+        &mut self,
+        sessions: &BTreeSet<LockSession>,
+        is_member: impl Fn(u64) -> bool,
+        now: Instant,
+    ) -> Vec<LockSession> {
+        self.heard.retain(|member, _| sessions.iter().any(|session| session.member == *member));
+        let mut over = Vec::new();
+        for &session in sessions {
+            if !is_member(session.member) {
+                over.push(LockSession { number: u64::MAX, ..session });
+                continue;
+            }
+            match self.heard.get(&session.member) {
+                Some((number, _)) if *number > session.number => over.push(session),
+                Some((number, at)) if *number == session.number && now >= *at + SILENCE => over.push(session),
+                Some((number, _)) if *number == session.number => {}
+                _ => self.hear(session, now),
+            }
+        }
+        over
+    }
+}
+
+impl Leases {
+    /// Creates the manager for a zone that has just been opened.
+    pub fn new(parts: LeaseParts) -> Leases {
+        // Higher than any session number from an earlier start.
+        let number = (parts.replica.session() << 32) | 1;
+        let own = Own { number, until: None, used: Instant::now() };
+        Leases {
+            parts,
+            own: Mutex::new(own),
+            watch: Mutex::default(),
+            ended: AtomicBool::new(false),
+            ending: AtomicBool::new(false),
+        }
+    }
+
+    /// Invalidates all of this node's locks, for shutdown.
+    pub fn end(&self) {
+        self.ended.store(true, Ordering::Release);
+        self.parts.replica.locks.ring();
+    }
+
+    fn me(&self) -> u64 {
+        self.parts.replica.me().0
+    }
+
+    /// Handles a renewal on the leader. Returns `false` if the session has ended.
+    pub async fn hear(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
+        let came = Instant::now();
+        // Confirm leadership first: a deposed leader must not extend a lease.
+        self.parts.group.read_index().await?;
+        let mut over = false;
+        let read = self.parts.replica.state().read(&mut |state| {
+            over = locks_ended(state, session)?;
+            Ok(())
+        });
+        read.map_err(|error| Refusal::Unclear(error.to_string()))?;
+        if !over {
+            self.watch.lock().hear(session, came);
+        }
+        Ok(!over)
+    }
+
+    /// Renews a session with the leader. Returns `false` if the session has ended.
+    async fn renew(&self, number: u64, at_most: Duration) -> Result<bool> {
+        let until = Instant::now() + at_most;
+        let mut leader = self.parts.group.status().leader;
+        loop {
+            let sent = Instant::now();
+            let left = until.saturating_duration_since(sent);
+            if left.is_zero() {
+                return Err(Error::Unavailable("timed out waiting for the zone's leader".into()));
+            }
+            let refusal = match tokio::time::timeout(left.min(QUESTION), self.tell(leader, number)).await {
+                Ok(Ok(true)) => return Ok(self.own.lock().renewed(number, sent, Instant::now())),
+                Ok(Ok(false)) => {
+                    self.lose(number);
+                    return Ok(false);
+                }
+                Ok(Err(refusal)) => refusal,
+                Err(_) => Refusal::Unclear("timed out".into()),
+            };
+            leader = match refusal {
+                Refusal::NotLeader(Some(hint)) if Some(hint) != leader => Some(hint),
+                _ => {
+                    let other = self.parts.group.other_leader(leader, PAUSE.min(left)).await;
+                    other.or(self.parts.group.status().leader)
+                }
+            };
+        }
+    }
+
+    async fn tell(&self, leader: Option<MemberId>, number: u64) -> std::result::Result<bool, Refusal> {
+        let LeaseParts { replica, group, links, .. } = &self.parts;
+        match leader {
+            Some(leader) if leader == replica.me() => self.hear(LockSession { member: self.me(), number }).await,
+            Some(leader) => {
+                let membership = group.status().membership;
+                let about = membership.members.get(&leader).ok_or(Refusal::NotLeader(None))?;
+                let client = links.client(leader, about).map_err(|error| Refusal::Unclear(error.to_string()))?;
+                match client.renew_locks(number, QUESTION).await {
+                    Ok(()) => Ok(true),
+                    Err(CallError::Refused(rpc::Refusal::Denied(_))) => Ok(false),
+                    Err(CallError::Refused(rpc::Refusal::NotLeader { leader, .. })) => Err(Refusal::NotLeader(leader)),
+                    Err(error) => Err(Refusal::Unclear(error.to_string())),
+                }
+            }
+            None => Err(Refusal::NotLeader(None)),
+        }
+    }
+
+    fn lose(&self, number: u64) {
+        let mut own = self.own.lock();
+        if own.number == number {
+            own.until.get_or_insert_with(Instant::now);
+            own.begin_anew();
+        }
+    }
+
+    fn sessions(&self) -> Result<BTreeSet<LockSession>> {
+        let mut sessions = BTreeSet::new();
+        self.parts.replica.state().read(&mut |state| {
+            sessions = lock_sessions(state)?;
+            Ok(())
+        })?;
+        Ok(sessions)
+    }
+
+    /// Returns the sessions whose locks this node must release now.
+    async fn over(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
+        let (me, number) = (self.me(), self.own.lock().number);
+        let mut over: Vec<LockSession> =
+            sessions.iter().filter(|session| session.member == me && session.number < number).copied().collect();
+        let overdue = self.overdue(sessions);
+        // A leader that was suspended may have been replaced by one that receives the renewals.
+        if !overdue.is_empty()
+            && matches!(tokio::time::timeout(QUESTION, self.parts.group.read_index()).await, Ok(Ok(_)))
+        {
+            over.extend(overdue);
+        }
+        over
+    }
+
+    /// On the leader, returns the sessions that have timed out.
+    fn overdue(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
+        let status = self.parts.group.status();
+        let mut watch = self.watch.lock();
+        if status.role != Role::Leader {
+            *watch = Watch::default();
+            return Vec::new();
+        }
+        watch.lead(status.term);
+        let is_member = |member| status.membership.members.contains_key(&MemberId(member));
+        watch.overdue(sessions, is_member, Instant::now())
+    }
+}
+
+impl LockSessions for Leases {
+    fn begin(&self) -> Result<LockSession> {
+        if self.ended.load(Ordering::Acquire) {
+            return Err(Error::Unavailable("this node is shutting down".into()));
+        }
+        let until = Instant::now() + BEGIN;
+        loop {
+            let number = {
+                let mut own = self.own.lock();
+                let now = Instant::now();
+                own.used = now;
+                if own.holds(own.number, now) {
+                    return Ok(LockSession { member: self.me(), number: own.number });
+                }
+                own.begin_anew();
+                own.number
+            };
+            let left = until.saturating_duration_since(Instant::now());
+            self.parts.runtime.block_on(self.renew(number, left))?;
+        }
+    }
+
+    fn holds(&self, session: LockSession) -> bool {
+        let own = self.own.lock();
+        let is_own = session.member == self.me() && own.holds(session.number, Instant::now());
+        is_own && !self.ended.load(Ordering::Acquire)
+    }
+
+    fn give_up(&self, session: LockSession) {
+        if session.member == self.me() {
+            self.lose(session.number);
+        }
+    }
+
+    fn signal(&self) -> Arc<LockSignal> {
+        self.parts.replica.locks.clone()
+    }
+}
+
+/// Renews and expires lock sessions until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    let (mut seen, mut sessions) = (None, BTreeSet::new());
+    loop {
+        tokio::time::sleep(TICK).await;
+        let Some(joined) = zone.upgrade() else { return };
+        let leases = joined.leases().clone();
+        let count = leases.parts.replica.locks.count();
+        if seen != Some(count) {
+            match leases.sessions() {
+                Ok(found) => (seen, sessions) = (Some(count), found),
+                Err(error) => tracing::warn!("cannot read the locks of zone {}: {error}", joined.name()),
+            }
+        }
+        let me = leases.me();
+        let has_locks = |number| sessions.contains(&LockSession { member: me, number });
+        let due = leases.own.lock().due(Instant::now(), has_locks);
+        if let Due::Renew(number) = due
+            && let Err(error) = leases.renew(number, QUESTION).await
+        {
+            tracing::warn!("zone {}: cannot renew this node's locks, which will expire soon: {error}", joined.name());
+        }
+        let over = leases.over(&sessions).await;
+        if !over.is_empty() && !leases.ending.swap(true, Ordering::AcqRel) {
+            tokio::task::spawn_blocking(move || end_sessions(&joined, &over));
+        }
+    }
+}
+
+fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
+    for &session in over {
+        match joined.zone().propose(&Command::EndLocks { session }) {
+            Ok(_) => {
+                tracing::info!("zone {}: released the locks of member {}", joined.name(), MemberId(session.member))
+            }
+            Err(error) => tracing::warn!("cannot release expired locks in zone {} yet: {error}", joined.name()),
+        }
+    }
+    joined.leases().ending.store(false, Ordering::Release);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn session(member: u64, number: u64) -> LockSession {
+        LockSession { member, number }
+    }
+
+    fn after(began: Instant, seconds: u64) -> Instant {
+        began + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_lease_is_renewed_while_it_is_used_and_over_once_it_has_run_out() {
+        let began = Instant::now();
+        let mut own = Own { number: 5, until: None, used: began };
+        assert_eq!(own.due(began, |_| true), Due::Nothing);
+        assert!(own.renewed(5, began, began) && own.holds(5, after(began, 9)) && !own.holds(5, after(began, 10)));
+        assert_eq!(own.due(after(began, 2), |_| true), Due::Nothing);
+        assert_eq!(own.due(after(began, 3), |_| true), Due::Renew(5));
+        assert!(own.renewed(5, after(began, 3), after(began, 5)));
+        assert!(own.holds(5, after(began, 12)), "the lease starts when the renewal is sent");
+        assert!(!own.renewed(4, after(began, 5), after(began, 5)), "an earlier session");
+        // A late acknowledgement does not revive the session.
+        assert!(!own.renewed(5, after(began, 12), after(began, 14)));
+        assert_eq!((own.number, own.until), (6, None));
+        assert!(!own.renewed(6, began, after(began, 10)) && own.number == 7);
+        assert!(own.renewed(7, began, began));
+        assert_eq!(own.due(after(began, 10), |_| true), Due::Nothing);
+        assert_eq!((own.number, own.until), (8, None));
+    }
+
+    #[test]
+    fn without_locks_nobody_is_told_after_a_while() {
+        let began = Instant::now();
+        let mut own = Own { number: 5, until: None, used: began };
+        assert!(own.renewed(5, after(began, 15), after(began, 15)));
+        assert_eq!(own.due(after(began, 19), |_| false), Due::Renew(5));
+        assert_eq!(own.due(after(began, 20), |_| true), Due::Renew(5));
+        assert_eq!(own.due(after(began, 20), |_| false), Due::Nothing);
+        assert_eq!((own.number, own.until), (6, None));
+    }
+
+    #[test]
+    fn who_leads_ends_what_it_has_not_heard_of_for_long() {
+        let (began, mut watch) = (Instant::now(), Watch::default());
+        let sessions = BTreeSet::from([session(1, 5), session(2, 6)]);
+        let all = |_| true;
+        watch.hear(session(1, 5), began);
+        assert_eq!(watch.overdue(&sessions, all, after(began, 14)), []);
+        watch.hear(session(1, 5), after(began, 14));
+        assert_eq!(watch.overdue(&sessions, all, after(began, 28)), []);
+        assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(1, 5), session(2, 6)]);
+        // Renewing a later session ends the earlier one.
+        watch.hear(session(2, 7), after(began, 29));
+        watch.hear(session(1, 5), after(began, 29));
+        assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(2, 6)]);
+        // A removed member loses all its sessions.
+        assert_eq!(
+            watch.overdue(&sessions, |member| member == 2, after(began, 29)),
+            [session(1, u64::MAX), session(2, 6)]
+        );
+        // A session without locks is forgotten, and gets a full timeout when it reappears.
+        watch.overdue(&BTreeSet::new(), all, after(began, 30));
+        assert_eq!(watch.overdue(&sessions, all, after(began, 60)), []);
+        // A new term also grants a full timeout.
+        watch.lead(7);
+        assert_eq!(watch.overdue(&sessions, all, after(began, 80)), []);
+        watch.lead(7);
+        assert_eq!(watch.overdue(&sessions, all, after(began, 95)), [session(1, 5), session(2, 6)]);
+    }
+}

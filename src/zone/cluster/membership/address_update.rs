@@ -1,0 +1,91 @@
+//! Announces a change of this node's addresses.
+//!
+//! The other members cannot reach a node that has moved, but it can reach them: it asks the leader to add it again with
+//! the new addresses. If all members have moved, an operator supplies an address with [`ZoneNode::locate`].
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nexus_kernel::model;
+use nexus_kernel::{Command, Error, Result, Zone};
+use parking_lot::RwLock;
+
+use super::reconciler::JOINING;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::{JOIN, ZoneNode, bad_identity, heartbeat};
+use crate::cluster::pki::check_address;
+use crate::cluster::raft::{Member, MemberId};
+use crate::cluster::rpc::{PeerClient, Timing};
+
+/// Polling interval.
+const LOOK: Duration = Duration::from_secs(1);
+/// Maximum delay between repeated announcements.
+const AGAIN: Duration = Duration::from_secs(60);
+
+impl ZoneNode {
+    /// Contacts a member at an address that the membership does not list, and sends it this node's addresses. Fails if
+    /// the member does not respond there.
+    pub fn locate(&self, joined: &JoinedZone, member: MemberId, address: &str) -> Result<()> {
+        if !check_address(address) {
+            return Err(Error::Unavailable(format!("invalid address {address}: expected HOST:PORT")));
+        }
+        let about = joined.zone().group().status().membership.members.remove(&member).ok_or(Error::NotFound)?;
+        // A separate client, so that no other address is tried.
+        let (identity, target) = (joined.links().identity(), (member, vec![address.to_owned()]));
+        let client = PeerClient::new(&identity, target, self.parts.clock.clone(), &self.handle, Timing::default());
+        let client = client.map_err(|error| bad_identity(&error))?;
+        let why = match joined.block_on(client.greet(joined.openings(), &self.addresses(), JOIN)) {
+            Ok(true) => {
+                joined.found_at(member, vec![address.to_owned()]);
+                return Ok(());
+            }
+            Ok(false) => "it rejects this data directory as a copy or an older state of another".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(Error::Unavailable(format!("{} can't be reached at {address}: {why}", about.name)))
+    }
+}
+
+impl JoinedZone {
+    /// Tries these addresses first for a member.
+    pub(crate) fn found_at(&self, member: MemberId, addresses: Vec<String>) {
+        if let Some(about) = self.zone().group().status().membership.members.get(&member) {
+            self.links().found_at(member, about, addresses);
+        }
+    }
+}
+
+/// Runs until the zone is closed. `addresses` are the node's advertised addresses, empty until it listens.
+pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
+    let (mut pause, mut last) = (LOOK, Vec::new());
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(joined) = zone.upgrade() else { return };
+        let known = joined.zone().group().status().membership.members.remove(&joined.member());
+        let addresses = addresses.read().clone();
+        // The addresses change while the server starts, so wait until they are stable.
+        let is_settled = !addresses.is_empty() && std::mem::replace(&mut last, addresses.clone()) == addresses;
+        let moved = known.filter(|known| is_settled && known.addresses != addresses);
+        let Some(known) = moved else {
+            drop(joined);
+            pause = LOOK;
+            heartbeat::rested(&zone).await;
+            continue;
+        };
+        let about = Member { addresses, ..known };
+        let name = joined.name().to_owned();
+        let told = tokio::task::spawn_blocking(move || tell(&joined, &about)).await;
+        match told {
+            Ok(Ok(())) => tracing::info!("announced this node's new addresses to zone {name}"),
+            Ok(Err(error)) => tracing::warn!("cannot announce this node's new addresses to zone {name} yet: {error}"),
+            Err(_) => return,
+        }
+        // Back off, because a leader with an older build ignores the announcement.
+        pause = (pause * 2).min(AGAIN);
+    }
+}
+
+fn tell(joined: &JoinedZone, about: &Member) -> Result<()> {
+    let (key, value) = (format!("{JOINING}{}", joined.member()), Some(model::encode(about)?.to_vec()));
+    joined.zone().propose(&Command::SetSys { key, value }).map(drop)
+}

@@ -1,0 +1,153 @@
+//! Moves leadership to the member that makes most of a zone's changes.
+//!
+//! The leader need not forward its own proposals, which saves it a round trip on each.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use nexus_kernel::{Error, Result};
+
+use super::witness::no_files;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::ZoneNode;
+use crate::cluster::raft::MemberId;
+
+/// Minimum time as leader, so that leadership does not bounce between members that take turns writing.
+const TERM: Duration = Duration::from_secs(2);
+/// Minimum length of a sampling period.
+const PERIOD: Duration = Duration::from_millis(250);
+/// Minimum number of changes in a sampling period.
+const ENOUGH: u64 = 64;
+
+/// Timeout of a leadership transfer.
+const HAND_ON: Duration = Duration::from_secs(10);
+/// Timeout of a leadership transfer at shutdown.
+const ENDING: Duration = Duration::from_secs(1);
+
+/// The number of changes made by each member since this node opened the zone.
+pub type Made = BTreeMap<MemberId, u64>;
+
+/// Decides from the write rates whether another member should lead.
+#[derive(Default)]
+pub struct Leadership {
+    /// When this node noticed that it is the leader.
+    since: Option<Instant>,
+    /// The start of the sampling period, and the counts at that time.
+    counted: Option<(Instant, Made)>,
+}
+
+impl Leadership {
+    /// Resets the state after this node has lost leadership.
+    pub fn ended(&mut self) {
+        *self = Leadership::default();
+    }
+
+    /// Returns the member that should take over from `me`: one that made three quarters of the last period's changes.
+    pub fn due(&mut self, me: MemberId, made: Made, now: Instant) -> Option<MemberId> {
+        let since = *self.since.get_or_insert(now);
+        let Some((began, before)) = &self.counted else {
+            self.counted = Some((now, made));
+            return None;
+        };
+        let fresh = |(id, count): (&MemberId, &u64)| (count - before.get(id).copied().unwrap_or(0).min(*count), *id);
+        let total: u64 = made.iter().map(fresh).map(|(count, _)| count).sum();
+        if now.duration_since(*began) < PERIOD || total < ENOUGH {
+            return None;
+        }
+        let (most, member) = made.iter().map(fresh).max()?;
+        self.counted = Some((now, made));
+        (member != me && 4 * most >= 3 * total && now.duration_since(since) >= TERM).then_some(member)
+    }
+}
+
+impl ZoneNode {
+    /// Transfers leadership from this node to the member `to`.
+    pub fn transfer(&self, joined: &JoinedZone, to: MemberId) -> Result<()> {
+        let group = joined.zone().group();
+        let leader = group.status().leader;
+        if joined.is_another_witness(to) {
+            return Err(no_files("choose another member as leader"));
+        }
+        if leader == Some(to) {
+            return Ok(());
+        }
+        if leader != Some(joined.member()) {
+            return Err(Error::Unavailable(
+                "this node is not the leader: run the command on the leader shown by `nexus-fuse zone status`".into(),
+            ));
+        }
+        self.handle.block_on(async {
+            group.transfer(to).await?;
+            match group.other_leader(leader, HAND_ON).await {
+                Some(_) => Ok(()),
+                None => Err(Error::Unavailable("the member did not take over as leader: check that it is up".into())),
+            }
+        })
+    }
+
+    /// If this node is the leader, transfers leadership to any voter that is not a witness.
+    pub(crate) fn hand_on(&self, joined: &JoinedZone) -> Result<()> {
+        match self.handle.block_on(joined.zone().succession().hand_on(HAND_ON)) {
+            true => Ok(()),
+            false => Err(Error::Unavailable("no other member has taken over as leader; try again".into())),
+        }
+    }
+
+    /// Tries to transfer leadership of all zones before shutdown.
+    pub(crate) fn hand_on_all(&self) {
+        let zones = self.zones();
+        self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().succession().hand_on(ENDING))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ME: MemberId = MemberId(1);
+    const OTHER: MemberId = MemberId(2);
+
+    /// Simulates `seconds` of writes at `rates` per second, polling every 100 ms. Returns the second in which
+    /// leadership moves.
+    fn lead(leadership: &mut Leadership, from: Instant, seconds: u64, made: &mut Made, rates: [u64; 3]) -> Option<u64> {
+        for step in 0..seconds * 10 {
+            for (id, rate) in [ME, OTHER, MemberId(3)].into_iter().zip(rates) {
+                *made.entry(id).or_default() += rate / 10;
+            }
+            if let Some(member) = leadership.due(ME, made.clone(), from + Duration::from_millis(100 * step)) {
+                assert_eq!(member, OTHER);
+                return Some(step / 10);
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn it_goes_to_who_makes_nearly_all_changes_for_a_while() {
+        let begin = Instant::now();
+        for (rates, after) in [
+            ([0, 100, 0], Some(2)),
+            ([20, 100, 0], Some(2)),
+            ([100, 100, 0], None),
+            ([100, 100, 100], None),
+            ([100, 0, 0], None),
+            ([0, 0, 0], None),
+            // At a low rate it takes longer to collect enough changes.
+            ([0, 10, 0], Some(6)),
+        ] {
+            let (mut leadership, mut made) = (Leadership::default(), Made::from([(OTHER, 5_000)]));
+            let moved = lead(&mut leadership, begin, 30, &mut made, rates);
+            assert_eq!(moved, after, "{rates:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_leader_leads_for_its_term() {
+        let (mut leadership, mut made, begin) = (Leadership::default(), Made::new(), Instant::now());
+        assert_eq!(lead(&mut leadership, begin, 1, &mut made, [0, 100, 0]), None);
+        leadership.ended();
+        let later = begin + Duration::from_secs(60);
+        assert_eq!(lead(&mut leadership, later, 30, &mut made, [0, 100, 0]), Some(2));
+    }
+}

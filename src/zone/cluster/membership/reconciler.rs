@@ -1,0 +1,303 @@
+//! The membership reconciler: the leader's loop that completes joins and removals.
+//!
+//! Pending changes are records in the zone's `sys` table, so a new leader resumes where its predecessor stopped. The
+//! same loop compacts the Raft log, ends abandoned pauses and moves leadership.
+
+use std::ops::ControlFlow;
+use std::sync::Weak;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::model::{self, keys};
+use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
+
+use super::leadership::Leadership;
+use super::records::{INVITES, farewell};
+use super::{removal_checks, witness};
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::heartbeat;
+use crate::cluster::pki::proofs::Secrets;
+use crate::cluster::raft::{GroupStatus, Member, MemberId, PAUSE_LEASE, Role};
+
+/// Polling interval.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Interval between checks whether the Raft log can be compacted.
+const RELIEF: Duration = Duration::from_secs(2);
+/// Size of the in-memory Raft log above which it is compacted.
+const MOST_LOG_BYTES: usize = 16 << 20;
+/// Interval between a witness's attempts to transfer leadership.
+const OFFER: Duration = Duration::from_secs(1);
+/// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.
+const NEAR: u64 = 256;
+/// Timeout of a member's removal.
+const REMOVAL: Duration = Duration::from_secs(30);
+/// Timeout of a voluntary leave, which first copies the member's content.
+const PARTING: Duration = Duration::from_secs(3600);
+
+/// How a member departs. The discriminants are stored in [`LEAVING`] records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum Parting {
+    /// It leaves voluntarily. Its content must be adopted first.
+    Leaving = 1,
+    /// Another member removes it.
+    Removed = 2,
+}
+
+/// Prefix of the records of members waiting to be added. The value is an encoded [`Member`].
+pub const JOINING: &str = "joining/";
+/// Prefix of the records of members waiting to be removed.
+pub const LEAVING: &str = "leaving/";
+
+/// Runs until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    let (mut seen, mut relieved, mut offered) = (None, Instant::now(), None);
+    let (mut mark, mut leadership) = (Watched::default(), Leadership::default());
+    loop {
+        tokio::time::sleep(PAUSE).await;
+        heartbeat::rested(&zone).await;
+        let Some(joined) = zone.upgrade() else { return };
+        if relieved.elapsed() >= RELIEF {
+            relieved = Instant::now();
+            let log = joined.log().clone();
+            if joined.is_witness() {
+                witness::cut_off(&joined).await;
+            } else if log.bytes() > MOST_LOG_BYTES {
+                joined.zone().group().compact().await;
+            }
+            if joined.zone().group().status().role == Role::Leader
+                && let Err(error) = witness::note(&joined).await
+            {
+                tracing::debug!("cannot record the fully replicated index yet: {error}");
+            }
+            let relief = tokio::task::spawn_blocking(move || log.relieve()).await;
+            if let Ok(Err(error)) = relief {
+                tracing::warn!("cannot release WAL space of zone {}: {error}", joined.name());
+            }
+        }
+        let status = joined.zone().group().status();
+        joined.links().follow(&status.membership.members);
+        if status.role != Role::Leader {
+            (seen, offered) = (None, None);
+            leadership.ended();
+            continue;
+        }
+        if joined.is_witness() {
+            // A transfer blocks proposals briefly, so attempts are rate-limited.
+            if offered.is_none_or(|at: Instant| at.elapsed() >= OFFER) && witness::hand_on(&joined).await {
+                offered = Some(Instant::now());
+            }
+            continue;
+        }
+        if let Err(error) = mark.end_left_behind(&joined).await {
+            tracing::warn!("zone {} stays paused: {error}", joined.name());
+        }
+        let due = leadership.due(joined.member(), joined.zone().replica().made(), Instant::now());
+        if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
+            && joined.zone().group().transfer(next).await.is_ok()
+        {
+            tracing::info!("zone {}: transferring leadership to member {next}, which writes the most", joined.name());
+        }
+        let applied = joined.zone().replica().applied();
+        if seen == Some(applied) {
+            continue;
+        }
+        match tend(&joined).await {
+            Ok(all) => seen = all.then_some(applied),
+            Err(error) => {
+                tracing::warn!("cannot change the membership of zone {} yet: {error}", joined.name());
+                tokio::time::sleep(PAUSE * 5).await;
+            }
+        }
+    }
+}
+
+/// Returns whether `next` can take over promptly and is not about to leave.
+fn may_lead(joined: &JoinedZone, status: &GroupStatus, next: MemberId) -> bool {
+    let votes = status.membership.voters.iter().all(|voters| voters.contains(&next));
+    let has_files = status.membership.members.get(&next).is_some_and(|about| !about.witness);
+    let matched = status.matched.iter().find(|(id, _)| *id == next).and_then(|(_, at)| at.map(|at| at.index));
+    let is_near = matched.zip(status.last).is_some_and(|(matched, last)| matched + NEAR >= last);
+    let stays = || matches!(listed(joined, LEAVING), Ok(leaving) if leaving.iter().all(|(id, _)| *id != next));
+    votes && has_files && is_near && matches!(joined.zone().replica().paused(), Ok(None)) && stays()
+}
+
+/// The zone's pause marker, and when this node first saw its current value.
+#[derive(Default)]
+struct Watched(Option<(bytes::Bytes, Instant)>);
+
+impl Watched {
+    /// Ends a pause whose owner has stopped renewing it.
+    async fn end_left_behind(&mut self, joined: &JoinedZone) -> Result<()> {
+        let Some(mark) = joined.zone().replica().paused()? else {
+            self.0 = None;
+            return Ok(());
+        };
+        match &self.0 {
+            Some((seen, since)) if *seen == mark => {
+                if since.elapsed() < PAUSE_LEASE {
+                    return Ok(());
+                }
+            }
+            _ => {
+                self.0 = Some((mark, Instant::now()));
+                return Ok(());
+            }
+        }
+        self.0 = None;
+        tracing::info!("resuming zone {}: the node that paused it is gone", joined.name());
+        match propose(joined, Command::Pause { expect: Some(mark.to_vec()), mark: None }).await {
+            Err(Error::Conflict) => Ok(()),
+            other => other,
+        }
+    }
+}
+
+/// Applies the pending membership changes. Returns `false` if a new member is not a voter yet.
+async fn tend(joined: &JoinedZone) -> Result<bool> {
+    let group = joined.zone().group().clone();
+    // Continue after a failure: one removal may be blocked until another completes.
+    let mut parted = Ok(());
+    for (id, value) in listed(joined, LEAVING)? {
+        let how = if value.as_ref() == [Parting::Leaving as u8] { Parting::Leaving } else { Parting::Removed };
+        parted = parted.and(take_out(joined, id, how).await);
+    }
+    let mut all = true;
+    for (id, value) in listed(joined, JOINING)? {
+        let member: Member = model::decode("member", &value)?;
+        if !group.add(id, member.clone()).await? {
+            all = false;
+            continue;
+        }
+        tracing::info!("{} is a member of zone {} at {}", member.name, joined.name(), member.addresses.join(", "));
+        joined.copies().shortfall().recheck.notify_one();
+        set(joined, format!("{JOINING}{id}"), None).await?;
+    }
+    parted.map(|()| all)
+}
+
+async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()> {
+    let group = joined.zone().group();
+    let membership = group.status().membership;
+    if id == joined.member() {
+        // Another leader has to perform this node's removal.
+        let Some(other) = membership.another_keeper(id) else { return Ok(()) };
+        return group.transfer(other).await;
+    }
+    if how == Parting::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {
+        propose_all(joined, invitations_void(joined)?).await?;
+    }
+    if let Some(writer) = membership.members.get(&id).map(|member| member.writer) {
+        let (listeners, index) = (joined.listeners().clone(), joined.index());
+        let adopted = tokio::task::spawn_blocking(move || listeners.adopt(index, writer)).await;
+        match adopted.map_err(|error| Error::Io(error.to_string()))? {
+            Err(error) if how == Parting::Leaving => return Err(error),
+            // A full local disk does not mean that the content is lost, so retry later.
+            Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
+            // A removed member may be permanently gone, along with its content.
+            Err(error) => {
+                tracing::error!("content of member {id} is lost, unless a member with a copy returns: {error}")
+            }
+            Ok(()) => {}
+        }
+    }
+    removal_checks::leaves_majority(joined, id).await?;
+    group.remove(id).await?;
+    tracing::info!("removed member {id} from zone {}", joined.name());
+    propose(joined, Secrets::here(joined.zone().replica())?.renewed()?).await?;
+    propose_all(joined, farewell(id)?).await
+}
+
+/// Returns the commands that revoke all outstanding invitations. There is no telling which of them a removed member
+/// knows.
+pub(crate) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
+    let void = |(name, _)| Command::SetSys { key: format!("{INVITES}{name}"), value: None };
+    Ok(records(joined, INVITES)?.into_iter().map(void).collect())
+}
+
+/// Removes a member at a user's request.
+///
+/// The leader revokes invitations only when it removes a voter, because it also removes learners that come back with a
+/// new invitation after a failed join. So for a learner they are revoked here.
+pub fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
+    let votes = joined.zone().group().status().membership.voters.iter().any(|voters| voters.contains(&id));
+    ask_to_remove(joined, id, Parting::Removed)?;
+    if votes { Ok(()) } else { joined.block_on(propose_all(joined, invitations_void(joined)?)) }
+}
+
+/// Returns whether another member has requested the removal of `id`.
+pub(crate) fn is_revoked(joined: &JoinedZone, id: MemberId) -> Result<bool> {
+    let mark = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(&format!("{LEAVING}{id}")))?;
+    Ok(mark.is_some_and(|how| how.as_ref() == [Parting::Removed as u8]))
+}
+
+/// Proposes the commands in order, treating a conflict as success.
+async fn propose_all(joined: &JoinedZone, commands: Vec<Command>) -> Result<()> {
+    for command in commands {
+        match propose(joined, command).await {
+            Ok(()) | Err(Error::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn set(joined: &JoinedZone, key: String, value: Option<Vec<u8>>) -> Result<()> {
+    propose(joined, Command::SetSys { key, value }).await
+}
+
+async fn propose(joined: &JoinedZone, command: Command) -> Result<()> {
+    let zone = joined.zone().clone();
+    let proposed = tokio::task::spawn_blocking(move || zone.propose(&command)).await;
+    proposed.map_err(|error| Error::Io(error.to_string()))?.map(drop)
+}
+
+/// Returns the records under `prefix` by the member id in their keys.
+fn listed(joined: &JoinedZone, prefix: &str) -> Result<Vec<(MemberId, bytes::Bytes)>> {
+    let member = |(digits, value): (String, _)| Some((MemberId(u64::from_str_radix(&digits, 16).ok()?), value));
+    Ok(records(joined, prefix)?.into_iter().filter_map(member).collect())
+}
+
+/// Returns the records under `prefix` by the rest of their keys.
+fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Bytes)>> {
+    let mut found = Vec::new();
+    joined.zone().read(&mut |state: &dyn MetaRead| {
+        found.clear();
+        let end = prefix.replace('/', "0");
+        state.scan(Table::Sys, prefix.as_bytes(), end.as_bytes(), &mut |key, value| {
+            let name = key.get(prefix.len()..).and_then(|name| std::str::from_utf8(name).ok());
+            found.extend(name.map(|name| (name.to_owned(), bytes::Bytes::copy_from_slice(value))));
+            ControlFlow::Continue(())
+        })
+    })?;
+    Ok(found)
+}
+
+/// Asks the leader to remove a member, and waits until it has.
+pub fn ask_to_remove(joined: &JoinedZone, member: MemberId, how: Parting) -> Result<()> {
+    let is_there = || joined.zone().group().status().membership.members.contains_key(&member);
+    if !is_there() {
+        return Err(Error::NotFound);
+    }
+    if member == joined.member() {
+        // Commit pending writes first: only content that the others know of can be adopted.
+        joined.zone().sync()?;
+    }
+    // The record revokes a removed member at once, so it cannot rejoin during its removal.
+    joined.zone().propose(&Command::SetSys { key: format!("{LEAVING}{member}"), value: Some(vec![how as u8]) })?;
+    let until = Instant::now() + if how == Parting::Leaving { PARTING } else { REMOVAL };
+    while is_there() {
+        // A removed node no longer receives the log, so it has to ask.
+        if member == joined.member() {
+            let others = joined.zone().group().status().membership.members;
+            let mut others = others.iter().filter(|(id, _)| **id != member);
+            if others.any(|(id, about)| joined.links().turns_away(*id, about) == Some(true)) {
+                return Ok(());
+            }
+        }
+        if Instant::now() >= until {
+            return Err(Error::Unavailable("the removal is still in progress; see `nexus-fuse zone status`".into()));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}

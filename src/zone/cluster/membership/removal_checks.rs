@@ -1,0 +1,101 @@
+//! Safety checks before a member is removed: the zone must keep a quorum and must not lose content.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nexus_kernel::{Error, Result};
+
+use crate::cluster::node::JoinedZone;
+use crate::cluster::raft::{Member, MemberId};
+use crate::cluster::replication::MirrorStore;
+use crate::cluster::replication::replica_repair::live;
+
+/// Timeout of a liveness check.
+const ANSWER: Duration = Duration::from_secs(3);
+
+/// Fails if only witnesses would remain after removing `member`.
+pub fn leaves_files(joined: &JoinedZone, member: MemberId) -> Result<()> {
+    let membership = joined.zone().group().status().membership;
+    let is_keeper = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
+    match !is_keeper(&member) || membership.members.keys().any(|id| *id != member && is_keeper(id)) {
+        true => Ok(()),
+        false => Err(Error::Unavailable(
+            "only witnesses would remain, and they store no files: add another member first, remove the \
+             witnesses, or destroy the zone"
+                .into(),
+        )),
+    }
+}
+
+/// Fails unless a majority of the remaining voters responds. A membership change needs them and cannot be cancelled
+/// once begun, so the zone would stall.
+pub async fn leaves_majority(joined: &JoinedZone, member: MemberId) -> Result<()> {
+    let membership = joined.zone().group().status().membership;
+    let votes = |id: &MemberId| membership.voters.iter().any(|voters| voters.contains(id));
+    let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).collect();
+    match silent(joined, &left, left.len() / 2 + 1).await {
+        Some(names) if votes(&member) => Err(Error::Unavailable(format!(
+            "the remaining members would have no majority (no answer from {names}): wait for them to return, or \
+             first remove those that are permanently gone (`nexus-fuse zone remove-member`)"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if this node may hold the last copy of another member's content. Must not be called from an async task.
+pub fn leaves_copies(joined: &JoinedZone, mirror: &MirrorStore) -> Result<()> {
+    let members = joined.zone().group().status().membership.members;
+    let others = || members.iter().filter(|(id, _)| **id != joined.member());
+    let answering = |writer: u32| {
+        let its: BTreeMap<_, _> = others().filter(|(_, about)| about.writer == writer).collect();
+        joined.block_on(silent(joined, &its, 1))
+    };
+    let mut asked = BTreeSet::new();
+    for (blob, _) in mirror.blobs(joined.index()) {
+        let writer = blob.origin().0;
+        if asked.contains(&writer) {
+            continue;
+        }
+        let kept = mirror.ranges(joined.index(), blob)?;
+        if live(&**joined.zone(), blob)?.iter().all(|range| kept.missing(range.0, range.1) == [range]) {
+            continue;
+        }
+        let todo = match answering(writer) {
+            None => {
+                asked.insert(writer);
+                continue;
+            }
+            Some(name) if name.is_empty() => {
+                "a former member: the leader adopts such data within a minute (see `nexus-fuse zone status` \
+                 on the leader)"
+                    .to_owned()
+            }
+            Some(name) => format!(
+                "{name}, which does not respond: wait for it to return, or remove it first if it is permanently gone \
+                 (`nexus-fuse zone remove-member`)"
+            ),
+        };
+        return Err(Error::Unavailable(format!("this node may have the last copy of data written by {todo}")));
+    }
+    Ok(())
+}
+
+/// Returns `None` once `enough` of the members respond, or else the names of those that do not.
+async fn silent(joined: &JoinedZone, members: &BTreeMap<&MemberId, &Member>, enough: usize) -> Option<String> {
+    let until = Instant::now() + ANSWER;
+    let ask = async |id: MemberId, about: &Member| {
+        (id == joined.member() || joined.links().lives(id, about, until).await, about.name.clone())
+    };
+    let mut answers: FuturesUnordered<_> = members.iter().map(|(id, about)| ask(**id, about)).collect();
+    let (mut heard, mut names) = (0, Vec::new());
+    while heard < enough {
+        match answers.next().await {
+            Some((true, _)) => heard += 1,
+            Some((false, name)) => names.push(name),
+            None => return Some(names.join(", ")),
+        }
+    }
+    None
+}

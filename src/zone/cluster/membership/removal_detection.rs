@@ -1,0 +1,65 @@
+//! Detects that this node has been removed from a zone.
+//!
+//! The other members stop replicating to a removed node and reject its requests, so it can only find out by asking.
+
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::heartbeat;
+use crate::cluster::raft::{MemberId, Role};
+
+/// Polling interval.
+const LOOK: Duration = Duration::from_secs(2);
+/// How long this node must be without contact to a quorum before it asks.
+const SILENT: Duration = Duration::from_secs(4);
+/// How long a member must be without a leader before it accepts unknown peers. Longer than an election takes.
+const ALONE: Duration = Duration::from_secs(3);
+
+/// Runs until the zone is closed or this node is found to be removed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    loop {
+        tokio::time::sleep(LOOK).await;
+        heartbeat::rested(&zone).await;
+        let Some(joined) = zone.upgrade() else { return };
+        if joined.zone().group().status().quorum_silent.is_none_or(|silent| silent < SILENT) {
+            continue;
+        }
+        let asked = joined.clone();
+        if tokio::task::spawn_blocking(move || asked.is_turned_away()).await.unwrap_or(false) {
+            tracing::warn!("this node was removed from zone {} by another member", joined.name());
+            joined.removed.store(true, Ordering::Release);
+            // Its proposals can never commit.
+            joined.zone().stop_waiting();
+            return;
+        }
+    }
+}
+
+impl JoinedZone {
+    /// Returns whether this node is known to have been removed.
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether to accept a peer that is missing from the local state, on the strength of its certificate and
+    /// membership proof.
+    ///
+    /// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
+    /// Raft still elects only a leader with an up-to-date log.
+    pub(crate) fn listens_to_unknown(&self, id: MemberId) -> bool {
+        let status = self.zone().group().status();
+        let is_alone = status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= ALONE);
+        status.leader == Some(id) || is_alone
+    }
+
+    /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
+    /// Must not be called from an async task.
+    pub(crate) fn is_turned_away(&self) -> bool {
+        let members = self.zone().group().status().membership.members;
+        let others = members.iter().filter(|(id, _)| **id != self.member());
+        let answers: Vec<bool> = others.filter_map(|(id, about)| self.links().turns_away(*id, about)).collect();
+        !answers.is_empty() && answers.iter().all(|away| *away)
+    }
+}

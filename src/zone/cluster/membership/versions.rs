@@ -1,0 +1,46 @@
+//! Publishes this node's command version and incarnation id after it opens a zone.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use nexus_kernel::command::known_version;
+use nexus_kernel::{Command, Error, Interest, Result, Zone, model};
+
+use super::incarnation;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::heartbeat;
+use crate::cluster::raft::{announced, version_key};
+
+/// Retry interval.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Retries until both are committed.
+pub async fn run(zone: Weak<JoinedZone>) {
+    loop {
+        let Some(joined) = zone.upgrade() else { return };
+        // Until a new member has caught up, the version recorded at its join applies.
+        if joined.has_vote() {
+            let done = tokio::task::spawn_blocking(move || announce(&joined)).await;
+            match done.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
+                Ok(()) => return,
+                Err(error) => tracing::debug!("cannot announce this node's version yet: {error}"),
+            }
+        }
+        tokio::time::sleep(AGAIN).await;
+        heartbeat::rested(&zone).await;
+    }
+}
+
+fn announce(joined: &JoinedZone) -> Result<()> {
+    joined.zone().be_current(Interest::Anything)?;
+    let (key, mut said) = (version_key(joined.member()), None);
+    joined.zone().read(&mut |state| {
+        said = announced(state, joined.member())?;
+        Ok(())
+    })?;
+    if said != Some(known_version()) {
+        let value = Some(model::encode(&known_version())?.to_vec());
+        joined.zone().propose(&Command::SetSys { key, value })?;
+    }
+    incarnation::tell(joined)
+}

@@ -1,0 +1,132 @@
+//! Log retention and leadership hand-over for witnesses.
+//!
+//! A witness votes and stores the Raft log, but no files. While a data member is down, the others commit with the
+//! witness's vote, so the witness can end up as the only survivor with the newest entries. It therefore retains the
+//! entries that not all data members have; the leader records that index in the zone. With the longest log, the witness
+//! wins the election, brings a data member up to date, and transfers leadership to it.
+
+use nexus_kernel::model;
+use nexus_kernel::{Error, Result, Zone};
+
+use super::reconciler;
+use super::records::read;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::raft::{EVERYWHERE_KEY, MemberId, Membership};
+
+/// Maximum size of a witness's log. Beyond it the oldest entries are dropped, and a member that lacks them needs a Raft
+/// snapshot from a data member.
+const MOST_LOG_BYTES: usize = 32 << 20;
+/// Overrides [`MOST_LOG_BYTES`] for tests, in builds with debug assertions only.
+const BYTES_VARIABLE: &str = "NEXUS_WITNESS_LOG_BYTES";
+/// Minimum number of bytes worth a compaction, or an update of the fully replicated index.
+const STEP_BYTES: usize = 1 << 20;
+/// Minimum number of entries worth an update of the fully replicated index.
+const STEP: u64 = 1000;
+
+/// Drops the entries of this witness's log that all data members have, and the oldest ones if the log is too large.
+pub async fn cut_off(joined: &JoinedZone) {
+    let log = joined.log();
+    let everywhere = match noted(joined) {
+        Ok(noted) => noted.filter(|index| log.bytes() >= STEP_BYTES + log.bytes_after(*index)),
+        Err(error) => {
+            tracing::warn!("cannot read the fully replicated index of zone {}: {error}", joined.name());
+            None
+        }
+    };
+    let most = most_bytes();
+    let beyond = (log.bytes() > most).then(|| log.beyond(most - most / 8)).flatten();
+    if let Some(index) = everywhere.max(beyond) {
+        joined.zone().group().compact_to(index).await;
+    }
+}
+
+fn most_bytes() -> usize {
+    let set = cfg!(debug_assertions).then(|| std::env::var(BYTES_VARIABLE).ok()).flatten();
+    set.and_then(|text| text.parse().ok()).unwrap_or(MOST_LOG_BYTES)
+}
+
+/// Transfers leadership to a data member that has the whole log. Returns whether there was one.
+pub async fn hand_on(joined: &JoinedZone) -> bool {
+    let status = joined.zone().group().status();
+    let has_all = |id: &MemberId| {
+        let at = status.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| *at);
+        at.is_some_and(|at| Some(at.index) == status.last)
+    };
+    let Some(id) = status.membership.keepers().find(has_all) else { return false };
+    if let Err(error) = joined.zone().group().transfer(id).await {
+        tracing::debug!("a witness remains leader of zone {} for now: {error}", joined.name());
+    }
+    true
+}
+
+/// On the leader of a zone with a witness, records the index that all data members have, if it has advanced enough.
+pub async fn note(joined: &JoinedZone) -> Result<()> {
+    let status = joined.zone().group().status();
+    if joined.is_witness() || !status.membership.has_witness() {
+        return Ok(());
+    }
+    let committed = status.committed.map(|at| at.index);
+    let Some(everywhere) = everywhere(&status.membership, joined.member(), &status.matched).unwrap_or(committed) else {
+        return Ok(());
+    };
+    let noted = noted(joined)?.unwrap_or(0);
+    let log = joined.log();
+    let worth = || log.bytes_after(noted).saturating_sub(log.bytes_after(everywhere)) >= STEP_BYTES;
+    if everywhere >= noted + STEP || everywhere > noted && worth() {
+        reconciler::set(joined, EVERYWHERE_KEY.to_owned(), Some(model::encode(&everywhere)?.to_vec())).await?;
+    }
+    Ok(())
+}
+
+/// Returns the lowest match index among the data members other than `me`: `Some(None)` if one of them has none, and
+/// `None` if there are no such members.
+fn everywhere(
+    membership: &Membership,
+    me: MemberId,
+    matched: &[(MemberId, Option<crate::cluster::raft::Position>)],
+) -> Option<Option<u64>> {
+    let at = |id: MemberId| matched.iter().find(|(other, _)| *other == id).and_then(|(_, at)| at.map(|at| at.index));
+    membership.keepers().filter(|id| *id != me).map(at).min()
+}
+
+fn noted(joined: &JoinedZone) -> Result<Option<u64>> {
+    let mut noted = None;
+    joined.zone().read(&mut |state| {
+        noted = read::<u64>(state, EVERYWHERE_KEY)?;
+        Ok(())
+    })?;
+    Ok(noted)
+}
+
+/// Returns the error for an operation that needs a data member.
+pub fn no_files(what: &str) -> Error {
+    Error::Unavailable(format!("a witness has none of the zone's files: {what}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::cluster::raft::{Member, Position};
+
+    #[test]
+    fn what_the_slowest_with_files_has_is_everywhere() {
+        let ids = [1, 2, 3, 4].map(MemberId);
+        let membership = Membership {
+            voters: vec![BTreeSet::from(ids)],
+            members: ids.iter().map(|id| (*id, Member { witness: id.0 == 4, ..Member::default() })).collect(),
+        };
+        let at = |id, index| (MemberId(id), Some(Position { term: 1, index }));
+        // Neither the leader nor a witness counts.
+        let matched = [at(1, 99), at(2, 7), at(3, 9), at(4, 1)];
+        assert_eq!(everywhere(&membership, MemberId(1), &matched), Some(Some(7)));
+        assert_eq!(everywhere(&membership, MemberId(1), &[at(2, 7), (MemberId(3), None)]), Some(None));
+        assert_eq!(everywhere(&membership, MemberId(1), &[at(2, 7)]), Some(None));
+        let two = Membership {
+            voters: vec![BTreeSet::from([MemberId(1), MemberId(4)])],
+            members: membership.members.clone().into_iter().filter(|(id, _)| [1, 4].contains(&id.0)).collect(),
+        };
+        assert_eq!(everywhere(&two, MemberId(1), &[at(4, 1)]), None);
+    }
+}

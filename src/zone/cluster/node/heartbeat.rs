@@ -1,0 +1,155 @@
+//! Quiesces idle Raft groups and sends coalesced heartbeats for them.
+//!
+//! A node sends each peer one heartbeat that covers all the quiescent groups that it leads.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+
+use super::ZoneNode;
+use super::joined::JoinedZone;
+use crate::cluster::pki::ZoneId;
+use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
+use crate::cluster::rpc::{Alive, CallError, MAX_RESTING};
+
+/// Interval of the check for idle groups.
+const LOOK: Duration = Duration::from_millis(100);
+/// Interval of that check while the node has no zones.
+const NONE: Duration = Duration::from_secs(1);
+/// Interval between coalesced heartbeats.
+const PULSE: Duration = Duration::from_millis(500);
+/// Timeout of one heartbeat attempt.
+const TELL: Duration = Duration::from_millis(400);
+/// Number of zones' connections that a heartbeat tries in turn.
+const WAYS: usize = 3;
+/// Timeout of a follower's reply to an offer to quiesce.
+const ASK: Duration = Duration::from_secs(1);
+/// Maximum number of groups that start to quiesce in one tick.
+const ASKING: usize = 16;
+/// How often a zone's background tasks run while it is quiescent.
+const CALM: Duration = Duration::from_secs(10);
+
+/// One follower of a quiescent group led by this node: the zone, the follower and this node's vote.
+type Led = (Arc<JoinedZone>, MemberId, Vote);
+
+/// Runs until the node is dropped.
+pub async fn run(node: Weak<ZoneNode>) {
+    let (mut told, mut pause) = (Instant::now(), NONE);
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(node) = node.upgrade() else { return };
+        let (zones, now) = (node.zones(), Instant::now());
+        pause = if zones.is_empty() { NONE } else { LOOK };
+        zones.iter().for_each(|joined| joined.zone().group().rest().check(now));
+        let due = |joined: &&Arc<JoinedZone>| joined.zone().group().rest().is_due(now);
+        let may = |joined: &&Arc<JoinedZone>| joined.zone().group().may_rest().is_some();
+        for joined in zones.iter().filter(due).filter(may).take(ASKING) {
+            tokio::spawn(settle(joined.clone(), node.process));
+        }
+        if now.saturating_duration_since(told) >= PULSE {
+            told = now;
+            for (peer, led) in by_process(&zones) {
+                tokio::spawn(tell(node.process, peer, led));
+            }
+        }
+    }
+}
+
+/// Waits while a zone is quiescent, for at most [`CALM`].
+pub async fn rested(zone: &Weak<JoinedZone>) {
+    let Some(rest) = zone.upgrade().map(|joined| joined.zone().group().rest().clone()) else { return };
+    // A timeout is a normal outcome.
+    let _ = tokio::time::timeout(CALM, rest.awake()).await;
+}
+
+/// Quiesces a group if all its reachable members agree.
+async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
+    let group = joined.zone().group();
+    let Some((vote, last)) = group.may_rest() else { return };
+    if !group.rest().agree(Instant::now()) {
+        return;
+    }
+    let (me, membership) = (joined.member(), group.status().membership);
+    let offer = QuiesceOffer { vote, last, process };
+    let others = membership.members.iter().filter(|(id, _)| **id != me);
+    let asked = others.map(|(id, about)| {
+        let client = joined.links().client(*id, about);
+        async move {
+            match client {
+                Ok(client) => (*id, client.rest(&offer, ASK).await),
+                Err(error) => (*id, Err(CallError::Unreachable(error.to_string()))),
+            }
+        }
+    });
+    // An unreachable member requests votes when it returns, which wakes the group.
+    let answers = join_all(asked).await.into_iter().filter_map(|(id, answer)| match answer {
+        Ok(process) => Some(process.map(|process| (id, process))),
+        Err(CallError::Unreachable(_) | CallError::TimedOut) => None,
+        Err(CallError::Refused(_) | CallError::Protocol(_)) => Some(None),
+    });
+    let answers: Option<Vec<_>> = answers.collect();
+    if group.rest().agreed((me, vote), membership, answers, Instant::now()) {
+        tracing::debug!("zone {} is quiescent", joined.name());
+    }
+}
+
+/// Groups the followers of the quiescent groups that this node leads by their process.
+fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Led>> {
+    let mut led: HashMap<ProcessId, Vec<Led>> = HashMap::new();
+    for joined in zones {
+        if let Some((vote, followers)) = joined.zone().group().vouches() {
+            for (member, process) in followers {
+                led.entry(process).or_default().push((joined.clone(), member, vote));
+            }
+        }
+    }
+    led
+}
+
+/// Sends the coalesced heartbeat to one peer.
+async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
+    for some in led.chunks(MAX_RESTING) {
+        let zones = some.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
+        let Some(awake) = tell_some(&Alive { process, zones }, some).await else {
+            tracing::debug!("cannot send a heartbeat to node {peer:?}");
+            return;
+        };
+        let now = Instant::now();
+        for (joined, member, vote) in some {
+            let rest = joined.zone().group().rest();
+            match awake.contains(&joined.id()) {
+                true => rest.stir(now),
+                false => rest.acked(*member, *vote, now),
+            }
+        }
+    }
+}
+
+/// Sends one heartbeat over the connection of any of the zones.
+async fn tell_some(alive: &Alive, led: &[Led]) -> Option<Vec<ZoneId>> {
+    for (joined, member, _) in led.iter().take(WAYS) {
+        let membership = joined.zone().group().status().membership;
+        let client = membership.members.get(member).map(|about| joined.links().client(*member, about));
+        if let Some(Ok(client)) = client
+            && let Ok(awake) = client.alive(alive, TELL).await
+        {
+            return Some(awake);
+        }
+    }
+    None
+}
+
+impl ZoneNode {
+    /// Handles a coalesced heartbeat. Returns the zones in it that are not quiescent here under that leader.
+    pub(crate) fn heard(&self, alive: &Alive) -> Vec<ZoneId> {
+        let now = Instant::now();
+        let known: HashMap<ZoneId, Arc<JoinedZone>> =
+            self.zones().into_iter().map(|joined| (joined.id(), joined)).collect();
+        let rests = |(zone, term): &&(ZoneId, u64)| {
+            known.get(zone).is_some_and(|joined| joined.zone().group().rest().heard(alive.process, *term, now))
+        };
+        alive.zones.iter().filter(|told| !rests(told)).map(|(zone, _)| *zone).collect()
+    }
+}

@@ -1,0 +1,128 @@
+//! The end of a zone's life: moving it to the trash, deleting it locally, and destroying it on all members.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nexus_kernel::model::keys;
+use nexus_kernel::{Command, Error, Result, Table, Zone, ZoneIndex};
+
+use super::ZoneNode;
+use super::joined::JoinedZone;
+use super::zone_dirs::ZoneFiles;
+use crate::cluster::membership::records::ENDED_KEY;
+
+/// How long to wait for all members to acknowledge that a zone is destroyed.
+const OTHERS: Duration = Duration::from_secs(10);
+/// Polling interval of that wait.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The volume's root zone, which shares the WAL.
+const VOLUME: ZoneIndex = ZoneIndex(0);
+
+impl ZoneNode {
+    /// Deletes this node's copy of a zone, without informing the other members.
+    pub fn forget(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        self.close_one(joined)?;
+        self.forget_files(joined.index())
+    }
+
+    /// Deletes this node's copy of a zone that failed to open.
+    pub fn forget_closed(&self, index: ZoneIndex) -> Result<()> {
+        let mut closed = self.closed.write();
+        if !closed.iter().any(|zone| zone.index == Some(index)) {
+            return Err(Error::NotFound);
+        }
+        self.parts.log.activate()?;
+        self.forget_files(index)?;
+        closed.retain(|zone| zone.index != Some(index));
+        Ok(())
+    }
+
+    fn forget_files(&self, index: ZoneIndex) -> Result<()> {
+        self.folder.set_aside(index)?;
+        self.clear(index)
+    }
+
+    /// Deletes the data of a zone that was marked for deletion.
+    fn clear(&self, index: ZoneIndex) -> Result<()> {
+        self.parts.metastores.remove(index)?;
+        self.mirror.remove_zone(index)?;
+        self.parts.log.forget(index)?;
+        // The marked directory goes last, because it makes the next start resume an interrupted deletion.
+        self.folder.clear(index)
+    }
+
+    /// Completes interrupted deletions, and releases the WAL records of deleted zones.
+    ///
+    /// A deleted zone's records stay in the WAL until their segments are reused, and the WAL retains all records of a
+    /// zone that is never opened.
+    pub(crate) fn forget_gone(&self, listed: &[(ZoneIndex, Result<ZoneFiles>)]) -> Result<()> {
+        for index in self.folder.aside()? {
+            self.clear(index)?;
+        }
+        let is_there = |index: &ZoneIndex| *index == VOLUME || listed.iter().any(|(known, _)| known == index);
+        for index in self.parts.log.zones().into_iter().filter(|index| !is_there(index)) {
+            // If only the zone's directory is missing, the user may still restore it.
+            if !self.parts.metastores.exists(index)? {
+                self.parts.log.forget(index)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a zone to the trash at the Unix time `since`, or restores it if that is `None`.
+    pub fn set_trashed(&self, joined: &JoinedZone, since: Option<i64>) -> Result<()> {
+        self.folder.set_trashed(joined.index(), since)
+    }
+
+    /// Returns the Unix time at which a zone was moved to the trash, if it is there.
+    pub fn trashed(&self, joined: &JoinedZone) -> Option<i64> {
+        self.folder.trashed(joined.index())
+    }
+
+    /// Irrevocably tells all members to delete the zone.
+    pub fn announce_end(&self, joined: &JoinedZone) -> Result<()> {
+        let value = Some(self.parts.name.clone().into_bytes());
+        joined.zone().propose(&Command::SetSys { key: ENDED_KEY.to_owned(), value })?;
+        joined.note_end()
+    }
+
+    /// Waits for all members to acknowledge the zone's destruction, and returns the names of those that have not.
+    /// Deleting the zone earlier could leave the others without the quorum that they need to learn of it.
+    pub fn wait_for_end(&self, joined: &JoinedZone) -> Vec<String> {
+        let until = Instant::now() + OTHERS;
+        loop {
+            let left = joined.unaware_of_end();
+            if left.is_empty() || Instant::now() >= until {
+                return left;
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+impl JoinedZone {
+    /// Returns whether a member has destroyed the zone.
+    pub fn is_ended(&self) -> bool {
+        self.has(ENDED_KEY)
+    }
+
+    fn has(&self, key: &str) -> bool {
+        matches!(self.zone().replica().state().fetch(Table::Sys, &keys::sys(key)), Ok(Some(_)))
+    }
+
+    /// Acknowledges the zone's destruction to the other members.
+    pub fn note_end(&self) -> Result<()> {
+        let key = format!("{ENDED_KEY}/{}", self.member());
+        if self.has(&key) {
+            return Ok(());
+        }
+        self.zone().propose(&Command::SetSys { key, value: Some(vec![1]) }).map(drop)
+    }
+
+    /// Returns the names of the members that have not acknowledged the zone's destruction.
+    pub fn unaware_of_end(&self) -> Vec<String> {
+        let members = self.zone().group().status().membership.members.into_iter();
+        let unaware = members.filter(|(id, _)| !self.has(&format!("{ENDED_KEY}/{id}")));
+        unaware.map(|(_, about)| about.name).collect()
+    }
+}

@@ -1,0 +1,284 @@
+//! The files that hold this node's identity in each zone.
+//!
+//! Each zone has a directory `zones/<index>`, which is built under a temporary name and then renamed.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use nexus_kernel::model;
+use nexus_kernel::{Error, Result, ZoneIndex};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::pki::{PeerCertificate, ZoneId};
+use crate::cluster::raft::{Member, MemberId};
+use crate::cluster::rpc::MAX_OPENINGS;
+
+const RECORD: &str = "zone";
+const CA: &str = "ca.der";
+const CERTIFICATE: &str = "node.der";
+const KEY: &str = "node.key";
+/// Exists while a directory is being imported into the zone. Holds the parent zone's id.
+const MAKING: &str = "making";
+/// Exists while the zone is in the trash. Holds the Unix time at which it was moved there.
+const TRASHED: &str = "trashed";
+/// The incarnation history: one big-endian `u64` for each time the zone was opened, oldest first.
+const OPENINGS: &str = "openings";
+/// The blob grants; see [`BlobGrants`](crate::cluster::replication::BlobGrants).
+pub(crate) const DISCLOSED: &str = "disclosed";
+/// The highest zone index ever allocated. This file is next to the zone directories.
+const LAST: &str = "last";
+/// Suffix of the directory of a zone that is being deleted.
+const GONE: &str = ".gone";
+
+/// This node's membership in one zone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ZoneRecord {
+    /// The zone's id.
+    pub id: [u8; 16],
+    /// The zone's name.
+    pub name: String,
+    /// This node's member id.
+    pub member: MemberId,
+    /// This node's entry in the membership.
+    pub about: Member,
+}
+
+/// The contents of a zone's directory.
+#[derive(Clone)]
+pub struct ZoneFiles {
+    /// This node's membership.
+    pub record: ZoneRecord,
+    /// The CA's certificate, DER.
+    pub ca: Vec<u8>,
+    /// This node's certificate, DER.
+    pub certificate: Vec<u8>,
+    /// This node's key, PEM.
+    pub key: String,
+}
+
+impl ZoneRecord {
+    /// Returns the zone's id.
+    pub fn zone(&self) -> ZoneId {
+        ZoneId(self.id)
+    }
+}
+
+/// The `zones` directory, which has one subdirectory per zone.
+#[derive(Clone)]
+pub struct ZoneFolder(PathBuf);
+
+fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    move |error| Error::from_io(format_args!("{what} {}", path.display()), &error)
+}
+
+impl ZoneFolder {
+    /// Uses `path`, which is created when first needed.
+    pub fn new(path: PathBuf) -> ZoneFolder {
+        ZoneFolder(path)
+    }
+
+    /// Returns the path of a zone's directory.
+    pub fn of(&self, index: ZoneIndex) -> PathBuf {
+        self.0.join(index.to_string())
+    }
+
+    /// Lists all zones by index. A zone whose files cannot be read is listed with the error.
+    pub fn list(&self) -> Result<Vec<(ZoneIndex, Result<ZoneFiles>)>> {
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            other => other.map_err(failed("read", &self.0))?,
+        };
+        let mut found = Vec::new();
+        for entry in entries {
+            let entry = entry.map_err(failed("read", &self.0))?;
+            if let Some(index) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
+                found.push((ZoneIndex(index), self.read(&entry.path())));
+            }
+        }
+        found.sort_by_key(|(index, _)| *index);
+        Ok(found)
+    }
+
+    /// Returns the id and name of a damaged zone, as far as they can be read.
+    pub fn hints(&self, index: ZoneIndex) -> (Option<ZoneId>, Option<String>) {
+        let dir = self.0.join(index.to_string());
+        let record = fs::read(dir.join(RECORD)).ok();
+        let record = record.and_then(|bytes| model::decode::<ZoneRecord>("zone record", &bytes).ok());
+        if let Some(record) = record {
+            return (Some(record.zone()), Some(record.name));
+        }
+        let certificate = fs::read(dir.join(CERTIFICATE)).ok();
+        (certificate.and_then(|der| PeerCertificate::zone_of(&der)), None)
+    }
+
+    /// Reads a zone's directory.
+    pub fn read_one(&self, index: ZoneIndex) -> Result<ZoneFiles> {
+        self.read(&self.0.join(index.to_string()))
+    }
+
+    fn read(&self, dir: &Path) -> Result<ZoneFiles> {
+        let read = |name: &str| match fs::read(dir.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(Error::Corrupt(format!("{} is missing", dir.join(name).display())))
+            }
+            other => other.map_err(failed("read", &dir.join(name))),
+        };
+        let key =
+            String::from_utf8(read(KEY)?).map_err(|_| Error::Corrupt("the zone's key file is not UTF-8".into()))?;
+        Ok(ZoneFiles {
+            record: model::decode("zone record", &read(RECORD)?)?,
+            ca: read(CA)?,
+            certificate: read(CERTIFICATE)?,
+            key,
+        })
+    }
+
+    /// Allocates an index that this node has never used.
+    pub fn next_index(&self) -> Result<ZoneIndex> {
+        fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
+        let path = self.0.join(LAST);
+        let last = match fs::read_to_string(&path) {
+            Ok(text) => {
+                text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+            Err(error) => return Err(failed("read", &path)(error)),
+        };
+        let next: u16 = last + 1;
+        if next == u16::MAX {
+            return Err(Error::NoSpace);
+        }
+        replace(&self.0, LAST, format!("{next}\n").as_bytes())?;
+        Ok(ZoneIndex(next))
+    }
+
+    /// Creates a zone's directory. If `making` names a parent zone, the zone counts as being imported until
+    /// [`ZoneFolder::made`] is called.
+    pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, making: Option<[u8; 16]>) -> Result<()> {
+        let (dir, new) = (self.0.join(index.to_string()), self.0.join(format!("{index}.new")));
+        let _ = fs::remove_dir_all(&new);
+        fs::create_dir_all(&new).map_err(failed("create", &new))?;
+        write(&new.join(RECORD), &model::encode(&files.record)?)?;
+        write(&new.join(CA), &files.ca)?;
+        write(&new.join(CERTIFICATE), &files.certificate)?;
+        write(&new.join(KEY), files.key.as_bytes())?;
+        write(&new.join(DISCLOSED), &[])?;
+        if let Some(outer) = making {
+            write(&new.join(MAKING), &outer)?;
+        }
+        sync_dir(&new)?;
+        fs::rename(&new, &dir).map_err(failed("create", &dir))?;
+        sync_dir(&self.0)
+    }
+
+    /// Replaces this node's certificate.
+    pub fn renew(&self, index: ZoneIndex, certificate: &[u8]) -> Result<()> {
+        replace(&self.of(index), CERTIFICATE, certificate)
+    }
+
+    /// Appends an incarnation id to the zone's history, and returns the retained history.
+    pub fn open_anew(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
+        let dir = self.0.join(index.to_string());
+        let path = dir.join(OPENINGS);
+        let kept = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            other => other.map_err(failed("read", &path))?,
+        };
+        let numbers = kept.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        let mut numbers: Vec<u64> = numbers.chain([number]).collect();
+        numbers.drain(..numbers.len().saturating_sub(MAX_OPENINGS));
+        replace(&dir, OPENINGS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
+        Ok(numbers)
+    }
+
+    /// Returns the parent zone's id if the zone's import has not finished.
+    pub fn making(&self, index: ZoneIndex) -> Option<[u8; 16]> {
+        fs::read(self.0.join(index.to_string()).join(MAKING)).ok().and_then(|bytes| bytes.try_into().ok())
+    }
+
+    /// Records that the zone's import has finished.
+    pub fn made(&self, index: ZoneIndex) -> Result<()> {
+        let path = self.0.join(index.to_string()).join(MAKING);
+        fs::remove_file(&path).map_err(failed("remove", &path))
+    }
+
+    /// Records when a zone was moved to the trash, or clears the record.
+    pub fn set_trashed(&self, index: ZoneIndex, since: Option<i64>) -> Result<()> {
+        let dir = self.0.join(index.to_string());
+        let path = dir.join(TRASHED);
+        match since {
+            Some(since) => {
+                let new = dir.join("trashed.new");
+                write(&new, format!("{since}\n").as_bytes())?;
+                fs::rename(&new, &path).map_err(failed("write", &path))?;
+            }
+            None => match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &path)(error)),
+                _ => {}
+            },
+        }
+        sync_dir(&dir)
+    }
+
+    /// Returns the Unix time at which a zone was moved to the trash, if it is there.
+    pub fn trashed(&self, index: ZoneIndex) -> Option<i64> {
+        let text = fs::read_to_string(self.0.join(index.to_string()).join(TRASHED)).ok()?;
+        text.trim().parse().ok()
+    }
+
+    fn gone(&self, index: ZoneIndex) -> PathBuf {
+        self.0.join(format!("{index}{GONE}"))
+    }
+
+    /// Irrevocably marks a zone for deletion. Call [`ZoneFolder::clear`] once its other data is deleted.
+    pub fn set_aside(&self, index: ZoneIndex) -> Result<()> {
+        let dir = self.0.join(index.to_string());
+        fs::rename(&dir, self.gone(index)).map_err(failed("remove", &dir))?;
+        sync_dir(&self.0)
+    }
+
+    /// Lists the zones that are marked for deletion.
+    pub fn aside(&self) -> Result<Vec<ZoneIndex>> {
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            other => other.map_err(failed("read", &self.0))?,
+        };
+        let mut found = Vec::new();
+        for entry in entries {
+            let name = entry.map_err(failed("read", &self.0))?.file_name();
+            let index = name.to_str().and_then(|name| name.strip_suffix(GONE)?.parse().ok());
+            found.extend(index.map(ZoneIndex));
+        }
+        Ok(found)
+    }
+
+    /// Deletes the directory of a zone that is marked for deletion.
+    pub fn clear(&self, index: ZoneIndex) -> Result<()> {
+        let gone = self.gone(index);
+        fs::remove_dir_all(&gone).map_err(failed("remove", &gone))
+    }
+}
+
+/// Replaces a file's contents atomically and durably.
+pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
+    write(&new, bytes)?;
+    fs::rename(&new, &path).map_err(failed("write", &path))?;
+    sync_dir(dir)
+}
+
+fn write(path: &Path, bytes: &[u8]) -> Result<()> {
+    let mut options = fs::OpenOptions::new();
+    let opened = options.write(true).create(true).truncate(true).mode(0o600).open(path);
+    let written = opened.and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.sync_all()
+    });
+    written.map_err(failed("write", path))
+}
+
+fn sync_dir(path: &Path) -> Result<()> {
+    fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(failed("sync", path))
+}

@@ -1,0 +1,15 @@
+//! Identity and trust: each zone's CA, the members' certificates, invitations and TLS.
+
+pub(crate) mod auth_cache;
+pub(crate) mod certificates;
+pub(crate) mod identity;
+pub(crate) mod invite;
+pub(crate) mod proofs;
+pub(crate) mod renewal;
+#[cfg(test)]
+pub(crate) mod testing;
+pub(crate) mod tls;
+
+pub use certificates::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
+pub use identity::{Fingerprint, ParseIdError, Vouchers, ZoneId};
+pub use invite::{Invite, InviteError, MAX_ADDRESSES, Token, TokenHash, check_address, check_name};

@@ -1,0 +1,138 @@
+//! Renews this node's certificates.
+//!
+//! Every member has the CA's key in its replica of the zone, and peers identify a member by its pinned public key, so a
+//! node signs its own new certificate. If the certificate expired while the node was down, it is renewed when the zone
+//! is opened. Membership comes from the member's record and not from the certificate: deleting the record revokes any
+//! certificate that the node may sign.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nexus_kernel::model;
+use nexus_kernel::{Clock, Command, Error, MetaRead, Result, Zone, ZoneIndex};
+
+use super::proofs::Secrets;
+use super::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
+use crate::cluster::membership::records::{CA_KEY, is_pinned, pin_key, read};
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::ZoneNode;
+use crate::cluster::node::zone_dirs::{ZoneFiles, ZoneFolder};
+use crate::cluster::raft::Replica;
+use crate::cluster::rpc::Zones;
+
+/// Maximum and minimum interval between checks of a certificate.
+const LOOK: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(1));
+/// Number of checks over a certificate's lifetime, within those bounds.
+const LOOKS: i64 = 20;
+
+/// The dependencies of the renewal task.
+pub struct Renewal {
+    folder: ZoneFolder,
+    served: Arc<Zones>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Renewal {
+    /// Takes the dependencies from `node`.
+    pub fn new(node: &ZoneNode) -> Renewal {
+        let (folder, served) = (node.folder.clone(), node.served.clone());
+        Renewal { folder, served, clock: node.parts.clock.clone() }
+    }
+}
+
+/// Loads this node's identity for a zone that is being opened, renewing the certificate if it is due.
+pub fn at_opening(
+    node: &ZoneNode,
+    index: ZoneIndex,
+    files: &ZoneFiles,
+    key: &NodeKey,
+    replica: &Replica,
+) -> std::result::Result<NodeIdentity, PkiError> {
+    let clock = &*node.parts.clock;
+    let kept = key.identity(&files.certificate, &files.ca, clock);
+    let shown = PeerCertificate::parse(&files.certificate)?;
+    let is_ours = shown.member == files.record.member && shown.zone == files.record.zone();
+    if !is_ours || shown.key != key.fingerprint() || !shown.is_due(clock.now()) {
+        return kept;
+    }
+    let renewed = sign(replica, files, key, clock).and_then(|signed| {
+        let Some((identity, der)) = signed else { return Ok(None) };
+        node.folder.renew(index, &der)?;
+        tracing::info!("renewed the certificate for zone {}", files.record.name);
+        Ok(Some(identity))
+    });
+    match renewed {
+        Ok(Some(identity)) => Ok(identity),
+        Ok(None) => kept,
+        Err(error) => {
+            tracing::warn!("cannot renew the certificate for zone {}: {error}", files.record.name);
+            kept
+        }
+    }
+}
+
+/// Signs a new certificate. Returns `None` unless the local state has the CA and has this node's key pinned.
+fn sign(
+    replica: &Replica,
+    files: &ZoneFiles,
+    key: &NodeKey,
+    clock: &dyn Clock,
+) -> Result<Option<(NodeIdentity, Vec<u8>)>> {
+    let (mut ca, mut pinned) = (None, false);
+    replica.state().read(&mut |state: &dyn MetaRead| {
+        ca = read::<String>(state, CA_KEY)?;
+        pinned = is_pinned(state, files.record.member, &key.fingerprint())?;
+        Ok(())
+    })?;
+    let Some(ca) = ca.filter(|_| pinned) else { return Ok(None) };
+    let (member, secrets) = (files.record.member, Secrets::here(replica)?);
+    let made = || {
+        let der = ZoneCa::from_pem(&ca)?.sign_vouched(&key.csr()?, member, |key| secrets.vouch(member, key), clock)?;
+        Ok((key.identity(&der, &files.ca, clock)?, der))
+    };
+    made().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))
+}
+
+/// Renews the certificate whenever it is due, until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>, with: Renewal) {
+    let with = Arc::new(with);
+    let mut pause = LOOK.1;
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(joined) = zone.upgrade() else { return };
+        let lifetime = u64::try_from(joined.identity().certificate().lifetime_s() / LOOKS).unwrap_or(0);
+        pause = Duration::from_secs(lifetime).clamp(LOOK.1, LOOK.0);
+        if !joined.identity().certificate().is_due(with.clock.now()) {
+            continue;
+        }
+        let (name, with) = (joined.name().to_owned(), with.clone());
+        let renewed = tokio::task::spawn_blocking(move || with.renew(&joined)).await;
+        match renewed.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
+            Ok(()) => tracing::info!("renewed the certificate for zone {name}"),
+            Err(error) => tracing::warn!("cannot renew the certificate for zone {name} yet: {error}"),
+        }
+    }
+}
+
+impl Renewal {
+    fn renew(&self, joined: &JoinedZone) -> Result<()> {
+        let files = self.folder.read_one(joined.index())?;
+        let bad = |error: PkiError| Error::Io(error.to_string());
+        let key = NodeKey::from_pem(&files.key).map_err(bad)?;
+        // Members that joined with an older build have no pinned key yet.
+        let mut pinned = false;
+        joined.zone().read(&mut |state| {
+            pinned = is_pinned(state, joined.member(), &key.fingerprint())?;
+            Ok(())
+        })?;
+        if !pinned {
+            let value = Some(model::encode(&key.fingerprint().0)?.to_vec());
+            joined.zone().propose(&Command::SetSys { key: pin_key(joined.member()), value })?;
+        }
+        let signed = sign(joined.zone().replica(), &files, &key, &*self.clock)?;
+        let (identity, der) = signed.ok_or_else(|| Error::Unavailable("the zone has no CA yet".into()))?;
+        self.folder.renew(joined.index(), &der)?;
+        joined.links().renew(&identity).map_err(bad)?;
+        self.served.put(&identity, &self.clock).map_err(bad)
+    }
+}

@@ -1,0 +1,18 @@
+//! Replication of file content, which does not go through the Raft log.
+//!
+//! A writer copies new data to other members (`replicator`) before it proposes the metadata. They keep it in their
+//! [`MirrorStore`], and `replica_repair` makes up for missing copies. Readers fetch what they lack through
+//! [`SharedContent`].
+
+pub(crate) mod grants;
+pub(crate) mod locators;
+pub(crate) mod replica_repair;
+pub(crate) mod replica_store;
+pub(crate) mod replicator;
+mod shared_content;
+mod shortfall;
+mod sources;
+mod transfer_window;
+
+pub use replica_store::{MirrorStore, Part, Ranges};
+pub use shared_content::SharedContent;

@@ -1,0 +1,237 @@
+//! Repairs under-replicated content in the background.
+//!
+//! The task makes missing copies after a member was down or has left, or after the replica count was raised. On the
+//! leader it adopts the content of former members. It also deletes local copies of blobs that the zone has dropped.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use nexus_kernel::machine::FILLING_KEY;
+use nexus_kernel::model::{BlobState, keys};
+use nexus_kernel::scan::{blob_extents, find_blob, zone_blobs};
+use nexus_kernel::{BlobId, Command, ContentStore, Error, Interest, Result, Table, Zone, ZoneIndex};
+
+use super::replica_store::{MirrorStore, Ranges};
+use super::replicator::ZoneCopies;
+use crate::cluster::node::JoinedZone;
+use crate::cluster::node::heartbeat;
+use crate::cluster::raft::{Role, Span};
+
+/// Polling interval.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Delay of a pass after a write with too few copies. The delay after an incomplete pass doubles from this to `RETRY`.
+const SETTLE: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_secs(20);
+/// Interval between passes while nothing is under-replicated.
+const CALM: Duration = Duration::from_secs(3600);
+/// Interval between sweeps for dropped blobs.
+const SWEEP: Duration = Duration::from_secs(60);
+/// Grace period for a copy of a blob that the zone does not know yet. Longer than a proposal can be in flight.
+const UNKNOWN: Duration = Duration::from_secs(600);
+/// Number of blobs in one `KeptContent` request.
+const BLOBS: usize = 8;
+/// Maximum number of extents examined per blob.
+const EXTENTS: usize = 1 << 18;
+/// Timeout of a `KeptContent` request.
+const QUESTION: Duration = Duration::from_secs(10);
+/// Bytes sent per step.
+const STEP: u64 = 4 << 20;
+
+/// Runs until the zone is closed.
+pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<dyn ContentStore>, writer: u32) {
+    let began = Instant::now();
+    let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
+    let Some((shortfall, mut seen)) = start else { return };
+    let (mut due, mut sweep, mut retry) = (began + SETTLE, began + SWEEP, SETTLE);
+    loop {
+        let pause = async {
+            tokio::time::sleep(PAUSE).await;
+            // A pending pass does not wait for an idle zone to wake.
+            if due > Instant::now() + RETRY {
+                heartbeat::rested(&zone).await;
+            }
+        };
+        tokio::select! {
+            () = pause => {}
+            () = shortfall.recheck.notified() => {}
+        }
+        let Some(joined) = zone.upgrade() else { return };
+        let (now, target) = (Instant::now(), joined.copies().target());
+        if seen != target {
+            (seen, due, retry) = (target.clone(), now, SETTLE);
+        }
+        if joined.copies().take_behind() {
+            due = due.min(now + SETTLE);
+        }
+        if now >= due {
+            let (at, pass) = (joined.clone(), shortfall.begin_pass());
+            let looked = tokio::task::spawn_blocking(move || Ok((inherit(&at)?, complete(&at, writer)?))).await;
+            let is_done = match looked.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
+                Ok((inherited, left)) => {
+                    shortfall.finish_pass(pass, target, left, inherited);
+                    inherited + left == 0
+                }
+                Err(error) => {
+                    tracing::warn!("cannot check the content replicas of zone {}: {error}", joined.name());
+                    false
+                }
+            };
+            due = Instant::now() + if is_done { CALM } else { retry };
+            retry = if is_done { SETTLE } else { RETRY.min(2 * retry) };
+        }
+        if now >= sweep {
+            sweep = now + SWEEP;
+            let (at, mirror, content) = (joined.clone(), mirror.clone(), content.clone());
+            let swept = tokio::task::spawn_blocking(move || {
+                let is_unknown = |blob| matches!(find_blob(&**at.zone(), blob), Ok(None));
+                at.disclosed().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
+                drop_forgotten(&**at.zone(), at.index(), &mirror, began)
+            });
+            let swept = swept.await;
+            if let Ok(Err(error)) = swept {
+                tracing::warn!("cannot delete obsolete content replicas of zone {}: {error}", joined.name());
+            }
+        }
+    }
+}
+
+/// On the leader, adopts the live data in former members' blobs and drops the emptied blobs. Returns the bytes that
+/// remain.
+///
+/// No other node maintains these blobs. A later pass can succeed where this one fails, once a member with a copy
+/// returns.
+fn inherit(joined: &JoinedZone) -> Result<u64> {
+    let (zone, status) = (joined.zone(), joined.zone().group().status());
+    if zone.replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some() {
+        return Ok(0);
+    }
+    let left = || -> Result<Vec<_>> {
+        // Read in this order, because a writer becomes a member before it creates blobs.
+        let (blobs, members) = (zone_blobs(&**zone)?, zone.group().status().membership.members);
+        Ok(blobs.into_iter().filter(|(id, _)| members.values().all(|about| about.writer != id.origin().0)).collect())
+    };
+    if status.role == Role::Leader {
+        let live = left()?.into_iter().filter(|(_, blob)| blob.live > 0);
+        for writer in live.map(|(id, _)| id.origin().0).collect::<BTreeSet<u32>>() {
+            if let Err(error) = joined.listeners().adopt(joined.index(), writer) {
+                tracing::debug!("cannot adopt a former member's content in zone {} yet: {error}", joined.name());
+            }
+        }
+        for (id, blob) in left()?.into_iter().filter(|(_, blob)| blob.live == 0) {
+            if blob.state == BlobState::Open {
+                zone.propose(&Command::SealBlob { blob: id, len: blob.len })?;
+            }
+            zone.propose(&Command::DropBlob { blob: id })?;
+        }
+    }
+    Ok(left()?.iter().map(|(_, blob)| blob.live).sum())
+}
+
+/// Sends the missing parts of this node's content to the members that should hold them. Returns the bytes that are
+/// still under-replicated.
+pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
+    let copies: &ZoneCopies = joined.copies();
+    let keepers = copies.keepers();
+    let needed = copies.wanted().saturating_sub(1);
+    if needed == 0 {
+        return Ok(0);
+    }
+    let zone: &dyn Zone = &**joined.zone();
+    let own: Vec<BlobId> = zone_blobs(zone)?
+        .into_iter()
+        .filter(|(id, blob)| id.origin().0 == writer && blob.live > 0)
+        .map(|(id, _)| id)
+        .collect();
+    let mut lacking = 0;
+    for blobs in own.chunks(BLOBS) {
+        let mut kept = Vec::new();
+        for (id, member) in &keepers {
+            let client = copies.client(*id, member)?;
+            match joined.block_on(client.kept_content(blobs, QUESTION)) {
+                Ok(ranges) => kept.push((client, ranges)),
+                Err(error) => tracing::debug!("cannot list the content replicas on member {id}: {error}"),
+            }
+        }
+        for (at, blob) in blobs.iter().enumerate() {
+            let live = live(zone, *blob)?;
+            // Prefer the members that already have most of the blob.
+            let mut targets: Vec<_> = kept
+                .iter()
+                .map(|(client, ranges)| (client, ranges.get(at).map(|kept| missing(&live, kept)).unwrap_or_default()))
+                .collect();
+            targets.sort_by_key(|(_, spans)| spans.iter().map(|(from, to)| to - from).sum::<u64>());
+            let mut done = 0;
+            for (client, gaps) in targets {
+                if done == needed {
+                    break;
+                }
+                match send(joined, copies, client, *blob, &gaps) {
+                    Ok(()) => done += 1,
+                    // The blob's files were deleted in the meantime.
+                    Err(Error::NotFound) if !is_live(zone, *blob)? => done = needed,
+                    Err(error) => tracing::warn!("cannot replicate blob {:016x}: {error}", blob.0),
+                }
+            }
+            if done < needed {
+                lacking += live.bytes();
+            }
+        }
+    }
+    Ok(lacking)
+}
+
+fn is_live(zone: &dyn Zone, blob: BlobId) -> Result<bool> {
+    Ok(find_blob(zone, blob)?.is_some_and(|blob| blob.live > 0))
+}
+
+fn send(
+    joined: &JoinedZone,
+    copies: &ZoneCopies,
+    client: &crate::cluster::rpc::PeerClient,
+    blob: BlobId,
+    gaps: &[(u64, u64)],
+) -> Result<()> {
+    for (start, end) in gaps {
+        let mut at = *start;
+        while at < *end {
+            let len = STEP.min(end - at);
+            joined.block_on(copies.send(client, &[Span { blob, offset: at, len }]))?;
+            at += len;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the ranges of a blob that the zone's files refer to and that the zone may read.
+pub fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
+    let mut live = Ranges::default();
+    for extent in blob_extents(zone, blob, EXTENTS)?.0 {
+        if zone.is_entitled(blob, extent.blob_offset, extent.len) {
+            live.add(extent.blob_offset, extent.blob_offset + extent.len);
+        }
+    }
+    Ok(live)
+}
+
+fn missing(live: &Ranges, kept: &Ranges) -> Vec<(u64, u64)> {
+    live.iter().flat_map(|(start, end)| kept.missing(start, end)).collect()
+}
+
+/// Deletes the copies of blobs that the zone does not know, once their grace period is over.
+pub fn drop_forgotten(zone: &dyn Zone, index: ZoneIndex, mirror: &MirrorStore, began: Instant) -> Result<u64> {
+    let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= UNKNOWN;
+    let candidates: Vec<_> = mirror.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
+    if candidates.is_empty() {
+        return Ok(0);
+    }
+    // Catch up first: this node may not yet have seen that a blob was created or dropped.
+    zone.be_current(Interest::Anything)?;
+    let mut dropped = 0;
+    for (blob, touched) in candidates {
+        if find_blob(zone, blob)?.is_none() && mirror.remove_untouched(index, blob, touched)? {
+            dropped += 1;
+        }
+    }
+    Ok(dropped)
+}

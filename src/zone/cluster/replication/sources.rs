@@ -1,0 +1,232 @@
+//! Fetches ranges of another member's blob from its writer, from members with a copy, or from its bucket.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{FutureExt, StreamExt};
+use nexus_kernel::model::Receipt;
+use nexus_kernel::scan::find_blob;
+use nexus_kernel::{BlobId, Error, ObjectStore, Result, Zone, ZoneIndex};
+use parking_lot::Mutex;
+
+use super::replica_store::{MirrorStore, Ranges};
+use crate::cluster::membership::records::read;
+use crate::cluster::node::ZoneNode;
+use crate::cluster::rpc::{BlobRange, CallError, PeerClient, Refusal};
+
+/// Timeout for a chunk from a store, or for one message from a member, before the next source is tried. The connection
+/// to a dead member fails much sooner.
+const LIMIT: Duration = Duration::from_secs(10);
+/// Timeout for the writer as the last resort. Longer than the writer's timeout for its own store.
+const LAST: Duration = Duration::from_secs(45);
+/// How long a member is skipped after a failure.
+const AWAY: Duration = Duration::from_secs(5);
+/// How long a store is skipped after a failure.
+const STORE_AWAY: Duration = Duration::from_secs(60);
+
+/// A member or its object store, identified by the member's writer id.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Holder {
+    Member(u32),
+    Store(u32),
+}
+
+/// Sources that failed recently, with the time until which each is skipped.
+#[derive(Default)]
+pub struct Absences(Mutex<HashMap<Holder, Instant>>);
+
+/// All places that may hold a blob.
+pub struct Sources {
+    blob: BlobId,
+    /// The blob's length according to the zones' metadata.
+    len: u64,
+    /// The blob's writer, once for each zone that refers to the blob. After a directory becomes a child zone, both
+    /// zones refer to its content for a while, and the writer may already have dropped it from one of them.
+    writers: Vec<Peer>,
+    others: Vec<Peer>,
+    /// The local replica store, and the zones for which it may hold part of the blob.
+    mirror: (Arc<MirrorStore>, Vec<ZoneIndex>),
+    /// The blob's bucket and locator, if this node has access to the same bucket.
+    store: Option<(Arc<dyn ObjectStore>, Receipt)>,
+    absences: Arc<Absences>,
+}
+
+struct Peer {
+    client: PeerClient,
+    name: String,
+    holder: Holder,
+}
+
+impl Sources {
+    /// Finds the sources of `blob` in the zones of `node`.
+    pub fn of(node: &ZoneNode, blob: BlobId, absences: Arc<Absences>) -> Result<Sources> {
+        let (writers, others, mirror) = (Vec::new(), Vec::new(), (node.mirror.clone(), Vec::new()));
+        let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, absences };
+        for joined in node.zones() {
+            let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
+            all.len = all.len.max(known.len);
+            all.mirror.1.push(joined.index());
+            let members = joined.zone().group().status().membership.members;
+            for (id, member) in members.into_iter().filter(|(id, about)| *id != joined.member() && !about.witness) {
+                let peers = if member.writer == blob.origin().0 { &mut all.writers } else { &mut all.others };
+                let client = joined.links().client(id, &member)?;
+                peers.push(Peer { client, name: member.name, holder: Holder::Member(member.writer) });
+            }
+            let mut receipt: Option<Receipt> = None;
+            joined.zone().read(&mut |state| read(state, &Receipt::key(blob)).map(|found| receipt = found))?;
+            let store = |receipt: Receipt| Some((node.parts.content.store_at(&receipt.address)?, receipt));
+            all.store = all.store.or_else(|| receipt.and_then(store));
+        }
+        Ok(all)
+    }
+
+    /// Returns whether the blob's known length is at most `offset`.
+    pub fn ends_before(&self, offset: u64) -> bool {
+        self.len <= offset
+    }
+
+    /// Fetches at least `needed` bytes of the chunk at `start` from the first source that has them and responds in
+    /// time. Members are tried before the store, because reading their disks costs no store request.
+    pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
+        let range = start..start + self.len.saturating_sub(start).min(Receipt::CHUNK).max(needed);
+        let has_store = self.store.is_some() && self.is_there(self.store_holder());
+        for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_there(peer.holder)) {
+            if let Ok(bytes) = self.ask(peer, &range, has_store, LIMIT).await {
+                return Some(bytes);
+            }
+        }
+        if !has_store {
+            return None;
+        }
+        let late = |_| Err(Error::Unavailable("timed out".into()));
+        let stored = tokio::time::timeout(LIMIT, self.stored(&range)).await.unwrap_or_else(late);
+        if let Err(error) = &stored
+            && *error != Error::NotFound
+            && self.is_there(self.store_holder())
+        {
+            tracing::warn!("cannot read blob {:016x} from its store; falling back to its writer: {error}", self.blob.0);
+            self.absences.0.lock().insert(self.store_holder(), Instant::now() + STORE_AWAY);
+        }
+        stored.ok()
+    }
+
+    /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
+    pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
+        let mut others: Vec<&Peer> = self.others.iter().collect();
+        others.sort_by_key(|peer| !self.is_there(peer.holder));
+        let mut answering = Vec::new();
+        for peer in others {
+            match self.ask(peer, range, true, LIMIT).await {
+                Ok(bytes) => return Some(bytes),
+                Err(Error::NotFound) => answering.push(peer),
+                Err(_) => {}
+            }
+        }
+        self.pieced(range, &answering).await
+    }
+
+    /// Assembles `range` from partial copies. They arise when the writer switches to another member while its usual
+    /// target is down.
+    async fn pieced(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
+        let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
+        let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
+        let (mirror, zones) = &self.mirror;
+        for zone in zones {
+            for part in common(&mirror.ranges(*zone, self.blob).unwrap_or_default(), &had, range) {
+                if mirror.read_for(*zone, self.blob, part.0, bytes.get_mut(place(part))?).unwrap_or(false) {
+                    had.add(part.0, part.1);
+                }
+            }
+        }
+        for peer in peers {
+            let kept = peer.client.kept_content(&[self.blob], LIMIT).await.unwrap_or_default();
+            for part in kept.first().map(|kept| common(kept, &had, range)).unwrap_or_default() {
+                let Ok(came) = self.ask(peer, &(part.0..part.1), true, LIMIT).await else { break };
+                bytes.get_mut(place(part))?.copy_from_slice(&came);
+                had.add(part.0, part.1);
+            }
+        }
+        had.missing(range.start, range.end).is_empty().then(|| bytes.into())
+    }
+
+    /// Fetches a range within one chunk from any source, including slow ones and those that failed recently.
+    pub async fn any(self, range: Range<u64>) -> Result<Bytes> {
+        if let Some(bytes) = self.copy(&range).await {
+            return Ok(bytes);
+        }
+        let writers = self.writers.iter().map(|peer| self.insist(peer, &range).boxed());
+        let mut asked: futures_util::stream::FuturesUnordered<_> = writers.collect();
+        asked.push(self.stored(&range).boxed());
+        let mut failed = Error::NotFound;
+        while let Some(answer) = asked.next().await {
+            match answer {
+                Ok(bytes) => return Ok(bytes),
+                Err(Error::NotFound) => {}
+                Err(error) => failed = error,
+            }
+        }
+        Err(failed)
+    }
+
+    /// Reads a range within one chunk from the store. Fetches the whole chunk to verify its checksum.
+    async fn stored(&self, range: &Range<u64>) -> Result<Bytes> {
+        let (store, receipt) = self.store.as_ref().ok_or(Error::NotFound)?;
+        let number = range.start / Receipt::CHUNK;
+        let start = number * Receipt::CHUNK;
+        let bytes = store.get(self.blob, start..receipt.len.min(start + Receipt::CHUNK)).await?;
+        let wanted = (range.start - start) as usize..(range.end - start) as usize;
+        if receipt.sums.get(number as usize) != Some(&crc32c::crc32c(&bytes)) || bytes.len() < wanted.end {
+            let (blob, address) = (self.blob.0, &receipt.address);
+            return Err(Error::Corrupt(format!("blob {blob:016x} in {address} is damaged after byte {start}")));
+        }
+        Ok(bytes.slice(wanted))
+    }
+
+    /// Fetches from the writer, bypassing the reconnect backoff.
+    async fn insist(&self, writer: &Peer, range: &Range<u64>) -> Result<Bytes> {
+        writer.client.end_pause();
+        self.ask(writer, range, false, LAST).await
+    }
+
+    async fn ask(&self, peer: &Peer, range: &Range<u64>, at_hand: bool, limit: Duration) -> Result<Bytes> {
+        let range = BlobRange { blob: self.blob, offset: range.start, len: range.end - range.start, at_hand };
+        match receive(&peer.client, range, limit).await {
+            Ok(bytes) => Ok(bytes),
+            Err(CallError::Refused(Refusal::NotFound(_))) => Err(Error::NotFound),
+            Err(error) => {
+                self.absences.0.lock().insert(peer.holder, Instant::now() + AWAY);
+                let (blob, name) = (self.blob.0, &peer.name);
+                Err(Error::Io(format!("cannot fetch blob {blob:016x} from {name}, which has the only copy: {error}")))
+            }
+        }
+    }
+
+    fn store_holder(&self) -> Holder {
+        Holder::Store(self.blob.origin().0)
+    }
+
+    fn is_there(&self, holder: Holder) -> bool {
+        self.absences.0.lock().get(&holder).is_none_or(|until| Instant::now() >= *until)
+    }
+}
+
+/// Returns the parts of `range` that are in `kept` and not in `had`.
+fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
+    kept.iter().flat_map(|(start, end)| had.missing(start.max(range.start), end.min(range.end))).collect()
+}
+
+/// Fetches all of `range` from one member.
+async fn receive(client: &PeerClient, range: BlobRange, limit: Duration) -> std::result::Result<Bytes, CallError> {
+    let mut pieces = client.fetch_blob(range, limit).await?;
+    let mut bytes = BytesMut::with_capacity(range.len as usize);
+    while let Some(piece) = pieces.next().await {
+        bytes.extend_from_slice(&piece?);
+    }
+    match bytes.len() as u64 == range.len {
+        true => Ok(bytes.freeze()),
+        false => Err(CallError::Protocol("received fewer bytes than requested".into())),
+    }
+}

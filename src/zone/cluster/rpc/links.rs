@@ -1,0 +1,346 @@
+//! Implements Raft's transport ([`Links`]) with RPC clients, one for each member of a zone.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use nexus_kernel::metastore::MetaSnapshot;
+use nexus_kernel::{Clock, Error, Result};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::{CallError, PeerClient, Proposal, SnapshotHead, Timing};
+use crate::cluster::pki::{NodeIdentity, PkiError};
+use crate::cluster::raft::{
+    Append, AppendReply, AppliedState, Link, Links, Member, MemberId, Outgoing, Position, Refusal, TransferLeader,
+    Vote, VoteReply, VoteRequest,
+};
+use crate::cluster::rpc;
+
+/// Timeout of a small request.
+const QUESTION: Duration = Duration::from_secs(2);
+/// Timeout of a proposal, which waits for a quorum. The proposal is retried afterwards.
+const PROPOSAL: Duration = Duration::from_secs(5);
+/// Retry interval of a liveness check.
+const LOOK: Duration = Duration::from_millis(100);
+/// Timeout of a Raft snapshot transfer.
+const SNAPSHOT: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// The RPC clients for a zone's members, created on first use.
+pub struct ClientLinks {
+    identity: Mutex<NodeIdentity>,
+    clock: Arc<dyn Clock>,
+    runtime: Handle,
+    /// Each client with the addresses that it currently uses.
+    clients: Mutex<HashMap<MemberId, (Vec<String>, PeerClient)>>,
+    moved: Mutex<HashMap<MemberId, Moved>>,
+}
+
+/// A member's new addresses, which are not in the membership yet.
+struct Moved {
+    /// The addresses in the membership at the time. The override ends when they change.
+    known: Vec<String>,
+    now: Vec<String>,
+}
+
+impl ClientLinks {
+    /// Creates links that authenticate as `identity`.
+    pub fn new(identity: NodeIdentity, clock: Arc<dyn Clock>, runtime: Handle) -> ClientLinks {
+        ClientLinks {
+            identity: Mutex::new(identity),
+            clock,
+            runtime,
+            clients: Mutex::default(),
+            moved: Mutex::default(),
+        }
+    }
+
+    /// Returns the addresses to try for a member, in order.
+    fn addresses<'a>(&self, id: MemberId, member: &'a Member) -> Cow<'a, [String]> {
+        match self.moved.lock().get(&id) {
+            Some(moved) if moved.known == member.addresses => {
+                let known = moved.known.iter().filter(|address| !moved.now.contains(address));
+                Cow::Owned(moved.now.iter().chain(known).cloned().collect())
+            }
+            _ => Cow::Borrowed(&member.addresses),
+        }
+    }
+
+    /// Tries the addresses `now` first for a member, until its addresses in the membership change.
+    pub fn found_at(&self, id: MemberId, member: &Member, now: Vec<String>) {
+        match now == member.addresses {
+            true => drop(self.moved.lock().remove(&id)),
+            false => drop(self.moved.lock().insert(id, Moved { known: member.addresses.clone(), now })),
+        }
+        self.follow(&BTreeMap::from([(id, member.clone())]));
+    }
+
+    /// Returns the client for a member.
+    pub fn client(&self, id: MemberId, member: &Member) -> Result<PeerClient> {
+        let mut clients = self.clients.lock();
+        let now = self.addresses(id, member);
+        if let Some((addresses, client)) = clients.get_mut(&id) {
+            if **addresses != *now {
+                client.set_addresses(now.to_vec());
+                *addresses = now.into_owned();
+            }
+            return Ok(client.clone());
+        }
+        let target = (id, now.to_vec());
+        let identity = self.identity.lock().clone();
+        let client = PeerClient::new(&identity, target, self.clock.clone(), &self.runtime, Timing::default())
+            .map_err(|error| Error::Io(format!("cannot use this node's certificate: {error}")))?;
+        clients.insert(id, (now.into_owned(), client.clone()));
+        Ok(client)
+    }
+}
+
+impl ClientLinks {
+    /// Returns the identity that new connections present.
+    pub fn identity(&self) -> NodeIdentity {
+        self.identity.lock().clone()
+    }
+
+    /// Presents a renewed certificate on new connections.
+    pub fn renew(&self, identity: &NodeIdentity) -> std::result::Result<(), PkiError> {
+        let clients = self.clients.lock();
+        *self.identity.lock() = identity.clone();
+        clients.values().try_for_each(|(_, client)| client.set_identity(identity))
+    }
+
+    /// Updates the existing clients, and so any new replication streams, to the addresses in `members`.
+    pub fn follow(&self, members: &BTreeMap<MemberId, Member>) {
+        for (id, (addresses, client)) in self.clients.lock().iter_mut() {
+            let Some(now) = members.get(id).map(|member| self.addresses(*id, member)) else { continue };
+            if **addresses != *now {
+                client.set_addresses(now.to_vec());
+                *addresses = now.into_owned();
+            }
+        }
+    }
+
+    /// Returns whether a member responds before `until`.
+    pub async fn lives(&self, id: MemberId, member: &Member, until: Instant) -> bool {
+        let Ok(client) = self.client(id, member) else { return false };
+        loop {
+            let left = until.saturating_duration_since(Instant::now());
+            match client.kept_content(&[], left).await {
+                // The connection may only need to be re-established.
+                Err(CallError::Unreachable(_)) if Instant::now() + LOOK < until => tokio::time::sleep(LOOK).await,
+                answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
+            }
+        }
+    }
+
+    /// Asks a member whether it has revoked this node. Returns `None` if it does not respond or does not know. Must not
+    /// be called from an async task.
+    pub fn turns_away(&self, id: MemberId, member: &Member) -> Option<bool> {
+        let client = self.client(id, member).ok()?;
+        match self.runtime.block_on(client.read_index(QUESTION)) {
+            Err(CallError::Refused(rpc::Refusal::Denied(_))) => Some(true),
+            Err(CallError::Refused(rpc::Refusal::NotFound(_))) => None,
+            Ok(_) | Err(CallError::Refused(_)) => Some(false),
+            Err(_) => None,
+        }
+    }
+}
+
+impl Links for ClientLinks {
+    fn link(&self, id: MemberId, member: &Member) -> Arc<dyn Link> {
+        match self.client(id, member) {
+            Ok(client) => Arc::new(ClientLink(Ok(client), member.witness)),
+            Err(error) => Arc::new(ClientLink(Err(error), member.witness)),
+        }
+    }
+}
+
+/// The positions of the entry before an append and of its last entry.
+type Sent = (Option<Position>, Option<Position>);
+
+/// The client for one member, and whether that member is a witness.
+struct ClientLink(Result<PeerClient>, bool);
+
+/// Maps a failed call to an error that Raft retries.
+fn failed(error: CallError) -> Error {
+    Error::Unavailable(error.to_string())
+}
+
+fn refusal(error: CallError) -> Refusal {
+    match error {
+        CallError::Refused(rpc::Refusal::NotLeader { leader, .. }) => Refusal::NotLeader(leader),
+        other => Refusal::Unclear(other.to_string()),
+    }
+}
+
+impl Link for ClientLink {
+    fn is_gone(&self) -> BoxFuture<'static, bool> {
+        let client = self.0.clone();
+        async move {
+            match client {
+                Ok(client) => client.is_gone().await,
+                Err(_) => false,
+            }
+        }
+        .boxed()
+    }
+
+    fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
+        let client = self.0.clone();
+        async move { client?.vote(request, QUESTION).await.map_err(failed) }.boxed()
+    }
+
+    fn transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>> {
+        let client = self.0.clone();
+        async move {
+            match client?.transfer_leader(request, QUESTION).await {
+                Ok(()) => Ok(true),
+                Err(CallError::Refused(_)) => Ok(false),
+                Err(error) => Err(failed(error)),
+            }
+        }
+        .boxed()
+    }
+
+    fn replicate(
+        &self,
+        appends: BoxStream<'static, Append>,
+    ) -> BoxFuture<'static, Result<BoxStream<'static, Result<AppendReply>>>> {
+        let client = self.0.clone();
+        // Replies carry no positions, so remember those of each append.
+        let sent: Arc<Mutex<VecDeque<Sent>>> = Arc::default();
+        let noted = sent.clone();
+        let appends = appends.inspect(move |append| {
+            let last = append.entries.last().map(|entry| entry.position).or(append.previous);
+            noted.lock().push_back((append.previous, last));
+        });
+        let appends: BoxStream<'static, Append> = appends.boxed();
+        async move {
+            let replies = client?.replicate(appends, QUESTION).await.map_err(failed)?;
+            let replies = replies.map(move |reply| {
+                let reply = reply.map_err(failed)?;
+                let (previous, last) =
+                    sent.lock().pop_front().ok_or_else(|| Error::Io("unexpected append reply".into()))?;
+                Ok(match reply {
+                    rpc::AppendReply::Success => AppendReply::Matched(last),
+                    rpc::AppendReply::Partial(at) => AppendReply::Matched(at),
+                    rpc::AppendReply::Conflict => {
+                        let previous = previous.ok_or_else(|| Error::Io("unexpected conflict reply".into()))?;
+                        AppendReply::Conflict(previous)
+                    }
+                    rpc::AppendReply::HigherVote(vote) => AppendReply::HigherVote(vote),
+                })
+            });
+            Ok(replies.boxed())
+        }
+        .boxed()
+    }
+
+    fn snapshot(
+        &self,
+        vote: Vote,
+        mark: AppliedState,
+        state: Arc<dyn MetaSnapshot>,
+    ) -> BoxFuture<'static, Result<Vote>> {
+        let (client, to_witness) = (self.0.clone(), self.1);
+        let outgoing = move |state| if to_witness { Outgoing::to_witness(state) } else { Outgoing::new(state) };
+        async move {
+            let client = client?;
+            // The size is sent first, so that the receiver detects a truncated snapshot.
+            let total_bytes = tokio::task::block_in_place(|| framed_bytes(outgoing(state.clone())))?;
+            let id = mark.applied.map_or_else(|| "empty".to_owned(), |at| at.to_string());
+            let head = SnapshotHead { vote, id, last: mark.applied, membership: mark.encode()?, total_bytes };
+            let pieces = stream::unfold(Some(outgoing(state)), |outgoing| async move {
+                let mut outgoing = outgoing?;
+                // A read error ends the stream early, which makes the receiver discard the snapshot.
+                let piece = tokio::task::block_in_place(|| outgoing.piece());
+                let piece =
+                    piece.inspect_err(|error| tracing::error!("cannot read the Raft snapshot: {error}")).ok()??;
+                Some((frame(&piece), Some(outgoing)))
+            });
+            client.install_snapshot(head, pieces, SNAPSHOT).await.map_err(failed)
+        }
+        .boxed()
+    }
+
+    fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
+        let client = self.0.clone();
+        async move {
+            let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
+            let proposal = Proposal { bytes: batch, deadline: PROPOSAL };
+            client.propose(vec![proposal], PROPOSAL).await.map_err(refusal)
+        }
+        .boxed()
+    }
+
+    fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
+        let client = self.0.clone();
+        async move {
+            let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
+            client.pledge(QUESTION).await.map_err(refusal)
+        }
+        .boxed()
+    }
+
+    fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>> {
+        let client = self.0.clone();
+        async move {
+            let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
+            client.read_index(QUESTION).await.map_err(refusal)
+        }
+        .boxed()
+    }
+}
+
+/// Prefixes a piece of a Raft snapshot with its length.
+fn frame(piece: &[u8]) -> Bytes {
+    let mut framed = BytesMut::with_capacity(4 + piece.len());
+    framed.put_u32(piece.len() as u32);
+    framed.put_slice(piece);
+    framed.freeze()
+}
+
+fn framed_bytes(mut outgoing: Outgoing) -> Result<u64> {
+    let mut bytes = 0;
+    while let Some(piece) = outgoing.piece()? {
+        bytes += 4 + piece.len() as u64;
+    }
+    Ok(bytes)
+}
+
+/// Reassembles the length-prefixed pieces of a Raft snapshot from arbitrarily split chunks.
+#[derive(Default)]
+pub struct Frames(BytesMut);
+
+impl Frames {
+    /// Maximum size of a piece.
+    const MOST: usize = 64 << 20;
+
+    /// Appends received bytes.
+    pub fn feed(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Returns the next complete piece, if there is one.
+    pub fn next(&mut self) -> Result<Option<Bytes>> {
+        let Some(head) = self.0.first_chunk::<4>() else { return Ok(None) };
+        let len = u32::from_be_bytes(*head) as usize;
+        if len > Self::MOST {
+            return Err(Error::Corrupt(format!("a Raft snapshot frame of {len} bytes is too large")));
+        }
+        if self.0.len() < 4 + len {
+            return Ok(None);
+        }
+        let mut framed = self.0.split_to(4 + len);
+        Ok(Some(framed.split_off(4).freeze()))
+    }
+
+    /// Returns whether no partial piece remains.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
