@@ -1,4 +1,4 @@
-//! From a request's bytes to its reply's bytes, whatever carries them.
+//! Passes requests to the handler, for every transport.
 
 use crate::abi::opcode;
 use crate::handler::{Errno, Handler};
@@ -7,57 +7,57 @@ use crate::protocol::reader::Reader;
 use crate::protocol::reply::{Encoded, Reply};
 use crate::protocol::request::{Forget, Header, ParseError, Request};
 
-/// What is to be done with a request, once its outer form is known.
+/// The state of a request between [`begin`] and [`finish`].
 #[derive(Debug)]
-pub enum Turn {
-    /// The buffer may be written over, and then holds the answer: the request is for bulk data.
+pub enum Pending {
+    /// A request for bulk data. The handler will write the reply over the request buffer.
     Fill(Header, Bulk),
-    /// Answered; the reply is not encoded yet, because the request lies where it goes.
-    Answered(Reply),
+    /// The handler has replied. Encoding must wait, because the reply goes into the buffer that holds the request.
+    Replied(Reply),
 }
 
-/// Takes one request as far as its bytes are needed.
-pub fn take(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, header: Header) -> Turn {
-    let refused = |error| {
+/// Handles a request as far as that needs the request's bytes.
+pub fn begin(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, header: Header) -> Pending {
+    let rejected = |error| {
         tracing::error!("a request of the kernel is malformed ({error}): {header:?}");
-        Turn::Answered(Reply::Error(Errno::EPROTO))
+        Pending::Replied(Reply::Error(Errno::EPROTO))
     };
     let request = match request {
         Ok(request) => request,
-        Err(error) => return refused(error),
+        Err(error) => return rejected(error),
     };
     match header.opcode {
         opcode::FORGET | opcode::BATCH_FORGET => match forgotten(&request) {
             Ok(list) => {
                 handler.forget(&list);
-                Turn::Answered(Reply::Silence)
+                Pending::Replied(Reply::Silence)
             }
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         },
         opcode::INTERRUPT => match Reader::new(request.operation).u64() {
             Ok(unique) => {
                 handler.interrupt(unique);
-                Turn::Answered(Reply::Silence)
+                Pending::Replied(Reply::Silence)
             }
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         },
-        opcode::NOTIFY_REPLY => Turn::Answered(Reply::Silence),
+        opcode::NOTIFY_REPLY => Pending::Replied(Reply::Silence),
         _ => match Bulk::parse(&request) {
-            Ok(Some(bulk)) => Turn::Fill(header, bulk),
+            Ok(Some(bulk)) => Pending::Fill(header, bulk),
             Ok(None) => match Operation::parse(&request) {
-                Ok(operation) => Turn::Answered(handler.call(&header, operation)),
-                Err(error) => refused(error),
+                Ok(operation) => Pending::Replied(handler.call(&header, operation)),
+                Err(error) => rejected(error),
             },
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         },
     }
 }
 
-/// Ends what [`take`] began, now that `buffer` may be written over. `None`: no reply.
-pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<Encoded> {
-    match turn {
-        Turn::Answered(answer) => answer.encode(buffer),
-        Turn::Fill(header, bulk) => {
+/// Completes what [`begin`] started, once `buffer` may be overwritten. Returns `None` if there is no reply to send.
+pub fn finish(handler: &dyn Handler, pending: Pending, buffer: &mut [u8]) -> Option<Encoded> {
+    match pending {
+        Pending::Replied(reply) => reply.encode(buffer),
+        Pending::Fill(header, bulk) => {
             let size = bulk.size() as usize;
             if size > buffer.len() && matches!(bulk, Bulk::Read { .. }) {
                 // Linux would take a short read for the end of the file, and shrink the file's size to match.
@@ -68,8 +68,8 @@ pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<En
                 return Some(Encoded::failed(Errno::EIO));
             }
             let len = size.min(buffer.len());
-            let room = buffer.get_mut(..len).unwrap_or_default();
-            Some(match handler.fill(&header, bulk, room) {
+            let out = buffer.get_mut(..len).unwrap_or_default();
+            Some(match handler.fill(&header, bulk, out) {
                 Ok(filled) => Encoded { error: 0, len: filled.min(len) },
                 Err(errno) => Encoded::failed(errno),
             })
@@ -77,7 +77,7 @@ pub fn finish(handler: &dyn Handler, turn: Turn, buffer: &mut [u8]) -> Option<En
     }
 }
 
-/// The nodes that FORGET or BATCH_FORGET names.
+/// Parses the inodes that FORGET or BATCH_FORGET lists.
 fn forgotten(request: &Request<'_>) -> Result<Vec<Forget>, ParseError> {
     let mut read = Reader::new(request.operation);
     if request.header.opcode == opcode::FORGET {
@@ -85,7 +85,7 @@ fn forgotten(request: &Request<'_>) -> Result<Vec<Forget>, ParseError> {
     }
     let count = read.u32()? as usize;
     let mut list = Reader::new(request.payload);
-    // As many as are there, whatever the count promises.
+    // Size the allocation by the payload, because the count may be wrong.
     let mut forgets = Vec::with_capacity(count.min(request.payload.len() / 16));
     for _ in 0..count {
         forgets.push(Forget { node: list.u64()?, lookups: list.u64()? });
@@ -100,9 +100,9 @@ mod tests {
     use parking_lot::Mutex;
 
     #[derive(Default)]
-    struct Record(Mutex<Vec<Forget>>);
+    struct Recorder(Mutex<Vec<Forget>>);
 
-    impl Handler for Record {
+    impl Handler for Recorder {
         fn call(&self, _header: &Header, _operation: Operation<'_>) -> Reply {
             Reply::Done
         }
@@ -115,9 +115,9 @@ mod tests {
         }
     }
 
-    fn run(handler: &Record, message: &[u8], out: &mut [u8]) -> Option<Encoded> {
+    fn run(handler: &Recorder, message: &[u8], out: &mut [u8]) -> Option<Encoded> {
         let header = Header::parse(message).unwrap();
-        finish(handler, take(handler, Request::from_message(message), header), out)
+        finish(handler, begin(handler, Request::from_message(message), header), out)
     }
 
     fn words(words: &[u64]) -> Vec<u8> {
@@ -125,8 +125,8 @@ mod tests {
     }
 
     #[test]
-    fn forgets_come_alone_and_in_batches_and_get_no_reply() {
-        let handler = Record::default();
+    fn single_and_batch_forgets_get_no_reply() {
+        let handler = Recorder::default();
         assert_eq!(run(&handler, &message(opcode::FORGET, 5, &words(&[3])), &mut []), None);
         assert_eq!(run(&handler, &message(opcode::BATCH_FORGET, 0, &words(&[2, 6, 1, 7, 2])), &mut []), None);
         let forget = |node, lookups| Forget { node, lookups };
@@ -134,8 +134,8 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_promises_too_much_is_refused_whole() {
-        let handler = Record::default();
+    fn a_batch_with_an_inflated_count_is_rejected_entirely() {
+        let handler = Recorder::default();
         let reply = run(&handler, &message(opcode::BATCH_FORGET, 0, &words(&[u64::from(u32::MAX), 6, 1])), &mut []);
         assert_eq!(reply, Some(Encoded::failed(Errno::EPROTO)));
         assert!(handler.0.lock().is_empty());
@@ -144,16 +144,16 @@ mod tests {
     #[test]
     fn a_read_larger_than_the_buffer_fails_instead_of_looking_like_the_end_of_the_file() {
         let read = |size| message(opcode::READ, 5, &words(&[1, 2, size, 0, 0]));
-        assert_eq!(run(&Record::default(), &read(17), &mut [0; 16]), Some(Encoded::failed(Errno::EIO)));
-        assert_eq!(run(&Record::default(), &read(16), &mut [0; 16]), Some(Encoded { error: 0, len: 16 }));
+        assert_eq!(run(&Recorder::default(), &read(17), &mut [0; 16]), Some(Encoded::failed(Errno::EIO)));
+        assert_eq!(run(&Recorder::default(), &read(16), &mut [0; 16]), Some(Encoded { error: 0, len: 16 }));
     }
 
     #[test]
-    fn bulk_answers_never_exceed_what_was_asked_for() {
+    fn bulk_replies_never_exceed_the_requested_size() {
         let mut read = words(&[1, 2, 4, 0, 0]);
         read.truncate(40);
         let mut out = [0; 16];
-        let reply = run(&Record::default(), &message(opcode::READ, 5, &read), &mut out);
+        let reply = run(&Recorder::default(), &message(opcode::READ, 5, &read), &mut out);
         assert_eq!(reply, Some(Encoded { error: 0, len: 4 }));
         assert_eq!(out, [7, 7, 7, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     }

@@ -1,4 +1,4 @@
-//! What a file system is to a session.
+//! The interface between a session and the file system that it serves.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::protocol::operation::{Bulk, Operation};
 use crate::protocol::reply::Reply;
 use crate::protocol::request::{Forget, Header};
 
-/// An error number of Linux, positive.
+/// A positive Linux error number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Errno(i32);
 
@@ -23,13 +23,13 @@ impl Errno {
 }
 
 impl Errno {
-    /// Of a number from errno(3); what the kernel would not take from a file system (zero,
-    /// negative, 512 and above) is EIO.
+    /// Wraps a number from errno(3). Numbers that Linux rejects from a file system (zero, negative, 512 and above)
+    /// become EIO.
     pub const fn new(number: i32) -> Errno {
         if number > 0 && number < 512 { Errno(number) } else { Errno(libc::EIO) }
     }
 
-    /// The number.
+    /// Returns the raw number.
     pub const fn number(self) -> i32 {
         self.0
     }
@@ -41,26 +41,27 @@ impl fmt::Debug for Errno {
     }
 }
 
-/// A file system, as a session calls it. Calls come from several threads at once and may block:
-/// a session adds threads while all are busy.
+/// A file system that a session serves.
+///
+/// Calls come from several threads at once and may block: the session adds threads while all are busy.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers any request but those of [`Bulk`].
+    /// Handles any request except the [`Bulk`] ones.
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply;
 
-    /// Answers a request for bulk data: fills `out` from its start, says how far. What `out`
-    /// holds before is rubbish of earlier requests, and must not be counted in.
+    /// Handles a request for bulk data: fills `out` from the start and returns the number of bytes written. On entry
+    /// `out` holds stale data from earlier requests, which must not be included in that count.
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno>;
 
-    /// The kernel let go of nodes.
+    /// Linux has dropped references to these inodes.
     fn forget(&self, forgotten: &[Forget]);
 
-    /// Whoever waits for the request `unique` got a signal. The request is to be answered soon,
-    /// with EINTR if it has not been done; it may have been answered already.
+    /// The caller waiting for request `unique` received a signal. The request should finish soon, with EINTR if it has
+    /// had no effect. It may not have reached the handler yet, or may have finished already.
     fn interrupt(&self, unique: u64) {
         let _ = unique;
     }
 
-    /// The connection is over, as its mount is gone or was aborted: nobody waits for the calls that are under way,
-    /// and what is open will not be released. Told at least once, also by several threads.
+    /// The connection has ended, because it was unmounted or aborted. No caller waits for the requests in flight, and
+    /// open files will get no RELEASE. Called at least once, possibly from several threads.
     fn ended(&self) {}
 }

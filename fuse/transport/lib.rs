@@ -1,14 +1,15 @@
-//! The FUSE protocol of Linux, and the transports that carry it. Knows nothing of Nexus: a
-//! file system is a [`Handler`], which gets parsed and checked [`Operation`]s and gives
-//! [`Reply`]s; a [`Session`] serves one mounted connection with it.
+//! The Linux FUSE protocol, and the transports that carry it.
 //!
-//! - [`abi`]: the numbers of `linux/fuse.h`.
-//! - [`Operation`], [`Bulk`]: requests, every length checked; [`Reply`]: replies.
-//! - [`Session`]: the handshake and the threads, over `/dev/fuse` ([`Transport::Device`]) or
-//!   over io_uring ([`Transport::Ring`]).
-//! - [`Notifier`]: what the file system tells the kernel unasked.
+//! This crate knows nothing of Nexus. A file system implements [`Handler`], which receives parsed and validated
+//! [`Operation`]s and returns [`Reply`]s. A [`Session`] serves one mounted connection with it.
 //!
-//! Mounting is not here: a session starts with the descriptor of a connection.
+//! - [`abi`]: the constants of `linux/fuse.h`.
+//! - [`Operation`] and [`Bulk`]: requests, with every length checked. [`Reply`]: replies.
+//! - [`Session`]: the handshake and the worker threads, over `/dev/fuse` ([`Transport::Device`]) or io_uring
+//!   ([`Transport::Ring`]).
+//! - [`Notifier`]: cache invalidations and other messages that the file system sends unprompted.
+//!
+//! The caller mounts the file system; a session starts from the connection's file descriptor.
 
 mod compat;
 mod device;

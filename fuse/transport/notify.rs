@@ -1,4 +1,4 @@
-//! What a file system tells the kernel unasked: that something it keeps is not true any more.
+//! Notifications: messages that the file system sends to Linux unprompted, mostly cache invalidations.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use crate::abi::{self, notify};
 use crate::device::write_reply;
-use crate::protocol::init::Agreed;
+use crate::protocol::init::Negotiated;
 use crate::protocol::writer::Writer;
 
-/// Sends notifications over a connection; cheap to clone, harmless once the connection is gone.
+/// Sends notifications on a connection. It is cheap to clone, and safe to use after the connection has ended.
 ///
-/// Never to be used from within a request: the kernel may wait for a lock that whoever made the
-/// request holds.
+/// Do not use it while handling a request: Linux may wait for a lock that the request's caller holds.
 #[derive(Clone, Debug)]
 pub struct Notifier {
     device: Arc<OwnedFd>,
@@ -20,31 +19,32 @@ pub struct Notifier {
     prunes: bool,
 }
 
-/// Version of the protocol from which on the kernel can be asked to let go of nodes: that of Linux 6.18.
-const PRUNES_FROM: u32 = 45;
+/// The minor protocol version that introduced `FUSE_NOTIFY_PRUNE` (Linux 6.18).
+const PRUNE_MIN_MINOR: u32 = 45;
 
 impl Notifier {
-    pub(crate) fn new(device: Arc<OwnedFd>, agreed: &Agreed) -> Notifier {
-        let expires = agreed.flags & abi::init::HAS_EXPIRE_ONLY != 0;
-        Notifier { device, expires, prunes: agreed.minor >= PRUNES_FROM }
+    pub(crate) fn new(device: Arc<OwnedFd>, negotiated: &Negotiated) -> Notifier {
+        let expires = negotiated.flags & abi::init::HAS_EXPIRE_ONLY != 0;
+        Notifier { device, expires, prunes: negotiated.minor >= PRUNE_MIN_MINOR }
     }
 
-    /// Drops the attributes of `node`, and its cached content from `offset` on for `len` bytes
-    /// (0: to the end); a negative `offset` leaves the content, and may be told from within a request, as
-    /// the kernel waits for no lock then. Whether the kernel has the node.
+    /// Invalidates the attributes of `node`, and `len` bytes of its cached data from `offset` (0 means up to the end).
+    /// Returns whether Linux has the inode cached.
+    ///
+    /// A negative `offset` keeps the data. That form is safe while handling a request, because Linux waits for no lock.
     pub fn inode_changed(&self, node: u64, offset: i64, len: i64) -> io::Result<bool> {
         let mut body = [0; 24];
         let encoded = Writer::new(&mut body).u64(node).u64(offset as u64).u64(len as u64).finish();
         self.send(notify::INVAL_INODE, body.get(..encoded.unwrap_or(0)).unwrap_or_default())
     }
 
-    /// Forgets what `name` in `parent` stands for.
+    /// Invalidates the dentry `name` in `parent`.
     pub fn entry_changed(&self, parent: u64, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, 0).map(drop)
     }
 
-    /// Has what `name` in `parent` stands for asked again at its next use, without shutting open
-    /// files below; where the kernel can't (before 6.2), forgets it.
+    /// Expires the dentry `name` in `parent`, so that Linux revalidates it on its next use without detaching the open
+    /// files below it. Before Linux 6.2, this invalidates the dentry instead.
     pub fn entry_expired(&self, parent: u64, name: &[u8]) -> io::Result<()> {
         self.entry(parent, name, if self.expires { abi::EXPIRE_ONLY } else { 0 }).map(drop)
     }
@@ -57,7 +57,7 @@ impl Notifier {
         self.send(notify::INVAL_ENTRY, body.get(..len).unwrap_or_default())
     }
 
-    /// Tells that `child` was taken from `parent` where it was called `name`, so that watches end.
+    /// Reports that `child`, named `name`, was removed from `parent`, so that inotify watches end.
     pub fn deleted(&self, parent: u64, child: u64, name: &[u8]) -> io::Result<()> {
         let mut body = [0; 24 + 256];
         let mut out = Writer::new(&mut body);
@@ -66,10 +66,10 @@ impl Notifier {
         self.send(notify::DELETE, body.get(..len).unwrap_or_default()).map(drop)
     }
 
-    /// Has the kernel let go of a node that no program uses. Other than for what is told of names, it needs
-    /// no directory's lock for that, which whoever waits for an answer may hold: a thread that waits for
-    /// one can't be killed, and keeps a daemon that is killed from ending. `false` before Linux 6.18, where
-    /// the kernel can't be asked.
+    /// Asks Linux to evict an inode that no process is using. Returns `false` before Linux 6.18, which cannot do this.
+    ///
+    /// Unlike the dentry notifications, it takes no directory lock, which the caller of a pending request may hold. A
+    /// thread that waits for such a lock cannot be killed, and keeps a killed daemon from exiting.
     pub fn prune(&self, node: u64) -> io::Result<bool> {
         if !self.prunes {
             return Ok(false);
@@ -79,18 +79,19 @@ impl Notifier {
         self.send(notify::PRUNE, body.get(..encoded.unwrap_or(0)).unwrap_or_default()).map(|_| true)
     }
 
-    /// Whether the kernel can be asked to let go of a node.
+    /// Whether Linux supports [`Notifier::prune`].
     pub fn prunes(&self) -> bool {
         self.prunes
     }
 
-    /// Answers a request with EINTR while its handler is still at it, whose own answer is dropped then. Only over the device,
-    /// and with [`Settings::answers_early`](crate::Settings::answers_early).
+    /// Replies to a request with EINTR while the handler is still working on it. The handler's own reply is then
+    /// discarded. Requires [`Settings::answers_early`](crate::Settings::answers_early), and does not work over
+    /// io_uring.
     pub fn interrupted(&self, unique: u64) -> io::Result<()> {
         write_reply(&self.device, unique, -libc::EINTR, &[])
     }
 
-    /// That the kernel does not know the node, or does not have the entry, is no failure: `false`.
+    /// Sends a notification. Returns `false`, not an error, if Linux does not have the inode or dentry cached.
     fn send(&self, code: i32, body: &[u8]) -> io::Result<bool> {
         match write_reply(&self.device, 0, code, body) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),

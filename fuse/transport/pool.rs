@@ -1,7 +1,8 @@
-//! Threads that serve one queue of requests: how many there are, how many are at work, and
-//! when one more is wanted. A handler may block for as long as a disk or a network takes, so
-//! there is always one more thread than are at work, up to a limit. The limit rises while all of them
-//! are stuck: else those who wait for one silent store would stop everybody else.
+//! Elastic worker pools: decides when a request queue needs another thread and when a thread may exit.
+//!
+//! A handler may block for as long as a disk or the network takes, so a pool keeps more threads than are busy, up to a
+//! limit. The limit rises while all threads are stalled. Otherwise the requests waiting for one unresponsive store
+//! would block all others.
 
 use std::io;
 use std::sync::Arc;
@@ -10,99 +11,101 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::sys::ask_for_short_slices;
+use crate::sys::request_short_time_slice;
 
-/// Threads that were needed at any time lately stay for so long at least. Calls that wait for something come and go in
-/// crowds, and making a thread costs more than most of them.
-const LATELY: Duration = Duration::from_secs(1);
+/// A thread that was needed at any point stays for at least this long. Blocking requests come in bursts, and starting a
+/// thread costs more than most of them.
+const PEAK_WINDOW: Duration = Duration::from_secs(1);
 
-/// A queue is stuck if none of its requests ends for so long.
-const STUCK: Duration = Duration::from_millis(250);
-/// Threads that it may have then, and bytes that their requests may have brought along before it gets no more.
-const MOST_STUCK: usize = 512;
-const MOST_BROUGHT: usize = 96 << 20;
-/// Requests with fewer bytes are not counted for that.
-const FEW_BYTES: usize = 16 << 10;
+/// A queue counts as stalled if none of its requests completes for this long.
+const STALL_TIMEOUT: Duration = Duration::from_millis(250);
+/// A stalled pool stops growing at this many threads, or once its requests hold this many bytes.
+const MAX_STALLED_THREADS: usize = 512;
+const MAX_REQUEST_BYTES: usize = 96 << 20;
+/// Smaller requests do not count towards `MAX_REQUEST_BYTES`.
+const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
-/// Counts of one queue.
+/// The thread accounting of one request queue.
 #[derive(Debug)]
 pub struct WorkerPool {
     threads: AtomicUsize,
     busy: AtomicUsize,
-    /// The limit as a rule, and now.
-    usual: usize,
-    most: AtomicUsize,
+    /// The thread limit while the queue is not stalled.
+    normal_limit: usize,
+    /// The current thread limit.
+    limit: AtomicUsize,
     spare: usize,
-    brought: AtomicUsize,
-    is_watched: AtomicBool,
+    request_bytes: AtomicUsize,
+    has_watchdog: AtomicBool,
     round: Mutex<Round>,
-    /// Most that were at work at once since `lately` began.
-    crowd: AtomicUsize,
-    lately: Mutex<Lately>,
+    /// The peak number of busy threads in the current window.
+    peak: AtomicUsize,
+    window: Mutex<Window>,
 }
 
-/// What has happened since a watched queue was last looked at.
+/// What has happened since the watchdog last checked the queue.
 #[derive(Debug, Default)]
 struct Round {
     number: u64,
-    /// Requests that have begun since, and go on.
-    young: usize,
-    has_ended_any: bool,
+    /// Requests that started in this round and are still running.
+    started: usize,
+    any_completed: bool,
 }
 
-/// A request that a thread is at.
+/// A request that a worker is handling.
 pub struct Work {
-    /// Too few threads wait now, and there may be one more.
-    wants_more: bool,
-    /// There may not: somebody is to look whether they get stuck.
-    wants_watch: bool,
+    /// Too few threads are idle, and the limit allows another one.
+    needs_worker: bool,
+    /// The pool has reached its normal limit, so a watchdog must check whether it stalls.
+    needs_watchdog: bool,
     round: Option<u64>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Lately {
+struct Window {
     began: Instant,
-    /// Most that were at work at once in the time before.
-    crowd: usize,
+    /// The peak number of busy threads in the previous window.
+    peak: usize,
 }
 
 impl WorkerPool {
-    /// Of at most `most` threads, `spare` of which wait while others are at work.
-    pub fn new(most: usize, spare: usize) -> WorkerPool {
+    /// Creates a pool of at most `max_threads` threads that tries to keep `spare` of them idle.
+    pub fn new(max_threads: usize, spare: usize) -> WorkerPool {
         WorkerPool {
             threads: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
-            usual: most.max(1),
-            most: AtomicUsize::new(most.max(1)),
-            brought: AtomicUsize::new(0),
-            is_watched: AtomicBool::new(false),
+            normal_limit: max_threads.max(1),
+            limit: AtomicUsize::new(max_threads.max(1)),
+            request_bytes: AtomicUsize::new(0),
+            has_watchdog: AtomicBool::new(false),
             round: Mutex::default(),
             spare,
-            crowd: AtomicUsize::new(0),
-            lately: Mutex::new(Lately { began: Instant::now(), crowd: 0 }),
+            peak: AtomicUsize::new(0),
+            window: Mutex::new(Window { began: Instant::now(), peak: 0 }),
         }
     }
 
-    /// Threads that it has at the most unless it is stuck.
-    pub fn usual(&self) -> usize {
-        self.usual
+    /// The thread limit while the queue is not stalled.
+    pub fn normal_limit(&self) -> usize {
+        self.normal_limit
     }
 
-    /// Takes a place for one more thread: answers how many there were; `None` if all are taken.
+    /// Reserves a slot for another thread. Returns the previous number of threads, or `None` at the limit.
     pub fn join(&self) -> Option<usize> {
-        let more = |threads| (threads < self.most.load(Ordering::Acquire)).then_some(threads + 1);
+        let more = |threads| (threads < self.limit.load(Ordering::Acquire)).then_some(threads + 1);
         self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok()
     }
 
-    /// Gives a thread's place back.
+    /// Releases a thread's slot.
     pub fn leave(&self) {
         self.threads.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Gives a thread's place back if without it, `keep` others wait for work, and would have lately; or if the limit has fallen.
+    /// Releases a thread's slot and returns `true` if the pool is above its limit, or if `keep` other threads would
+    /// remain idle even at the recent peak load.
     pub fn leave_if_idle(&self, keep: usize, now: Instant) -> bool {
-        let fewer = |threads: usize| (threads > self.most.load(Ordering::Acquire)).then(|| threads - 1);
+        let fewer = |threads: usize| (threads > self.limit.load(Ordering::Acquire)).then(|| threads - 1);
         if self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok() {
             return true;
         }
@@ -110,159 +113,161 @@ impl WorkerPool {
         if self.threads.load(Ordering::Acquire).saturating_sub(busy) <= keep {
             return false;
         }
-        let needed = busy.max(self.crowd_lately(busy, now));
+        let needed = busy.max(self.recent_peak(busy, now));
         let fewer = |threads: usize| (threads.saturating_sub(needed) > keep).then(|| threads - 1);
         self.threads.fetch_update(Ordering::AcqRel, Ordering::Acquire, fewer).is_ok()
     }
 
-    /// Most that were at work at once lately.
-    fn crowd_lately(&self, busy: usize, now: Instant) -> usize {
-        let mut lately = self.lately.lock();
-        let passed = now.saturating_duration_since(lately.began);
-        if passed >= LATELY {
-            let crowd = self.crowd.swap(busy, Ordering::AcqRel);
-            *lately = Lately { began: now, crowd: if passed < 2 * LATELY { crowd } else { 0 } };
+    /// The peak number of busy threads over the current and the previous window.
+    fn recent_peak(&self, busy: usize, now: Instant) -> usize {
+        let mut window = self.window.lock();
+        let passed = now.saturating_duration_since(window.began);
+        if passed >= PEAK_WINDOW {
+            let peak = self.peak.swap(busy, Ordering::AcqRel);
+            *window = Window { began: now, peak: if passed < 2 * PEAK_WINDOW { peak } else { 0 } };
         }
-        lately.crowd.max(self.crowd.load(Ordering::Acquire))
+        window.peak.max(self.peak.load(Ordering::Acquire))
     }
 
-    /// Notes that a thread has got a request of so many bytes.
+    /// Records that a thread has started on a request of `bytes` bytes.
     fn begin(&self, bytes: usize) -> Work {
         let busy = self.busy.fetch_add(1, Ordering::AcqRel) + 1;
-        if busy > self.crowd.load(Ordering::Relaxed) {
-            self.crowd.fetch_max(busy, Ordering::AcqRel);
+        if busy > self.peak.load(Ordering::Relaxed) {
+            self.peak.fetch_max(busy, Ordering::AcqRel);
         }
         let threads = self.threads.load(Ordering::Acquire);
-        if bytes >= FEW_BYTES {
-            self.brought.fetch_add(bytes, Ordering::Relaxed);
+        if bytes >= SMALL_REQUEST_BYTES {
+            self.request_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
-        let round = self.is_watched.load(Ordering::SeqCst).then(|| {
+        let round = self.has_watchdog.load(Ordering::SeqCst).then(|| {
             let mut round = self.round.lock();
-            round.young += 1;
+            round.started += 1;
             round.number
         });
-        let wants_more = busy + self.spare > threads && threads < self.most.load(Ordering::Acquire);
-        let wants_watch = busy >= self.usual && !self.is_watched.swap(true, Ordering::SeqCst);
-        Work { wants_more, wants_watch, round, bytes }
+        let needs_worker = busy + self.spare > threads && threads < self.limit.load(Ordering::Acquire);
+        let needs_watchdog = busy >= self.normal_limit && !self.has_watchdog.swap(true, Ordering::SeqCst);
+        Work { needs_worker, needs_watchdog, round, bytes }
     }
 
-    /// Notes that a thread has done its work.
+    /// Records that a thread has finished a request.
     pub fn end(&self, work: Work) {
         self.busy.fetch_sub(1, Ordering::AcqRel);
-        if work.bytes >= FEW_BYTES {
-            self.brought.fetch_sub(work.bytes, Ordering::Relaxed);
+        if work.bytes >= SMALL_REQUEST_BYTES {
+            self.request_bytes.fetch_sub(work.bytes, Ordering::Relaxed);
         }
-        if work.round.is_some() || self.is_watched.load(Ordering::Relaxed) {
+        if work.round.is_some() || self.has_watchdog.load(Ordering::Relaxed) {
             let mut round = self.round.lock();
-            round.young -= usize::from(work.round == Some(round.number));
-            round.has_ended_any = true;
+            round.started -= usize::from(work.round == Some(round.number));
+            round.any_completed = true;
         }
     }
 
-    /// Whether whoever watches is to go on: until fewer than usual are at work.
-    fn stays_watched(&self) -> bool {
-        // Whoever fills the queue right now either finds it unwatched, or is counted here.
-        self.is_watched.store(false, Ordering::SeqCst);
-        if self.busy.load(Ordering::SeqCst) < self.usual {
-            self.most.store(self.usual, Ordering::Release);
+    /// Whether the watchdog must keep running. It stops once fewer threads than the normal limit are busy.
+    fn keep_watchdog(&self) -> bool {
+        // A thread that fills the pool concurrently either sees no watchdog and starts one, or is counted below.
+        self.has_watchdog.store(false, Ordering::SeqCst);
+        if self.busy.load(Ordering::SeqCst) < self.normal_limit {
+            self.limit.store(self.normal_limit, Ordering::Release);
             return false;
         }
-        !self.is_watched.swap(true, Ordering::SeqCst)
+        !self.has_watchdog.swap(true, Ordering::SeqCst)
     }
 
-    /// Sets the limit by what has happened since the last look; whether the queue is stuck, and may grow.
-    fn look(&self) -> bool {
+    /// Adjusts the limit to what has happened since the last check. Returns whether the queue is stalled and may grow.
+    fn check_stall(&self) -> bool {
         let mut round = self.round.lock();
         let (busy, threads) = (self.busy.load(Ordering::Acquire), self.threads.load(Ordering::Acquire));
-        let is_stuck = !round.has_ended_any && busy >= threads && self.brought.load(Ordering::Relaxed) < MOST_BROUGHT;
-        let most = match is_stuck {
-            true => (2 * threads).min(MOST_STUCK),
-            false => self.most.load(Ordering::Acquire).min(self.usual + busy.saturating_sub(round.young)),
+        let is_stalled =
+            !round.any_completed && busy >= threads && self.request_bytes.load(Ordering::Relaxed) < MAX_REQUEST_BYTES;
+        let limit = match is_stalled {
+            true => (2 * threads).min(MAX_STALLED_THREADS),
+            false => self.limit.load(Ordering::Acquire).min(self.normal_limit + busy.saturating_sub(round.started)),
         };
-        self.most.store(most.max(self.usual), Ordering::Release);
+        self.limit.store(limit.max(self.normal_limit), Ordering::Release);
         *round = Round { number: round.number + 1, ..Round::default() };
-        is_stuck
+        is_stalled
     }
 }
 
-/// Threads that serve a queue, of either transport.
+/// A transport's request queue, served by a [`WorkerPool`].
 pub trait Queue: Send + Sync + Sized + 'static {
-    /// Their counts.
+    /// The queue's thread accounting.
     fn pool(&self) -> &WorkerPool;
 
-    /// Starts one more, if there is a place for it.
-    fn reinforce(self: &Arc<Self>) -> io::Result<()>;
+    /// Starts another worker if the pool has a free slot.
+    fn add_worker(self: &Arc<Self>) -> io::Result<()>;
 
-    /// A thread has got a request of so many bytes: sees to it that another one waits for the next.
+    /// Records that a worker has taken a request of `bytes` bytes, and makes sure that another worker is ready for the
+    /// next one.
     fn begin(self: &Arc<Self>, bytes: usize) -> Work {
         let work = self.pool().begin(bytes);
-        if work.wants_more && self.reinforce().is_err() {
-            tracing::warn!("no further thread could be started for requests; they may wait for one another");
+        if work.needs_worker && self.add_worker().is_err() {
+            tracing::warn!("cannot start another FUSE worker thread; requests may be delayed");
         }
-        if work.wants_watch {
-            // It does not keep a connection open whose threads are gone.
+        if work.needs_watchdog {
+            // A weak reference, so that the watchdog does not keep the connection open after the workers have exited.
             let queue = Arc::downgrade(self);
-            let watch = move || {
+            let watchdog = move || {
                 loop {
-                    std::thread::sleep(STUCK);
+                    std::thread::sleep(STALL_TIMEOUT);
                     let Some(queue) = queue.upgrade() else { return };
-                    if queue.pool().look() && queue.reinforce().is_err() {
-                        tracing::warn!("no further thread could be started for requests, of which all wait");
+                    if queue.pool().check_stall() && queue.add_worker().is_err() {
+                        tracing::warn!("all FUSE worker threads are blocked, and another one cannot be started");
                     }
-                    if !queue.pool().stays_watched() {
+                    if !queue.pool().keep_watchdog() {
                         return;
                     }
                 }
             };
-            if std::thread::Builder::new().name("fuse-watch".into()).spawn(watch).is_err() {
-                self.pool().is_watched.store(false, Ordering::SeqCst);
+            if std::thread::Builder::new().name("fuse-watch".into()).spawn(watchdog).is_err() {
+                self.pool().has_watchdog.store(false, Ordering::SeqCst);
             }
         }
         work
     }
 }
 
-/// Whether any thread of a session lives, and what went wrong first.
+/// Tracks the running threads of a session, and the first error of any of them.
 #[derive(Debug, Default)]
 pub struct ThreadGroup {
-    state: Mutex<Alive>,
+    state: Mutex<GroupState>,
     ended: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Alive {
+struct GroupState {
     threads: usize,
     failure: Option<String>,
 }
 
 impl ThreadGroup {
-    /// Starts a thread that counts as part of the session until `work` returns or panics.
+    /// Starts a thread that belongs to the group until `work` returns or panics.
     pub fn spawn(
         self: &Arc<Self>,
         name: String,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         self.state.lock().threads += 1;
-        let guard = Counted(Arc::clone(self));
+        let guard = ThreadGuard(Arc::clone(self));
         let body = move || {
             let guard = guard;
-            if let Err(error) = ask_for_short_slices() {
-                tracing::debug!("a FUSE session thread has the usual slices of time: {error}");
+            if let Err(error) = request_short_time_slice() {
+                tracing::debug!("cannot shorten the time slice of a FUSE session thread: {error}");
             }
             if let Err(error) = work() {
-                tracing::error!("a FUSE session thread ended: {error}");
+                tracing::error!("a FUSE session thread failed: {error}");
                 guard.0.state.lock().failure.get_or_insert_with(|| error.to_string());
             }
         };
         std::thread::Builder::new().name(name).spawn(body).map(drop)
     }
 
-    /// Whether any thread is left.
+    /// Whether any thread is still running.
     pub fn is_alive(&self) -> bool {
         self.state.lock().threads > 0
     }
 
-    /// Waits until no thread is left; answers what went wrong first.
+    /// Waits until all threads have exited. Returns the first error.
     pub fn wait(&self) -> Result<(), String> {
         let mut state = self.state.lock();
         while state.threads > 0 {
@@ -272,10 +277,10 @@ impl ThreadGroup {
     }
 }
 
-/// One thread of the count; a thread that could not be started gives it back, too.
-struct Counted(Arc<ThreadGroup>);
+/// Counts one thread until it is dropped, which also happens if the thread fails to start.
+struct ThreadGuard(Arc<ThreadGroup>);
 
-impl Drop for Counted {
+impl Drop for ThreadGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.threads -= 1;
@@ -290,62 +295,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_more_is_wanted_when_all_are_at_work() {
+    fn another_worker_is_needed_when_all_are_busy() {
         let pool = WorkerPool::new(2, 1);
         assert!(pool.join().is_some());
         let first = pool.begin(0);
-        assert!(first.wants_more, "the only one is at work");
+        assert!(first.needs_worker, "the only thread is busy");
         assert!(pool.join().is_some());
-        assert!(pool.join().is_none(), "two at the most");
+        assert!(pool.join().is_none(), "the limit is two");
         let second = pool.begin(0);
-        assert!(!second.wants_more && second.wants_watch, "no more can be had");
+        assert!(!second.needs_worker && second.needs_watchdog, "the pool is at its limit");
         pool.end(first);
         pool.end(second);
-        assert!(!pool.begin(0).wants_more, "one waits");
+        assert!(!pool.begin(0).needs_worker, "one thread is idle");
     }
 
     #[test]
-    fn the_limit_rises_for_those_that_are_stuck_alone() {
+    fn the_limit_rises_only_for_stalled_workers() {
         let pool = WorkerPool::new(2, 1);
         let fill = |bytes| std::iter::from_fn(|| pool.join().map(|_| pool.begin(bytes))).collect::<Vec<_>>();
-        let go_on =
+        let replace =
             |all: Vec<Work>| all.into_iter().map(|work| pool.end(work)).map(|()| pool.begin(0)).collect::<Vec<_>>();
-        let large = fill(MOST_BROUGHT / 2);
-        assert!(!pool.look(), "more of these would take too much memory");
-        let mut all = go_on(large);
-        assert!(!pool.look() && fill(0).is_empty(), "it is only busy");
-        assert!(pool.look());
+        let large = fill(MAX_REQUEST_BYTES / 2);
+        assert!(!pool.check_stall(), "more large requests would use too much memory");
+        let mut all = replace(large);
+        assert!(!pool.check_stall() && fill(0).is_empty(), "the queue is busy, not stalled");
+        assert!(pool.check_stall());
         all.extend(fill(0));
         assert_eq!(all.len(), 4);
-        go_on(all.split_off(1));
-        assert!(!pool.look());
+        replace(all.split_off(1));
+        assert!(!pool.check_stall());
         let leaves = || pool.leave_if_idle(2, Instant::now());
-        assert!(leaves() && !leaves(), "two as usual, and one that is stuck");
+        assert!(leaves() && !leaves(), "the limit is the normal two plus the stalled thread");
     }
 
     #[test]
-    fn who_was_not_needed_for_a_while_may_leave() {
+    fn workers_beyond_the_recent_peak_may_exit() {
         let pool = WorkerPool::new(8, 1);
         let began = Instant::now();
         for _ in 0..6 {
             assert!(pool.join().is_some());
         }
         let [first, second, third] = [0; 3].map(|bytes| pool.begin(bytes));
-        assert!(pool.leave_if_idle(2, began), "one more than three at work and two that wait");
+        assert!(pool.leave_if_idle(2, began), "three busy and two idle threads leave one surplus");
         pool.end(first);
         pool.end(second);
-        assert!(!pool.leave_if_idle(2, began), "three were at work just now");
-        assert!(!pool.leave_if_idle(2, began + LATELY), "and may be again");
-        assert!(pool.leave_if_idle(2, began + 2 * LATELY));
-        assert!(pool.leave_if_idle(2, began + 2 * LATELY));
-        assert!(!pool.leave_if_idle(2, began + 9 * LATELY), "one works, two wait");
+        assert!(!pool.leave_if_idle(2, began), "three threads were busy in this window");
+        assert!(!pool.leave_if_idle(2, began + PEAK_WINDOW), "the previous window counts too");
+        assert!(pool.leave_if_idle(2, began + 2 * PEAK_WINDOW));
+        assert!(pool.leave_if_idle(2, began + 2 * PEAK_WINDOW));
+        assert!(!pool.leave_if_idle(2, began + 9 * PEAK_WINDOW), "one thread is busy and two are idle");
         pool.end(pool.begin(0));
         pool.end(third);
-        assert!(pool.leave_if_idle(2, began + 99 * LATELY), "nothing was heard of it for long");
+        assert!(pool.leave_if_idle(2, began + 99 * PEAK_WINDOW), "an old peak does not count");
     }
 
     #[test]
-    fn waiting_ends_with_the_last_thread_and_tells_the_first_failure() {
+    fn wait_returns_the_first_error_after_the_last_thread_exits() {
         let thread_group = Arc::new(ThreadGroup::default());
         let (go, wait) = std::sync::mpsc::channel::<()>();
         thread_group.spawn("fails".into(), || Err(io::Error::other("broken"))).unwrap();

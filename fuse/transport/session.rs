@@ -1,4 +1,4 @@
-//! A connection that is being served: the handshake, the choice of a transport, the end.
+//! Serves one FUSE connection: performs the handshake, selects a transport and waits for the end.
 
 use std::fmt;
 use std::fs;
@@ -15,27 +15,27 @@ use crate::device::{DeviceQueue, read_first, write_reply};
 use crate::handler::{Errno, Handler};
 use crate::notify::Notifier;
 use crate::pool::ThreadGroup;
-use crate::protocol::init::{Agreed, Offer, Settings};
+use crate::protocol::init::{Negotiated, Offer, Settings};
 use crate::protocol::request::{ParseError, Request};
 use crate::uring;
 
-/// What carries requests.
+/// The mechanism that carries requests and replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Transport {
-    /// read and write on /dev/fuse.
+    /// `read` and `write` on `/dev/fuse`.
     Device,
-    /// io_uring, a queue for each processor.
+    /// io_uring, with one queue per CPU.
     Ring,
 }
 
 impl Transport {
-    /// What keeps it from being had here, in words that say what to do, as far as can be told
-    /// before anything is mounted.
+    /// Explains why this transport cannot be used on this machine and how to fix that, as far as can be determined
+    /// before mounting. Returns `None` if no obstacle is known.
     pub fn unavailable_reason(self) -> Option<String> {
         if self == Transport::Device {
             return None;
         }
-        let state = fs::read_to_string(SWITCH).ok();
+        let state = fs::read_to_string(ENABLE_URING).ok();
         match state.as_deref().map(str::trim) {
             Some("Y") => forbidden(),
             // The module may not be loaded yet.
@@ -54,13 +54,13 @@ impl fmt::Display for Transport {
     }
 }
 
-/// Which transport is wanted.
+/// The transport that the user requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Choice {
-    /// io_uring where the kernel offers it.
+    /// Use io_uring if Linux offers it, and `/dev/fuse` otherwise.
     #[default]
     Auto,
-    /// This one, or none.
+    /// Use this transport, or fail.
     Only(Transport),
 }
 
@@ -86,41 +86,41 @@ impl fmt::Display for Choice {
     }
 }
 
-/// Why a connection can't be served.
+/// Why a session could not start.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// The mount was gone before it answered.
-    #[error("the mount was taken away before the session began")]
+    /// The file system was unmounted before the handshake.
+    #[error("the file system was unmounted before the FUSE session started")]
     Gone,
-    /// The device does not work.
-    #[error("the FUSE device: {0}")]
+    /// An I/O error on the FUSE device.
+    #[error("cannot use the FUSE device: {0}")]
     Device(#[from] io::Error),
-    /// The kernel does not speak as it should.
-    #[error("the kernel's first FUSE request is malformed: {0}")]
+    /// The INIT request violates the protocol.
+    #[error("the first FUSE request from Linux is malformed: {0}")]
     Malformed(#[from] ParseError),
-    /// The kernel is too old, or too new.
-    #[error("the kernel speaks version {0}.{1} of the FUSE protocol; 7.31 (Linux 5.2) or a later 7 is needed")]
+    /// Linux's protocol version (major, minor) is too old or too new.
+    #[error("unsupported FUSE protocol version {0}.{1}: version 7.31 (Linux 5.2) or a later 7.x is required")]
     Version(u32, u32),
-    /// Wanted, and not to be had.
+    /// io_uring was requested but is unavailable.
     #[error("this kernel offers no FUSE over io_uring: {0}")]
     NoRing(String),
 }
 
-/// Where the kernel shows its FUSE.
+/// Exists once the FUSE module is loaded.
 const MODULE: &str = "/sys/module/fuse";
-/// Where it keeps the switch for FUSE over io_uring.
-const SWITCH: &str = "/sys/module/fuse/parameters/enable_uring";
+/// The module parameter that enables FUSE over io_uring.
+const ENABLE_URING: &str = "/sys/module/fuse/parameters/enable_uring";
 
-/// What all threads of a session share.
+/// State shared by all threads of a session.
 pub struct Shared {
     pub handler: Arc<dyn Handler>,
     pub device: Arc<OwnedFd>,
-    pub agreed: Agreed,
+    pub negotiated: Negotiated,
     pub answers_early: bool,
     pub thread_group: Arc<ThreadGroup>,
 }
 
-/// A connection that is being served, by threads of its own, until it is unmounted or aborted.
+/// A FUSE connection that background threads serve until it is unmounted or aborted.
 pub struct Session {
     shared: Arc<Shared>,
     transport: Transport,
@@ -134,67 +134,73 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    /// Shakes hands over `device`, a descriptor of a connection that was just mounted, and starts
-    /// serving it with `handler`. `threads` is how many begin to read from the device, where no
-    /// rings are; there are more of them while all block, up to `most`.
+    /// Performs the handshake on `device`, the descriptor of a newly mounted connection, and starts serving it with
+    /// `handler`.
+    ///
+    /// Without io_uring, the session starts with `threads` workers, and grows to `max_threads` while all of them are
+    /// blocked.
     pub fn start(
         device: OwnedFd,
         handler: Arc<dyn Handler>,
         settings: &Settings,
         choice: Choice,
         threads: usize,
-        most: usize,
+        max_threads: usize,
     ) -> Result<Session, SessionError> {
-        let (agreed, why_not_ring) = handshake(&device, settings, choice)?;
+        let (negotiated, why_not_ring) = handshake(&device, settings, choice)?;
         let ring = why_not_ring.is_none();
         let device = Arc::new(device);
         let shared = Arc::new(Shared {
             handler,
             device,
-            agreed,
+            negotiated,
             answers_early: settings.answers_early,
             thread_group: Arc::default(),
         });
         let transport = if ring { Transport::Ring } else { Transport::Device };
-        // With rings the device still brings FORGET and INTERRUPT, and everything should the
-        // kernel turn the rings off again.
+        // With io_uring, the device still carries FORGET and INTERRUPT, and all requests if Linux disables the rings
+        // again.
         if ring {
-            DeviceQueue::start_beside_rings(&shared, most)?;
+            DeviceQueue::start_beside_rings(&shared, max_threads)?;
             uring::start(&shared)?;
         } else {
-            DeviceQueue::start(&shared, threads, most)?;
+            DeviceQueue::start(&shared, threads, max_threads)?;
         }
         Ok(Session { shared, transport, why_not_ring })
     }
 
-    /// What carries the requests.
+    /// The transport in use.
     pub fn transport(&self) -> Transport {
         self.transport
     }
 
-    /// Why io_uring does not, in a sentence that says what to do; `None` if it does.
+    /// Explains why io_uring is not in use and how to enable it. Returns `None` if it is in use.
     pub fn why_not_ring(&self) -> Option<&str> {
         self.why_not_ring.as_deref()
     }
 
-    /// What tells the kernel that something changed.
+    /// Returns a handle that sends notifications on this connection.
     pub fn notifier(&self) -> Notifier {
-        Notifier::new(Arc::clone(&self.shared.device), &self.shared.agreed)
+        Notifier::new(Arc::clone(&self.shared.device), &self.shared.negotiated)
     }
 
-    /// Whether any thread serves it.
+    /// Whether any of the session's threads is still running.
     pub fn is_served(&self) -> bool {
         self.shared.thread_group.is_alive()
     }
 
-    /// Waits until the mount is gone and no thread is in the handler; tells what went wrong first.
+    /// Waits until the connection has ended and no thread is in the handler. Returns the first error of any thread.
     pub fn wait(&self) -> Result<(), String> {
         self.shared.thread_group.wait()
     }
 }
 
-/// Answers INIT. Beside what was agreed on, why requests will not come over io_uring.
-fn handshake(device: &OwnedFd, settings: &Settings, choice: Choice) -> Result<(Agreed, Option<String>), SessionError> {
+/// Replies to INIT. Returns the negotiated parameters, and the reason if io_uring will not be used.
+fn handshake(
+    device: &OwnedFd,
+    settings: &Settings,
+    choice: Choice,
+) -> Result<(Negotiated, Option<String>), SessionError> {
     loop {
         let message = read_first(device)?.ok_or(SessionError::Gone)?;
         let request = Request::from_message(&message)?;
@@ -205,7 +211,7 @@ fn handshake(device: &OwnedFd, settings: &Settings, choice: Choice) -> Result<(A
         }
         let offer = Offer::parse(&request)?;
         if offer.major > abi::VERSION {
-            // A newer kernel asks again in the version that it is told.
+            // A newer Linux repeats INIT with the major version that it gets in reply.
             write_reply(device, unique, 0, &[abi::VERSION.to_ne_bytes(), [0; 4]].concat())?;
             continue;
         }
@@ -218,29 +224,29 @@ fn handshake(device: &OwnedFd, settings: &Settings, choice: Choice) -> Result<(A
             write_reply(device, unique, -Errno::EPROTO.number(), &[])?;
             return Err(SessionError::NoRing(why.clone()));
         }
-        let agreed = Agreed::on(settings, &offer, why_not_ring.is_none());
+        let negotiated = Negotiated::new(settings, &offer, why_not_ring.is_none());
         let mut body = [0; 64];
-        let len = agreed.encode(&mut body).unwrap_or(0);
+        let len = negotiated.encode(&mut body).unwrap_or(0);
         write_reply(device, unique, 0, body.get(..len).unwrap_or_default())?;
-        return Ok((agreed, why_not_ring));
+        return Ok((negotiated, why_not_ring));
     }
 }
 
 fn why_no_ring(offer: &Offer, choice: Choice) -> Option<String> {
     if choice == Choice::Only(Transport::Device) {
-        return Some("the device was asked for".to_owned());
+        return Some("the device transport was requested".to_owned());
     }
     if offer.flags & abi::init::OVER_IO_URING == 0 {
-        return Some(not_offered(fs::read_to_string(SWITCH).ok().as_deref()));
+        return Some(not_offered(fs::read_to_string(ENABLE_URING).ok().as_deref()));
     }
     forbidden()
 }
 
-/// Why the kernel does not offer it, by the state of its switch.
+/// Explains why Linux does not offer io_uring, given the value of the `enable_uring` parameter.
 fn not_offered(state: Option<&str>) -> String {
     match state {
         Some(state) if state.trim() != "Y" => {
-            format!("it is switched off; `echo Y | sudo tee {SWITCH}` switches it on for new mounts")
+            format!("it is switched off; `echo Y | sudo tee {ENABLE_URING}` enables it for new mounts")
         }
         _ => "the kernel has none (Linux 6.14 is the first with it)".to_owned(),
     }
@@ -248,7 +254,7 @@ fn not_offered(state: Option<&str>) -> String {
 
 fn forbidden() -> Option<String> {
     let error = uring::available().err()?;
-    Some(format!("io_uring is not allowed to this process ({error}); see the sysctl kernel.io_uring_disabled"))
+    Some(format!("this process may not use io_uring ({error}); see the sysctl kernel.io_uring_disabled"))
 }
 
 #[cfg(test)]
@@ -256,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn choices_read_as_they_are_written() {
+    fn choices_round_trip_through_text() {
         for text in ["auto", "device", "io_uring"] {
             assert_eq!(text.parse::<Choice>().map(|choice| choice.to_string()), Ok(text.to_owned()));
         }
@@ -264,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_that_offers_no_rings_is_told_apart_from_one_whose_switch_is_off() {
+    fn missing_and_disabled_io_uring_have_different_reasons() {
         let off = not_offered(Some("N\n"));
         assert!(off.contains("switched off") && off.contains("echo Y | sudo tee /sys/module/fuse/"), "{off}");
         assert!(not_offered(None).contains("Linux 6.14"));

@@ -1,5 +1,5 @@
-//! The few system calls that safe crates do not offer: all of this crate's unsafe code is in
-//! this folder.
+//! Wrappers for system calls that no safe crate offers, and page-aligned buffers. The crate's only other unsafe code is
+//! in `uring::entry`.
 
 use std::ffi::c_void;
 use std::io;
@@ -12,70 +12,73 @@ use rustix::mm::{Advice, MapFlags, ProtFlags};
 /// `FUSE_DEV_IOC_CLONE`: `_IOR(229, 0, uint32_t)`.
 const CLONE: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(229, 0);
 
-/// Makes `new`, a fresh descriptor of /dev/fuse, one of the same connection as `of`.
+/// Attaches `new`, a freshly opened `/dev/fuse`, to the same connection as `of`.
 #[allow(unsafe_code, reason = "the ioctl has no safe wrapper")]
 pub fn clone_device(new: &OwnedFd, of: &OwnedFd) -> io::Result<()> {
     let mut source = of.as_raw_fd() as u32;
-    // SAFETY: the ioctl reads a u32, a descriptor's number, from where its argument points.
+    // SAFETY: the ioctl reads a u32, the descriptor number, through its argument.
     let request = unsafe { rustix::ioctl::Updater::<CLONE, u32>::new(&mut source) };
-    // SAFETY: as above; it changes nothing but the kernel's own state.
+    // SAFETY: the opcode matches its argument, and the ioctl changes only state inside Linux.
     unsafe { rustix::ioctl::ioctl(new, request) }.map_err(io::Error::from)
 }
 
-/// The shortest slice of a processor's time that a thread can ask for.
+/// The shortest time slice that a thread can request.
 const SLICE_NS: u64 = 100_000;
 
-/// Has this thread ask for short slices of processor time. It gets no more of it than before, but sooner (Linux 6.12):
-/// whoever calls a file system waits for its threads, and where programs keep all processors busy, these would let
-/// such a program end its own slice of some milliseconds first.
+/// Requests a short scheduler time slice for the calling thread (Linux 6.12).
+///
+/// The thread gets the same share of CPU time, but is scheduled sooner. Callers wait for the file system's threads, and
+/// on a fully loaded machine those threads would otherwise wait several milliseconds for another process's slice to
+/// end.
 #[allow(unsafe_code, reason = "the system call has no safe wrapper")]
-pub fn ask_for_short_slices() -> io::Result<()> {
+pub fn request_short_time_slice() -> io::Result<()> {
     let attributes = libc::sched_attr { sched_runtime: SLICE_NS, ..scheduling()? };
-    // SAFETY: the kernel reads the structure, which tells its own size; 0 is the calling thread.
+    // SAFETY: Linux only reads the structure, which holds its own size. Pid 0 is the calling thread.
     match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// How the calling thread is scheduled.
+/// The scheduling attributes of the calling thread.
 #[allow(unsafe_code, reason = "the system call has no safe wrapper")]
 fn scheduling() -> io::Result<libc::sched_attr> {
-    // SAFETY: a structure of numbers, of which zero is one.
+    // SAFETY: all fields are integers, for which zero is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-    // SAFETY: the kernel writes as many bytes as it is told that there are.
+    // SAFETY: Linux writes at most the given size.
     let done = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) };
     if done == 0 { Ok(attributes) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Size of a huge page where ordinary ones have 4 KiB. Where it is another, buffers stay as they are.
-const HUGE: usize = 2 << 20;
-/// Most buffers that are on huge pages at the same time, in the whole process.
-const MOST_GATHERED: usize = 16;
-static GATHERED: AtomicUsize = AtomicUsize::new(0);
+/// The huge page size on machines with 4 KiB pages. Where it differs, buffers stay on normal pages.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// The most buffers that may use huge pages at once, across the process.
+const MAX_HUGE_BUFFERS: usize = 16;
+static HUGE_BUFFERS: AtomicUsize = AtomicUsize::new(0);
 
-/// Memory that the kernel reads and writes by its address while a ring lives: never moves,
-/// begins at a page, takes up room only where it was used.
+/// A page-aligned buffer at a fixed address, which Linux may read and write while a ring exists. Only the pages that
+/// are touched use memory.
 #[derive(Debug)]
 pub struct Pages {
     start: NonNull<u8>,
     len: usize,
-    /// What is mapped: the address, and more bytes than `len` where the start had to be moved.
+    /// The address and length of the whole mapping, which exceeds `len` if the start was aligned to a huge page.
     mapping: (NonNull<c_void>, usize),
-    is_gathered: bool,
+    uses_huge_pages: bool,
 }
 
-// SAFETY: the memory belongs to this value alone, as that of a Vec does.
-#[allow(unsafe_code, reason = "a raw pointer to own memory")]
+// SAFETY: this value owns the memory exclusively, as a Vec does.
+#[allow(unsafe_code, reason = "holds a raw pointer to memory that it owns")]
 unsafe impl Send for Pages {}
 
-#[allow(unsafe_code, reason = "own mapping of memory")]
+#[allow(unsafe_code, reason = "manages its own memory mapping")]
 impl Pages {
-    /// `len` bytes of zeros.
+    /// Maps `len` zeroed bytes.
     pub fn new(len: usize) -> io::Result<Pages> {
-        // Room to begin at a huge page, and to have the last one for itself.
-        let mapped = if len > HUGE / 4 { len.next_multiple_of(HUGE) + HUGE } else { len };
-        // SAFETY: a new private mapping at an address of the kernel's choice touches nothing.
+        // Map extra space, so that the buffer can start on a huge page boundary and own its last huge page.
+        let mapped =
+            if len > HUGE_PAGE_BYTES / 4 { len.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES } else { len };
+        // SAFETY: a new private mapping at an address that Linux chooses affects no existing memory.
         let start = unsafe {
             rustix::mm::mmap_anonymous(
                 std::ptr::null_mut(),
@@ -85,68 +88,71 @@ impl Pages {
             )
         }?;
         let start: NonNull<c_void> = NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?;
-        let skip = if mapped > len { start.addr().get().next_multiple_of(HUGE) - start.addr().get() } else { 0 };
-        // SAFETY: less than a huge page is skipped, which the mapping has beyond `len`.
+        let skip =
+            if mapped > len { start.addr().get().next_multiple_of(HUGE_PAGE_BYTES) - start.addr().get() } else { 0 };
+        // SAFETY: `skip` is less than one huge page, and the mapping has that much space beyond `len`.
         let at = unsafe { start.byte_add(skip) }.cast();
-        let mut pages = Pages { start: at, len, mapping: (start, mapped), is_gathered: false };
+        let mut pages = Pages { start: at, len, mapping: (start, mapped), uses_huge_pages: false };
         if mapped > len {
-            // Small requests are not to take up a huge page each.
+            // Otherwise even a small request would occupy a whole huge page.
             pages.advise(Advice::LinuxNoHugepage);
         }
         Ok(pages)
     }
 
-    /// The bytes. The kernel does not touch them while their owner does: it hands them over with
-    /// a completion and takes them back with a submission.
+    /// The contents. Linux does not access them while the owner does: a completion hands the buffer to the owner, and a
+    /// submission hands it back.
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: mapped for as long as `self` lives, and initialised, with zeros at first.
+        // SAFETY: the memory stays mapped while `self` lives, and starts out zeroed.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
-    /// The bytes, to change.
+    /// The contents, for writing.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and borrowed by one.
+        // SAFETY: the memory is mapped and initialised, and `&mut self` makes the borrow exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.len) }
     }
 
-    /// Moves to huge pages, if there are any to be had, until the memory is released. A disk fills one in one go,
-    /// which takes it a quarter of the time of as many small pages. What was in the memory is zeros then.
-    pub fn gather(&mut self) {
-        let another = |count| (count < MOST_GATHERED).then_some(count + 1);
-        if self.is_gathered
+    /// Switches to huge pages, if available, until the memory is released. The switch zeroes the buffer.
+    ///
+    /// A disk fills a huge page in a single transfer, in a quarter of the time that the same amount of small pages
+    /// takes.
+    pub fn use_huge_pages(&mut self) {
+        let another = |count| (count < MAX_HUGE_BUFFERS).then_some(count + 1);
+        if self.uses_huge_pages
             || self.mapping.1 == self.len
-            || GATHERED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_err()
+            || HUGE_BUFFERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_err()
         {
             return;
         }
-        self.is_gathered = true;
-        // Small pages that are there already would stay.
+        self.uses_huge_pages = true;
+        // Small pages that are already populated would otherwise stay.
         self.advise(Advice::LinuxDontNeed);
         self.advise(Advice::LinuxHugepage);
     }
 
-    /// Whether it is on huge pages, or would be if there were any.
-    pub fn is_gathered(&self) -> bool {
-        self.is_gathered
+    /// Whether huge pages have been requested for this buffer. Linux may have had none available.
+    pub fn uses_huge_pages(&self) -> bool {
+        self.uses_huge_pages
     }
 
-    /// Gives the memory back to the system; what was in it is zeros then.
+    /// Returns the memory to the system, which zeroes the buffer.
     pub fn release(&mut self) {
         self.advise(Advice::LinuxDontNeed);
-        if std::mem::take(&mut self.is_gathered) {
+        if std::mem::take(&mut self.uses_huge_pages) {
             self.advise(Advice::LinuxNoHugepage);
-            GATHERED.fetch_sub(1, Ordering::Relaxed);
+            HUGE_BUFFERS.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     fn advise(&mut self, advice: Advice) {
         let (start, len) = self.mapping;
-        // SAFETY: own private memory, no reference to which is out. That it fails costs memory or time alone.
+        // SAFETY: the mapping is private and not borrowed. A failure only costs memory or time.
         let _ = unsafe { rustix::mm::madvise(start.as_ptr(), len, advice) };
     }
 }
 
-#[allow(unsafe_code, reason = "own mapping of memory")]
+#[allow(unsafe_code, reason = "manages its own memory mapping")]
 impl Drop for Pages {
     fn drop(&mut self) {
         self.release();
@@ -161,37 +167,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_gets_the_short_slices_that_it_asks_for() {
+    fn a_thread_gets_the_requested_time_slice() {
         let slice = std::thread::spawn(|| {
-            ask_for_short_slices().unwrap();
+            request_short_time_slice().unwrap();
             scheduling().unwrap().sched_runtime
         });
-        // Kernels before 6.12 know no slices of a thread's own.
+        // Linux before 6.12 has no per-thread time slices.
         assert!([SLICE_NS, 0].contains(&slice.join().unwrap()));
     }
 
     #[test]
     fn buffers_for_large_transfers_move_to_huge_pages_and_back() {
         let mut pages = Pages::new(1 << 20).unwrap();
-        assert_eq!((pages.start.addr().get() % HUGE, pages.bytes().len()), (0, 1 << 20));
+        assert_eq!((pages.start.addr().get() % HUGE_PAGE_BYTES, pages.bytes().len()), (0, 1 << 20));
         for _ in 0..2 {
             pages.bytes_mut().fill(7);
-            pages.gather();
-            assert!(pages.is_gathered);
-            assert!(pages.bytes().iter().all(|byte| *byte == 0), "nothing is left of what was there");
+            pages.use_huge_pages();
+            assert!(pages.uses_huge_pages);
+            assert!(pages.bytes().iter().all(|byte| *byte == 0), "the switch zeroes the buffer");
             pages.bytes_mut().fill(8);
-            pages.gather();
-            assert!(pages.bytes().iter().all(|byte| *byte == 8), "it moves once");
+            pages.use_huge_pages();
+            assert!(pages.bytes().iter().all(|byte| *byte == 8), "a second switch does nothing");
             pages.release();
-            assert!(!pages.is_gathered && pages.bytes().iter().all(|byte| *byte == 0));
+            assert!(!pages.uses_huge_pages && pages.bytes().iter().all(|byte| *byte == 0));
         }
     }
 
     #[test]
-    fn small_ones_stay_where_they_are() {
+    fn small_buffers_never_use_huge_pages() {
         let mut pages = Pages::new(4096).unwrap();
         pages.bytes_mut().fill(7);
-        pages.gather();
-        assert!(!pages.is_gathered && pages.bytes().iter().all(|byte| *byte == 7));
+        pages.use_huge_pages();
+        assert!(!pages.uses_huge_pages && pages.bytes().iter().all(|byte| *byte == 7));
     }
 }

@@ -1,4 +1,4 @@
-//! The classic transport: requests are read from /dev/fuse, replies written to it.
+//! The classic transport: worker threads read requests from `/dev/fuse` and write replies to it.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,42 +9,41 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno as Os;
 
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
-use crate::dispatch::{Turn, finish, take};
+use crate::dispatch::{Pending, begin, finish};
 use crate::pool::{Queue, WorkerPool};
 use crate::protocol::request::{Header, Request};
 use crate::protocol::writer::Writer;
 use crate::session::Shared;
 use crate::sys::Pages;
-use crate::uring::GATHER_FROM;
+use crate::uring::HUGE_PAGE_MIN_BYTES;
 
-/// Threads that stay though all of them wait: one to read while another works.
-const KEPT: usize = 2;
-/// Transfers above this are given back to the system at once by threads that may leave, in bytes; but for the few that
-/// are on huge pages, as mapping the memory anew costs more than filling it.
-const LARGE: usize = 64 << 10;
+/// Temporary workers exit only while this many others are idle: one to read while another handles a request.
+const MIN_IDLE_THREADS: usize = 2;
+/// After a transfer of more bytes than this, a temporary worker returns its buffer's memory to the system. The few
+/// buffers on huge pages are exempt, because mapping them again costs more than filling them.
+const LARGE_TRANSFER_BYTES: usize = 64 << 10;
 
 /// Space for the headers that precede the payload of a request, in bytes.
 const HEADER_BYTES: usize = 4096;
 
-/// Pause after FORGETs where requests go by rings. The kernel gathers more of them meanwhile,
-/// and wakes nobody for each: unlinking many files would otherwise wake this thread, on another
-/// processor, for every one of them.
-const GATHERING: Duration = Duration::from_millis(2);
+/// The pause after a FORGET while io_uring carries the other requests. Meanwhile Linux batches further FORGETs without
+/// waking this thread. Otherwise unlinking many files would wake it, on another CPU, once per file.
+const FORGET_BATCH_DELAY: Duration = Duration::from_millis(2);
 
-/// Serves the connection from /dev/fuse with a crew of threads that grows while all block.
+/// Serves a connection through `/dev/fuse` with a worker pool that grows while all workers are blocked.
 pub struct DeviceQueue {
     shared: Arc<Shared>,
     pool: WorkerPool,
     beside_rings: bool,
 }
 
-/// What `read` on the device tells.
+/// The result of one `read` on the device.
 enum Message {
-    /// A request of so many bytes.
+    /// A request of this many bytes.
     Request(usize),
-    /// Nothing this time.
+    /// No request; try again.
     Again,
-    /// The connection is over.
+    /// The connection has ended.
     Gone,
 }
 
@@ -53,40 +52,40 @@ impl Queue for DeviceQueue {
         &self.pool
     }
 
-    fn reinforce(self: &Arc<Self>) -> io::Result<()> {
-        self.grow(true)
+    fn add_worker(self: &Arc<Self>) -> io::Result<()> {
+        self.spawn_worker(true)
     }
 }
 
 impl DeviceQueue {
-    /// Starts serving with `threads` threads, at most `most`.
-    pub fn start(shared: &Arc<Shared>, threads: usize, most: usize) -> io::Result<()> {
-        DeviceQueue::launch(shared, threads, most, false)
+    /// Starts `threads` workers in a pool that grows to `max_threads`.
+    pub fn start(shared: &Arc<Shared>, threads: usize, max_threads: usize) -> io::Result<()> {
+        DeviceQueue::launch(shared, threads, max_threads, false)
     }
 
-    /// Starts serving what does not go by rings.
-    pub fn start_beside_rings(shared: &Arc<Shared>, most: usize) -> io::Result<()> {
-        DeviceQueue::launch(shared, 1, most, true)
+    /// Starts serving the requests that io_uring does not carry.
+    pub fn start_beside_rings(shared: &Arc<Shared>, max_threads: usize) -> io::Result<()> {
+        DeviceQueue::launch(shared, 1, max_threads, true)
     }
 
-    fn launch(shared: &Arc<Shared>, threads: usize, most: usize, beside_rings: bool) -> io::Result<()> {
-        let pool = WorkerPool::new(most.max(threads), 1);
+    fn launch(shared: &Arc<Shared>, threads: usize, max_threads: usize, beside_rings: bool) -> io::Result<()> {
+        let pool = WorkerPool::new(max_threads.max(threads), 1);
         let queue = Arc::new(DeviceQueue { shared: Arc::clone(shared), pool, beside_rings });
         for _ in 0..threads.max(1) {
-            queue.grow(false)?;
+            queue.spawn_worker(false)?;
         }
         Ok(())
     }
 
-    /// Adds a thread, if there may be one more. One that is `spare` leaves when it is not needed.
-    fn grow(self: &Arc<Self>, spare: bool) -> io::Result<()> {
+    /// Starts a worker if the pool has a free slot. A `temporary` worker exits when it is no longer needed.
+    fn spawn_worker(self: &Arc<Self>, temporary: bool) -> io::Result<()> {
         if self.pool.join().is_none() {
             return Ok(());
         }
         let queue = Arc::clone(self);
         let started = self.shared.thread_group.spawn("fuse-device".to_owned(), move || {
-            let served = queue.serve(spare);
-            if served.is_err() || !spare {
+            let served = queue.serve(temporary);
+            if served.is_err() || !temporary {
                 queue.pool.leave();
             }
             served
@@ -97,71 +96,70 @@ impl DeviceQueue {
         started
     }
 
-    /// Serves until the connection is over. A spare thread has given its place back when it
-    /// returns without an error.
-    fn serve(self: &Arc<Self>, spare: bool) -> io::Result<()> {
-        let own = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
-        let device: &OwnedFd = own.as_ref().unwrap_or(&self.shared.device);
-        // The request's, then its reply's; takes up memory only as far as it is used.
-        let mut buffer = Pages::new(self.shared.agreed.payload() + HEADER_BYTES)?;
+    /// Serves requests until the connection ends. A temporary worker that returns `Ok` has released its pool slot.
+    fn serve(self: &Arc<Self>, temporary: bool) -> io::Result<()> {
+        let cloned = if self.shared.answers_early { None } else { clone_device(&self.shared.device) };
+        let device: &OwnedFd = cloned.as_ref().unwrap_or(&self.shared.device);
+        // Holds the request and then its reply. Only the pages that are touched use memory.
+        let mut buffer = Pages::new(self.shared.negotiated.payload() + HEADER_BYTES)?;
         loop {
             let len = match read_message(device, buffer.bytes_mut())? {
                 Message::Request(len) => len,
                 Message::Again => continue,
                 Message::Gone => {
                     self.shared.handler.ended();
-                    if spare {
+                    if temporary {
                         self.pool.leave();
                     }
                     return Ok(());
                 }
             };
             let work = self.begin(len);
-            let answered = self.answer(device, len, &mut buffer);
+            let handled = self.handle(device, len, &mut buffer);
             self.pool.end(work);
-            let (used, forgot) = answered?;
-            if len >= GATHER_FROM {
-                // It has written that much, and will write more.
-                buffer.gather();
+            let (used, was_forget) = handled?;
+            if len >= HUGE_PAGE_MIN_BYTES {
+                // One large write is usually followed by more.
+                buffer.use_huge_pages();
             }
-            if spare && used.max(len) > LARGE && !buffer.is_gathered() {
+            if temporary && used.max(len) > LARGE_TRANSFER_BYTES && !buffer.uses_huge_pages() {
                 buffer.release();
             }
-            if forgot && self.beside_rings {
-                std::thread::sleep(GATHERING);
+            if was_forget && self.beside_rings {
+                std::thread::sleep(FORGET_BATCH_DELAY);
             }
-            if spare && self.pool.leave_if_idle(KEPT, Instant::now()) {
+            if temporary && self.pool.leave_if_idle(MIN_IDLE_THREADS, Instant::now()) {
                 return Ok(());
             }
         }
     }
 
-    /// Answers the message in the first `len` bytes of `buffer`; tells how many bytes the reply used, and whether it was a
-    /// FORGET.
-    fn answer(&self, device: &OwnedFd, len: usize, buffer: &mut Pages) -> io::Result<(usize, bool)> {
+    /// Handles the request in the first `len` bytes of `buffer`. Returns the size of the reply, and whether the request
+    /// was a FORGET.
+    fn handle(&self, device: &OwnedFd, len: usize, buffer: &mut Pages) -> io::Result<(usize, bool)> {
         let message = buffer.bytes().get(..len).unwrap_or_default();
         let header = Header::parse(message).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let handler = &*self.shared.handler;
-        let request = match self.shared.agreed.flags & init::SETXATTR_EXT {
+        let request = match self.shared.negotiated.flags & init::SETXATTR_EXT {
             0 => Request::from_older_message(message),
             _ => Request::from_message(message),
         };
-        let turn = take(handler, request, header);
-        if matches!(&turn, Turn::Fill(_, bulk) if bulk.size() as usize >= GATHER_FROM) {
-            buffer.gather();
+        let pending = begin(handler, request, header);
+        if matches!(&pending, Pending::Fill(_, bulk) if bulk.size() as usize >= HUGE_PAGE_MIN_BYTES) {
+            buffer.use_huge_pages();
         }
-        let room = buffer.bytes_mut().get_mut(..self.shared.agreed.payload()).unwrap_or_default();
-        let Some(encoded) = finish(handler, turn, room) else {
+        let reply_buffer = buffer.bytes_mut().get_mut(..self.shared.negotiated.payload()).unwrap_or_default();
+        let Some(encoded) = finish(handler, pending, reply_buffer) else {
             return Ok((0, matches!(header.opcode, opcode::FORGET | opcode::BATCH_FORGET)));
         };
-        let body = room.get(..encoded.len).unwrap_or_default();
+        let body = reply_buffer.get(..encoded.len).unwrap_or_default();
         match write_reply(device, header.unique, encoded.error, body) {
             Ok(()) => {}
-            // Whoever asked was killed meanwhile, or the connection is over: the next read tells.
+            // The caller was killed, or the connection has ended, which the next read will report.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => {}
-            // The kernel refuses the reply itself and has answered the caller with an error.
+            // Linux rejected the reply as invalid, and has returned an error to the caller.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                tracing::error!("the kernel refused a reply to {header:?}: {error}");
+                tracing::error!("Linux rejected the reply to {header:?}: {error}");
             }
             Err(error) => return Err(error),
         }
@@ -174,14 +172,14 @@ fn read_message(device: impl AsFd, input: &mut [u8]) -> io::Result<Message> {
     match rustix::io::read(device, input) {
         Ok(len) if len >= IN_HEADER => Ok(Message::Request(len)),
         Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
-        // ENOENT: the request was taken back.
+        // ENOENT means that the request was withdrawn.
         Err(Os::INTR | Os::AGAIN | Os::NOENT) => Ok(Message::Again),
         Err(Os::NODEV | Os::CONNABORTED) => Ok(Message::Gone),
         Err(errno) => Err(errno.into()),
     }
 }
 
-/// Reads the message with which a connection begins; `None` if it is over before.
+/// Reads the first message of a connection. Returns `None` if the connection ends before that.
 pub fn read_first(device: impl AsFd) -> io::Result<Option<Vec<u8>>> {
     let mut input = vec![0; crate::abi::MIN_READ_BUFFER];
     loop {
@@ -196,7 +194,7 @@ pub fn read_first(device: impl AsFd) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Writes a reply, or with number 0 a notification, whose code goes where the error would.
+/// Writes a reply. If `unique` is 0 it writes a notification, and `error` is the notification code.
 pub fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> io::Result<()> {
     let mut head = [0; OUT_HEADER];
     Writer::new(&mut head).u32((OUT_HEADER + body.len()) as u32).u32(error as u32).u64(unique);
@@ -209,10 +207,10 @@ pub fn write_reply(device: impl AsFd, unique: u64, error: i32, body: &[u8]) -> i
     }
 }
 
-/// A further descriptor of the same connection, which spares threads a shared lock. `None` where
-/// it can't be had, as for an ordinary user who may not open the device: the one there is serves, too.
+/// Opens another descriptor for the same connection, so that threads do not contend for one lock. Returns `None` if
+/// that fails, as it does for a user who may not open the device; the original descriptor works too.
 fn clone_device(device: &OwnedFd) -> Option<OwnedFd> {
-    let own = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    crate::sys::clone_device(&own, device).ok()?;
-    Some(own)
+    let cloned = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    crate::sys::clone_device(&cloned, device).ok()?;
+    Some(cloned)
 }

@@ -1,24 +1,23 @@
-//! Numbers of the protocol, as `include/uapi/linux/fuse.h` of Linux 6.18 has them (kernel ABI
-//! 7.45). Only what is spoken here.
+//! Protocol constants from `include/uapi/linux/fuse.h` of Linux 6.18 (ABI 7.45), as far as this crate supports them.
 
 /// Major version of the protocol.
 pub const VERSION: u32 = 7;
-/// Newest minor version that is understood.
+/// Newest supported minor version.
 pub const MINOR_NEWEST: u32 = 45;
-/// Oldest minor version that is served: that of Linux 5.2.
+/// Oldest supported minor version (Linux 5.2).
 pub const MINOR_OLDEST: u32 = 31;
 /// Node id of the mounted directory.
 pub const ROOT_ID: u64 = 1;
 
-/// Bytes of `fuse_in_header`.
+/// Size of `fuse_in_header` in bytes.
 pub const IN_HEADER: usize = 40;
-/// Bytes of `fuse_out_header`.
+/// Size of `fuse_out_header` in bytes.
 pub const OUT_HEADER: usize = 16;
-/// Smallest buffer the kernel lets a server read requests into.
+/// The smallest buffer that Linux accepts for reading requests.
 pub const MIN_READ_BUFFER: usize = 8192;
 
 /// `enum fuse_opcode`.
-#[allow(missing_docs, reason = "the names are the header's")]
+#[allow(missing_docs, reason = "the names match linux/fuse.h")]
 pub mod opcode {
     pub const LOOKUP: u32 = 1;
     pub const FORGET: u32 = 2;
@@ -71,8 +70,8 @@ pub mod opcode {
     pub const COPY_FILE_RANGE_64: u32 = 53;
 }
 
-/// Flags of INIT; those from bit 32 up travel in `flags2`.
-#[allow(missing_docs, reason = "the names are the header's")]
+/// INIT capability flags. Bits 32 and up are sent in `flags2`.
+#[allow(missing_docs, reason = "the names match linux/fuse.h")]
 pub mod init {
     pub const ASYNC_READ: u64 = 1 << 0;
     pub const POSIX_LOCKS: u64 = 1 << 1;
@@ -104,8 +103,8 @@ pub mod init {
     pub const OVER_IO_URING: u64 = 1 << 41;
 }
 
-/// `FATTR_*`, of SETATTR's `valid`.
-#[allow(missing_docs, reason = "the names are the header's")]
+/// `FATTR_*`: the bits of SETATTR's `valid` field.
+#[allow(missing_docs, reason = "the names match linux/fuse.h")]
 pub mod fattr {
     pub const MODE: u32 = 1 << 0;
     pub const UID: u32 = 1 << 1;
@@ -119,8 +118,8 @@ pub mod fattr {
     pub const KILL_SUIDGID: u32 = 1 << 11;
 }
 
-/// `FOPEN_*`, of an answer to OPEN and CREATE.
-#[allow(missing_docs, reason = "the names are the header's")]
+/// `FOPEN_*`: flags in a reply to OPEN or CREATE.
+#[allow(missing_docs, reason = "the names match linux/fuse.h")]
 pub mod fopen {
     pub const DIRECT_IO: u32 = 1 << 0;
     pub const KEEP_CACHE: u32 = 1 << 1;
@@ -129,9 +128,9 @@ pub mod fopen {
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 }
 
-/// Flag of open(2), which requests tell of.
+/// The open(2) flag, as it appears in requests.
 pub const O_APPEND: u32 = 0o2000;
-/// `FUSE_WRITE_CACHE`: written from the page cache, by nobody in particular.
+/// `FUSE_WRITE_CACHE`: page cache writeback, which has no specific caller.
 pub const WRITE_CACHE: u32 = 1 << 0;
 /// `FUSE_WRITE_KILL_SUIDGID`.
 pub const WRITE_KILL_SUIDGID: u32 = 1 << 2;
@@ -147,13 +146,13 @@ pub const FSYNC_FDATASYNC: u32 = 1 << 0;
 pub const LK_FLOCK: u32 = 1 << 0;
 /// `FUSE_RELEASE_FLOCK_UNLOCK`.
 pub const RELEASE_FLOCK_UNLOCK: u32 = 1 << 1;
-/// `FUSE_EXPIRE_ONLY` of an entry's invalidation.
+/// `FUSE_EXPIRE_ONLY`: a flag of a dentry invalidation.
 pub const EXPIRE_ONLY: u32 = 1 << 0;
 /// `FUSE_EXT_GROUPS`: the extension that carries supplementary groups.
 pub const EXT_GROUPS: u32 = 32;
 
 /// `enum fuse_notify_code`.
-#[allow(missing_docs, reason = "the names are the header's")]
+#[allow(missing_docs, reason = "the names match linux/fuse.h")]
 pub mod notify {
     pub const INVAL_INODE: i32 = 2;
     pub const INVAL_ENTRY: i32 = 3;
@@ -162,11 +161,12 @@ pub mod notify {
     pub const PRUNE: i32 = 9;
 }
 
-/// Bytes of `fuse_uring_req_header`: in and out header, operation, and what ties them to a ring.
+/// Size of `fuse_uring_req_header` in bytes: the in or out header, the operation's arguments, and the ring entry's
+/// fields.
 pub const RING_HEADER: usize = 128 + 128 + 32;
-/// Where the operation's own structure lies in it.
+/// Offset of the operation's fixed-size arguments in `fuse_uring_req_header`.
 pub const RING_OP_AT: usize = 128;
-/// Where `fuse_uring_ent_in_out` lies in it.
+/// Offset of `fuse_uring_ent_in_out` in `fuse_uring_req_header`.
 pub const RING_ENTRY_AT: usize = 256;
 /// `FUSE_IO_URING_CMD_REGISTER`.
 pub const RING_REGISTER: u32 = 1;

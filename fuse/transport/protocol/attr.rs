@@ -1,10 +1,10 @@
-//! Attributes and statistics, as replies carry them.
+//! File attributes and file system statistics in replies.
 
 use std::time::Duration;
 
 use crate::protocol::writer::Writer;
 
-/// A point in time: seconds since 1970, may be negative, and nanoseconds forward from there.
+/// A timestamp like `struct timespec`: signed seconds since 1970, plus non-negative nanoseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Time {
     /// Seconds.
@@ -13,39 +13,39 @@ pub struct Time {
     pub nsec: u32,
 }
 
-/// A file's attributes: `fuse_attr`, and the time of birth, which only STATX carries.
+/// A file's attributes: `fuse_attr`, plus the birth time, which only STATX carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Attr {
     /// `st_ino`.
     pub ino: u64,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Units of 512 bytes.
+    /// Allocated space in units of 512 bytes.
     pub blocks: u64,
-    /// Last read.
+    /// Last access.
     pub atime: Time,
-    /// Last change of content.
+    /// Last modification of the data.
     pub mtime: Time,
-    /// Last change of anything.
+    /// Last change of the data or metadata.
     pub ctime: Time,
-    /// Birth.
+    /// Creation time.
     pub btime: Time,
-    /// Kind and permissions, as `st_mode`.
+    /// File type and permissions, as in `st_mode`.
     pub mode: u32,
-    /// Names.
+    /// Number of hard links.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Device number, in the kernel's 32-bit encoding.
+    /// Device number, in Linux's 32-bit encoding.
     pub rdev: u32,
     /// `st_blksize`.
     pub blksize: u32,
 }
 
 impl Attr {
-    /// Bytes of `fuse_attr`.
+    /// Size of `fuse_attr` in bytes.
     pub(crate) const BYTES: usize = 88;
 
     pub(crate) fn put(&self, out: &mut Writer<'_>) {
@@ -55,7 +55,7 @@ impl Attr {
         out.u32(self.mode).u32(self.nlink).u32(self.uid).u32(self.gid).u32(self.rdev).u32(self.blksize).u32(0);
     }
 
-    /// `fuse_statx`. The kernel fills in the device of the file system itself.
+    /// Encodes `fuse_statx`. Linux fills in the file system's own device number.
     pub(crate) fn put_statx(&self, out: &mut Writer<'_>) {
         const BASIC_AND_BIRTH: u32 = 0x7ff | 0x800;
         out.u32(BASIC_AND_BIRTH).u32(self.blksize).u64(0).u32(self.nlink).u32(self.uid).u32(self.gid);
@@ -63,36 +63,36 @@ impl Attr {
         for time in [self.atime, self.btime, self.ctime, self.mtime] {
             out.u64(time.sec as u64).u32(time.nsec).u32(0);
         }
-        // new_decode_dev() of the kernel.
+        // Splits the device number as Linux's `new_decode_dev()` does.
         out.u32((self.rdev & 0xfff00) >> 8).u32((self.rdev & 0xff) | ((self.rdev >> 12) & 0xfff00));
         out.u32(0).u32(0).zeros(14 * 8);
     }
 }
 
-/// A name's node: `fuse_entry_out`. Node 0 says that there is no such name, for `ttl`.
+/// The result of a lookup: `fuse_entry_out`. Node 0 is a negative entry, which Linux caches for `ttl`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Entry {
-    /// What the kernel will call the node.
+    /// The node id by which Linux will refer to the inode.
     pub node: u64,
     /// Attributes.
     pub attr: Attr,
-    /// How long the kernel may keep name and attributes.
+    /// How long Linux may cache the name and the attributes.
     pub ttl: Duration,
 }
 
 impl Entry {
-    /// Bytes of `fuse_entry_out`.
+    /// Size of `fuse_entry_out` in bytes.
     pub(crate) const BYTES: usize = 40 + Attr::BYTES;
 
     pub(crate) fn put(&self, out: &mut Writer<'_>) {
         let (sec, nsec) = (self.ttl.as_secs(), self.ttl.subsec_nanos());
-        // Node ids are never used twice, so no generation tells two uses apart.
+        // Node ids are never reused, so the generation is always 0.
         out.u64(self.node).u64(0).u64(sec).u64(sec).u32(nsec).u32(nsec);
         self.attr.put(out);
     }
 }
 
-/// Answer to statfs(2): `fuse_kstatfs`.
+/// The result of statfs(2): `fuse_kstatfs`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[allow(missing_docs, reason = "the names are those of struct statfs")]
 pub struct FsStat {

@@ -42,7 +42,7 @@ pub struct FileAttr {
     pub immutable: bool,
     /// `a`.
     pub append_only: bool,
-    /// A request asks for other attributes, too. Ignored in replies.
+    /// The request also sets other attributes. Ignored in replies.
     pub others: bool,
 }
 

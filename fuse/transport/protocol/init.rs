@@ -1,30 +1,30 @@
-//! The handshake: what the kernel offers, what is taken of it.
+//! The INIT handshake: negotiates capabilities and limits with Linux.
 
 use crate::abi::{self, init};
 use crate::protocol::reader::Reader;
 use crate::protocol::request::{ParseError, Request};
 use crate::protocol::writer::Writer;
 
-/// What a file system wants of its connection.
+/// The connection parameters that a file system requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Settings {
-    /// Capabilities to take if the kernel offers them, of [`abi::init`].
+    /// Capabilities from [`abi::init`] to enable if Linux offers them.
     pub wanted: u64,
-    /// Bytes of the largest READ and WRITE: at most 1 MiB unless the machine's `fs.fuse.max_pages_limit`
-    /// is raised. It is rounded down to whole pages. Mount with [`Settings::max_read`].
+    /// Size of the largest READ and WRITE in bytes: at most 1 MiB unless the sysctl `fs.fuse.max_pages_limit` is
+    /// raised. It is rounded down to whole pages. Mount with [`Settings::max_read`].
     pub max_transfer: u32,
-    /// Bytes the kernel may read ahead.
+    /// The most bytes that Linux may read ahead.
     pub max_readahead: u32,
-    /// Requests of the background (read-ahead, asynchronous I/O) under way at the most. Nobody reads a file beyond
-    /// that, so it has to be more than wait for a silent store.
+    /// The most background requests (readahead, asynchronous I/O) in flight. All file reads stall at this limit, so it
+    /// must exceed the number of requests that may be waiting for an unresponsive store.
     pub max_background: u16,
-    /// Whether requests may be answered by [`Notifier::interrupted`](crate::Notifier::interrupted). All threads share one
-    /// descriptor of the device then, as the kernel takes a reply only where the request was read.
+    /// Allows early replies with [`Notifier::interrupted`](crate::Notifier::interrupted). All threads then share one
+    /// device descriptor, because Linux accepts a reply only on the descriptor that read the request.
     pub answers_early: bool,
 }
 
-/// Requests of the background from which on the kernel leaves out what is not urgent.
-const CONGESTED: u16 = 48;
+/// With this many background requests in flight, Linux skips work that is not urgent.
+const CONGESTION_THRESHOLD: u16 = 48;
 
 impl Default for Settings {
     fn default() -> Settings {
@@ -40,7 +40,7 @@ impl Settings {
     }
 }
 
-/// The kernel's side of the handshake.
+/// The version, limits and capabilities that Linux offers in INIT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Offer {
     pub major: u32,
@@ -61,9 +61,9 @@ impl Offer {
     }
 }
 
-/// What both sides go by from now on.
+/// The parameters that both sides use after INIT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Agreed {
+pub struct Negotiated {
     pub minor: u32,
     pub flags: u64,
     pub max_transfer: u32,
@@ -73,25 +73,25 @@ pub struct Agreed {
     buffer_bytes: u32,
 }
 
-impl Agreed {
-    /// On `settings` as far as `offer` goes; with requests over io_uring if `ring`.
-    pub fn on(settings: &Settings, offer: &Offer, ring: bool) -> Agreed {
-        Agreed::with_page_size(settings, offer, ring, page_bytes())
+impl Negotiated {
+    /// Grants `settings` as far as `offer` allows. Enables io_uring if `ring` is set.
+    pub fn new(settings: &Settings, offer: &Offer, ring: bool) -> Negotiated {
+        Negotiated::with_page_size(settings, offer, ring, page_bytes())
     }
 
-    fn with_page_size(settings: &Settings, offer: &Offer, ring: bool, page: u32) -> Agreed {
-        // Without them, this session could not be what its handler is promised.
+    fn with_page_size(settings: &Settings, offer: &Offer, ring: bool, page: u32) -> Negotiated {
+        // The session's guarantees to its handler depend on these capabilities.
         let always = init::BIG_WRITES | init::MAX_PAGES | init::INIT_EXT | init::SETXATTR_EXT | init::ABORT_ERROR;
         let mut flags = (settings.wanted & !init::OVER_IO_URING | always) & offer.flags;
         if ring {
             flags |= init::OVER_IO_URING & offer.flags;
         }
-        // 32 pages are what a kernel without MAX_PAGES takes.
+        // Without MAX_PAGES, Linux limits a request to 32 pages.
         let wanted = whole_pages(settings.max_transfer, page);
         let max_pages =
             if flags & init::MAX_PAGES != 0 { u16::try_from(wanted / page).unwrap_or(u16::MAX) } else { 32 };
         let request_bytes = u32::from(max_pages).saturating_mul(page);
-        Agreed {
+        Negotiated {
             minor: offer.minor.min(abi::MINOR_NEWEST),
             flags,
             max_transfer: wanted.min(request_bytes),
@@ -102,16 +102,16 @@ impl Agreed {
         }
     }
 
-    /// Most bytes of names and data in one request or answer, as the kernel reckons for rings. It covers
-    /// `max_read` whatever was negotiated, because that was fixed at the mount, before the handshake.
+    /// The most bytes of names and data in one request or reply, computed as Linux does for ring buffers. It covers
+    /// `max_read` whatever was negotiated, because that was fixed at mount time, before the handshake.
     pub fn payload(&self) -> usize {
         (self.buffer_bytes as usize).max(abi::MIN_READ_BUFFER)
     }
 
-    /// `fuse_init_out`.
+    /// Encodes `fuse_init_out`. Returns its size, or `None` if it does not fit.
     pub fn encode(&self, buffer: &mut [u8]) -> Option<usize> {
         let mut out = Writer::new(buffer);
-        let congestion = self.max_background.min(CONGESTED);
+        let congestion = self.max_background.min(CONGESTION_THRESHOLD);
         out.u32(abi::VERSION).u32(self.minor).u32(self.max_readahead).u32(self.flags as u32);
         out.u16(self.max_background).u16(congestion).u32(self.max_transfer).u32(1);
         out.u16(self.max_pages).u16(0).u32((self.flags >> 32) as u32).zeros(28);
@@ -144,16 +144,16 @@ mod tests {
     const ALL: u64 = u64::MAX;
 
     #[test]
-    fn only_what_is_offered_and_wanted_is_taken() {
+    fn only_offered_and_wanted_capabilities_are_enabled() {
         let settings = Settings { wanted: init::ASYNC_READ | init::CREATE_SUPP_GROUP, ..Settings::default() };
-        let agreed = Agreed::on(&settings, &offer(ALL), false);
-        assert_eq!(agreed.flags & init::ASYNC_READ, init::ASYNC_READ);
-        assert_eq!(agreed.flags & init::CREATE_SUPP_GROUP, init::CREATE_SUPP_GROUP);
-        assert_eq!(agreed.flags & (init::WRITEBACK_CACHE | init::OVER_IO_URING), 0);
-        let agreed = Agreed::on(&settings, &offer(ALL & !init::ASYNC_READ), true);
-        assert_eq!(agreed.flags & init::ASYNC_READ, 0);
-        assert_ne!(agreed.flags & init::OVER_IO_URING, 0);
-        assert_eq!(Agreed::on(&settings, &offer(0), true).flags, 0);
+        let negotiated = Negotiated::new(&settings, &offer(ALL), false);
+        assert_eq!(negotiated.flags & init::ASYNC_READ, init::ASYNC_READ);
+        assert_eq!(negotiated.flags & init::CREATE_SUPP_GROUP, init::CREATE_SUPP_GROUP);
+        assert_eq!(negotiated.flags & (init::WRITEBACK_CACHE | init::OVER_IO_URING), 0);
+        let negotiated = Negotiated::new(&settings, &offer(ALL & !init::ASYNC_READ), true);
+        assert_eq!(negotiated.flags & init::ASYNC_READ, 0);
+        assert_ne!(negotiated.flags & init::OVER_IO_URING, 0);
+        assert_eq!(Negotiated::new(&settings, &offer(0), true).flags, 0);
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_before_the_extension_is_understood() {
+    fn an_offer_without_the_extension_is_parsed() {
         let words = [7, 31, 1 << 17, init::ASYNC_READ as u32];
         let body: Vec<u8> = words.iter().flat_map(|word: &u32| word.to_ne_bytes()).collect();
         let offer = Offer::parse(&Request::from_message(&message(abi::opcode::INIT, 0, &body)).unwrap()).unwrap();
@@ -171,25 +171,25 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_has_the_size_and_fields_of_the_header() {
-        let agreed = Agreed::with_page_size(&Settings::default(), &offer(ALL), true, 4096);
+    fn the_reply_matches_fuse_init_out() {
+        let negotiated = Negotiated::with_page_size(&Settings::default(), &offer(ALL), true, 4096);
         let mut buffer = [0; 128];
-        assert_eq!(agreed.encode(&mut buffer), Some(64));
+        assert_eq!(negotiated.encode(&mut buffer), Some(64));
         assert_eq!(&buffer[20..24], &(1_u32 << 20).to_ne_bytes(), "max_write");
         assert_eq!(&buffer[28..30], &256_u16.to_ne_bytes(), "max_pages");
         assert_eq!(&buffer[32..36], &(1_u32 << 9).to_ne_bytes(), "flags2");
-        assert_eq!(Agreed::with_page_size(&Settings::default(), &offer(0), false, 4096).max_transfer, 131_072);
+        assert_eq!(Negotiated::with_page_size(&Settings::default(), &offer(0), false, 4096).max_transfer, 131_072);
     }
 
     #[test]
     fn buffers_hold_the_largest_request_at_every_page_size() {
         for page in [4 << 10, 16 << 10, 64 << 10] {
-            let agreed = Agreed::with_page_size(&Settings::default(), &offer(ALL), true, page);
+            let negotiated = Negotiated::with_page_size(&Settings::default(), &offer(ALL), true, page);
             let mut reply = [0; 64];
-            agreed.encode(&mut reply).unwrap();
+            negotiated.encode(&mut reply).unwrap();
             let max_pages = u32::from(u16::from_ne_bytes([reply[28], reply[29]]));
-            assert_eq!((max_pages * page, agreed.payload()), (1 << 20, 1 << 20), "pages of {page}");
-            let without_max_pages = Agreed::with_page_size(&Settings::default(), &offer(0), false, page);
+            assert_eq!((max_pages * page, negotiated.payload()), (1 << 20, 1 << 20), "pages of {page}");
+            let without_max_pages = Negotiated::with_page_size(&Settings::default(), &offer(0), false, page);
             assert_eq!(without_max_pages.payload(), (32 * page as usize).max(1 << 20), "pages of {page}");
         }
     }

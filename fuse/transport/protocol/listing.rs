@@ -1,55 +1,57 @@
-//! Directory listings: entries one after the other, each at a multiple of eight bytes.
+//! The format of READDIR and READDIRPLUS replies: consecutive entries, each aligned to eight bytes.
 
 use crate::abi;
 use crate::protocol::attr::{Attr, Entry};
 use crate::protocol::writer::Writer;
 
-/// An entry of a listing.
+/// One entry of a directory listing.
 #[derive(Clone, Copy, Debug)]
 pub struct ListingEntry<'a> {
-    /// Its name.
+    /// The file name.
     pub name: &'a [u8],
-    /// Its number, `d_ino`.
+    /// The inode number, `d_ino`.
     pub ino: u64,
-    /// Where the listing goes on after it, `d_off`.
+    /// The offset at which the listing resumes after this entry, `d_off`.
     pub next: u64,
-    /// The kind of file, as in `st_mode`.
+    /// The file type, as in `st_mode`.
     pub mode: u32,
 }
 
-/// Fills the answer to READDIR or READDIRPLUS.
+/// Builds the reply to READDIR or READDIRPLUS.
 #[derive(Debug)]
 pub struct Listing<'a> {
     buffer: &'a mut [u8],
     len: usize,
 }
 
-const HEAD: usize = 24;
+const DIRENT_BYTES: usize = 24;
 
 impl<'a> Listing<'a> {
-    /// Into `buffer`.
+    /// Starts an empty listing in `buffer`.
     pub fn new(buffer: &'a mut [u8]) -> Listing<'a> {
         Listing { buffer, len: 0 }
     }
 
-    /// Adds an entry; `false`, and nothing changed, if there is no room for it.
+    /// Adds a READDIR entry. Returns `false`, and changes nothing, if it does not fit.
     #[must_use]
     pub fn add(&mut self, entry: &ListingEntry<'_>) -> bool {
         self.put(None, entry)
     }
 
-    /// Adds an entry with its node and attributes. A node 0 says that they are not known; then,
-    /// and for the dot entries, no look-up counts.
+    /// Adds a READDIRPLUS entry. Returns `false`, and changes nothing, if it does not fit.
+    ///
+    /// Each entry counts as a lookup, except for `.`, `..` and entries with node 0, which means that the attributes are
+    /// unknown.
     #[must_use]
     pub fn add_plus(&mut self, entry: &ListingEntry<'_>, node: &Entry) -> bool {
         self.put(Some(node), entry)
     }
 
     fn put(&mut self, node: Option<&Entry>, entry: &ListingEntry<'_>) -> bool {
-        let plain = HEAD + if node.is_some() { Entry::BYTES } else { 0 } + entry.name.len();
+        let plain = DIRENT_BYTES + if node.is_some() { Entry::BYTES } else { 0 } + entry.name.len();
         let padded = plain.next_multiple_of(8);
-        let Some(room) = self.buffer.get_mut(self.len..self.len + padded) else { return false };
-        let mut out = Writer::new(room);
+        let Some(space) = self.buffer.get_mut(self.len..self.len + padded) else { return false };
+        let mut out = Writer::new(space);
         if let Some(node) = node {
             node.put(&mut out);
         }
@@ -59,7 +61,7 @@ impl<'a> Listing<'a> {
         true
     }
 
-    /// Bytes that are filled.
+    /// The number of bytes written so far.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -71,7 +73,7 @@ impl<'a> Listing<'a> {
 }
 
 impl Entry {
-    /// What READDIRPLUS says of an entry whose attributes are not known: the kernel asks later.
+    /// A READDIRPLUS entry without attributes. Linux looks the name up when it needs them.
     pub fn unknown(ino: u64, mode: u32) -> Entry {
         Entry { attr: Attr { ino, mode, ..Attr::default() }, ..Entry::default() }
     }

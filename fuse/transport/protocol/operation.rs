@@ -1,4 +1,4 @@
-//! What requests ask for, parsed.
+//! Parses the arguments of each request into an [`Operation`] or a [`Bulk`].
 
 use crate::abi::{self, fattr, opcode};
 use crate::protocol::attr::Time;
@@ -7,16 +7,16 @@ use crate::protocol::reader::Reader;
 use crate::protocol::request::{Groups, ParseError, Request};
 use crate::protocol::writer::Writer;
 
-/// A time to set.
+/// A timestamp for SETATTR to set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SetTime {
     /// The current time.
     Now,
-    /// This one.
+    /// The given time.
     At(Time),
 }
 
-/// Arguments of SETATTR; `None` leaves as is.
+/// Arguments of SETATTR. `None` leaves an attribute unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[allow(missing_docs, reason = "the names are those of struct stat")]
 pub struct SetAttr {
@@ -26,22 +26,22 @@ pub struct SetAttr {
     pub size: Option<u64>,
     pub atime: Option<SetTime>,
     pub mtime: Option<SetTime>,
-    /// The open file it is done through.
+    /// The file handle, if the call was made through an open file.
     pub handle: Option<u64>,
-    /// Take setuid, setgid and capabilities away.
+    /// Clear setuid, setgid and file capabilities.
     pub kill_privileges: bool,
 }
 
-/// A range of a file and who locks it how: `fuse_file_lock`.
+/// A byte-range lock: `fuse_file_lock`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FileLock {
     /// First byte.
     pub start: u64,
-    /// Last byte.
+    /// Last byte, inclusive.
     pub end: u64,
     /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
     pub kind: u32,
-    /// Process.
+    /// The process that holds or requests the lock.
     pub pid: u32,
 }
 
@@ -54,13 +54,13 @@ impl FileLock {
 /// Arguments of GETLK, SETLK and SETLKW.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockRequest {
-    /// The open file.
+    /// The file handle.
     pub handle: u64,
-    /// Who holds or wants it, in the kernel's own terms.
+    /// Linux's opaque id of the lock owner.
     pub owner: u64,
-    /// What.
+    /// The range and type of the lock.
     pub lock: FileLock,
-    /// A lock of flock(2), not of fcntl(2).
+    /// Whether this is a flock(2) lock rather than an fcntl(2) lock.
     pub flock: bool,
 }
 
@@ -74,7 +74,7 @@ pub struct Fallocate {
     pub mode: u32,
 }
 
-/// Arguments of COPY_FILE_RANGE; the source is the request's own node.
+/// Arguments of COPY_FILE_RANGE. The source is the node in the request's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the names are those of copy_file_range(2)")]
 pub struct CopyRange {
@@ -85,24 +85,25 @@ pub struct CopyRange {
     pub offset_out: u64,
     pub len: u64,
     pub flags: u64,
-    /// The answer may say more than 4 GiB: [`crate::Reply::Copied`], not `Written`.
+    /// The request is COPY_FILE_RANGE_64, which may copy more than 4 GiB. Reply with [`crate::Reply::Copied`] instead
+    /// of `Written`.
     pub wide: bool,
 }
 
 /// Arguments of SETXATTR.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct XattrSet<'a> {
-    /// The attribute.
+    /// The attribute's name.
     pub name: &'a [u8],
-    /// Its value.
+    /// The attribute's value.
     pub value: &'a [u8],
     /// `XATTR_CREATE`, `XATTR_REPLACE`.
     pub flags: u32,
-    /// An ACL is set from outside the file's group: take setgid away.
+    /// Clear setgid, because a caller outside the file's group is setting an ACL.
     pub kill_setgid: bool,
 }
 
-/// A request for anything but bulk data. The node is in the header.
+/// Any request except those for bulk data. The inode that it applies to is in the [`Header`](crate::Header).
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[allow(missing_docs, reason = "the names are those of the system calls")]
 pub enum Operation<'a> {
@@ -144,7 +145,7 @@ pub enum Operation<'a> {
         kill_privileges: bool,
         groups: Option<Groups<'a>>,
     },
-    /// A file without a name, in the request's directory.
+    /// Creates an unnamed file in the request's directory.
     Tmpfile {
         mode: u32,
         umask: u32,
@@ -163,7 +164,7 @@ pub enum Operation<'a> {
         new_name: &'a [u8],
         flags: u32,
     },
-    /// A further name for `node`, in the request's directory.
+    /// Creates a hard link to `node` in the request's directory.
     Link {
         node: u64,
         name: &'a [u8],
@@ -176,7 +177,7 @@ pub enum Operation<'a> {
         handle: u64,
         offset: u64,
         data: &'a [u8],
-        /// Of the descriptor: `offset` is where the kernel takes the file to end.
+        /// The descriptor has `O_APPEND`, and `offset` is where Linux believes that the file ends.
         append: bool,
         kill_privileges: bool,
     },
@@ -206,7 +207,7 @@ pub enum Operation<'a> {
     Statfs,
     Syncfs,
     Setxattr(XattrSet<'a>),
-    /// `size` 0 asks for the value's length.
+    /// A `size` of 0 asks for the length of the value.
     Getxattr {
         name: &'a [u8],
         size: u32,
@@ -235,17 +236,17 @@ pub enum Operation<'a> {
     Ioctl {
         command: u32,
     },
-    /// The connection ends.
+    /// The connection is ending.
     Destroy,
-    /// Something that nobody here speaks.
+    /// An opcode that this crate does not support.
     Unknown,
-    /// The ioctl behind lsattr(1); answered with [`FileAttr::reply`].
+    /// The ioctl behind lsattr(1). Reply with [`FileAttr::reply`].
     GetFileAttr(FileAttrFormat),
-    /// The ioctl behind chattr(1); answered with [`FileAttr::accepted`].
+    /// The ioctl behind chattr(1). Reply with [`FileAttr::accepted`].
     SetFileAttr(FileAttr),
 }
 
-/// A request for bulk data.
+/// A request for bulk data, which the handler writes directly into the reply buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the names are those of the system calls")]
 pub enum Bulk {
@@ -254,13 +255,13 @@ pub enum Bulk {
         offset: u64,
         size: u32,
     },
-    /// Entries after `offset`, the position of the last one seen.
+    /// Lists the entries after `offset`, the position of the last entry that the caller has seen.
     Readdir {
         handle: u64,
         offset: u64,
         size: u32,
     },
-    /// The same with attributes; each entry but the dots counts as a look-up.
+    /// Lists the entries after `offset` with their attributes. Each entry except `.` and `..` counts as a lookup.
     Readdirplus {
         handle: u64,
         offset: u64,
@@ -269,7 +270,7 @@ pub enum Bulk {
 }
 
 impl Bulk {
-    /// The bulk request that `request` is, if it is one.
+    /// Parses `request`. Returns `None` if it is not a bulk request.
     pub fn parse(request: &Request<'_>) -> Result<Option<Bulk>, ParseError> {
         let make: fn(u64, u64, u32) -> Bulk = match request.header.opcode {
             opcode::READ => |handle, offset, size| Bulk::Read { handle, offset, size },
@@ -281,7 +282,7 @@ impl Bulk {
         Ok(Some(make(read.u64()?, read.u64()?, read.u32()?)))
     }
 
-    /// The most bytes that the answer may have.
+    /// The maximum size of the reply in bytes.
     pub fn size(&self) -> u32 {
         match self {
             Bulk::Read { size, .. } | Bulk::Readdir { size, .. } | Bulk::Readdirplus { size, .. } => *size,
@@ -290,7 +291,7 @@ impl Bulk {
 }
 
 impl<'a> Operation<'a> {
-    /// What `request` asks for.
+    /// Parses the arguments of `request`.
     pub fn parse(request: &Request<'a>) -> Result<Operation<'a>, ParseError> {
         let mut op = Reader::new(request.operation);
         let mut names = Reader::new(request.payload);
@@ -364,7 +365,7 @@ impl<'a> Operation<'a> {
             opcode::STATFS => Operation::Statfs,
             opcode::SYNCFS => Operation::Syncfs,
             opcode::SETXATTR => {
-                // Older kernels have no further flags.
+                // Linux before 5.13 sends no extended flags.
                 let (size, flags, more) = (op.u32()?, op.u32()?, op.u32().unwrap_or(0));
                 let name = names.string()?;
                 let value = exactly(names.rest(), size)?;
@@ -436,7 +437,7 @@ fn write<'a>(op: &mut Reader<'_>, payload: &'a [u8]) -> Result<Operation<'a>, Pa
     Ok(Operation::Write { handle, offset, data, append, kill_privileges: flags & abi::WRITE_KILL_SUIDGID != 0 })
 }
 
-/// `bytes`, which must be as many as a field of the same request says.
+/// Returns `bytes` if their length matches the request's `size` field.
 fn exactly(bytes: &[u8], size: u32) -> Result<&[u8], ParseError> {
     if bytes.len() == size as usize { Ok(bytes) } else { Err(ParseError::Length) }
 }

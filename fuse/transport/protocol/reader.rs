@@ -1,21 +1,20 @@
-//! Reading structures of the protocol, never past their end.
+//! A bounds-checked decoder for protocol structures.
 
 use crate::protocol::request::ParseError;
 
-/// Takes values from the front of some bytes, in the machine's byte order, as the kernel
-/// writes them.
+/// Consumes values from the front of a byte slice, in native byte order as Linux writes them.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// Over `bytes`.
+    /// Starts at the beginning of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { rest: bytes }
     }
 
-    /// What has not been taken.
+    /// The bytes that have not been consumed.
     pub fn rest(self) -> &'a [u8] {
         self.rest
     }
@@ -48,12 +47,12 @@ impl<'a> Reader<'a> {
         Ok(u64::from_ne_bytes(self.array()?))
     }
 
-    /// Passes over `len` bytes.
+    /// Skips `len` bytes.
     pub fn skip(&mut self, len: usize) -> Result<(), ParseError> {
         self.bytes(len).map(drop)
     }
 
-    /// Bytes up to a NUL, which is taken too.
+    /// Consumes a NUL-terminated string, and returns it without the NUL.
     pub fn string(&mut self) -> Result<&'a [u8], ParseError> {
         let len = self.rest.iter().position(|byte| *byte == 0).ok_or(ParseError::NoEnd)?;
         let taken = self.bytes(len)?;

@@ -1,4 +1,4 @@
-//! Replies, and how they look on the wire.
+//! Replies and their wire encoding.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use crate::protocol::attr::{Attr, Entry, FsStat};
 use crate::protocol::operation::FileLock;
 use crate::protocol::writer::Writer;
 
-/// Answer to OPEN, OPENDIR, CREATE.
+/// The result of OPEN, OPENDIR or CREATE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Opened {
-    /// Comes back with each request on the open file.
+    /// The file handle, which Linux sends with every request on the open file.
     pub handle: u64,
-    /// [`crate::abi::fopen`].
+    /// Flags from [`crate::abi::fopen`].
     pub flags: u32,
 }
 
@@ -24,38 +24,38 @@ impl Opened {
     }
 }
 
-/// A reply. Each operation says which kinds it takes; the kernel refuses others with EIO.
+/// A handler's reply. Each operation expects a specific kind; for any other, the caller gets EIO.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
-    /// It failed.
+    /// The operation failed.
     Error(Errno),
-    /// It is done.
+    /// The operation succeeded and returns no data.
     Done,
-    /// No reply belongs to this request.
+    /// No reply is sent for this request.
     Silence,
-    /// A name's node.
+    /// The inode that a name refers to.
     Entry(Entry),
-    /// Attributes, and how long the kernel may keep them.
+    /// Attributes, and how long Linux may cache them.
     Attr(Attr, Duration),
-    /// The same, for STATX.
+    /// Attributes for STATX, and how long Linux may cache them.
     Statx(Attr, Duration),
     /// An open file or directory.
     Opened(Opened),
-    /// A file that was made and opened.
+    /// A file that was created and opened.
     Created(Entry, Opened),
     /// How many bytes were written, or copied by COPY_FILE_RANGE.
     Written(u32),
     /// How many bytes COPY_FILE_RANGE_64 copied.
     Copied(u64),
-    /// A link's target, an attribute's value, a list of attributes.
+    /// A symlink target, an extended attribute's value, a list of attribute names, or the output of an ioctl.
     Data(Bytes),
-    /// How long an attribute's value, or the list, is.
+    /// The size of an extended attribute's value, or of the list of names.
     XattrSize(u32),
-    /// Space and inodes.
+    /// Disk space and inode counts.
     Statfs(FsStat),
-    /// Where LSEEK ends up.
+    /// The resulting offset of LSEEK.
     Offset(u64),
-    /// The lock that is in the way.
+    /// The conflicting lock that GETLK found.
     Lock(FileLock),
 }
 
@@ -65,24 +65,24 @@ impl From<Errno> for Reply {
     }
 }
 
-/// A reply ready to send: the error, 0 for none, and how many bytes of the buffer belong to it.
+/// An encoded reply, whose body is in the caller's buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Encoded {
-    /// Of `fuse_out_header`: 0, or negative.
+    /// The `error` field of `fuse_out_header`: 0 or a negated errno.
     pub error: i32,
-    /// Bytes that follow the header.
+    /// Size of the body in bytes.
     pub len: usize,
 }
 
 impl Encoded {
-    /// A reply that says why not.
+    /// An error reply.
     pub fn failed(errno: Errno) -> Encoded {
         Encoded { error: -errno.number(), len: 0 }
     }
 }
 
 impl Reply {
-    /// Puts the reply's body into `buffer`; `None` if there is nothing to send.
+    /// Encodes the reply's body into `buffer`. Returns `None` if there is nothing to send.
     pub fn encode(&self, buffer: &mut [u8]) -> Option<Encoded> {
         let mut out = Writer::new(buffer);
         match self {
@@ -131,15 +131,15 @@ mod tests {
     use super::*;
     use crate::protocol::attr::Time;
 
-    fn len(answer: Reply) -> usize {
-        let encoded = answer.encode(&mut [0xff; 512]).unwrap();
+    fn len(reply: Reply) -> usize {
+        let encoded = reply.encode(&mut [0xff; 512]).unwrap();
         assert_eq!(encoded.error, 0);
         encoded.len
     }
 
-    /// sizeof() of the header's structures.
+    /// The expected values are the `sizeof` of the structures in `linux/fuse.h`.
     #[test]
-    fn bodies_have_the_sizes_of_the_header() {
+    fn body_sizes_match_the_abi() {
         assert_eq!(len(Reply::Entry(Entry::default())), 128);
         assert_eq!(len(Reply::Attr(Attr::default(), Duration::ZERO)), 104);
         assert_eq!(len(Reply::Statx(Attr::default(), Duration::ZERO)), 32 + 256);
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_an_error_not_a_cut_reply() {
+    fn an_oversized_reply_fails_instead_of_being_truncated() {
         let refused = Some(Encoded::failed(Errno::EOVERFLOW));
         assert_eq!(Reply::Data(Bytes::from_static(b"abc")).encode(&mut [0; 2]), refused);
         assert_eq!(Reply::Entry(Entry::default()).encode(&mut [0; 127]), refused);
     }
 
     #[test]
-    fn errors_are_negative_and_never_what_the_kernel_keeps_for_itself() {
+    fn errors_are_negated_and_reserved_numbers_become_eio() {
         assert_eq!(Reply::Error(Errno::new(2)).encode(&mut []), Some(Encoded { error: -2, len: 0 }));
         for odd in [0, -5, 512, 4096] {
             assert_eq!(Errno::new(odd), Errno::EIO, "{odd}");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_lie_where_the_header_has_them() {
+    fn field_offsets_match_the_abi() {
         let attr = Attr {
             ino: 9,
             size: 10,
@@ -199,7 +199,7 @@ mod tests {
         let statx = &buffer[32..];
         assert_eq!((u32_at(statx, 16), u32_at(statx, 20), u32_at(statx, 24)), (2, 1000, 1001));
         assert_eq!((u64_at(statx, 32), u64_at(statx, 40)), (9, 10));
-        assert_eq!((u64_at(statx, 80), u32_at(statx, 88)), (6, 7), "time of birth");
-        assert_eq!((u32_at(statx, 128), u32_at(statx, 132)), (8, 1), "device of the node");
+        assert_eq!((u64_at(statx, 80), u32_at(statx, 88)), (6, 7), "birth time");
+        assert_eq!((u32_at(statx, 128), u32_at(statx, 132)), (8, 1), "rdev major and minor");
     }
 }

@@ -1,45 +1,46 @@
-//! The outer form of a request: its header, and where its parts lie.
+//! Request framing: parses the header, and splits a request into arguments, payload and extensions.
 
 use thiserror::Error;
 
 use crate::abi::{self, IN_HEADER, opcode};
 use crate::protocol::reader::Reader;
 
-/// Why a request is not what the protocol says.
+/// How a request violates the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ParseError {
-    /// It ends before its last field.
-    #[error("it is too short")]
+    /// The request ends before its last field.
+    #[error("the request is truncated")]
     Short,
-    /// A name has no NUL at its end.
-    #[error("a name has no end")]
+    /// A name lacks its terminating NUL.
+    #[error("a name is not NUL-terminated")]
     NoEnd,
-    /// A length in it contradicts what is there.
-    #[error("its lengths contradict each other")]
+    /// A length field does not match the data.
+    #[error("a length field does not match the data")]
     Length,
     /// An extension is malformed.
     #[error("an extension is malformed")]
     Extension,
 }
 
-/// `fuse_in_header`: what every request carries.
+/// `fuse_in_header`: the fields that every request carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Header {
-    /// [`abi::opcode`].
+    /// One of [`abi::opcode`].
     pub opcode: u32,
-    /// Tells requests under way from one another.
+    /// Identifies the request among those in flight.
     pub unique: u64,
-    /// The node it is about.
+    /// The node id of the inode that the request applies to.
     pub node: u64,
-    /// Who asks.
+    /// The caller's user id.
     pub uid: u32,
-    /// With which group.
+    /// The caller's group id.
     pub gid: u32,
-    /// In which process; 0 if the kernel asks by itself, or from another pid namespace.
+    /// The caller's thread id. It is 0 if Linux itself issued the request, or if the caller is in another pid
+    /// namespace.
     pub pid: u32,
-    /// Bytes in all.
+    /// Total size of the request in bytes.
     pub(crate) len: u32,
-    /// Bytes of extensions at the end.
+    /// Size of the trailing extensions in bytes.
     pub(crate) extensions: u32,
 }
 
@@ -55,12 +56,12 @@ impl Header {
 }
 
 impl Header {
-    /// Of somebody, and no request in particular.
+    /// A header that holds only a caller's identity.
     pub fn of(uid: u32, gid: u32, pid: u32) -> Header {
         Header { uid, gid, pid, ..Header::default() }
     }
 
-    /// What the request is called, for messages.
+    /// The name of the opcode, for messages.
     pub fn name(&self) -> &'static str {
         NAMES.get(self.opcode as usize).copied().filter(|name| !name.is_empty()).unwrap_or("an unknown request")
     }
@@ -124,22 +125,21 @@ const NAMES: [&str; 54] = [
     "copy_file_range",
 ];
 
-/// A node that the kernel let go of.
+/// References to an inode that Linux has dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Forget {
-    /// The node.
+    /// The node id.
     pub node: u64,
-    /// How many of the look-ups that it was told of it takes back.
+    /// The amount to subtract from the inode's lookup count.
     pub lookups: u64,
 }
 
-/// A request in parts, none of them looked into: the operation's own structure, and what
-/// follows it.
+/// A request split into its parts, which are not yet parsed.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// Its header.
+    /// The header.
     pub header: Header,
-    /// The operation's structure, of exactly the size that it has.
+    /// The operation's fixed-size arguments, of exactly the expected length.
     pub operation: &'a [u8],
     /// Names and data, without extensions.
     pub payload: &'a [u8],
@@ -148,13 +148,13 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// A message as /dev/fuse gives it.
+    /// Splits a message read from `/dev/fuse`.
     pub fn from_message(message: &'a [u8]) -> Result<Request<'a>, ParseError> {
         Request::with_structures(message, structure_len)
     }
 
-    /// The same, of a kernel that does not offer [`abi::init::SETXATTR_EXT`], before Linux 5.13: its SETXATTR
-    /// begins with a shorter structure.
+    /// Splits a message read from `/dev/fuse` when [`abi::init::SETXATTR_EXT`] is unavailable (before Linux 5.13).
+    /// SETXATTR has shorter fixed-size arguments then.
     pub fn from_older_message(message: &'a [u8]) -> Result<Request<'a>, ParseError> {
         Request::with_structures(message, |op| if op == opcode::SETXATTR { 8 } else { structure_len(op) })
     }
@@ -169,8 +169,8 @@ impl<'a> Request<'a> {
         Request::with_extensions(header, operation, rest)
     }
 
-    /// A request as a ring gives it: `ring_header` is `fuse_uring_req_header`, `payload` what
-    /// belongs to this request of the payload buffer.
+    /// Splits a request received over io_uring. `ring_header` is `fuse_uring_req_header`, and `payload` is the used
+    /// part of the payload buffer.
     pub fn from_ring(ring_header: &'a [u8], payload: &'a [u8]) -> Result<Request<'a>, ParseError> {
         let header = Header::parse(ring_header)?;
         let operation = ring_header.get(abi::RING_OP_AT..abi::RING_ENTRY_AT).ok_or(ParseError::Short)?;
@@ -187,8 +187,8 @@ impl<'a> Request<'a> {
         Ok(Request { header, operation, payload, extensions })
     }
 
-    /// The supplementary groups that came along: at creation that of the parent directory, if
-    /// the caller is in it.
+    /// The supplementary groups sent with the request. When creating a file, Linux sends the parent directory's group
+    /// if the caller belongs to it.
     pub fn groups(&self) -> Result<Option<Groups<'a>>, ParseError> {
         let mut read = Reader::new(self.extensions);
         while !read.rest().is_empty() {
@@ -218,8 +218,7 @@ impl Groups<'_> {
     }
 }
 
-/// Bytes of the structure that an operation begins with; 0 where there is none, or where
-/// nobody here knows the operation.
+/// The size of an operation's fixed-size arguments in bytes. 0 if it has none, or if the opcode is unknown.
 fn structure_len(op: u32) -> usize {
     match op {
         opcode::FORGET
@@ -243,7 +242,7 @@ fn structure_len(op: u32) -> usize {
         | opcode::FSYNCDIR
         | opcode::SETXATTR
         | opcode::BMAP => 16,
-        // What all versions have of it; Linux 5.17 and later ones send more.
+        // The part that all versions share. Linux 5.17 and later send more.
         opcode::INIT => 16,
         opcode::RELEASE | opcode::RELEASEDIR | opcode::FLUSH | opcode::LSEEK | opcode::STATX | opcode::POLL => 24,
         opcode::FALLOCATE | opcode::IOCTL => 32,
@@ -261,7 +260,7 @@ mod tests {
     use crate::protocol::tests::message;
 
     #[test]
-    fn parts_lie_where_the_lengths_say() {
+    fn a_message_is_split_by_its_length_fields() {
         let bytes = message(opcode::MKDIR, 7, b"12345678name\0");
         let request = Request::from_message(&bytes).unwrap();
         assert_eq!((request.header.node, request.operation, request.payload), (7, &b"12345678"[..], &b"name\0"[..]));
@@ -299,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn rings_carry_the_same_request_in_two_pieces() {
+    fn a_ring_request_is_assembled_from_two_buffers() {
         let bytes = message(opcode::MKDIR, 7, b"12345678name\0");
         let mut ring = vec![0; abi::RING_HEADER];
         ring[..IN_HEADER].copy_from_slice(&bytes[..IN_HEADER]);

@@ -1,6 +1,6 @@
-//! Writing structures of the protocol into a buffer of a fixed size.
+//! An encoder for protocol structures that writes into a fixed-size buffer.
 
-/// Puts values one after the other; notes when there was no room, so that callers check once.
+/// Appends values in native byte order. It records an overflow, so that callers check only once, at the end.
 #[derive(Debug)]
 pub struct Writer<'a> {
     buffer: &'a mut [u8],
@@ -9,16 +9,16 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Into `buffer`, from its start.
+    /// Starts at the beginning of `buffer`.
     pub fn new(buffer: &'a mut [u8]) -> Writer<'a> {
         Writer { buffer, len: 0, full: false }
     }
 
-    /// Bytes.
+    /// Appends `bytes`.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match self.buffer.get_mut(self.len..).and_then(|rest| rest.get_mut(..bytes.len())) {
-            Some(room) => {
-                room.copy_from_slice(bytes);
+            Some(space) => {
+                space.copy_from_slice(bytes);
                 self.len += bytes.len();
             }
             None => self.full = true,
@@ -26,26 +26,26 @@ impl<'a> Writer<'a> {
         self
     }
 
-    /// 16 bits.
+    /// Appends a 16-bit integer.
     pub fn u16(&mut self, value: u16) -> &mut Self {
         self.bytes(&value.to_ne_bytes())
     }
 
-    /// 32 bits.
+    /// Appends a 32-bit integer.
     pub fn u32(&mut self, value: u32) -> &mut Self {
         self.bytes(&value.to_ne_bytes())
     }
 
-    /// 64 bits.
+    /// Appends a 64-bit integer.
     pub fn u64(&mut self, value: u64) -> &mut Self {
         self.bytes(&value.to_ne_bytes())
     }
 
-    /// `len` zeros.
+    /// Appends `len` zero bytes.
     pub fn zeros(&mut self, len: usize) -> &mut Self {
         match self.buffer.get_mut(self.len..).and_then(|rest| rest.get_mut(..len)) {
-            Some(room) => {
-                room.fill(0);
+            Some(space) => {
+                space.fill(0);
                 self.len += len;
             }
             None => self.full = true,
@@ -53,7 +53,7 @@ impl<'a> Writer<'a> {
         self
     }
 
-    /// How many bytes were put; `None` if not all of them found room.
+    /// Returns the number of bytes written, or `None` if the buffer overflowed.
     pub fn finish(&self) -> Option<usize> {
         if self.full { None } else { Some(self.len) }
     }

@@ -1,7 +1,7 @@
-//! Sessions on real kernel mounts, over each transport that the machine has: what a handler is
-//! promised holds when the kernel itself asks. Needs root and /dev/fuse; without them nothing
-//! is tested, and a line says so.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests, outside their functions")]
+//! Tests sessions on real mounts, over each transport that the machine supports.
+//!
+//! They need root and `/dev/fuse`. Without those, they print a message and test nothing.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers outside #[test] functions")]
 
 mod common;
 
@@ -14,7 +14,7 @@ use std::thread;
 use common::{BIG, Mount, each_transport};
 
 #[test]
-fn a_request_that_blocks_holds_nobody_up() {
+fn blocked_requests_do_not_delay_others() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let readers: Vec<_> = (0..20)
@@ -36,37 +36,37 @@ fn a_request_that_blocks_holds_nobody_up() {
 }
 
 #[test]
-fn what_the_kernel_keeps_goes_when_it_is_told() {
+fn notifications_invalidate_cached_data_and_dentries() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let read = || fs::read_to_string(mount.path("plain")).unwrap();
         assert_eq!(read(), "first");
         mount.state().change(|state| state.plain = b"other".to_vec());
-        assert_eq!(read(), "first", "kept, or this test shows nothing");
+        assert_eq!(read(), "first", "the data must be cached for this test to be meaningful");
         assert!(mount.notifier().inode_changed(common::PLAIN, 0, 0).unwrap());
         assert_eq!(read(), "other");
         let lookups = || mount.state().get(|state| state.lookups);
         let before = lookups();
         fs::metadata(mount.path("plain")).unwrap();
-        assert_eq!(lookups(), before, "kept");
+        assert_eq!(lookups(), before, "the dentry is cached");
         mount.notifier().entry_expired(1, b"plain").unwrap();
         fs::metadata(mount.path("plain")).unwrap();
-        assert_eq!(lookups(), before + 1, "asked again");
+        assert_eq!(lookups(), before + 1, "the dentry was revalidated");
         mount.notifier().entry_changed(1, b"plain").unwrap();
         fs::metadata(mount.path("plain")).unwrap();
         assert_eq!(lookups(), before + 2);
-        mount.notifier().entry_changed(1, b"never heard of").unwrap();
-        assert!(!mount.notifier().inode_changed(12_345, -1, 0).unwrap(), "one that the kernel does not have");
+        mount.notifier().entry_changed(1, b"never looked up").unwrap();
+        assert!(!mount.notifier().inode_changed(12_345, -1, 0).unwrap(), "an inode that Linux has not cached");
         mount.notifier().deleted(1, common::PLAIN, b"plain").unwrap();
-        let ran_over = mount.notifier().entry_changed(1, &[b'x'; 300]).unwrap_err();
-        assert_eq!(ran_over.kind(), std::io::ErrorKind::InvalidInput);
+        let too_long = mount.notifier().entry_changed(1, &[b'x'; 300]).unwrap_err();
+        assert_eq!(too_long.kind(), std::io::ErrorKind::InvalidInput);
     });
 }
 
-/// Whoever changes a directory holds its lock until the answer comes. A thread that waited for that lock
-/// could not be killed, and the daemon with it.
+/// A caller that modifies a directory holds its lock until the reply arrives. A thread that waited for that lock could
+/// not be killed, and neither could the daemon.
 #[test]
-fn the_kernel_lets_go_of_a_node_while_its_directory_is_locked() {
+fn an_inode_is_pruned_while_its_directory_is_locked() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         fs::metadata(mount.path("plain")).unwrap();
@@ -75,25 +75,25 @@ fn the_kernel_lets_go_of_a_node_while_its_directory_is_locked() {
         mount.state().wait_for(|state| state.blocked == 1);
         if mount.notifier().prune(common::PLAIN).unwrap() {
             let state = mount.state().wait_for(|state| state.forgotten.contains_key(&common::PLAIN));
-            assert_eq!(state.blocked, 1, "the directory was locked all the time");
+            assert_eq!(state.blocked, 1, "the directory stayed locked throughout");
         } else {
-            println!("this kernel can't be asked to let go of a node");
+            println!("this version of Linux cannot prune inodes");
         }
-        assert!(mount.notifier().prune(12_345).is_ok(), "one that the kernel does not know");
+        assert!(mount.notifier().prune(12_345).is_ok(), "an inode that Linux has not cached");
         mount.state().release();
         unlinks.join().unwrap().unwrap();
     });
 }
 
 #[test]
-fn a_signal_reaches_the_handler_that_works_for_its_process() {
+fn a_signal_interrupts_the_callers_request() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let mut reader = Command::new("cat").arg(mount.path("slow-direct")).stdout(Stdio::piped()).spawn().unwrap();
         mount.state().wait_for(|state| state.blocked == 1);
         rustix::process::kill_process(rustix::process::Pid::from_child(&reader), rustix::process::Signal::INT).unwrap();
-        let asked = mount.state().wait_for(|state| state.interrupted.first().copied().is_some());
-        assert_eq!(asked.interrupted, asked.blocked_requests, "the number of the very request");
+        let state = mount.state().wait_for(|state| state.interrupted.first().copied().is_some());
+        assert_eq!(state.interrupted, state.blocked_requests, "the interrupt names the blocked request");
         assert!(!reader.wait().unwrap().success());
     });
 }
@@ -115,13 +115,13 @@ fn the_largest_transfers_arrive_whole() {
 }
 
 #[test]
-fn locks_tell_which_call_they_came_from() {
+fn locks_distinguish_flock_from_fcntl() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let file = File::open(mount.path("plain")).unwrap();
         rustix::fs::flock(&file, rustix::fs::FlockOperation::LockShared).unwrap();
         assert_eq!(mount.state().get(|state| state.locks.clone()), [true]);
-        // fcntl(2), by a program that is everywhere.
+        // Take an fcntl(2) lock through Python, which is installed everywhere.
         let script = "import fcntl,sys; fcntl.lockf(open(sys.argv[1],'r+b'), fcntl.LOCK_EX)";
         let python = Command::new("python3").args(["-c", script]).arg(mount.path("plain")).status().unwrap();
         assert!(python.success());
@@ -130,7 +130,7 @@ fn locks_tell_which_call_they_came_from() {
 }
 
 #[test]
-fn an_abort_ends_everything_and_blames_nobody() {
+fn an_abort_ends_the_session_without_an_error() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let path = mount.path("slow-direct");
@@ -139,7 +139,7 @@ fn an_abort_ends_everything_and_blames_nobody() {
         mount.abort();
         assert!(reader.join().unwrap().is_err());
         assert!(fs::metadata(mount.path("plain")).is_err());
-        // The handler is told, and lets go of what nobody waits for.
+        // `Handler::ended` unblocks the pending request, so the session can end.
         assert_eq!(mount.session().wait(), Ok(()));
         assert!(!mount.session().is_served());
     });
@@ -159,7 +159,7 @@ fn a_lazy_unmount_under_load_ends_with_the_last_user() {
 }
 
 #[test]
-fn birth_times_and_holds_are_told_exactly() {
+fn timestamps_and_lookup_counts_are_exact() {
     use std::os::linux::fs::MetadataExt;
     each_transport(|transport| {
         let mount = Mount::new(transport);
@@ -173,10 +173,10 @@ fn birth_times_and_holds_are_told_exactly() {
         assert_eq!(fs::read_dir(mount.path("")).unwrap().count(), 2);
         mount.unmount();
         assert_eq!(mount.session().wait(), Ok(()));
-        // Unmounting lets go of all: the kernel need not tell, but what it tells must not exceed.
+        // Linux need not send FORGETs on unmount, but it must never forget more lookups than it received.
         mount.state().get(|state| {
             for (node, forgotten) in &state.forgotten {
-                assert!(*forgotten <= state.told.get(node).copied().unwrap_or(0), "node {node}");
+                assert!(*forgotten <= state.lookup_counts.get(node).copied().unwrap_or(0), "node {node}");
             }
         });
     });

@@ -1,42 +1,45 @@
-//! Where a thread of a queue runs.
+//! CPU pinning for the threads of an io_uring queue.
 
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-/// A thread's place: on its queue's processor, where whoever asks waits for the answer; on any while it is at
-/// transfers so large that the time for a change of processors does not matter, as the caller works on meanwhile.
+/// The CPU affinity of a worker thread.
+///
+/// The thread normally runs on its queue's CPU, where the caller waits for the reply. During large transfers it may run
+/// on any CPU: the migration cost is negligible then, and the caller keeps running meanwhile.
 pub struct Affinity {
     home: CpuSet,
-    /// Where this process may run; `None` if that can't be told, and then the thread stays.
-    anywhere: Option<CpuSet>,
-    roams: bool,
+    /// The CPUs that this process may use. If they are unknown, the thread stays pinned.
+    allowed: Option<CpuSet>,
+    is_unpinned: bool,
 }
 
 impl Affinity {
-    /// This thread's, which is kept on `cpu` from now on. A processor that is off or not for us has a queue without
-    /// requests, so it does not matter where its thread sleeps. The thread that made this one may be kept on
-    /// `cpu` itself, so `anywhere` is not read here.
-    pub fn new(cpu: u16, anywhere: Option<CpuSet>) -> Affinity {
+    /// Pins the calling thread to `cpu`.
+    ///
+    /// A failure is harmless, because the queue of an offline or forbidden CPU gets no requests. `allowed` is passed in
+    /// because the calling thread may have inherited a pinned mask from its parent.
+    pub fn new(cpu: u16, allowed: Option<CpuSet>) -> Affinity {
         let mut home = CpuSet::new();
         if usize::from(cpu) < CpuSet::MAX_CPU {
             home.set(usize::from(cpu));
         }
-        let affinity = Affinity { home, anywhere, roams: false };
+        let affinity = Affinity { home, allowed, is_unpinned: false };
         run_on(&affinity.home);
         affinity
     }
 
-    /// Lets this thread run anywhere for a large transfer, or calls it back.
-    pub fn choose(&mut self, is_large: bool) {
-        if let Some(anywhere) = self.anywhere.filter(|_| is_large != self.roams) {
-            run_on(if is_large { &anywhere } else { &self.home });
-            self.roams = is_large;
+    /// Unpins the calling thread for a large transfer, and pins it again otherwise.
+    pub fn set_for_transfer(&mut self, is_large: bool) {
+        if let Some(allowed) = self.allowed.filter(|_| is_large != self.is_unpinned) {
+            run_on(if is_large { &allowed } else { &self.home });
+            self.is_unpinned = is_large;
         }
     }
 }
 
-fn run_on(processors: &CpuSet) {
-    if let Err(errno) = sched_setaffinity(None, processors) {
-        tracing::debug!("a queue's thread stays where it is: {errno}");
+fn run_on(cpus: &CpuSet) {
+    if let Err(errno) = sched_setaffinity(None, cpus) {
+        tracing::debug!("cannot set the CPU affinity of a FUSE worker thread: {errno}");
     }
 }
 
@@ -47,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_leaves_its_processor_for_large_transfers_only() {
+    fn a_thread_is_unpinned_only_for_large_transfers() {
         std::thread::spawn(|| {
             let here = || sched_getaffinity(None).unwrap();
             let all = here();
@@ -56,7 +59,7 @@ mod tests {
             let home = here();
             assert_eq!((home.count(), home.is_set(first)), (1, true));
             for (is_large, expected) in [(false, home), (true, all), (true, all), (false, home)] {
-                affinity.choose(is_large);
+                affinity.set_for_transfer(is_large);
                 assert_eq!(here(), expected, "large: {is_large}");
             }
         })

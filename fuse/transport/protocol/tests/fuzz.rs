@@ -1,40 +1,41 @@
-//! Requests made up at random: valid ones of every opcode, then broken in the places where a
-//! parser may trust too much. No bytes may bring anything to panic, and both ways a request
-//! can come must be read alike.
+//! Fuzzes the request parser.
 //!
-//! `NEXUS_FUZZ_SECONDS` and `NEXUS_FUZZ_SEED` have it run longer and elsewhere; a failure tells
-//! the seed and the case, which `NEXUS_FUZZ_CASE` runs alone.
+//! It generates valid requests of every opcode, and corrupts them where a parser might trust its input. No input may
+//! cause a panic, and the device and io_uring framings must give the same result.
+//!
+//! `NEXUS_FUZZ_SECONDS` and `NEXUS_FUZZ_SEED` set the duration and the seed. A failure prints its seed and case number,
+//! and `NEXUS_FUZZ_CASE` runs that case alone.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use crate::abi::{self, IN_HEADER, opcode};
-use crate::dispatch::{finish, take};
+use crate::dispatch::{begin, finish};
 use crate::handler::{Errno, Handler};
-use crate::protocol::init::{Agreed, Offer, Settings};
+use crate::protocol::init::{Negotiated, Offer, Settings};
 use crate::protocol::operation::{Bulk, Operation};
 use crate::protocol::reply::Reply;
 use crate::protocol::request::{Forget, Header, Request};
 
-/// Seconds without the environment's word.
-const SECONDS: u64 = 3;
-/// Largest data of a request.
-const MOST_DATA: u64 = 9000;
+/// The duration if `NEXUS_FUZZ_SECONDS` is not set.
+const DEFAULT_SECONDS: u64 = 3;
+/// The most bytes of data in a request.
+const MAX_DATA_BYTES: u64 = 9000;
 
-/// SplitMix64.
-struct Random(u64);
+/// A seeded generator with the distributions that the fuzzer needs.
+struct Random(fastrand::Rng);
 
 impl Random {
+    fn new(seed: u64) -> Random {
+        Random(fastrand::Rng::with_seed(seed))
+    }
+
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.u64(..)
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
+        self.0.u64(..bound.max(1))
     }
 
     fn one_in(&mut self, n: u64) -> bool {
@@ -45,7 +46,7 @@ impl Random {
         (0..len).map(|_| self.next() as u8).collect()
     }
 
-    /// Lengths and counts that parsers trip over.
+    /// Returns a length or count that is likely to be a boundary case.
     fn number(&mut self, len: usize) -> u32 {
         let len = len as u32;
         let edges = [0, 1, 7, 8, 39, 40, len, len.wrapping_sub(1), len + 1, len / 2, 1 << 20, 0x7fff_ffff, u32::MAX];
@@ -59,7 +60,7 @@ impl Random {
 /// A request in its parts.
 struct Parts {
     opcode: u32,
-    /// The operation's structure.
+    /// The operation's fixed-size arguments.
     operation: Vec<u8>,
     payload: Vec<u8>,
     extensions: Vec<u8>,
@@ -72,7 +73,7 @@ impl Parts {
         let size = structure(code);
         let mut operation: Vec<u8> = Vec::new();
         while operation.len() < size {
-            // Small numbers are handles, sizes and flags that make sense.
+            // Small numbers make plausible handles, sizes and flags.
             let word = if random.one_in(3) { random.next() as u32 } else { random.below(64) as u32 };
             operation.extend(word.to_ne_bytes());
         }
@@ -89,12 +90,12 @@ impl Parts {
             | opcode::TMPFILE => name(random),
             opcode::SYMLINK | opcode::RENAME | opcode::RENAME2 => [name(random), name(random)].concat(),
             opcode::SETXATTR => {
-                let value = random.below(MOST_DATA);
+                let value = random.below(MAX_DATA_BYTES);
                 operation[..4].copy_from_slice(&(value as u32).to_ne_bytes());
                 [name(random), random.bytes(value)].concat()
             }
             opcode::WRITE => {
-                let size = random.below(MOST_DATA);
+                let size = random.below(MAX_DATA_BYTES);
                 operation[16..20].copy_from_slice(&(size as u32).to_ne_bytes());
                 random.bytes(size)
             }
@@ -109,7 +110,7 @@ impl Parts {
         Parts { opcode: code, operation, payload, extensions }
     }
 
-    /// Breaks something, a few times over.
+    /// Applies up to three random corruptions.
     fn mutate(&mut self, random: &mut Random) {
         for _ in 0..random.below(4) {
             let part = match random.below(3) {
@@ -137,7 +138,7 @@ impl Parts {
         }
     }
 
-    /// Its header, telling the truth but for what `random` has it lie about.
+    /// Builds the header. Its length fields are occasionally wrong.
     fn header(&self, random: &mut Random) -> Vec<u8> {
         let real = IN_HEADER + self.operation.len() + self.payload.len() + self.extensions.len();
         let len = if random.one_in(12) { random.number(real) } else { real as u32 };
@@ -179,8 +180,8 @@ fn extensions(random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// Bytes of each operation's structure, as `include/uapi/linux/fuse.h` has it: written down
-/// a second time, so that a slip in the parser's table shows.
+/// The size of each operation's fixed-size arguments in `include/uapi/linux/fuse.h`. This deliberately duplicates the
+/// parser's table, so that a mistake there shows.
 fn structure(code: u32) -> usize {
     match code {
         opcode::FORGET | opcode::LINK | opcode::MKDIR | opcode::RENAME | opcode::OPEN | opcode::OPENDIR => 8,
@@ -198,10 +199,10 @@ fn structure(code: u32) -> usize {
     }
 }
 
-/// Looks at all that it is given, as a file system does.
-struct Looks;
+/// A handler that reads every argument, as a real file system would.
+struct Inspector;
 
-impl Handler for Looks {
+impl Handler for Inspector {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
         assert!(!header.name().is_empty());
         let names: [&[u8]; 2] = match operation {
@@ -217,14 +218,14 @@ impl Handler for Looks {
             Operation::Setxattr(set) => [set.name, b""],
             _ => [b"", b""],
         };
-        assert!(names.iter().all(|name| !name.contains(&0)), "a name with a NUL in it: {names:?}");
+        assert!(names.iter().all(|name| !name.contains(&0)), "a name contains a NUL: {names:?}");
         if let Operation::Mkdir { groups: Some(groups), .. } | Operation::Tmpfile { groups: Some(groups), .. } =
             operation
         {
             let _ = groups.contains(100);
         }
-        let said = format!("{operation:?}");
-        Reply::Data(said.into_bytes().into())
+        let text = format!("{operation:?}");
+        Reply::Data(text.into_bytes().into())
     }
 
     fn fill(&self, _header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
@@ -238,35 +239,35 @@ impl Handler for Looks {
     }
 }
 
-/// What came of a request: whether it was taken apart, the error, and the reply's bytes.
+/// Whether the request's framing was valid, and the reply's error and body.
 type Outcome = (bool, Option<(i32, Vec<u8>)>);
 
 fn outcome(request: Result<Request<'_>, crate::ParseError>, header: Header) -> Outcome {
-    let whole = request.is_ok();
-    let turn = take(&Looks, request, header);
+    let is_framed = request.is_ok();
+    let pending = begin(&Inspector, request, header);
     let mut out = vec![0xee; 16 << 10];
-    let room = out.len();
-    let reply = finish(&Looks, turn, &mut out);
+    let capacity = out.len();
+    let reply = finish(&Inspector, pending, &mut out);
     (
-        whole,
+        is_framed,
         reply.map(|encoded| {
-            assert!(encoded.len <= room && encoded.error <= 0);
+            assert!(encoded.len <= capacity && encoded.error <= 0);
             (encoded.error, out[..encoded.len].to_vec())
         }),
     )
 }
 
 fn run_case(seed: u64, case: u64) {
-    let mut random = Random(seed ^ case.wrapping_mul(0xd134_2543_de82_ef95));
+    let mut random = Random::new(seed ^ case.wrapping_mul(0xd134_2543_de82_ef95));
     let mut parts = Parts::valid(&mut random);
     let is_mutated = random.below(5) > 0;
     if is_mutated {
         parts.mutate(&mut random);
     }
-    let head = if is_mutated { parts.header(&mut random) } else { parts.header(&mut Random(1 << 40 | case)) };
+    let head = if is_mutated { parts.header(&mut random) } else { parts.header(&mut Random::new(1 << 40 | case)) };
     let rest = [&parts.operation[..], &parts.payload, &parts.extensions].concat();
 
-    // As the device gives it, and cut at any place.
+    // The device framing, sometimes truncated at a random offset.
     let mut message = [&head[..], &rest].concat();
     if is_mutated && random.one_in(6) {
         message.truncate(random.below(message.len() as u64 + 1) as usize);
@@ -284,15 +285,15 @@ fn run_case(seed: u64, case: u64) {
         let sum = IN_HEADER + request.operation.len() + request.payload.len() + request.extensions.len();
         assert!(sum == message.len() && request.operation.len() == structure(header.opcode));
         if header.opcode == opcode::INIT {
-            let offer = Offer::parse(request).expect("a whole structure");
-            let _ = Agreed::on(&Settings::default(), &offer, true).encode(&mut [0; 64]);
+            let offer = Offer::parse(request).expect("the framing guarantees complete arguments");
+            let _ = Negotiated::new(&Settings::default(), &offer, true).encode(&mut [0; 64]);
         }
     }
     let by_device = outcome(request, header);
 
-    // The same as a ring gives it, where the structure is whole, as the kernel sends no other.
+    // The same request in the io_uring framing, in which Linux always sends complete fixed-size arguments.
     let Some(arguments) = message.get(IN_HEADER..) else {
-        assert!(!by_device.0, "a header cut short");
+        assert!(!by_device.0, "a truncated header must be rejected");
         return;
     };
     if let Some((operation, payload)) = arguments.split_at_checked(structure(header.opcode)) {
@@ -300,8 +301,8 @@ fn run_case(seed: u64, case: u64) {
         ring[..IN_HEADER].copy_from_slice(&message[..IN_HEADER]);
         ring[abi::RING_OP_AT..abi::RING_OP_AT + operation.len()].copy_from_slice(operation);
         let by_ring = outcome(Request::from_ring(&ring, payload), header);
-        assert!(by_ring == by_device, "over a ring: {by_ring:?}, over the device: {by_device:?}");
-        // And in headers and payloads that are not what they should be.
+        assert!(by_ring == by_device, "io_uring: {by_ring:?}, device: {by_device:?}");
+        // Also try a truncated header and payload.
         ring.truncate(random.below(abi::RING_HEADER as u64 + 1) as usize);
         if let Ok(header) = Header::parse(&ring) {
             let cut = random.below(payload.len() as u64 + 1) as usize;
@@ -315,12 +316,12 @@ fn from_environment(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn made_up_requests_are_answered_or_refused() {
+fn random_requests_are_handled_or_rejected() {
     let seed = from_environment("NEXUS_FUZZ_SEED").unwrap_or(1);
     if let Some(case) = from_environment("NEXUS_FUZZ_CASE") {
         return run_case(seed, case);
     }
-    let end = Instant::now() + Duration::from_secs(from_environment("NEXUS_FUZZ_SECONDS").unwrap_or(SECONDS));
+    let end = Instant::now() + Duration::from_secs(from_environment("NEXUS_FUZZ_SECONDS").unwrap_or(DEFAULT_SECONDS));
     let mut case = 0;
     while case % 1000 > 0 || Instant::now() < end {
         let result = catch_unwind(AssertUnwindSafe(|| run_case(seed, case)));
@@ -330,22 +331,22 @@ fn made_up_requests_are_answered_or_refused() {
     println!("{case} requests of seed {seed}");
 }
 
-/// The maker of requests makes good ones, too: all that is not broken is taken.
+/// Checks the generator too: every request that was not corrupted must parse.
 #[test]
-fn valid_requests_of_every_opcode_are_taken() {
+fn valid_requests_of_every_opcode_are_accepted() {
     let mut seen = [0; 60];
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     for _ in 0..20_000 {
         let parts = Parts::valid(&mut random);
-        let head = parts.header(&mut Random(1));
+        let head = parts.header(&mut Random::new(1));
         let message = [head, parts.operation.clone(), parts.payload.clone(), parts.extensions.clone()].concat();
         let header = Header::parse(&message).unwrap();
         if header.len as usize != message.len() || header.extensions as usize != parts.extensions.len() {
             continue;
         }
-        let (whole, reply) = outcome(Request::from_message(&message), header);
+        let (is_framed, reply) = outcome(Request::from_message(&message), header);
         let refused = reply.is_some_and(|(error, _)| error == -Errno::EPROTO.number());
-        assert!(whole && !refused, "opcode {}", parts.opcode);
+        assert!(is_framed && !refused, "opcode {}", parts.opcode);
         seen[parts.opcode as usize] += 1;
     }
     assert!(seen.iter().all(|count| *count > 20), "{seen:?}");

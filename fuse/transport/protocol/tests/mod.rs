@@ -1,11 +1,11 @@
-//! Messages as the kernel would send them, for tests.
+//! Tests of the wire format, and a builder for the messages that Linux sends.
 
 mod fuzz;
 mod operation;
 
 use crate::abi::IN_HEADER;
 
-/// A request of that opcode about `node`, number 99, from user 1000 in group 1001 and process 4242.
+/// Builds a request for `node` with unique id 99, uid 1000, gid 1001 and pid 4242.
 pub fn message(opcode: u32, node: u64, arguments: &[u8]) -> Vec<u8> {
     let len = (IN_HEADER + arguments.len()) as u32;
     let mut bytes = Vec::new();

@@ -1,4 +1,4 @@
-//! A small file system whose every answer a test can watch, delay and change, and its mount.
+//! A small file system whose replies a test can observe, delay and change, and a mount of it.
 
 use std::collections::HashMap;
 use std::fs;
@@ -18,20 +18,20 @@ use parking_lot::{Condvar, Mutex};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tempfile::TempDir;
 
-/// Node of the file "plain".
+/// Node id of the file "plain".
 pub const PLAIN: u64 = 2;
 const DIR: u64 = 3;
 const DIRECT: u64 = 4;
 const SLOW_DIRECT: u64 = 5;
-/// Node of "slow-0"; the others follow.
+/// Node id of "slow-0". "slow-1" and the others follow.
 const SLOW: u64 = 100;
-/// Bytes of "direct".
+/// Size of "direct" in bytes.
 pub const BIG: usize = (3 << 20) + 4097;
-/// How long a condition may take before a test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a test waits for a condition before it fails.
+const TIMEOUT: Duration = Duration::from_secs(20);
 const TTL: Duration = Duration::from_secs(600);
 
-/// What the file system holds, and what it was asked.
+/// The file system's contents, and a record of the requests that it has received.
 #[derive(Clone, Default)]
 pub struct State {
     pub plain: Vec<u8>,
@@ -40,16 +40,16 @@ pub struct State {
     pub largest_write: usize,
     /// For each lock, whether it came from flock(2).
     pub locks: Vec<bool>,
-    /// Requests in the handler that wait, and all that ever did.
+    /// The number of requests that are blocked in the handler, and the ids of all that ever were.
     pub blocked: usize,
     pub blocked_requests: Vec<u64>,
     pub interrupted: Vec<u64>,
     pub released: bool,
-    pub told: HashMap<u64, u64>,
+    pub lookup_counts: HashMap<u64, u64>,
     pub forgotten: HashMap<u64, u64>,
 }
 
-/// The state, and who waits for it to change.
+/// The state, with a condition variable that signals changes.
 #[derive(Default)]
 pub struct Watched {
     state: Mutex<State>,
@@ -57,8 +57,8 @@ pub struct Watched {
 }
 
 impl Watched {
-    pub fn get<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.lock())
+    pub fn get<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.state.lock())
     }
 
     pub fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -67,21 +67,21 @@ impl Watched {
         result
     }
 
-    /// Lets all that wait go on.
+    /// Unblocks all blocked requests.
     pub fn release(&self) {
         self.change(|state| state.released = true);
     }
 
-    /// Waits for a condition; answers the state in which it held.
+    /// Waits until `holds` is true, and returns a copy of the state at that moment.
     pub fn wait_for(&self, holds: impl Fn(&State) -> bool) -> State {
         let mut state = self.state.lock();
         while !holds(&state) {
-            assert!(!self.changed.wait_for(&mut state, PATIENCE).timed_out(), "the condition never held");
+            assert!(!self.changed.wait_for(&mut state, TIMEOUT).timed_out(), "timed out waiting for the condition");
         }
         state.clone()
     }
 
-    /// Holds request `unique` until it is released or interrupted.
+    /// Blocks request `unique` until it is released or interrupted.
     fn block(&self, unique: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
         state.blocked += 1;
@@ -129,7 +129,7 @@ impl Handler for TestFs {
                 Some(node) => {
                     self.0.change(|state| {
                         state.lookups += 1;
-                        *state.told.entry(node).or_default() += 1;
+                        *state.lookup_counts.entry(node).or_default() += 1;
                     });
                     Reply::Entry(Entry { node, attr: self.attr(node), ttl: TTL })
                 }
@@ -146,8 +146,8 @@ impl Handler for TestFs {
                 state.largest_write = state.largest_write.max(data.len());
                 let from = offset as usize;
                 match state.direct.get_mut(from..from + data.len()) {
-                    Some(room) => {
-                        room.copy_from_slice(data);
+                    Some(target) => {
+                        target.copy_from_slice(data);
                         Reply::Written(data.len() as u32)
                     }
                     None => Errno::EINVAL.into(),
@@ -179,7 +179,7 @@ impl Handler for TestFs {
                             listing.add(&entry)
                         };
                     if plus && added && position > offset {
-                        self.0.change(|state| *state.told.entry(node).or_default() += 1);
+                        self.0.change(|state| *state.lookup_counts.entry(node).or_default() += 1);
                     }
                 }
                 return Ok(listing.len());
@@ -215,7 +215,7 @@ impl Handler for TestFs {
     }
 }
 
-/// A mount of the file system, which goes when it is dropped.
+/// A mount of the test file system, unmounted on drop.
 pub struct Mount {
     state: Arc<Watched>,
     session: Session,
@@ -266,11 +266,11 @@ impl Mount {
         self.session.notifier()
     }
 
-    /// Has the kernel give the connection up, by its control file system.
+    /// Aborts the connection through the fusectl file system.
     pub fn abort(&self) {
         let control = tempfile::tempdir().unwrap();
         rustix::mount::mount("none", control.path(), "fusectl", MountFlags::empty(), None).unwrap();
-        // A connection's name there is the minor number of its device.
+        // fusectl names a connection by its minor device number.
         let minor = (self.device & 0xff) | (self.device >> 12 & 0xfff00);
         let aborted = fs::write(control.path().join(format!("{minor}/abort")), "1");
         rustix::mount::unmount(control.path(), UnmountFlags::DETACH).unwrap();
@@ -290,17 +290,17 @@ impl Drop for Mount {
     fn drop(&mut self) {
         self.state.release();
         if thread::panicking() {
-            // Who still waits is in this very process, which could not end with them.
+            // Any blocked callers are threads of this process, which could not exit while they wait.
             self.abort();
         }
         let _ = rustix::mount::unmount(self.dir.path(), UnmountFlags::DETACH);
     }
 }
 
-/// Runs `test` over each transport that there is on this machine.
+/// Runs `test` over each transport that this machine supports.
 pub fn each_transport(test: impl Fn(Transport)) {
     if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/fuse").exists() {
-        eprintln!("not tested: mounting takes root and /dev/fuse");
+        eprintln!("not tested: mounting requires root and /dev/fuse");
         return;
     }
     eprintln!("over the device");
