@@ -1,4 +1,7 @@
-//! Passes requests to the handler, for every transport.
+//! Passes requests to the handler, for every transport, each within a `tracing` span.
+
+use tracing::level_filters::LevelFilter;
+use tracing::span::EnteredSpan;
 
 use crate::abi::opcode;
 use crate::handler::{Errno, Handler};
@@ -18,10 +21,7 @@ pub enum Pending {
 
 /// Handles a request as far as that needs the request's bytes.
 pub fn begin(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, header: Header) -> Pending {
-    let rejected = |error| {
-        tracing::error!("a request of the kernel is malformed ({error}): {header:?}");
-        Pending::Replied(Reply::Error(Errno::EPROTO))
-    };
+    let rejected = |error| Pending::Replied(reject(&header, error));
     let request = match request {
         Ok(request) => request,
         Err(error) => return rejected(error),
@@ -29,14 +29,14 @@ pub fn begin(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, he
     match header.opcode {
         opcode::FORGET | opcode::BATCH_FORGET => match forgotten(&request) {
             Ok(list) => {
-                handler.forget(&list);
+                forget(handler, &header, &list);
                 Pending::Replied(Reply::Silence)
             }
             Err(error) => rejected(error),
         },
         opcode::INTERRUPT => match Reader::new(request.operation).u64() {
             Ok(unique) => {
-                handler.interrupt(unique);
+                interrupt(handler, &header, unique);
                 Pending::Replied(Reply::Silence)
             }
             Err(error) => rejected(error),
@@ -45,7 +45,7 @@ pub fn begin(handler: &dyn Handler, request: Result<Request<'_>, ParseError>, he
         _ => match Bulk::parse(&request) {
             Ok(Some(bulk)) => Pending::Fill(header, bulk),
             Ok(None) => match Operation::parse(&request) {
-                Ok(operation) => Pending::Replied(handler.call(&header, operation)),
+                Ok(operation) => Pending::Replied(call(handler, &header, operation)),
                 Err(error) => rejected(error),
             },
             Err(error) => rejected(error),
@@ -69,12 +69,54 @@ pub fn finish(handler: &dyn Handler, pending: Pending, buffer: &mut [u8]) -> Opt
             }
             let len = size.min(buffer.len());
             let out = buffer.get_mut(..len).unwrap_or_default();
-            Some(match handler.fill(&header, bulk, out) {
-                Ok(filled) => Encoded { error: 0, len: filled.min(len) },
+            Some(match fill(handler, &header, bulk, out) {
+                Ok(len) => Encoded { error: 0, len },
                 Err(errno) => Encoded::failed(errno),
             })
         }
     }
+}
+
+/// Calls [`Handler::call`].
+pub fn call(handler: &dyn Handler, header: &Header, operation: Operation<'_>) -> Reply {
+    let _span = enter_span(header);
+    handler.call(header, operation)
+}
+
+/// Calls [`Handler::fill`]. The returned length never exceeds `out`.
+pub fn fill(handler: &dyn Handler, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
+    let _span = enter_span(header);
+    handler.fill(header, bulk, out).map(|filled| filled.min(out.len()))
+}
+
+/// Calls [`Handler::forget`].
+pub fn forget(handler: &dyn Handler, header: &Header, forgotten: &[Forget]) {
+    let _span = enter_span(header);
+    handler.forget(forgotten);
+}
+
+/// Calls [`Handler::interrupt`] for the request `unique`. `header` is that of the INTERRUPT itself.
+pub fn interrupt(handler: &dyn Handler, header: &Header, unique: u64) {
+    let _span = enter_span(header);
+    handler.interrupt(unique);
+}
+
+/// Logs a malformed request, and returns the reply to it.
+pub fn reject(header: &Header, error: ParseError) -> Reply {
+    tracing::error!("malformed FUSE request {} ({}): {error}", header.unique, header.name());
+    Reply::Error(Errno::EPROTO)
+}
+
+/// Enters the request's debug-level span.
+///
+/// With debug logging off, this costs one atomic load. Even a disabled span would cost more, because `tracing`'s `log`
+/// feature makes it check for a logger on creation, entry and exit.
+#[inline]
+fn enter_span(header: &Header) -> Option<EnteredSpan> {
+    (LevelFilter::current() >= LevelFilter::DEBUG).then(|| {
+        let Header { unique, node: inode, pid, .. } = *header;
+        tracing::debug_span!("request", unique, opcode = header.name(), inode, pid).entered()
+    })
 }
 
 /// Parses the inodes that FORGET or BATCH_FORGET lists.
