@@ -97,7 +97,11 @@ impl ZoneMounts {
     pub fn new(volume: Arc<Volume>, mounted: &Mounted, options: &MountOptions) -> Arc<ZoneMounts> {
         let kept = MountOptions {
             // Calls wait for other nodes, which must not hold up those behind them.
-            transport: Some(Choice::Only(Transport::Device)),
+            transport: Some(Choice::Only(match mounted.transport() {
+                // fuser can't list the narrow inode numbers of `readdir32`.
+                Transport::Fuser if !options.readdir32 => Transport::Fuser,
+                _ => Transport::Device,
+            })),
             nonempty: true,
             ..options.within()
         };

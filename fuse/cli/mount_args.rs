@@ -98,8 +98,8 @@ pub struct MountArgs {
     /// Which volume.
     #[command(flatten)]
     pub volume: VolumeArgs,
-    /// How the kernel hands requests over: auto (io_uring if the kernel offers it), device or
-    /// io_uring; the same as -o transport=
+    /// How the kernel hands requests over: auto (io_uring if the kernel offers it), device,
+    /// io_uring or fuser; the same as -o transport=
     #[arg(long, value_name = "TRANSPORT")]
     pub transport: Option<nexus_fuse_transport::Choice>,
     /// Listen for other nodes of this volume's zones at this address and port, like 0.0.0.0:7420

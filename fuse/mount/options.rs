@@ -75,7 +75,7 @@ pub struct MountOptions {
     pub memory_bytes: Option<u64>,
     /// `max_read=N`: largest read request, bytes.
     pub max_read: Option<u32>,
-    /// `transport=auto|device|io_uring`: what carries the kernel's requests.
+    /// `transport=auto|device|io_uring|fuser`: what carries the kernel's requests.
     pub transport: Option<Choice>,
     /// `listen=HOST:PORT`: where other nodes of the volume's zones may come to.
     pub listen: Option<std::net::SocketAddr>,

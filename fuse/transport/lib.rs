@@ -5,8 +5,8 @@
 //!
 //! - [`abi`]: the constants of `linux/fuse.h`.
 //! - [`Operation`] and [`Bulk`]: requests, with every length checked. [`Reply`]: replies.
-//! - [`Session`]: the handshake and the worker threads, over `/dev/fuse` ([`Transport::Device`]) or io_uring
-//!   ([`Transport::Ring`]).
+//! - [`Session`]: the handshake and the worker threads, over `/dev/fuse` ([`Transport::Device`]), io_uring
+//!   ([`Transport::Ring`]) or the `fuser` crate ([`Transport::Fuser`]).
 //! - [`Notifier`]: cache invalidations and other messages that the file system sends unprompted.
 //!
 //! The caller mounts the file system; a session starts from the connection's file descriptor.
@@ -14,6 +14,7 @@
 mod compat;
 mod device;
 mod dispatch;
+mod fuser;
 mod handler;
 mod notify;
 mod pool;

@@ -13,6 +13,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::sys::request_short_time_slice;
 
+/// Temporary workers exit only while this many others are idle: one to take a request, and a spare.
+pub const MIN_IDLE_THREADS: usize = 2;
+
 /// A thread that was needed at any point stays for at least this long. Blocking requests come in bursts, and starting a
 /// thread costs more than most of them.
 const PEAK_WINDOW: Duration = Duration::from_secs(1);

@@ -26,13 +26,16 @@ pub enum Transport {
     Device,
     /// io_uring, with one queue per CPU.
     Ring,
+    /// `/dev/fuse` through the `fuser` crate, which parses the requests and encodes the replies. It is slower, and
+    /// serves as an independent check on the other two.
+    Fuser,
 }
 
 impl Transport {
     /// Explains why this transport cannot be used on this machine and how to fix that, as far as can be determined
     /// before mounting. Returns `None` if no obstacle is known.
     pub fn unavailable_reason(self) -> Option<String> {
-        if self == Transport::Device {
+        if self != Transport::Ring {
             return None;
         }
         let state = fs::read_to_string(ENABLE_URING).ok();
@@ -50,6 +53,7 @@ impl fmt::Display for Transport {
         f.write_str(match self {
             Transport::Device => "device",
             Transport::Ring => "io_uring",
+            Transport::Fuser => "fuser",
         })
     }
 }
@@ -72,7 +76,8 @@ impl FromStr for Choice {
             "auto" => Ok(Choice::Auto),
             "device" => Ok(Choice::Only(Transport::Device)),
             "io_uring" => Ok(Choice::Only(Transport::Ring)),
-            _ => Err("must be auto, device or io_uring".to_owned()),
+            "fuser" => Ok(Choice::Only(Transport::Fuser)),
+            _ => Err("must be auto, device, io_uring or fuser".to_owned()),
         }
     }
 }
@@ -147,24 +152,25 @@ impl Session {
         threads: usize,
         max_threads: usize,
     ) -> Result<Session, SessionError> {
-        let (negotiated, why_not_ring) = handshake(&device, settings, choice)?;
-        let ring = why_not_ring.is_none();
-        let device = Arc::new(device);
-        let shared = Arc::new(Shared {
-            handler,
-            device,
-            negotiated,
-            answers_early: settings.answers_early,
-            thread_group: Arc::default(),
-        });
-        let transport = if ring { Transport::Ring } else { Transport::Device };
-        // With io_uring, the device still carries FORGET and INTERRUPT, and all requests if Linux disables the rings
-        // again.
-        if ring {
-            DeviceQueue::start_beside_rings(&shared, max_threads)?;
-            uring::start(&shared)?;
+        let thread_group = Arc::default();
+        let (negotiated, transport, why_not_ring) = if choice == Choice::Only(Transport::Fuser) {
+            let negotiated = crate::fuser::start(&device, &handler, settings, &thread_group, threads, max_threads)?;
+            (negotiated, Transport::Fuser, Some("the fuser transport was requested".to_owned()))
         } else {
-            DeviceQueue::start(&shared, threads, max_threads)?;
+            let (negotiated, why_not_ring) = handshake(&device, settings, choice)?;
+            (negotiated, if why_not_ring.is_none() { Transport::Ring } else { Transport::Device }, why_not_ring)
+        };
+        let (device, answers_early) = (Arc::new(device), settings.answers_early);
+        let shared = Arc::new(Shared { handler, device, negotiated, answers_early, thread_group });
+        match transport {
+            Transport::Device => DeviceQueue::start(&shared, threads, max_threads)?,
+            Transport::Ring => {
+                // The device still carries FORGET and INTERRUPT, and all requests if Linux disables the rings again.
+                DeviceQueue::start_beside_rings(&shared, max_threads)?;
+                uring::start(&shared)?;
+            }
+            // Its threads started with its handshake.
+            Transport::Fuser => {}
         }
         Ok(Session { shared, transport, why_not_ring })
     }
@@ -263,7 +269,7 @@ mod tests {
 
     #[test]
     fn choices_round_trip_through_text() {
-        for text in ["auto", "device", "io_uring"] {
+        for text in ["auto", "device", "io_uring", "fuser"] {
             assert_eq!(text.parse::<Choice>().map(|choice| choice.to_string()), Ok(text.to_owned()));
         }
         assert!("classic".parse::<Choice>().is_err());
@@ -275,5 +281,6 @@ mod tests {
         assert!(off.contains("switched off") && off.contains("echo Y | sudo tee /sys/module/fuse/"), "{off}");
         assert!(not_offered(None).contains("Linux 6.14"));
         assert_eq!(Transport::Device.unavailable_reason(), None);
+        assert_eq!(Transport::Fuser.unavailable_reason(), None);
     }
 }

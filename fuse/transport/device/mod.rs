@@ -10,15 +10,13 @@ use rustix::io::Errno as Os;
 
 use crate::abi::{IN_HEADER, OUT_HEADER, init, opcode};
 use crate::dispatch::{Pending, begin, finish};
-use crate::pool::{Queue, WorkerPool};
+use crate::pool::{MIN_IDLE_THREADS, Queue, WorkerPool};
 use crate::protocol::request::{Header, Request};
 use crate::protocol::writer::Writer;
 use crate::session::Shared;
 use crate::sys::Pages;
 use crate::uring::HUGE_PAGE_MIN_BYTES;
 
-/// Temporary workers exit only while this many others are idle: one to read while another handles a request.
-const MIN_IDLE_THREADS: usize = 2;
 /// After a transfer of more bytes than this, a temporary worker returns its buffer's memory to the system. The few
 /// buffers on huge pages are exempt, because mapping them again costs more than filling them.
 const LARGE_TRANSFER_BYTES: usize = 64 << 10;

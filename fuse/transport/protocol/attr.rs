@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::protocol::reader::Reader;
+use crate::protocol::request::ParseError;
 use crate::protocol::writer::Writer;
 
 /// A timestamp like `struct timespec`: signed seconds since 1970, plus non-negative nanoseconds.
@@ -55,6 +57,17 @@ impl Attr {
         out.u32(self.mode).u32(self.nlink).u32(self.uid).u32(self.gid).u32(self.rdev).u32(self.blksize).u32(0);
     }
 
+    /// Decodes `fuse_attr`, which has no birth time.
+    fn parse(read: &mut Reader<'_>) -> Result<Attr, ParseError> {
+        let (ino, size, blocks) = (read.u64()?, read.u64()?, read.u64()?);
+        let seconds = [read.u64()?, read.u64()?, read.u64()?];
+        let [atime, mtime, ctime] = seconds.map(|sec| read.u32().map(|nsec| Time { sec: sec as i64, nsec }));
+        let (atime, mtime, ctime, btime) = (atime?, mtime?, ctime?, Time::default());
+        let (mode, nlink, uid, gid) = (read.u32()?, read.u32()?, read.u32()?, read.u32()?);
+        let (rdev, blksize, _flags) = (read.u32()?, read.u32()?, read.u32()?);
+        Ok(Attr { ino, size, blocks, atime, mtime, ctime, btime, mode, nlink, uid, gid, rdev, blksize })
+    }
+
     /// Encodes `fuse_statx`. Linux fills in the file system's own device number.
     pub(crate) fn put_statx(&self, out: &mut Writer<'_>) {
         const BASIC_AND_BIRTH: u32 = 0x7ff | 0x800;
@@ -89,6 +102,14 @@ impl Entry {
         // Node ids are never reused, so the generation is always 0.
         out.u64(self.node).u64(0).u64(sec).u64(sec).u32(nsec).u32(nsec);
         self.attr.put(out);
+    }
+
+    /// Decodes what [`Entry::put`] wrote.
+    pub(crate) fn parse(read: &mut Reader<'_>) -> Result<Entry, ParseError> {
+        let (node, _generation, sec, _attr_sec) = (read.u64()?, read.u64()?, read.u64()?, read.u64()?);
+        let (nsec, _attr_nsec) = (read.u32()?, read.u32()?);
+        let ttl = Duration::from_secs(sec).saturating_add(Duration::from_nanos(nsec.into()));
+        Ok(Entry { node, attr: Attr::parse(read)?, ttl })
     }
 }
 

@@ -45,7 +45,7 @@ impl Settings {
 pub struct Offer {
     pub major: u32,
     pub minor: u32,
-    max_readahead: u32,
+    pub max_readahead: u32,
     pub flags: u64,
 }
 
@@ -67,8 +67,8 @@ pub struct Negotiated {
     pub minor: u32,
     pub flags: u64,
     pub max_transfer: u32,
-    max_readahead: u32,
-    max_background: u16,
+    pub max_readahead: u32,
+    pub max_background: u16,
     max_pages: u16,
     buffer_bytes: u32,
 }
@@ -108,12 +108,16 @@ impl Negotiated {
         (self.buffer_bytes as usize).max(abi::MIN_READ_BUFFER)
     }
 
+    /// The number of background requests at which Linux considers the connection congested.
+    pub fn congestion_threshold(&self) -> u16 {
+        self.max_background.min(CONGESTION_THRESHOLD)
+    }
+
     /// Encodes `fuse_init_out`. Returns its size, or `None` if it does not fit.
     pub fn encode(&self, buffer: &mut [u8]) -> Option<usize> {
         let mut out = Writer::new(buffer);
-        let congestion = self.max_background.min(CONGESTION_THRESHOLD);
         out.u32(abi::VERSION).u32(self.minor).u32(self.max_readahead).u32(self.flags as u32);
-        out.u16(self.max_background).u16(congestion).u32(self.max_transfer).u32(1);
+        out.u16(self.max_background).u16(self.congestion_threshold()).u32(self.max_transfer).u32(1);
         out.u16(self.max_pages).u16(0).u32((self.flags >> 32) as u32).zeros(28);
         out.finish()
     }

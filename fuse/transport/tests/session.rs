@@ -7,11 +7,15 @@ mod common;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::process::{Command, Stdio};
 use std::thread;
 
 use common::{BIG, Mount, each_transport};
+use nexus_fuse_transport::Transport;
+use nexus_fuse_transport::abi::init;
+use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, XattrFlags};
 
 #[test]
 fn blocked_requests_do_not_delay_others() {
@@ -119,7 +123,7 @@ fn locks_distinguish_flock_from_fcntl() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
         let file = File::open(mount.path("plain")).unwrap();
-        rustix::fs::flock(&file, rustix::fs::FlockOperation::LockShared).unwrap();
+        rustix::fs::flock(&file, FlockOperation::LockShared).unwrap();
         assert_eq!(mount.state().get(|state| state.locks.clone()), [true]);
         // Take an fcntl(2) lock through Python, which is installed everywhere.
         let script = "import fcntl,sys; fcntl.lockf(open(sys.argv[1],'r+b'), fcntl.LOCK_EX)";
@@ -180,4 +184,149 @@ fn timestamps_and_lookup_counts_are_exact() {
             }
         });
     });
+}
+
+#[test]
+fn a_blocked_lock_request_does_not_delay_others() {
+    each_transport(|transport| {
+        let mount = Mount::new(transport);
+        let file = File::open(mount.path("slow-direct")).unwrap();
+        let waiter = thread::spawn(move || rustix::fs::flock(&file, FlockOperation::LockExclusive));
+        mount.state().wait_for(|state| state.blocked == 1);
+        rustix::fs::flock(File::open(mount.path("plain")).unwrap(), FlockOperation::LockExclusive).unwrap();
+        mount.state().release();
+        waiter.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn an_early_reply_releases_the_caller_while_the_handler_still_runs() {
+    each_transport(|transport| {
+        if transport == Transport::Ring {
+            return;
+        }
+        let mount = Mount::with(transport, |settings| settings.answers_early = true);
+        let path = mount.path("slow-0");
+        let caller = thread::spawn(move || fs::remove_file(path));
+        let unique = mount.state().wait_for(|state| state.blocked == 1).blocked_requests[0];
+        mount.notifier().interrupted(unique).unwrap();
+        assert_eq!(caller.join().unwrap().unwrap_err().kind(), std::io::ErrorKind::Interrupted);
+        assert_eq!(mount.state().get(|state| state.blocked), 1);
+        mount.state().release();
+        assert_eq!(fs::read(mount.path("plain")).unwrap(), b"first");
+        mount.detach();
+        assert_eq!(mount.session().wait(), Ok(()), "the late reply is discarded");
+    });
+}
+
+#[test]
+fn stat_shows_an_inode_number_that_differs_from_the_node_id() {
+    each_transport(|transport| {
+        let mount = Mount::new(transport);
+        // Plain stat(2) is served from the lookup's attributes if they are still valid.
+        assert_eq!(rustix::fs::stat(mount.path("renumbered")).unwrap().st_ino, common::RENUMBERED_INO);
+        assert_eq!(fs::metadata(mount.path("renumbered")).unwrap().ino(), common::RENUMBERED_INO);
+    });
+}
+
+#[test]
+fn entries_without_attributes_are_listed() {
+    each_transport(|transport| {
+        for disabled in [0, init::DO_READDIRPLUS] {
+            let mount = Mount::with(transport, |settings| settings.wanted &= !disabled);
+            let entries = fs::read_dir(mount.path("dir")).unwrap().map(Result::unwrap);
+            let entries: Vec<_> =
+                entries.map(|entry| (entry.file_name(), entry.ino(), entry.file_type().unwrap().is_file())).collect();
+            assert_eq!(entries, [("direct".into(), common::DIRECT, true)]);
+        }
+    });
+}
+
+#[test]
+fn each_request_has_a_span() {
+    each_transport(|transport| {
+        let mount = Mount::new(transport);
+        let path = mount.path("slow-0");
+        let caller = thread::spawn(move || fs::remove_file(path).map(|()| rustix::thread::gettid().as_raw_nonzero()));
+        let unique = mount.state().wait_for(|state| state.blocked == 1).blocked_requests[0];
+        mount.state().release();
+        let pid = caller.join().unwrap().unwrap();
+        let span = format!("request{{unique={unique} opcode=\"unlink\" inode=1 pid={pid}}}");
+        assert!(String::from_utf8_lossy(&common::LOG.lock()).contains(&span), "{span}");
+    });
+}
+
+/// fuser shares no parsing or encoding code with the other transports, so this checks each against the other.
+#[test]
+fn all_transports_deliver_the_same_operations_and_results() {
+    let first = Mutex::new(None);
+    each_transport(|transport| {
+        let mount = Mount::with(transport, |settings| settings.wanted |= init::DONT_MASK | init::HANDLE_KILLPRIV_V2);
+        change_names(&mount);
+        use_an_open_file(&mount);
+        let operations = mount.state().get(|state| state.operations.clone());
+        let mut first = first.lock();
+        let expected = first.get_or_insert_with(|| operations.clone());
+        for (actual, expected) in operations.iter().zip(&*expected) {
+            assert_eq!(actual, expected);
+        }
+        assert_eq!(operations.len(), expected.len());
+        for name in ["create", "tmpfile", "rename", "setxattr", "fallocate", "lseek", "copy_file_range", "ioctl"] {
+            assert!(operations.iter().any(|line| line.starts_with(name)), "no {name} in {operations:#?}");
+        }
+    });
+}
+
+fn change_names(mount: &Mount) {
+    use rustix::fs::{Access, CWD, FileType, Mode, OFlags, RenameFlags};
+    let path = |name| mount.path(name);
+    OpenOptions::new().write(true).create_new(true).mode(0o640).open(path("new-file")).unwrap();
+    rustix::fs::open(path("dir"), OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR).unwrap();
+    rustix::fs::mkdir(path("new-dir"), Mode::RWXU).unwrap();
+    std::os::unix::fs::symlink("target", path("new-symlink")).unwrap();
+    assert_eq!(fs::read_link(path("new-symlink")).unwrap().as_os_str(), "target");
+    let device = rustix::fs::makedev(5, 1);
+    rustix::fs::mknodat(CWD, path("new-device"), FileType::CharacterDevice, Mode::RUSR, device).unwrap();
+    let stat = fs::metadata(path("new-device")).unwrap();
+    assert_eq!((stat.mode(), stat.rdev()), (0o020_600, device));
+    fs::hard_link(path("plain"), path("dir/new-link")).unwrap();
+    fs::rename(path("new-file"), path("dir/moved")).unwrap();
+    rustix::fs::renameat_with(CWD, path("dir/moved"), CWD, path("plain"), RenameFlags::EXCHANGE).unwrap();
+    fs::remove_dir(path("new-dir")).unwrap();
+    rustix::fs::access(path("direct"), Access::READ_OK | Access::WRITE_OK).unwrap();
+    File::open(path("dir")).unwrap().sync_data().unwrap();
+    let stats = rustix::fs::statvfs(path("")).unwrap();
+    assert_eq!((stats.f_bsize, stats.f_frsize, stats.f_namemax), (4096, 4096, 255));
+}
+
+fn use_an_open_file(mount: &Mount) {
+    use rustix::fs::{FallocateFlags, IFlags, SeekFrom, Timespec, Timestamps, UTIME_NOW};
+    use rustix::process::{Flock, FlockType};
+    let file = OpenOptions::new().read(true).write(true).open(mount.path("direct")).unwrap();
+    file.write_all_at(b"data", 7).unwrap();
+    file.sync_data().unwrap();
+    file.set_len(9).unwrap();
+    std::os::unix::fs::fchown(&file, Some(1), Some(2)).unwrap();
+    let (before_1970, now) = (Timespec { tv_sec: -2, tv_nsec: 3 }, Timespec { tv_sec: 0, tv_nsec: UTIME_NOW });
+    rustix::fs::futimens(&file, &Timestamps { last_access: before_1970, last_modification: now }).unwrap();
+
+    let mut buffer = [0_u8; 16];
+    rustix::fs::fsetxattr(&file, "user.a", b"value", XattrFlags::CREATE).unwrap();
+    assert_eq!(rustix::fs::fgetxattr_query(&file, "user.a"), Ok(5));
+    assert_eq!((rustix::fs::fgetxattr(&file, "user.a", &mut buffer[..]), &buffer[..5]), (Ok(5), &b"value"[..]));
+    assert_eq!((rustix::fs::flistxattr(&file, &mut buffer[..]), &buffer[..7]), (Ok(7), &b"user.a\0"[..]));
+    rustix::fs::fremovexattr(&file, "user.a").unwrap();
+
+    rustix::fs::fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 3, 5).unwrap();
+    assert_eq!(rustix::fs::seek(&file, SeekFrom::Hole(2)), Ok(3));
+    let source = File::open(mount.path("renumbered")).unwrap();
+    assert_eq!(rustix::fs::copy_file_range(&source, Some(&mut 1), &file, Some(&mut 20), 3), Ok(3));
+
+    rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
+    rustix::fs::fcntl_lock(&file, FlockOperation::LockShared).unwrap();
+    let conflict = rustix::process::fcntl_getlk(&file, &Flock::from(FlockType::ReadLock)).unwrap().unwrap();
+    assert_eq!((conflict.start, conflict.length, conflict.typ), (3, 7, FlockType::WriteLock));
+
+    assert_eq!(rustix::fs::ioctl_getflags(&file), Ok(IFlags::APPEND));
+    rustix::fs::ioctl_setflags(&file, IFlags::IMMUTABLE).unwrap();
 }

@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
 use nexus_fuse_transport::abi::{fopen, init};
 use nexus_fuse_transport::{
-    Attr, Bulk, Choice, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Notifier, Opened,
-    Operation, Reply, Session, Settings, Time, Transport,
+    Attr, Bulk, Choice, CopyRange, Entry, Errno, FileAttr, FileLock, Forget, FsStat, Handler, Header, Listing,
+    ListingEntry, LockRequest, Notifier, Opened, Operation, Reply, Session, Settings, Time, Transport,
 };
 use parking_lot::{Condvar, Mutex};
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -21,8 +22,18 @@ use tempfile::TempDir;
 /// Node id of the file "plain".
 pub const PLAIN: u64 = 2;
 const DIR: u64 = 3;
-const DIRECT: u64 = 4;
+/// Node id of the file "direct", which bypasses the page cache.
+pub const DIRECT: u64 = 4;
 const SLOW_DIRECT: u64 = 5;
+const RENUMBERED: u64 = 6;
+/// Inode number of the file "renumbered", which differs from its node id.
+pub const RENUMBERED_INO: u64 = 6000;
+/// Node ids of whatever a test creates, by file type.
+const NEW_FILE: u64 = 10;
+const NEW_DIR: u64 = 11;
+const NEW_SYMLINK: u64 = 12;
+const NEW_DEVICE: u64 = 13;
+const NEW_TMPFILE: u64 = 14;
 /// Node id of "slow-0". "slow-1" and the others follow.
 const SLOW: u64 = 100;
 /// Size of "direct" in bytes.
@@ -34,6 +45,8 @@ const TTL: Duration = Duration::from_secs(600);
 /// The file system's contents, and a record of the requests that it has received.
 #[derive(Clone, Default)]
 pub struct State {
+    /// Every operation that a system call issues directly, in a form that is comparable across mounts.
+    pub operations: Vec<String>,
     pub plain: Vec<u8>,
     pub direct: Vec<u8>,
     pub lookups: u64,
@@ -101,13 +114,55 @@ impl TestFs {
     fn attr(&self, node: u64) -> Attr {
         let (mode, size) = match node {
             1 | DIR => (0o040_755, 0),
+            NEW_DIR => (0o040_750, 0),
+            NEW_SYMLINK => (0o120_777, 6),
+            NEW_DEVICE => (0o020_600, 0),
             PLAIN => (0o100_644, self.0.get(|state| state.plain.len())),
             DIRECT => (0o100_644, BIG),
             _ => (0o100_644, 4),
         };
         let btime = Time { sec: 1_000_000_007, nsec: 5 };
         let atime = Time { sec: -77, nsec: 0 };
-        Attr { ino: node, size: size as u64, mode, nlink: 1, blksize: 4096, btime, atime, ..Attr::default() }
+        let ino = if node == RENUMBERED { RENUMBERED_INO } else { node };
+        let rdev = if node == NEW_DEVICE { 0x501 } else { 0 };
+        Attr { ino, rdev, size: size as u64, mode, nlink: 1, blksize: 4096, btime, atime, ..Attr::default() }
+    }
+
+    fn entry(&self, node: u64) -> Entry {
+        self.0.change(|state| *state.lookup_counts.entry(node).or_default() += 1);
+        Entry { node, attr: self.attr(node), ttl: TTL }
+    }
+
+    fn record(&self, header: &Header, operation: Operation<'_>) {
+        let operation = match operation {
+            // Linux issues these in the background, or whenever its caches require.
+            Operation::Getattr { .. } | Operation::Statx { .. } | Operation::Lookup { .. } => return,
+            Operation::Release { .. } | Operation::Releasedir { .. } => return,
+            // A child process that another test spawns may close an inherited descriptor.
+            Operation::Flush { .. } => return,
+            // Linux scrambles lock owners with a key that differs per connection.
+            Operation::Getlk(request) => Operation::Getlk(LockRequest { owner: 0, ..request }),
+            Operation::Setlk { request, wait } => {
+                Operation::Setlk { request: LockRequest { owner: 0, ..request }, wait }
+            }
+            // fuser has only the narrow form.
+            Operation::CopyFileRange(copy) => Operation::CopyFileRange(CopyRange { wide: false, ..copy }),
+            operation => operation,
+        };
+        let Header { node, uid, gid, pid, .. } = *header;
+        let line = format!("{} on {node} by {uid}:{gid} in {pid}: {operation:?}", header.name());
+        self.0.change(|state| state.operations.push(line));
+    }
+
+    /// Lists "dir", whose entries come without attributes.
+    fn list_without_attributes(offset: u64, plus: bool, out: &mut [u8]) -> usize {
+        let mut listing = Listing::new(out);
+        let rows = [(1, DIR, &b"."[..], 0o040_000), (2, 1, b"..", 0o040_000), (3, DIRECT, b"direct", 0o100_000)];
+        for (next, ino, name, mode) in rows.into_iter().skip(offset as usize) {
+            let entry = ListingEntry { name, ino, next, mode };
+            assert!(if plus { listing.add_plus(&entry, &Entry::unknown(ino, mode)) } else { listing.add(&entry) });
+        }
+        listing.len()
     }
 
     fn node(name: &[u8]) -> Option<u64> {
@@ -115,6 +170,7 @@ impl TestFs {
             b"plain" => Some(PLAIN),
             b"dir" => Some(DIR),
             b"direct" => Some(DIRECT),
+            b"renumbered" => Some(RENUMBERED),
             b"slow-direct" => Some(SLOW_DIRECT),
             name => Some(SLOW + std::str::from_utf8(name.strip_prefix(b"slow-")?).ok()?.parse::<u64>().ok()?),
         }
@@ -123,15 +179,15 @@ impl TestFs {
 
 impl Handler for TestFs {
     fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
+        tracing::debug!("handling request {}", header.unique);
+        self.record(header, operation);
+        let opened = Opened { handle: 1, flags: 0 };
         match operation {
             Operation::Lookup { name } => match TestFs::node(name) {
                 None => Errno::ENOENT.into(),
                 Some(node) => {
-                    self.0.change(|state| {
-                        state.lookups += 1;
-                        *state.lookup_counts.entry(node).or_default() += 1;
-                    });
-                    Reply::Entry(Entry { node, attr: self.attr(node), ttl: TTL })
+                    self.0.change(|state| state.lookups += 1);
+                    Reply::Entry(self.entry(node))
                 }
             },
             Operation::Getattr { .. } => Reply::Attr(self.attr(header.node), TTL),
@@ -153,6 +209,9 @@ impl Handler for TestFs {
                     None => Errno::EINVAL.into(),
                 }
             }),
+            Operation::Setlk { wait: true, .. } if header.node == SLOW_DIRECT => {
+                self.0.block(header.unique).map_or_else(Reply::Error, |()| Reply::Done)
+            }
             Operation::Setlk { request, .. } => {
                 self.0.change(|state| state.locks.push(request.flock));
                 Reply::Done
@@ -160,12 +219,35 @@ impl Handler for TestFs {
             Operation::Unlink { .. } => self.0.block(header.unique).map_or_else(Reply::Error, |()| Reply::Done),
             Operation::Statfs => Reply::Statfs(FsStat { bsize: 4096, namelen: 255, ..FsStat::default() }),
             Operation::Release { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => Reply::Done,
+            Operation::Create { .. } => Reply::Created(self.entry(NEW_FILE), opened),
+            Operation::Tmpfile { .. } => Reply::Created(self.entry(NEW_TMPFILE), opened),
+            Operation::Mkdir { .. } => Reply::Entry(self.entry(NEW_DIR)),
+            Operation::Symlink { .. } => Reply::Entry(self.entry(NEW_SYMLINK)),
+            Operation::Mknod { .. } => Reply::Entry(self.entry(NEW_DEVICE)),
+            Operation::Link { node, .. } => Reply::Entry(self.entry(node)),
+            Operation::Readlink => Reply::Data("target".into()),
+            Operation::Getxattr { name: b"user.a", size: 0 } => Reply::XattrSize(5),
+            Operation::Getxattr { name: b"user.a", .. } => Reply::Data("value".into()),
+            Operation::Getxattr { .. } => Errno::new(libc::ENODATA).into(),
+            Operation::Listxattr { .. } => Reply::Data("user.a\0".into()),
+            Operation::Lseek { offset, .. } => Reply::Offset(offset + 1),
+            Operation::CopyFileRange(copy) if copy.wide => Reply::Copied(copy.len),
+            Operation::CopyFileRange(copy) => Reply::Written(copy.len as u32),
+            Operation::Getlk(_) => Reply::Lock(FileLock { start: 3, end: 9, kind: libc::F_WRLCK as u32, pid: 1 }),
+            Operation::GetFileAttr(format) => FileAttr { append_only: true, ..FileAttr::default() }.reply(format),
+            Operation::SetFileAttr(_) => FileAttr::accepted(),
+            Operation::Opendir { .. } => Reply::Opened(opened),
+            Operation::Rename { .. } | Operation::Rmdir { .. } | Operation::Fallocate(_) => Reply::Done,
+            Operation::Setxattr(_) | Operation::Removexattr { .. } => Reply::Done,
+            Operation::Access { .. } | Operation::Fsyncdir { .. } => Reply::Done,
             _ => Errno::ENOSYS.into(),
         }
     }
 
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize, Errno> {
         let content = match (header.node, bulk) {
+            (DIR, Bulk::Readdir { offset, .. }) => return Ok(TestFs::list_without_attributes(offset, false, out)),
+            (DIR, Bulk::Readdirplus { offset, .. }) => return Ok(TestFs::list_without_attributes(offset, true, out)),
             (_, Bulk::Readdir { offset, .. } | Bulk::Readdirplus { offset, .. }) => {
                 let plus = matches!(bulk, Bulk::Readdirplus { .. });
                 let mut listing = Listing::new(out);
@@ -225,6 +307,11 @@ pub struct Mount {
 
 impl Mount {
     pub fn new(transport: Transport) -> Mount {
+        Mount::with(transport, |_| {})
+    }
+
+    /// Mounts with settings that `adjust` has changed.
+    pub fn with(transport: Transport, adjust: impl FnOnce(&mut Settings)) -> Mount {
         let dir = tempfile::tempdir().unwrap();
         let fuse = fs::OpenOptions::new().read(true).write(true).open("/dev/fuse").unwrap();
         let data = format!("fd={},rootmode=40000,user_id=0,group_id=0", fuse.as_raw_fd());
@@ -237,7 +324,8 @@ impl Mount {
         });
         let wanted =
             init::POSIX_LOCKS | init::FLOCK_LOCKS | init::ASYNC_READ | init::DO_READDIRPLUS | init::HAS_EXPIRE_ONLY;
-        let settings = Settings { wanted, ..Settings::default() };
+        let mut settings = Settings { wanted, ..Settings::default() };
+        adjust(&mut settings);
         let handler = Arc::new(TestFs(Arc::clone(&state)));
         let session = Session::start(fuse.into(), handler, &settings, Choice::Only(transport), 2, 64);
         let session = session
@@ -297,14 +385,40 @@ impl Drop for Mount {
     }
 }
 
+/// Everything that this process has logged at debug level and above.
+pub static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+
+struct LogWriter;
+
+impl io::Write for LogWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        LOG.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn capture_log() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).with_writer(|| LogWriter);
+        tracing::subscriber::set_global_default(subscriber.finish()).unwrap();
+    });
+}
+
 /// Runs `test` over each transport that this machine supports.
 pub fn each_transport(test: impl Fn(Transport)) {
     if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/fuse").exists() {
         eprintln!("not tested: mounting requires root and /dev/fuse");
         return;
     }
+    capture_log();
     eprintln!("over the device");
     test(Transport::Device);
+    eprintln!("over fuser");
+    test(Transport::Fuser);
     match fs::read_to_string("/sys/module/fuse/parameters/enable_uring") {
         Ok(switch) if switch.trim() == "Y" => {
             eprintln!("over io_uring");
