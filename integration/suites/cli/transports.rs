@@ -44,11 +44,11 @@ fn unknown_ones_are_refused() {
     let sandbox = Sandbox::new();
     sandbox
         .run(&["mount", "m", "--data", "d", "--transport", "pigeon"])
-        .failed(2, &["pigeon", "auto, device or io_uring"]);
+        .failed(2, &["pigeon", "auto, device, io_uring or fuser"]);
     sandbox.run(&["mount", "m", "--data", "d", "--transport", ""]).failed(2, &["--transport"]);
     sandbox
         .run(&["mount", "m", "--data", "d", "-o", "transport=pigeon"])
-        .failed(1, &["transport=pigeon", "auto, device or io_uring"]);
+        .failed(1, &["transport=pigeon", "auto, device, io_uring or fuser"]);
     sandbox.run(&["mount", "m", "--data", "d", "-o", "transport"]).failed(1, &["transport=VALUE"]);
     assert!(!sandbox.at("d").exists() && !sandbox.at("m").exists(), "nothing may be made");
 }

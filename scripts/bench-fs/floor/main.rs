@@ -32,7 +32,7 @@ const MOST_THREADS: usize = 64;
 struct Options {
     /// Where to mount.
     target: PathBuf,
-    /// What carries the requests: auto, device or io_uring.
+    /// What carries the requests: auto, device, io_uring or fuser.
     #[arg(long, default_value_t = Choice::Auto)]
     transport: Choice,
     /// Session threads, where the device carries the requests [default: one a processor, 2 to 4].
