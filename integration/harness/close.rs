@@ -1,14 +1,9 @@
-//! Closing a file and hearing what came of it, which dropping it does not tell.
+//! Closes a file and reports the result of close(2), which dropping the file would discard.
 
 use std::io;
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
-/// Closes; fails where what was written did not get where it belongs.
-#[expect(unsafe_code, reason = "no safe function closes a descriptor and tells what came of it")]
+/// Closes `file`. Fails if written data could not be stored.
 pub fn close(file: impl Into<OwnedFd>) -> io::Result<()> {
-    // SAFETY: the descriptor is this function's own, and nobody has it afterwards.
-    match unsafe { libc::close(file.into().into_raw_fd()) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(nix::unistd::close(file.into())?)
 }

@@ -1,4 +1,4 @@
-//! A zone of several daemons, on hosts of their own or on one, and what goes wrong with them.
+//! A zone of several daemons, on one host or in separate network namespaces, with fault injection.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,46 +17,46 @@ use crate::ports;
 use crate::scratch::{Image, ImageKind, Scratch};
 use crate::tool::{Tool, wait_until};
 
-/// A file by which the zone's own root is known from what lies under it while it is not mounted.
+/// A file in the zone's root. It distinguishes the mounted zone from the empty directory underneath.
 pub const MARKER: &str = "marker";
-/// Where daemons listen that have hosts of their own.
+/// The port of daemons that have their own network namespace.
 const PORT: u16 = 7420;
 /// How long a zone may take to be mounted again.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Something that goes wrong with nodes.
+/// A fault that can be injected. The numbers are node indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fault {
-    /// Neither hears the other.
+    /// A partition between two nodes, in both directions.
     Cut(usize, usize),
-    /// The second does not hear the first.
+    /// The second node receives nothing from the first.
     CutOneWay(usize, usize),
-    /// Nobody hears it, and it hears nobody.
+    /// The node's network link is down.
     Unplugged(usize),
-    /// Its daemon is suspended.
+    /// The node's daemon is suspended with SIGSTOP.
     Suspended(usize),
-    /// Its daemon is killed, and started again in the end.
+    /// The node's daemon is killed, and restarted when the fault ends.
     Killed(usize),
 }
 
-/// A change of what is wrong.
+/// The start or end of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// When.
+    /// The time since the start of the run.
     pub at: Duration,
-    /// What.
+    /// The fault.
     pub fault: Fault,
-    /// Whether it begins, or ends.
+    /// `true` if the fault starts, `false` if it ends.
     pub begins: bool,
 }
 
-/// The daemons.
+/// The daemons of one zone.
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// How many have files; those behind them are witnesses.
+    /// The number of full members. The remaining nodes are witnesses.
     with_files: usize,
     wrong: Mutex<Vec<Fault>>,
-    // Last: daemons must be gone before their networks.
+    // Dropped last: the daemons must exit before their namespaces are removed.
     hosts: Mutex<Option<Hosts>>,
 }
 
@@ -64,7 +64,7 @@ struct Node {
     mount: Mutex<Mount>,
     point: PathBuf,
     log: PathBuf,
-    // After the mount, and before the folder that its image lies in.
+    // Dropped after the mount, and before the directory that holds its image.
     disk: Option<Image>,
     _scratch: Scratch,
 }
@@ -74,8 +74,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Cluster {
-    /// So many daemons on hosts of their own, all members of one zone, mounted with these options; and so many
-    /// that are witnesses.
+    /// Starts a zone of full members and witnesses, each in its own network namespace and mounted with `options`.
     pub fn on_hosts(lab: &Lab, (with_files, witnesses): (usize, usize), options: &str) -> Check<Cluster> {
         let count = with_files + witnesses;
         let hosts = Hosts::new(count)?;
@@ -85,12 +84,13 @@ impl Cluster {
         Cluster::of(nodes, with_files, Some(hosts))
     }
 
-    /// So many daemons on this host, all members of one zone, mounted with these options.
+    /// Starts a zone of `count` members on loopback, mounted with `options`.
     pub fn on_this_host(lab: &Lab, count: usize, options: &str) -> Check<Cluster> {
         Cluster::on_disks(lab, count, options, |_| None)
     }
 
-    /// The same, where the data folders of those that `disk` answers for are on disks of their own, of so many MiB.
+    /// Starts a zone on loopback. A node for which `disk` returns a size in MiB keeps its data directory on a disk
+    /// image of that size.
     pub fn on_disks(lab: &Lab, count: usize, options: &str, disk: impl Fn(usize) -> Option<u64>) -> Check<Cluster> {
         let with = |mount: Mount, _| if options.is_empty() { mount } else { mount.with_options(options) };
         Cluster::of(start(lab, count, |_| ports::address(), with, disk)?, count, None)
@@ -122,17 +122,17 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// How many have files, before all others.
+    /// The number of full members. They have the lowest indexes.
     pub fn with_files(&self) -> usize {
         self.with_files
     }
 
-    /// How many there are.
-    pub fn len(&self) -> usize {
+    /// The number of nodes, witnesses included.
+    pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Where the zone is at a node.
+    /// The zone's directory on a node.
     pub fn zone(&self, number: usize) -> PathBuf {
         self.nodes.get(number).map(|node| node.point.join("zone")).unwrap_or_default()
     }
@@ -144,7 +144,7 @@ impl Cluster {
         }
     }
 
-    /// Has all of it happen, each at its time, until the time is over.
+    /// Applies each event at its time, and returns once `length` has elapsed.
     pub fn play(&self, events: &[Event], length: Duration) -> Check {
         let began = Instant::now();
         for event in events {
@@ -177,7 +177,7 @@ impl Cluster {
         self.nodes.get(number).map_or(Ok(()), |node| act(&mut lock(&node.mount)))
     }
 
-    /// Has the network be as what is wrong says.
+    /// Makes the network match the active faults.
     fn cut(&self) -> Check {
         let (mut cuts, mut unplugged) = (BTreeSet::new(), BTreeSet::new());
         for fault in lock(&self.wrong).iter() {
@@ -190,11 +190,11 @@ impl Cluster {
         }
         match &mut *lock(&self.hosts) {
             Some(hosts) => hosts.set(cuts, unplugged),
-            None => fail!("these nodes have no network of their own"),
+            None => fail!("these nodes have no network namespaces to partition"),
         }
     }
 
-    /// Ends all that is wrong.
+    /// Ends all active faults and waits until the zone is mounted on every full member.
     pub fn heal(&self) -> Check {
         let wrong = std::mem::take(&mut *lock(&self.wrong));
         if !wrong.is_empty() {
@@ -210,13 +210,13 @@ impl Cluster {
         (0..self.with_files).try_for_each(|number| self.mounted(number))
     }
 
-    /// Waits until the zone is mounted at a node.
+    /// Waits until the zone is mounted on a node.
     fn mounted(&self, number: usize) -> Check {
         let marker = self.zone(number).join(MARKER);
         wait_until("the zone is mounted at a node", PATIENCE, || Ok(marker.exists()))
     }
 
-    /// Ends a node's daemon, by SIGKILL or as a user does, and starts it again.
+    /// Restarts a node's daemon, after SIGKILL if `kill` is set and after a clean unmount otherwise.
     pub fn restart(&self, number: usize, kill: bool) -> Check {
         self.with(number, |mount| {
             if kill {
@@ -231,7 +231,7 @@ impl Cluster {
         self.mounted(number)
     }
 
-    /// Where the disk of a node is that has one of its own.
+    /// The mount point of a node's disk image.
     pub fn disk(&self, number: usize) -> PathBuf {
         self.image(number).map(|disk| disk.path().to_owned()).unwrap_or_default()
     }
@@ -240,21 +240,21 @@ impl Cluster {
         self.nodes.get(number).and_then(|node| node.disk.as_ref())
     }
 
-    /// Ends a node without warning: its disk, if it has one of its own, loses power before its daemon dies, and may say
-    /// still that it has taken what it loses.
+    /// Crashes a node. Its disk image, if it has one, loses power before the daemon dies, so the disk may still
+    /// acknowledge writes that it loses.
     pub fn fail(&self, number: usize) -> Check {
         self.image(number).map_or(Ok(()), Image::cut_power)?;
         self.with(number, Mount::kill)
     }
 
-    /// Ends all nodes at the same moment, with the power of their disks.
+    /// Crashes all nodes at the same moment, and cuts the power of their disks.
     pub fn fail_all(&self) -> Check {
-        let all = || 0..self.len();
+        let all = || 0..self.node_count();
         all().try_for_each(|number| self.with(number, |mount| signal(mount.pid()?, Signal::STOP)))?;
         all().try_for_each(|number| self.fail(number))
     }
 
-    /// Has nodes come back that had failed.
+    /// Restarts crashed nodes.
     pub fn recover(&self, numbers: Range<usize>) -> Check {
         for number in numbers.clone() {
             self.image(number).map_or(Ok(()), Image::restore_power)?;
@@ -263,14 +263,14 @@ impl Cluster {
         numbers.into_iter().try_for_each(|number| self.mounted(number))
     }
 
-    /// Waits until `zone status` has these words at a node.
+    /// Waits until the text of `zone status` on a node contains `words`.
     pub fn says(&self, number: usize, words: &str) -> Check {
         wait_until(&format!("node {number} says {words}"), PATIENCE, || {
             Ok(self.zone_tool(number, &["status", "zone"]).ok()?.contains(words))
         })
     }
 
-    /// All have the same state, once nothing more comes.
+    /// Waits until all full members have the same state digest.
     pub fn agree(&self, patience: Duration) -> Check {
         let mut last = Vec::new();
         wait_until("all nodes have the same state", patience, || {
@@ -281,7 +281,7 @@ impl Cluster {
         .during(format!("{last:?}"))
     }
 
-    /// Unmounts all, and holds what is left against its rules.
+    /// Unmounts all nodes, runs fsck on each, and checks their logs.
     pub fn finish(self) -> Check {
         for node in self.nodes.iter().rev() {
             let mut mount = lock(&node.mount);
@@ -290,19 +290,19 @@ impl Cluster {
             mount.fsck()?;
             let said = fs::read_to_string(&node.log)?;
             let bad = said.lines().find(|line| line.contains("panicked") || line.contains("takes no more part"));
-            ensure!(bad.is_none(), "a daemon said: {}", bad.unwrap_or_default());
+            ensure!(bad.is_none(), "a daemon logged: {}", bad.unwrap_or_default());
         }
         Ok(())
     }
 
-    /// The end of what each daemon said.
+    /// The last lines of each daemon's log.
     pub fn last_words(&self) -> String {
         let words = |(number, node): (usize, &Node)| format!("      {number}: {}\n", tail(&node.log));
         self.nodes.iter().enumerate().map(words).collect()
     }
 }
 
-/// Starts daemons, which know nothing of each other yet.
+/// Starts daemons that are not yet members of a zone.
 fn start(
     lab: &Lab,
     count: usize,

@@ -1,8 +1,8 @@
-//! Why a test case did not pass, with the trail of what was being done.
+//! How a test case reports that it failed or was skipped, and in which step.
 
 use std::fmt;
 
-/// A case that ends without passing.
+/// Why a case ended without passing.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Stop {
     /// It failed, for this reason.
@@ -11,7 +11,7 @@ pub enum Stop {
     Skipped(String),
 }
 
-/// What checks answer.
+/// The result of a case, or of one of its steps.
 pub type Check<T = ()> = Result<T, Stop>;
 
 impl Stop {
@@ -22,7 +22,7 @@ impl Stop {
         }
     }
 
-    /// The same, with what was being done in front.
+    /// Prefixes the reason for a failure with the step that was running.
     pub fn during(self, what: impl fmt::Display) -> Stop {
         match self {
             Stop::Failed(reason) => Stop::Failed(format!("{what}: {reason}")),
@@ -43,9 +43,9 @@ impl<E: std::error::Error> From<E> for Stop {
     }
 }
 
-/// Adds what was being done to an error.
+/// Adds context to an error.
 pub trait During<T> {
-    /// Says `what` was being done.
+    /// Prefixes the error with `what`, the step that was running.
     fn during(self, what: impl fmt::Display) -> Check<T>;
 }
 

@@ -1,5 +1,6 @@
-//! Hosts on one machine: network namespaces on a bridge, whose connections can be cut. Named
-//! after this process, and gone with their owner.
+//! Simulated hosts: network namespaces on a bridge, which can be partitioned and rate-limited.
+//!
+//! They are named after this process's id and removed on drop.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,16 +12,16 @@ use crate::tool::Tool;
 pub struct Hosts {
     prefix: String,
     count: usize,
-    /// From whom to whom nothing comes through.
+    /// The (sender, receiver) pairs whose packets are dropped.
     cuts: BTreeSet<(usize, usize)>,
-    /// Whose cable is out.
+    /// The hosts whose link is down.
     unplugged: BTreeSet<usize>,
 }
 
 impl Hosts {
-    /// So many hosts that reach each other.
+    /// Creates `count` connected hosts.
     pub fn new(count: usize) -> Check<Hosts> {
-        // Names of interfaces have 15 bytes at the most.
+        // Interface names are limited to 15 bytes.
         let prefix = format!("nh{}", std::process::id() % 1_000_000);
         let hosts = Hosts { prefix, count, cuts: BTreeSet::new(), unplugged: BTreeSet::new() };
         let p = &hosts.prefix;
@@ -36,7 +37,7 @@ impl Hosts {
                  ip -n {p}n{host} link set lo up\n"
             );
         }
-        Tool::shell(&script).ok().during("hosts in network namespaces (iproute2 as root)")?;
+        Tool::shell(&script).ok().during("creating network namespaces (needs iproute2 and root)")?;
         Ok(hosts)
     }
 
@@ -45,12 +46,13 @@ impl Hosts {
         format!("10.77.0.{}", host + 1)
     }
 
-    /// The file that stands for a host's network.
+    /// The file of a host's network namespace.
     pub fn namespace(&self, host: usize) -> PathBuf {
         PathBuf::from(format!("/run/netns/{}n{host}", self.prefix))
     }
 
-    /// From now on each host sends at this rate, as tc(8) writes it; `false` if the kernel has no means for that.
+    /// Limits each host's outgoing bandwidth to `rate`, in the syntax of tc(8). Returns `false` if Linux lacks the tbf
+    /// queueing discipline.
     pub fn slow_down(&self, rate: &str) -> Check<bool> {
         let p = &self.prefix;
         let line = |host| format!("tc -n {p}n{host} qdisc add dev eth0 root tbf rate {rate} burst 16k latency 100ms\n");
@@ -58,11 +60,11 @@ impl Hosts {
         if ended.err.contains("qdisc kind is unknown") {
             return Ok(false);
         }
-        ended.check().during("slowing lines down").map(|()| true)
+        ended.check().during("limiting bandwidth").map(|()| true)
     }
 
-    /// From now on nothing comes through from `cuts`' first to its second, and those of `unplugged`
-    /// reach nobody; all others reach each other again.
+    /// Drops the packets of each (sender, receiver) pair in `cuts`, takes the links of `unplugged` down, and restores
+    /// all other connectivity.
     pub fn set(&mut self, cuts: BTreeSet<(usize, usize)>, unplugged: BTreeSet<usize>) -> Check {
         let p = &self.prefix;
         let mut script = String::new();
@@ -92,12 +94,12 @@ impl Drop for Hosts {
         let p = &self.prefix;
         let mut script = String::from("set +e\n");
         for host in 0..self.count {
-            // With its namespace alone, the cable would go some time later, and its name be taken until then.
+            // Deleting only the namespace would free the veth pair, and its name, asynchronously.
             script += &format!("ip link del {p}v{host} 2>/dev/null\nip netns del {p}n{host} 2>/dev/null\n");
         }
         script += &format!("ip link del {p}b 2>/dev/null\ntrue\n");
         if let Err(stop) = Tool::shell(&script).ok() {
-            eprintln!("cannot take network namespaces away: {stop:?}");
+            eprintln!("cannot remove the network namespaces: {stop:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What every suite is given: the binary under test, and places to test in.
+//! The settings of a test run, and the file system under test that they describe.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,67 +10,67 @@ use crate::s3::Server;
 use crate::scratch::Scratch;
 use crate::transport::Transport;
 
-/// A cache that holds so little that most reads go to the server.
+/// A cache so small that most reads go to the server.
 const TINY_CACHE: &str = "4M";
 
-/// The node of a zone in whose mount a place is: not the one that founded it, and leads it at first.
+/// The zone member whose mount is tested. It is not node 0, which creates the zone and is its first leader.
 const IN_ZONE: usize = 1;
 
-/// The mount option by which a node that has a zone to itself tells the others later.
+/// The mount option that enables write delegation: a node acknowledges changes before it replicates them.
 pub const ASYNC: &str = "zone_commit=async";
-/// How long a zone may take until all have the same state.
+/// How long the members of a zone may take to converge.
 const ZONE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Settings of a run.
+/// The settings of a test run. Every case receives them.
 #[derive(Clone)]
 pub struct Lab {
     /// The daemon's binary.
     pub binary: PathBuf,
-    /// Folder with the binaries of pjdfstest and fsx.
+    /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.
     pub tools: PathBuf,
-    /// Folder on the machine's own file system for everything temporary.
+    /// A directory on the host file system for all temporary files.
     pub scratch: PathBuf,
-    /// Test this folder instead of a mount: shows what the machine's own file system does.
+    /// Test this directory instead of a mount, to see how the host file system behaves.
     pub folder: Option<PathBuf>,
-    /// What is to carry requests; `None` leaves it to the daemon.
+    /// The FUSE transport. With `None` the daemon chooses.
     pub transport: Option<Transport>,
-    /// Whether places have their content in an S3 server, behind a cache of hardly anything.
+    /// Whether targets keep their content in an S3 server, behind a tiny cache.
     pub store: bool,
-    /// Whether places are in a zone that three daemons have.
+    /// Whether targets are in a zone of three daemons.
     pub zone: bool,
-    /// Whether a node that has it to itself tells the others later.
+    /// Whether that zone uses write delegation.
     pub zone_async: bool,
-    /// Whether calls go to all three in turn, where that is tested.
+    /// Whether the model test sends its calls to all three members in turn.
     pub zone_spread: bool,
-    /// Run long.
+    /// Whether to use the sizes and durations of a soak test.
     pub soak: bool,
-    /// Where random runs begin.
+    /// The first seed of randomised tests.
     pub seed: u64,
-    /// Seconds for suites that run as long as they are told to.
+    /// Overrides the duration of the suites that run for a fixed time.
     pub seconds: Option<u64>,
     /// The one case that this process is for, while others run in theirs.
     pub only: Option<String>,
 }
 
-/// A place under test: a fresh mount, or a fresh folder in its stead.
+/// The file system under test: a fresh mount, or a fresh host directory in its place.
 pub struct Place {
     root: PathBuf,
     elsewhere: Vec<PathBuf>,
     mount: Option<Mount>,
     zone: Option<Cluster>,
-    // After the mount, which needs it to the end.
+    // Dropped after the mount, which needs it until the end.
     _server: Option<Server>,
     scratch: Scratch,
     _stand_in: Option<Scratch>,
 }
 
 impl Lab {
-    /// A fresh place.
+    /// Creates a fresh target.
     pub fn place(&self, name: &str) -> Check<Place> {
         self.place_with(name, None)
     }
 
-    /// A fresh place, mounted with more options.
+    /// Creates a fresh target with additional mount options.
     pub fn place_with(&self, name: &str, options: Option<&str>) -> Check<Place> {
         let scratch = Scratch::new(&self.scratch, name)?;
         if let Some(folder) = &self.folder {
@@ -88,7 +88,7 @@ impl Lab {
         if self.zone {
             let options = match (self.zone_async, self.zone_spread) {
                 (true, _) => ASYNC,
-                // Else a node may see what another has done a moment later.
+                // Otherwise a node may see another node's change slightly late.
                 (_, true) => "consistency=strict",
                 (false, false) => "",
             };
@@ -120,12 +120,12 @@ impl Lab {
         Ok(Place { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None })
     }
 
-    /// Whether places are mounts with all they have on this machine.
+    /// Whether targets are local mounts, with no store and no zone.
     pub fn is_plain(&self) -> bool {
         self.folder.is_none() && !self.store && !self.zone
     }
 
-    /// A mount of `data`, not yet started, whose mount point and log lie in `scratch`.
+    /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
     pub fn mount_on(&self, data: &Path, scratch: &Scratch) -> Check<Mount> {
         self.needs_mount()?;
         if let Some(transport) = self.transport {
@@ -135,12 +135,12 @@ impl Lab {
         Ok(mount.over(self.transport))
     }
 
-    /// The same, over this transport, unless one was asked for.
+    /// Returns these settings with `transport`, unless they already name one.
     pub fn or_over(&self, transport: Transport) -> Lab {
         Lab { transport: self.transport.or(Some(transport)), ..self.clone() }
     }
 
-    /// Skips the case where there is no daemon to test.
+    /// Skips the case if a host directory is tested instead of a daemon.
     pub fn needs_mount(&self) -> Check {
         match self.folder {
             Some(_) => Err(Stop::Skipped("needs a mount".to_owned())),
@@ -148,24 +148,24 @@ impl Lab {
         }
     }
 
-    /// `short` in CI, `long` in a soak.
+    /// Returns `long` in a soak test, and `short` otherwise.
     pub fn scale<T>(&self, short: T, long: T) -> T {
         if self.soak { long } else { short }
     }
 }
 
 impl Place {
-    /// The folder under test.
+    /// The directory under test.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The same folder on the other nodes that calls go to.
+    /// The same directory on the other zone members, if calls are spread over them.
     pub fn elsewhere(&self) -> &[PathBuf] {
         &self.elsewhere
     }
 
-    /// A folder on the machine's own file system.
+    /// A scratch directory on the host file system.
     pub fn outside(&self) -> &Path {
         self.scratch.path()
     }
@@ -175,7 +175,7 @@ impl Place {
         self.mount.as_mut()
     }
 
-    /// Unmounts, checks the data folder, and mounts again.
+    /// Unmounts, runs fsck, and mounts again.
     pub fn remount(&mut self) -> Check {
         if let Some(zone) = &self.zone {
             return zone.restart(IN_ZONE, false);
@@ -190,7 +190,7 @@ impl Place {
         }
     }
 
-    /// Ends the daemon with SIGKILL, checks the data folder, and mounts again.
+    /// Kills the daemon with SIGKILL, runs fsck, and mounts again.
     pub fn kill_and_remount(&mut self) -> Check {
         if let Some(zone) = &self.zone {
             return zone.restart(IN_ZONE, true);
@@ -205,7 +205,7 @@ impl Place {
         }
     }
 
-    /// Unmounts and checks the data folder. To be called when a case has passed.
+    /// Unmounts, checks the log and runs fsck. Call it at the end of a case that passed.
     pub fn finish(mut self) -> Check {
         if let Some(zone) = self.zone.take() {
             zone.agree(ZONE_PATIENCE)?;

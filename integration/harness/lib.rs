@@ -13,6 +13,7 @@ pub mod random;
 pub mod report;
 pub mod s3;
 pub mod scratch;
+pub mod status;
 pub mod tool;
 pub mod transport;
 pub mod tree;

@@ -1,4 +1,4 @@
-//! One daemon under test: started in front, watched, killed by its pid, never left behind.
+//! A daemon under test: runs in the foreground, is killed by pid, and never outlives its owner.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::process::CommandExt;
@@ -10,13 +10,14 @@ use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
 use crate::failure::{Check, During, Stop, ensure, fail};
+use crate::status;
 use crate::tool::{Tool, wait_until, without_credentials};
 use crate::transport::Transport;
 
-/// How long a daemon may take to answer, to recover and to end.
+/// How long a daemon may take to start, recover or exit.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A mount of the daemon under test on a data folder of its own.
+/// A mount of the daemon under test, with its own data directory.
 pub struct Mount {
     binary: PathBuf,
     data: PathBuf,
@@ -31,8 +32,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Describes a mount of `data` on `point`; [`Mount::start`] makes it. The daemon's words
-    /// are appended to `log`.
+    /// Describes a mount of `data` on `point`; [`Mount::start`] mounts it. The daemon's output is appended to `log`.
     pub fn new(binary: &Path, data: &Path, point: &Path, log: &Path) -> Mount {
         Mount {
             binary: binary.to_owned(),
@@ -48,19 +48,19 @@ impl Mount {
         }
     }
 
-    /// Adds mount options, as `-o` takes them.
+    /// Sets the mount options, in the syntax of `-o`.
     pub fn with_options(mut self, options: &str) -> Mount {
         self.options = Some(options.to_owned());
         self
     }
 
-    /// Adds arguments of `mount`.
+    /// Adds arguments to the `mount` command.
     pub fn with_arguments(mut self, arguments: &[&str]) -> Mount {
         self.arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
         self
     }
 
-    /// Takes such arguments out again, for the next start.
+    /// Removes arguments, from the next start on.
     pub fn forget_arguments(&mut self, arguments: &[&str]) {
         self.arguments.retain(|argument| !arguments.contains(&argument.as_str()));
     }
@@ -71,77 +71,83 @@ impl Mount {
         self
     }
 
-    /// Takes a variable out again.
+    /// Removes an environment variable.
     pub fn without_variable(mut self, name: &str) -> Mount {
         self.environment.retain(|(other, _)| other != name);
         self
     }
 
-    /// The same, for the next start.
+    /// Removes an environment variable in place, from the next start on.
     pub fn forget_variable(&mut self, name: &str) {
         self.environment.retain(|(other, _)| other != name);
     }
 
-    /// Has requests carried by `transport`, if one is named; [`Mount::start`] sees to it that they are.
+    /// Selects the FUSE transport. [`Mount::start`] verifies that the daemon uses it.
     pub fn over(mut self, transport: Option<Transport>) -> Mount {
         self.transport = transport;
         self
     }
 
-    /// Has the daemon live in this network namespace, a file of /run/netns.
+    /// Runs the daemon in a network namespace, given as a file in /run/netns.
     pub fn within_network(mut self, namespace: &Path) -> Mount {
         self.network = Some(namespace.to_owned());
         self
     }
 
-    /// The program under test, in the environment of this mount's daemon.
+    /// The program under test, with the daemon's environment.
     pub fn program(&self) -> Tool {
         let tool = Tool::new(&self.binary);
         self.environment.iter().fold(tool, |tool, (name, value)| tool.env(name, value))
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn point(&self) -> &Path {
         &self.point
     }
 
-    /// Its data folder.
+    /// The data directory.
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// Starts the daemon and waits until the mount answers.
+    /// Starts the daemon and waits until the mount responds.
     pub fn start(&mut self) -> Check {
         self.launch()?;
         let point = self.point.clone();
-        wait_until("the mount answers", PATIENCE, || {
-            ensure!(self.is_running()?, "the daemon ended: {}", self.last_words());
+        wait_until("the mount responds", PATIENCE, || {
+            ensure!(self.is_running()?, "the daemon exited: {}", self.last_words());
             Ok(is_mount_point(&point)? && fs::metadata(&point).is_ok())
         })?;
         self.check_daemon()
     }
 
-    /// It must be this daemon that answers, not one whose mount was just aborted, and over the transport that was
-    /// asked for: a fallback would make the test one of something else.
+    /// Verifies that this daemon responds, not one whose mount was just aborted, and that it uses the requested
+    /// transport. A silent fallback would test something else.
     fn check_daemon(&mut self) -> Check {
-        let own = format!("\"pid\": {},", self.pid()?);
-        let wanted = self.transport.map(|transport| format!("\"transport\": \"{transport}\""));
-        wait_until("the daemon says how it is", PATIENCE, || {
-            ensure!(self.is_running()?, "the daemon ended: {}", self.last_words());
-            let said = Tool::new(&self.binary).args(["status", "--json"]).arg(&self.point).run()?;
-            // Nobody answers before the control socket is there.
-            let answered = said.out.contains(&own);
-            let as_wanted = wanted.as_ref().is_none_or(|wanted| said.out.contains(wanted));
-            ensure!(!answered || as_wanted, "it is not mounted as asked: {}", said.out);
-            Ok(answered)
+        let pid = self.pid()?;
+        wait_until("the daemon reports its status", PATIENCE, || {
+            ensure!(self.is_running()?, "the daemon exited: {}", self.last_words());
+            // There is no status until the control socket exists.
+            let status = status::volume(self)?;
+            if status.get("pid").is_none_or(|reported| *reported != pid) {
+                return Ok(false);
+            }
+            if let Some(transport) = self.transport {
+                let used = status.pointer("/mounts/0/transport");
+                ensure!(
+                    used.is_some_and(|used| *used == transport.to_string()),
+                    "not mounted over {transport}: {status}"
+                );
+            }
+            Ok(true)
         })
     }
 
-    /// Starts the daemon, without waiting for anything.
+    /// Starts the daemon without waiting for the mount.
     pub fn launch(&mut self) -> Check {
         ensure!(!self.is_running()?, "the daemon is running already");
         let words = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        // Not by `ip netns exec`, which would hide the mount from all others.
+        // `ip netns exec` would also create a mount namespace, and hide the mount from the test.
         let mut command = match &self.network {
             Some(namespace) => {
                 let mut command = without_credentials("nsenter");
@@ -173,7 +179,7 @@ impl Mount {
         }
     }
 
-    /// Whether the daemon lives.
+    /// Whether the daemon is running.
     pub fn is_running(&mut self) -> Check<bool> {
         Ok(match &mut self.daemon {
             Some(child) => child.try_wait()?.is_none(),
@@ -181,32 +187,32 @@ impl Mount {
         })
     }
 
-    /// Hands the daemon over to the caller, who ends it. Then there is room for the next one.
+    /// Hands the daemon's process to the caller, who must end it. Another daemon can then be started.
     pub fn let_go(&mut self) -> Check<Child> {
         self.daemon.take().ok_or_else(|| Stop::Failed("the daemon is not running".to_owned()))
     }
 
-    /// Takes away what a daemon that is gone left on the mount point.
+    /// Detaches the dead mount that an exited daemon left behind.
     pub fn clear(&self) -> Check {
         ensure!(self.daemon.is_none(), "the daemon is running");
         self.detach()
     }
 
-    /// Ends the daemon with SIGKILL and takes the dead mount away.
+    /// Kills the daemon with SIGKILL and detaches the dead mount.
     pub fn kill(&mut self) -> Check {
         if let Some(mut child) = self.daemon.take() {
-            // Only this process: its group may hold helpers that would clean up for it.
+            // Kill only this process, not its group: helpers in the group may clean up after it.
             child.kill()?;
             child.wait()?;
         }
         self.detach()
     }
 
-    /// Unmounts as a user does; the daemon must then end by itself, with success.
+    /// Unmounts with umount(2). The daemon must then exit successfully.
     pub fn stop(&mut self) -> Check {
-        ensure!(self.is_running()?, "the daemon ended before its time: {}", self.last_words());
+        ensure!(self.is_running()?, "the daemon exited early: {}", self.last_words());
         let point = self.point.clone();
-        wait_until("nothing uses the mount any more", PATIENCE, || {
+        wait_until("the mount is no longer busy", PATIENCE, || {
             match rustix::mount::unmount(&point, UnmountFlags::empty()) {
                 Ok(()) => Ok(true),
                 Err(rustix::io::Errno::BUSY) => Ok(false),
@@ -216,10 +222,10 @@ impl Mount {
         self.ended()
     }
 
-    /// Waits until a daemon that was unmounted by its own command has ended, with success.
+    /// Waits for the daemon to exit successfully after an unmount.
     pub fn ended(&mut self) -> Check {
         let mut ended = None;
-        wait_until("the daemon ends", PATIENCE, || {
+        wait_until("the daemon exits", PATIENCE, || {
             ended = match &mut self.daemon {
                 Some(child) => child.try_wait()?,
                 None => fail!("the daemon is not running"),
@@ -229,24 +235,11 @@ impl Mount {
         self.daemon = None;
         match ended {
             Some(status) if status.success() => Ok(()),
-            _ => Err(Stop::Failed(format!("the daemon ended with {ended:?}: {}", self.last_words()))),
+            _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}: {}", self.last_words()))),
         }
     }
 
-    /// A number that `status` tells of the store.
-    pub fn told(&self, name: &str) -> Check<u64> {
-        let said = self.program().args(["status", "--json"]).arg(self.point()).run()?.out;
-        let found = said.split(&format!("\"{name}\": ")).nth(1).and_then(|rest| {
-            let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-            digits.parse().ok()
-        });
-        match found {
-            Some(number) => Ok(number),
-            None => fail!("status tells no {name}: {said}"),
-        }
-    }
-
-    /// Holds the data folder against its own rules; the daemon must not run.
+    /// Runs `fsck --deep` on the data directory. The daemon must be stopped.
     pub fn fsck(&self) -> Check {
         self.program().args(["fsck", "--deep"]).arg(&self.data).run()?.check().during("fsck")
     }
@@ -261,12 +254,12 @@ impl Mount {
         Ok(())
     }
 
-    /// What the daemon has logged.
+    /// The daemon's whole log.
     pub fn log(&self) -> Check<String> {
         Ok(fs::read_to_string(&self.log)?)
     }
 
-    /// The end of what the daemon said.
+    /// The last lines of the daemon's log.
     pub fn last_words(&self) -> String {
         let said = fs::read(&self.log).unwrap_or_default();
         let said = String::from_utf8_lossy(&said);
@@ -274,13 +267,13 @@ impl Mount {
         lines.iter().skip(lines.len().saturating_sub(8)).copied().collect::<Vec<_>>().join(" | ")
     }
 
-    /// KiB of memory that are the daemon's own: not shared, not mapped from a file.
+    /// The daemon's anonymous resident memory, in KiB.
     pub fn memory_kib(&self) -> Check<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()?))?;
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         match line.and_then(|rest| rest.trim().strip_suffix(" kB")).map(str::parse) {
             Some(Ok(kib)) => Ok(kib),
-            _ => fail!("the kernel does not tell RssAnon"),
+            _ => fail!("/proc reports no RssAnon for the daemon"),
         }
     }
 
@@ -302,7 +295,7 @@ impl Drop for Mount {
     }
 }
 
-/// Whether something is mounted on `point` now.
+/// Whether something is mounted on `point`.
 pub fn is_mount_point(point: &Path) -> Check<bool> {
     let table = fs::read_to_string("/proc/self/mounts")?;
     let wanted = point.to_string_lossy().replace(' ', "\\040");
@@ -313,11 +306,11 @@ pub fn is_mount_point(point: &Path) -> Check<bool> {
 pub fn signal(pid: u32, signal: Signal) -> Check {
     match Pid::from_raw(pid as i32) {
         Some(pid) => Ok(rustix::process::kill_process(pid, signal)?),
-        None => fail!("{pid} is no process id"),
+        None => fail!("{pid} is not a process id"),
     }
 }
 
-/// Whether all threads of a process are in one of these states, by the letters of ps(1).
+/// Whether every thread of a process is in one of `states`, given as the letters of ps(1).
 pub fn is_all(pid: u32, states: &[char]) -> Check<bool> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let mut lines = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());

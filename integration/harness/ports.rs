@@ -1,5 +1,7 @@
-//! Ports for what is started, ended and started again where it was: nobody else takes them meanwhile, neither
-//! another process of these suites nor, as they lie below those, the kernel for a connection of its own.
+//! Reserves TCP ports for servers that are stopped and restarted on the same address.
+//!
+//! Other test processes respect the reservation, and the ports are below the range that Linux uses for outgoing
+//! connections.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
@@ -11,10 +13,10 @@ use crate::failure::{Check, fail};
 
 const RANGE: Range<u16> = 20_000..30_000;
 
-/// What says to other processes that a port is taken, until this one ends.
+/// Abstract Unix sockets that mark ports as reserved until this process exits.
 static TAKEN: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
 
-/// A port of this host that is this process's from now on.
+/// Reserves a free port for the lifetime of this process.
 pub fn own() -> Check<u16> {
     for port in RANGE {
         let name = SocketAddr::from_abstract_name(format!("nexus-suite-port-{port}"))?;
@@ -27,7 +29,7 @@ pub fn own() -> Check<u16> {
     fail!("no port is free between {} and {}", RANGE.start, RANGE.end)
 }
 
-/// Such a port, behind this host's address.
+/// Reserves a port and returns it as a loopback `HOST:PORT` address.
 pub fn address() -> Check<String> {
     Ok(format!("{}:{}", Ipv4Addr::LOCALHOST, own()?))
 }

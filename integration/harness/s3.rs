@@ -1,5 +1,4 @@
-//! The S3 server that cases keep content in: a process of its own, started, stopped and
-//! suspended by its process id.
+//! The S3 server that cases store content in: a child process that can be stopped, suspended and restarted.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -17,14 +16,14 @@ use crate::tool::wait_until;
 
 /// How long the server may take to stop after SIGSTOP.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// The server's keys.
+/// The server's access key, which is also its secret key.
 const KEY: &str = "nexus-test";
-/// Access key and secret key, as the server takes them.
+/// The server's access key and secret key.
 pub const KEYS: (&str, &str) = (KEY, KEY);
 /// The one bucket.
 const BUCKET: &str = "bucket";
 
-/// A server over a folder.
+/// An S3 server that keeps its objects in a directory.
 pub struct Server {
     program: PathBuf,
     folder: PathBuf,
@@ -33,7 +32,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts one with an empty bucket, in `scratch`.
+    /// Starts a server with an empty bucket in `scratch`.
     pub fn start(lab: &Lab, scratch: &Scratch) -> Check<Server> {
         let folder = scratch.folder("s3")?;
         fs::create_dir(folder.join(BUCKET))?;
@@ -44,7 +43,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts it again, at the same address.
+    /// Restarts the server on the same address.
     pub fn resume(&mut self) -> Check {
         let mut command = Command::new(&self.program);
         command.arg(self.port.to_string()).arg(&self.folder).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -52,11 +51,11 @@ impl Server {
         let mut line = String::new();
         let said = process.stdout.take().map(|out| BufReader::new(out).read_line(&mut line));
         self.process = Some(process);
-        ensure!(matches!(said, Some(Ok(1..))), "the S3 server ended at once");
+        ensure!(matches!(said, Some(Ok(1..))), "the S3 server exited during startup");
         Ok(())
     }
 
-    /// Ends it: connections are refused from now on.
+    /// Kills the server, so that connections are refused.
     pub fn stop(&mut self) -> Check {
         if let Some(mut process) = self.process.take() {
             process.kill()?;
@@ -65,31 +64,31 @@ impl Server {
         Ok(())
     }
 
-    /// Has it answer nothing, with all connections as they are, or go on.
+    /// Suspends (SIGSTOP) or resumes (SIGCONT) the server. Its connections stay open.
     pub fn signal(&self, what: Signal) -> Check {
         let Some(process) = &self.process else { return Ok(()) };
         signal(process.id(), what)?;
-        // Its other threads answer until the one that got the signal has run.
+        // The other threads keep responding until the one that received the signal has run.
         wait_until("the server is suspended", PATIENCE, || Ok(what != Signal::STOP || is_all(process.id(), &['T'])?))
     }
 
-    /// As `--store` takes it.
+    /// The URL for `--store`.
     pub fn url(&self, prefix: &str) -> String {
         format!("s3://{BUCKET}/{prefix}")
     }
 
-    /// As `--endpoint` takes it.
+    /// The URL for `--endpoint`.
     pub fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// A mount with the credentials, and with its content below `prefix` if it is a new volume.
+    /// Prepares a mount with the server's credentials. A new volume keeps its content under `prefix`.
     pub fn mount(&self, lab: &Lab, scratch: &Scratch, prefix: &str) -> Check<Mount> {
         let mount = lab.mount_on(&scratch.path().join("data"), scratch)?;
         Ok(self.credentials(mount.with_arguments(&["--store", &self.url(prefix), "--endpoint", &self.endpoint()])))
     }
 
-    /// The same mount with the server's keys.
+    /// Adds the server's credentials to a mount.
     pub fn credentials(&self, mount: Mount) -> Mount {
         mount
             .with_variable("AWS_ACCESS_KEY_ID", KEY)
@@ -97,12 +96,12 @@ impl Server {
             .with_variable("AWS_REGION", "us-east-1")
     }
 
-    /// Files of the blobs with content below `prefix`, in order.
+    /// The files of the content blobs under `prefix`, sorted.
     pub fn blobs(&self, prefix: &str) -> Check<Vec<PathBuf>> {
         Ok(self.objects(prefix)?.into_iter().filter(|path| !is_backup(path)).collect())
     }
 
-    /// Files of the backups of the metadata there, in order.
+    /// The files of the metadata backups under `prefix`, sorted.
     pub fn backups(&self, prefix: &str) -> Check<Vec<PathBuf>> {
         Ok(self.objects(prefix)?.into_iter().filter(|path| is_backup(path)).collect())
     }
@@ -118,12 +117,12 @@ impl Server {
         Ok(found)
     }
 
-    /// The file of the object that tells whose `prefix` is.
+    /// The file of the claim object, which records the volume that owns `prefix`.
     pub fn claim(&self, prefix: &str) -> PathBuf {
         self.folder.join(BUCKET).join(prefix).join("NEXUS")
     }
 
-    /// Where the server keeps everything.
+    /// The server's root directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -137,7 +136,7 @@ fn is_backup(path: &Path) -> bool {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Err(error) = self.stop() {
-            eprintln!("cannot end the S3 server: {error:?}");
+            eprintln!("cannot stop the S3 server: {error:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Temporary folders and loop-mounted images, gone when their owner is.
+//! Temporary directories and loop-mounted disk images, removed on drop.
 
 use std::fs;
 use std::os::fd::AsRawFd;
@@ -13,26 +13,26 @@ use crate::tool::Tool;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A folder of our own, open to all users, removed with its content in the end.
+/// A temporary directory that all users can enter. It is removed with its content on drop.
 pub struct Scratch(PathBuf);
 
 impl Scratch {
-    /// A new folder in `parent`.
+    /// Creates a directory in `parent`.
     pub fn new(parent: &Path, name: &str) -> Check<Scratch> {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("{name}.{}.{number}", std::process::id()));
-        fs::create_dir(&path).during(format!("cannot make {}", path.display()))?;
+        fs::create_dir(&path).during(format!("cannot create {}", path.display()))?;
         let scratch = Scratch(path);
         fs::set_permissions(&scratch.0, fs::Permissions::from_mode(0o755))?;
         Ok(scratch)
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// A new folder in it, open to all users.
+    /// Creates a subdirectory that all users can enter.
     pub fn folder(&self, name: &str) -> Check<PathBuf> {
         let path = self.0.join(name);
         fs::create_dir(&path)?;
@@ -49,7 +49,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A file system of the machine's own, in a file.
+/// The file system of a disk image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ImageKind {
     /// ext4.
@@ -59,7 +59,7 @@ pub enum ImageKind {
 }
 
 impl ImageKind {
-    /// As mount(8) names it.
+    /// The type name for mount(8).
     pub fn name(self) -> &'static str {
         match self {
             ImageKind::Ext4 => "ext4",
@@ -68,7 +68,7 @@ impl ImageKind {
     }
 }
 
-/// A mounted image; unmounted in the end. The file goes with the folder that it lies in.
+/// A mounted disk image, unmounted on drop. Its file is removed with the scratch directory.
 pub struct Image {
     file: PathBuf,
     point: PathBuf,
@@ -76,7 +76,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Makes an image of `megabytes` MiB in `scratch` and mounts it there.
+    /// Creates an image of `megabytes` MiB in `scratch` and mounts it there.
     pub fn new(scratch: &Scratch, kind: ImageKind, megabytes: u64) -> Check<Image> {
         let file = scratch.path().join("image");
         fs::File::create(&file)?.set_len(megabytes << 20)?;
@@ -90,30 +90,30 @@ impl Image {
         Ok(image)
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.point
     }
 
-    /// Stops the file system at once, as if its disk had lost power: what is only in its
-    /// journal's memory is lost, and every later operation fails.
+    /// Shuts the file system down as if its disk had lost power: unflushed journal entries are lost, and every later
+    /// operation fails.
     ///
-    /// Not by xfs_io(8), which asks all mounts there are how large they are, suspended ones as well.
-    #[expect(unsafe_code, reason = "no safe function does this")]
+    /// xfs_io(8) is not used because it calls statfs on every mount, and would hang on one whose daemon is suspended.
+    #[expect(unsafe_code, reason = "neither rustix nor nix has a safe wrapper for this ioctl")]
     pub fn cut_power(&self) -> Check {
-        /// `XFS_IOC_GOINGDOWN`, and ext4's `EXT4_IOC_SHUTDOWN`, which is the same.
+        /// `XFS_IOC_GOINGDOWN`. ext4's `EXT4_IOC_SHUTDOWN` has the same number.
         const SHUTDOWN: libc::Ioctl = 0x8004_587d;
-        /// Nothing is written before.
+        /// Shut down without flushing the journal.
         const NO_LOG_FLUSH: u32 = 2;
         let point = fs::File::open(&self.point)?;
-        // SAFETY: it reads the number that is pointed to, and keeps nothing.
+        // SAFETY: the ioctl only reads the `u32` behind the pointer, and does not retain it.
         match unsafe { libc::ioctl(point.as_raw_fd(), SHUTDOWN, &NO_LOG_FLUSH) } {
             0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error()).during("stopping the image's file system"),
+            _ => Err(std::io::Error::last_os_error()).during("shutting down the image's file system"),
         }
     }
 
-    /// Mounts it again after [`Image::cut_power`], which replays its journal.
+    /// Remounts the image after [`Image::cut_power`], which replays its journal.
     pub fn restore_power(&self) -> Check {
         rustix::mount::unmount(&self.point, UnmountFlags::empty()).during("cannot unmount the image")?;
         self.mount()
@@ -123,7 +123,7 @@ impl Image {
         Tool::new("mount").args(["-t", self.kind.name(), "-o", "loop"]).arg(&self.file).arg(&self.point).ok()?;
         match fs::set_permissions(&self.point, fs::Permissions::from_mode(0o755)) {
             Ok(()) => Ok(()),
-            Err(error) => fail!("the image does not answer: {error}"),
+            Err(error) => fail!("the image is not usable: {error}"),
         }
     }
 }

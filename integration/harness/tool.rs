@@ -1,4 +1,4 @@
-//! Running other programs: with a time limit, their output kept, nothing left running.
+//! Runs external programs with a time limit, captures their output, and leaves none of them running.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -19,11 +19,11 @@ pub struct Tool {
     input: Option<Vec<u8>>,
 }
 
-/// How a program ended.
+/// The exit code and output of a program.
 #[derive(Debug)]
 pub struct Ended {
     name: String,
-    /// Its exit code; -1 for a signal.
+    /// The exit code, or -1 if a signal ended the program.
     pub code: i32,
     /// Standard output.
     pub out: String,
@@ -31,7 +31,7 @@ pub struct Ended {
     pub err: String,
 }
 
-/// A command that gets nothing of what whoever runs the tests has set for a cloud.
+/// Returns a command that inherits none of the user's cloud credentials.
 pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -39,13 +39,13 @@ pub fn without_credentials(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
-    // Neither the settings in ~/.aws/config nor the identity of a machine in the cloud.
+    // Ignore ~/.aws/config, and never ask the instance metadata service.
     command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_EC2_METADATA_DISABLED", "true");
     command
 }
 
 impl Tool {
-    /// The program `name`, looked up in the path.
+    /// The program `name`, looked up in `PATH`.
     pub fn new(name: impl AsRef<OsStr>) -> Tool {
         let mut command = without_credentials(name.as_ref());
         command.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
@@ -53,7 +53,7 @@ impl Tool {
         Tool { command, name, limit: Duration::from_secs(300), input: None }
     }
 
-    /// A line for the shell, which stops at the first error.
+    /// A bash script that stops at the first error.
     pub fn shell(line: &str) -> Tool {
         Tool::new("bash").args(["-euo", "pipefail", "-c", line])
     }
@@ -75,7 +75,7 @@ impl Tool {
         self
     }
 
-    /// Runs in this folder.
+    /// Sets the working directory.
     pub fn within(mut self, folder: impl AsRef<Path>) -> Tool {
         self.command.current_dir(folder);
         self
@@ -87,19 +87,19 @@ impl Tool {
         self
     }
 
-    /// Gives it this on standard input.
+    /// Feeds `bytes` to standard input.
     pub fn input(mut self, bytes: Vec<u8>) -> Tool {
         self.input = Some(bytes);
         self
     }
 
-    /// Kills it, and fails, after this many seconds (300 without).
+    /// Sets the time limit, after which the program is killed and the case fails. The default is 300 seconds.
     pub fn limit_s(mut self, seconds: u64) -> Tool {
         self.limit = Duration::from_secs(seconds);
         self
     }
 
-    /// Runs it to its end, whatever that is.
+    /// Runs the program to completion, whatever its exit code.
     pub fn run(mut self) -> Check<Ended> {
         self.command.stdout(Stdio::piped()).stderr(Stdio::piped());
         if self.input.is_some() {
@@ -128,18 +128,18 @@ impl Tool {
             }
             std::thread::sleep(Duration::from_millis(5));
         };
-        // What it left running in the background would hold the pipes open.
+        // Background children would keep the pipes open.
         group.kill();
         let collect = |reader: Option<Drain>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
         let (out, err) = (collect(out), collect(err));
         if let Some(feeder) = feeder {
-            // A program may stop reading before its input ends; its exit code tells if that was right.
+            // A program may exit without reading all its input. The exit code decides whether that is an error.
             let _ = feeder.join();
         }
         Ok(Ended { name, code: status.code().unwrap_or(-1), out, err })
     }
 
-    /// Runs it; anything but exit code 0 fails. Answers standard output.
+    /// Runs the program and returns its standard output. Fails unless the exit code is 0.
     pub fn ok(self) -> Check<String> {
         let ended = self.run()?;
         ended.check()?;
@@ -150,11 +150,11 @@ impl Tool {
 impl Ended {
     /// Fails unless the exit code was 0.
     pub fn check(&self) -> Check {
-        ensure!(self.code == 0, "{} ended with {}: {}", self.name, self.code, self.tail());
+        ensure!(self.code == 0, "{} exited with {}: {}", self.name, self.code, self.tail());
         Ok(())
     }
 
-    /// The last lines that it said.
+    /// The last lines of output.
     pub fn tail(&self) -> String {
         let said: Vec<&str> = self.out.lines().chain(self.err.lines()).filter(|line| !line.trim().is_empty()).collect();
         said.iter().skip(said.len().saturating_sub(12)).copied().collect::<Vec<_>>().join(" | ")
@@ -171,7 +171,7 @@ fn drain(mut from: impl Read + Send + 'static) -> Drain {
     })
 }
 
-/// A process group that does not outlive this value.
+/// A process group that is killed on drop.
 struct Group(Child);
 
 impl Group {
@@ -189,11 +189,11 @@ impl Drop for Group {
     }
 }
 
-/// Waits until `condition` holds; fails after `limit`, naming what it waited for.
+/// Polls until `condition` holds. Fails after `limit`, with a message that names `what`.
 pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> Check<bool>) -> Check {
     let start = Instant::now();
     while !condition().during(what)? {
-        ensure!(start.elapsed() < limit, "still not so after {} s: {what}", limit.as_secs());
+        ensure!(start.elapsed() < limit, "timed out after {} s waiting until {what}", limit.as_secs());
         std::thread::sleep(Duration::from_millis(3));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What carries the kernel's requests to the daemon under test, and whether this machine has it.
+//! The FUSE transports, and whether this machine supports them.
 
 use std::fmt;
 use std::fs;
@@ -7,12 +7,12 @@ use clap::ValueEnum;
 
 use crate::failure::{Check, Stop};
 
-/// Where the kernel keeps the switch for FUSE over io_uring.
+/// The Linux module parameter that enables FUSE over io_uring.
 const SWITCH: &str = "/sys/module/fuse/parameters/enable_uring";
-/// Who may use io_uring at all: 0 everybody, 2 nobody.
+/// The sysctl that restricts io_uring: 0 allows it for everybody, 2 for nobody.
 const ALLOWED: &str = "/proc/sys/kernel/io_uring_disabled";
 
-/// As `nexus-fuse mount --transport` has them.
+/// The values of `nexus-fuse mount --transport`.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
 pub enum Transport {
     /// read and write on /dev/fuse.
@@ -23,7 +23,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Skips the case where this machine has no such transport.
+    /// Skips the case if this machine does not support the transport.
     pub fn needed(self) -> Check {
         match self.missing() {
             Some(why) => Err(Stop::Skipped(why)),
@@ -35,9 +35,9 @@ impl Transport {
         let read = |path| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         match (self, read(SWITCH).as_deref()) {
             (Transport::Device, _) => None,
-            (Transport::Ring, None) => Some("this kernel has no FUSE over io_uring".to_owned()),
+            (Transport::Ring, None) => Some("this Linux has no FUSE over io_uring".to_owned()),
             (Transport::Ring, Some("Y")) => {
-                (read(ALLOWED).as_deref() == Some("2")).then(|| format!("io_uring is forbidden here, see {ALLOWED}"))
+                (read(ALLOWED).as_deref() == Some("2")).then(|| format!("io_uring is disabled, see {ALLOWED}"))
             }
             (Transport::Ring, Some(_)) => Some(format!("FUSE over io_uring is switched off, see {SWITCH}")),
         }

@@ -1,4 +1,4 @@
-//! Everything that a tree of files shows to its users, read into memory to be compared.
+//! Reads the metadata and content hashes of a directory tree into memory, for comparison.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use rustix::fs::{lgetxattr, llistxattr};
 
 use crate::failure::{Check, During};
 
-/// What one name shows.
+/// Everything observable about one path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// `st_mode`.
@@ -21,25 +21,25 @@ pub struct Entry {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Names of the inode.
+    /// The link count.
     pub nlink: u64,
-    /// Device number of a device node; else 0.
+    /// The device number of a device file, and 0 otherwise.
     pub rdev: u64,
-    /// Bytes; 0 for directories, whose sizes mean nothing.
+    /// The size in bytes. It is 0 for directories, whose size is not comparable.
     pub size: u64,
-    /// Last change of content, in seconds and nanoseconds.
+    /// The modification time, in seconds and nanoseconds.
     pub mtime: (i64, i64),
-    /// A file's content in brief, or a symlink's target.
+    /// A file's content hash, or a symlink's target.
     pub content: Content,
-    /// Extended attributes, ACLs among them.
+    /// Extended attributes, including ACLs.
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The first name, in order, of the same inode.
+    /// The smallest path that refers to the same inode, which identifies hard links.
     pub first_name: Vec<u8>,
     /// Inode number.
     pub ino: u64,
 }
 
-/// Content, small enough to keep.
+/// A summary of a file's content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Content {
     /// Neither file nor symlink.
@@ -50,7 +50,7 @@ pub enum Content {
     Target(Vec<u8>),
 }
 
-/// Names, relative to the root, and what they show. The root is the empty name.
+/// Entries by path relative to the root. The root has the empty path.
 pub type Tree = BTreeMap<Vec<u8>, Entry>;
 
 /// Reads the tree at `root`.
@@ -84,7 +84,7 @@ pub fn read(root: &Path) -> Check<Tree> {
     Ok(tree)
 }
 
-/// Hash of the bytes that `from` gives.
+/// Hashes everything that `from` yields.
 pub fn hash(mut from: impl Read) -> std::io::Result<u64> {
     let mut hasher = DefaultHasher::new();
     let mut buffer = vec![0; 256 << 10];
@@ -97,7 +97,7 @@ pub fn hash(mut from: impl Read) -> std::io::Result<u64> {
     }
 }
 
-/// How two trees differ, a line each; at most a few lines.
+/// Describes the first few differences between two trees, one per line.
 pub fn differences(left: &Tree, right: &Tree, mut same_times: impl FnMut(&Entry, &Entry) -> bool) -> Vec<String> {
     let mut lines = Vec::new();
     for name in left.keys().chain(right.keys().filter(|name| !left.contains_key(*name))) {
@@ -121,7 +121,7 @@ pub fn differences(left: &Tree, right: &Tree, mut same_times: impl FnMut(&Entry,
     lines
 }
 
-/// What of `entry` is not the same in `other`.
+/// Formats the fields of `entry` that differ from `other`.
 fn brief(entry: &Entry, other: &Entry, times: bool) -> String {
     let mut parts = Vec::new();
     let mut part = |differs: bool, text: String| {
@@ -145,8 +145,8 @@ fn brief(entry: &Entry, other: &Entry, times: bool) -> String {
     parts.join(", ")
 }
 
-/// Hash of a file's content. Of a huge file only the head of each GiB is read: the tests
-/// write nowhere else in one, and the rest would take minutes.
+/// Hashes a file. For a huge file only the first MiB of each GiB is read: the tests write nowhere else, and the rest
+/// would take minutes.
 fn hash_file(path: &Path, size: u64) -> std::io::Result<u64> {
     const WINDOW: u64 = 1 << 20;
     let mut file = File::open(path)?;

@@ -1,5 +1,5 @@
-//! fsx (crates.io): one file under random reads, writes, maps, cuts, holes and copies, held
-//! against a copy in memory. Its profiles stress one thing each.
+//! Runs fsx (from crates.io): random reads, writes, mmaps, truncations, hole punches and copies on one file, checked
+//! against a copy in memory. Each profile stresses one feature.
 
 use std::fs;
 
@@ -8,16 +8,16 @@ use nexus_harness::lab::Lab;
 use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 
-/// A way to stress the file.
+/// An fsx configuration.
 #[derive(Clone, Copy)]
 struct Profile {
     name: &'static str,
     file_kib: u64,
     op_kib: u64,
     align: u64,
-    /// Share of the ordinary number of operations that this profile makes.
+    /// The fraction of the standard number of operations that this profile runs.
     share: f64,
-    /// Weights beyond reading, writing and cutting.
+    /// Weights of operations other than read, write and truncate.
     weights: &'static str,
 }
 
@@ -68,7 +68,7 @@ const PROFILES: [Profile; 6] = [
 /// Cases that run at a time: each waits for the disk half of the time.
 pub const LANES: usize = 3;
 
-/// A profile with each of a few seeds.
+/// One case for each profile and seed.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let seeds = lab.seed..lab.seed + if lab.zone { 1 } else { lab.scale(2, 4) };
     let pairs = seeds.flat_map(|seed| PROFILES.map(|profile| (profile, seed)));
@@ -82,7 +82,7 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
     let settings = place.outside().join("fsx.toml");
     fs::write(&settings, configuration(profile))?;
     let file = place.root().join("file");
-    // In a zone each change waits for other nodes.
+    // In a zone every change waits for a quorum.
     let share = if lab.zone { profile.share / 8.0 } else { profile.share };
     let operations = (lab.scale(8_000.0, 60_000.0) * share) as u64;
     Tool::new(lab.tools.join("fsx"))
@@ -94,7 +94,7 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
         .arg(&file)
         .ok()
         .during(format!("{operations} operations, seed {seed}"))?;
-    // What it leaves must be there after a restart.
+    // The content must survive a remount.
     let before = fs::read(&file)?;
     place.remount()?;
     nexus_harness::failure::ensure!(fs::read(&file)? == before, "the content differs after a remount");

@@ -1,6 +1,7 @@
-//! pjdfstest (crates.io): what POSIX says about names, modes, owners and times, whole, with
-//! every feature that Linux and a FUSE file system can have. The tests of a read-only file
-//! system get a run of their own, as others leave descriptors open that make it busy.
+//! Runs pjdfstest (from crates.io): POSIX conformance of names, modes, owners and timestamps, with every feature that
+//! Linux and FUSE support.
+//!
+//! The read-only tests run separately, because other tests leak descriptors that keep the mount busy.
 
 use std::fs;
 use std::path::Path;
@@ -11,17 +12,17 @@ use nexus_harness::report::{self, Case, Tally};
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-/// The users that the tests take the roles of, made where they are missing.
+/// The users that the tests act as. They are created if missing.
 const USERS: [&str; 2] = ["nobody", "tests"];
 
-/// Runs it; every test of its counts.
+/// Runs pjdfstest and counts each of its tests.
 pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
     for (name, remount) in [("writable", false), ("read-only", true)] {
         if !filter.is_empty() && !filter.iter().any(|part| part == name) {
             continue;
         }
-        // What is read-only is a mount of the machine's own; a zone's is the daemon's.
+        // Only a top-level mount can be remounted read-only. The daemon owns a zone's mount.
         if remount && lab.zone {
             continue;
         }
@@ -43,8 +44,8 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     tally
 }
 
-/// Lays the helper that mount(8) looks for over /sbin, in a mount namespace of its own, and
-/// runs what is left of its arguments. It takes a folder to work in, and the daemon's binary.
+/// A script that overlays /sbin with the mount helper that mount(8) needs, and then runs its remaining arguments. The
+/// first two are a work directory and the daemon's binary. It must run in a private mount namespace.
 const WITH_HELPER: &str = r#"
 over=$1 binary=$(readlink -f "$2")
 shift 2
@@ -60,7 +61,7 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
     if remount {
         lab.needs_mount()?;
     }
-    // Short names: the suite binds sockets, whose paths are at most 107 bytes long.
+    // Keep names short: pjdfstest binds sockets, whose paths are limited to 107 bytes.
     let place = lab.place("p")?;
     let outside = Scratch::new(&lab.scratch, "pjdfstest-second")?;
     let second = Tmpfs::new(&outside)?;
@@ -92,28 +93,28 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
             println!("skipped {}", line.trim_end().trim_end_matches("skipped").trim());
         }
     }
-    let mut tally = summary(&ended.out).during(format!("ended with {}: {}", ended.code, ended.tail()))?;
+    let mut tally = summary(&ended.out).during(format!("exited with {}: {}", ended.code, ended.tail()))?;
     if remount {
         ensure!(tally.skipped == 0, "{} tests of a read-only file system could not run", tally.skipped);
     } else {
-        // Those that need a read-only mount were skipped here and count in the other run.
+        // The tests that need a read-only mount were skipped here, and count in the other run.
         tally.skipped = tally.skipped.saturating_sub(erofs_tests(&ended.out));
     }
-    ensure!((ended.code == 0) == (tally.failed == 0), "ended with {}, yet {}", ended.code, tally.line("it said"));
+    ensure!((ended.code == 0) == (tally.failed == 0), "exited with {}, but {}", ended.code, tally.line("it reported"));
     drop(second);
     place.finish()?;
     Ok(tally)
 }
 
-/// Names with "erofs" in them that were skipped.
+/// Counts the skipped tests with "erofs" in their name.
 fn erofs_tests(out: &str) -> usize {
     out.lines().filter(|line| line.contains("erofs") && line.trim_end().ends_with(" skipped")).count()
 }
 
-/// Reads its closing line.
+/// Parses the summary line.
 fn summary(out: &str) -> Check<Tally> {
     let Some(line) = out.lines().rev().find_map(|line| line.strip_prefix("Summary:")) else {
-        fail!("it did not come to its end");
+        fail!("pjdfstest printed no summary");
     };
     let number = |word: &str| -> Check<usize> {
         let words: Vec<&str> = line.split([' ', ',']).filter(|part| !part.is_empty()).collect();
@@ -142,7 +143,7 @@ fn configuration(remount: bool) -> Check<String> {
     ))
 }
 
-/// A file system beside the one under test, for what must not cross.
+/// A second file system, for the tests of cross-device operations.
 struct Tmpfs<'a>(&'a Path);
 
 impl<'a> Tmpfs<'a> {

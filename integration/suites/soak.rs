@@ -1,5 +1,4 @@
-//! What takes too long for every change: known load makers for minutes, and a zone of five
-//! million files.
+//! Soak tests, too slow for CI: minutes of stress-ng and dbench, and a volume of five million files.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,10 +10,9 @@ use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 use nexus_harness::tree;
 
-/// Stressors of stress-ng's file system class and of its I/O class that work on files in a
-/// folder that they are given. Left out: those that look at devices, at /proc, or ask for
-/// what a file system in user space cannot have (chattr, fanotify marks of a file system,
-/// fiemap, verity, raw devices, leases).
+/// The stress-ng stressors of the file system and I/O classes that work in a given directory. Omitted are those that
+/// use devices or /proc, or need what FUSE cannot offer (chattr, fanotify file system marks, fiemap, verity, raw
+/// devices, leases).
 const STRESSORS: [&str; 48] = [
     "access",
     "aio",
@@ -66,7 +64,7 @@ const STRESSORS: [&str; 48] = [
     "rotate",
 ];
 
-/// All of them.
+/// The cases of this suite.
 pub fn cases() -> Vec<Case> {
     let mut cases: Vec<Case> =
         STRESSORS.iter().map(|name| Case::new(format!("stress-ng-{name}"), move |lab| stress(lab, name))).collect();
@@ -77,7 +75,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// One stressor, verifying what it does.
+/// Runs one stressor with verification.
 fn stress(lab: &Lab, name: &str) -> Check {
     let place = lab.place("stress")?;
     let folder = place.root().join("stress");
@@ -85,7 +83,7 @@ fn stress(lab: &Lab, name: &str) -> Check {
     let seconds = lab.seconds.unwrap_or(10);
     let stress = || {
         Tool::new("stress-ng")
-            // With an absolute path some stressors fail on every file system.
+            // With an absolute path, some stressors fail on every file system.
             .args(["--temp-path", ".", "--verify", "--oomable", "--timeout", &seconds.to_string()])
             .args([&format!("--{name}"), "2"])
             .within(&folder)
@@ -94,7 +92,7 @@ fn stress(lab: &Lab, name: &str) -> Check {
     };
     let mut ended = stress()?;
     if ended.code == 2 {
-        // Some race with their own end, which does not repeat.
+        // Some stressors occasionally race with their own shutdown.
         ended = stress()?;
     }
     let skipped = ended.out.contains("skipped: 1") || ended.err.contains("unrecognized option");
@@ -105,7 +103,7 @@ fn stress(lab: &Lab, name: &str) -> Check {
     place.finish()
 }
 
-/// A file server's load.
+/// Runs dbench, which simulates a file server's load.
 fn dbench(lab: &Lab, clients: u32) -> Check {
     let place = lab.place("dbench")?;
     let seconds = lab.seconds.unwrap_or(120);
@@ -115,11 +113,11 @@ fn dbench(lab: &Lab, clients: u32) -> Check {
         .args(["-t", &seconds.to_string(), &clients.to_string()])
         .limit_s(seconds * 4 + 300)
         .ok()?;
-    ensure!(said.contains("Throughput"), "it did not come to its end");
+    ensure!(said.contains("Throughput"), "dbench printed no result");
     place.finish()
 }
 
-/// A zone of five million files: made, found after a restart and after SIGKILL, listed.
+/// Creates five million files, and looks up and lists them after a remount and after SIGKILL.
 fn five_million_files(lab: &Lab) -> Check {
     const FOLDERS: u64 = 1000;
     const EACH: u64 = 5000;
@@ -151,6 +149,6 @@ fn five_million_files(lab: &Lab) -> Check {
         ensure!(count == FOLDERS * EACH, "{count} files are listed after {after}");
     }
     let sample = tree::read(&place.root().join("folder0500"))?;
-    ensure!(sample.len() as u64 == EACH + 1, "a folder shows {} names", sample.len());
+    ensure!(sample.len() as u64 == EACH + 1, "a directory has {} names", sample.len());
     place.finish()
 }

@@ -1,5 +1,5 @@
-//! An existing bucket, in a real S3 server, as files on a living mount: what is done on either
-//! side is seen on the other; the server is away; the daemon is killed.
+//! Attached buckets on a real S3 server: changes on either side are visible on the other, also across server outages
+//! and daemon crashes.
 
 mod objects;
 mod pending;
@@ -16,11 +16,13 @@ use nexus_harness::random::Random;
 use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
+use serde_json::{Value, json};
 
-/// Within this a change made elsewhere is seen, a bucket that is back is used, an error comes.
+/// How long it may take to see an external change, to use a recovered bucket, or to get an error.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest that the volume's own files may take while the server is away.
+/// How long the volume's own files may take while the server is down.
 const PROMPT: Duration = Duration::from_secs(5);
 
 /// Cases that run at a time: they wait most of the time.
@@ -31,25 +33,25 @@ pub fn cases() -> Vec<Case> {
     let mut cases = pending::cases();
     cases.extend(objects::cases());
     cases.extend([
-        Case::new("what is done here is done there", here_and_there),
-        Case::new("changes made elsewhere are seen", elsewhere),
-        Case::new("trees and large files come over whole", copies),
-        Case::new("what can't be attached is refused", refusals),
-        Case::new("the server is away for a while", away),
-        Case::new("the server does not answer", silent),
-        Case::new("limits are kept, and remembered", limits),
+        Case::new("local changes reach the bucket", here_and_there),
+        Case::new("external changes become visible", elsewhere),
+        Case::new("trees and large files are copied intact", copies),
+        Case::new("invalid attachments are rejected", refusals),
+        Case::new("the server is down for a while", away),
+        Case::new("the server does not respond", silent),
+        Case::new("rate limits are enforced and persisted", limits).alone(),
         Case::new("an attachment may have credentials of its own", credentials),
-        Case::new("maps, random writes and appends", maps),
-        Case::new("attachments come back after SIGKILL", killed),
-        Case::new("attachments stay with their directories", moved),
-        Case::new("a thousand and more objects are listed", many),
+        Case::new("mmap, random writes and appends", maps),
+        Case::new("attachments survive SIGKILL", killed),
+        Case::new("attachments follow their directories", moved),
+        Case::new("more than a thousand objects are listed", many),
     ]);
     cases
 }
 
 /// A volume with a bucket attached at `data`.
 struct Bench {
-    // In the order in which they have to go.
+    // Fields are dropped in this order.
     mount: Mount,
     server: Server,
     _scratch: Scratch,
@@ -61,7 +63,7 @@ impl Bench {
         Bench::with_variables(lab, &[])
     }
 
-    /// With other variables of the daemon's than those with the server's credentials.
+    /// Starts the daemon with `variables`, which override the server's credentials.
     fn with_variables(lab: &Lab, variables: &[(&str, &str)]) -> Check<Bench> {
         let scratch = Scratch::new(&lab.scratch, "attach")?;
         let server = Server::start(lab, &scratch)?;
@@ -84,9 +86,9 @@ impl Bench {
         Ok(bench)
     }
 
-    /// The control socket may come a little after the mount.
+    /// Waits for the control socket, which may appear slightly after the mount.
     fn listens(&self) -> Check {
-        wait_until("the daemon can be asked", PATIENCE, || {
+        wait_until("the daemon reports its status", PATIENCE, || {
             Ok(self.mount.program().arg("status").arg(self.mount.point()).run()?.code == 0)
         })
     }
@@ -102,7 +104,7 @@ impl Bench {
         if name.is_empty() { data } else { data.join(name) }
     }
 
-    /// The same in the folder in which the server keeps it.
+    /// The corresponding path in the server's directory.
     fn there(&self, name: &str) -> PathBuf {
         self.server.folder().join("bucket/shared").join(name)
     }
@@ -120,9 +122,12 @@ fn limits(lab: &Lab) -> Check {
     let mut bench = Bench::new(lab)?;
     bench.attach("bucket/shared", &["--upload-limit", "4M", "--download-limit", "4M/s", "--max-requests", "2"]).ok()?;
     for round in ["attached", "mounted again"] {
-        let status = bench.mount.program().arg("status").arg(bench.mount.point()).ok()?;
-        let limits = "at most 2 requests at once, 4 MiB a second up, 4 MiB a second down";
-        ensure!(status.contains(limits), "{round}: status tells no limits: {status}");
+        let status = status::volume(&bench.mount)?;
+        let limits = json!({ "max_requests": 2, "upload": RATE, "download": RATE });
+        ensure!(
+            status.pointer("/attachments/0/limits") == Some(&limits),
+            "{round}: status does not show the limits: {status}"
+        );
         let content = Random::new(bench.seed).bytes(3 * RATE as usize);
         let name = round.replace(' ', "-");
         let began = Instant::now();
@@ -130,11 +135,11 @@ fn limits(lab: &Lab) -> Check {
         let up = began.elapsed().as_secs_f64();
         expect(&bench.there(&name), &content)?;
         let began = Instant::now();
-        // From the bucket: the pages that were written are of a descriptor that is closed.
+        // This reads from the bucket: the written pages belonged to a descriptor that is closed.
         expect(&bench.here(&name), &content)?;
         let down = began.elapsed().as_secs_f64();
         println!("        {round}: 12 MiB took {up:.1} s up, {down:.1} s down");
-        ensure!(up > 2.4 && down > 2.0, "{round}: 3 s of sending took {up} s, 3 s of fetching {down} s");
+        ensure!(up > 2.4 && down > 2.0, "{round}: an upload limited to 3 s took {up} s, the download {down} s");
         if round == "attached" {
             bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
             bench.mount.ended()?;
@@ -148,7 +153,7 @@ fn limits(lab: &Lab) -> Check {
     let began = Instant::now();
     fs::write(bench.there("unlimited"), vec![7; 6 * RATE as usize])?;
     expect(&bench.here("unlimited"), &vec![7; 6 * RATE as usize])?;
-    ensure!(began.elapsed() < std::time::Duration::from_secs(5), "the limit of 4 MiB a second is still there");
+    ensure!(began.elapsed() < std::time::Duration::from_secs(5), "the limit of 4 MiB a second still applies");
     let refused = bench
         .mount
         .program()
@@ -156,26 +161,26 @@ fn limits(lab: &Lab) -> Check {
         .arg(bench.mount.point().join("other/x"))
         .args(["--max-requests", "2"])
         .run()?;
-    ensure!(refused.code != 0 && !refused.err.is_empty(), "limits of nothing: {refused:?}");
+    ensure!(refused.code != 0 && !refused.err.is_empty(), "limits were set on a path with no store: {refused:?}");
     counted(&bench)?;
     bench.finish()
 }
 
-/// What the bucket was asked for is in `status` and `metrics`.
+/// Requests to the bucket appear in `status` and `metrics`.
 fn counted(bench: &Bench) -> Check {
     let ask = |name: &str| bench.mount.program().arg(name).arg(bench.mount.point()).ok();
-    let status = ask("status")?;
-    let (_, attached) = status.split_once("attached").unwrap_or_default();
-    ensure!(attached.contains("requests ") && !attached.contains(" 0 to get"), "status tells no requests: {status}");
+    let status = status::volume(&bench.mount)?;
+    let gets = status.pointer("/attachments/0/store/gets").and_then(Value::as_u64);
+    ensure!(gets > Some(0), "status shows no requests: {status}");
     let metrics = ask("metrics")?;
     let label = format!("store=\"{}\",operation=\"get\"", bench.here("").display());
     let line = metrics.lines().find(|line| line.contains(&label)).unwrap_or_default();
     let gets: Option<f64> = line.rsplit(' ').next().and_then(|number| number.parse().ok());
-    ensure!(gets.is_some_and(|gets| gets >= 3.0), "metrics tell no requests: {line:?}");
+    ensure!(gets.is_some_and(|gets| gets >= 3.0), "metrics show no requests: {line:?}");
     Ok(())
 }
 
-/// The daemon's own are none that the server takes; the file's are.
+/// The server rejects the daemon's own credentials, and accepts those in the attachment's file.
 fn credentials(lab: &Lab) -> Check {
     let mut bench = Bench::with_variables(lab, &[("AWS_ACCESS_KEY_ID", "nobody"), ("AWS_SECRET_ACCESS_KEY", "wrong")])?;
     let (key, secret) = nexus_harness::s3::KEYS;
@@ -204,6 +209,21 @@ fn credentials(lab: &Lab) -> Check {
     bench.finish()
 }
 
+/// The attachments in `status`. Fails unless the volume is healthy.
+fn attachments(bench: &Bench) -> Check<Vec<Value>> {
+    let status = status::volume(&bench.mount)?;
+    ensure!(status.pointer("/health/ok").is_some_and(|ok| *ok == true), "the volume is not healthy: {status}");
+    Ok(status.get("attachments").and_then(Value::as_array).cloned().unwrap_or_default())
+}
+
+/// Whether `status` lists the bucket as attached and mounted at `at`.
+fn is_listed(bench: &Bench, at: &Path) -> Check<bool> {
+    let is_match = |one: &Value| {
+        one["url"] == "s3://bucket/shared" && one["target"].as_str() == at.to_str() && one["mounted"] == true
+    };
+    Ok(attachments(bench)?.iter().any(is_match))
+}
+
 fn names(folder: &Path) -> Check<Vec<String>> {
     let mut names: Vec<String> = fs::read_dir(folder)?
         .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
@@ -224,7 +244,7 @@ fn here_and_there(lab: &Lab) -> Check {
     let shell = |line: &str| Tool::shell(line).within(bench.here("")).ok();
     shell("echo one > a; echo two >> a; mkdir -p d/e; cp a d/e/b; mv a c; truncate -s 3 d/e/b")?;
     ensure!(names(&bench.here(""))? == ["c", "d", "first"], "{:?}", names(&bench.here(""))?);
-    ensure!(!bench.there("a").exists(), "the old name is there");
+    ensure!(!bench.there("a").exists(), "the old name still exists");
     expect(&bench.there("c"), b"one\ntwo\n")?;
     expect(&bench.there("d/e/b"), b"one")?;
     let mut file = fs::File::options().read(true).write(true).open(bench.here("c"))?;
@@ -253,7 +273,7 @@ fn here_and_there(lab: &Lab) -> Check {
 fn elsewhere(lab: &Lab) -> Check {
     let bench = Bench::attached(lab)?;
     expect(&bench.here("first"), b"first")?;
-    ensure!(!bench.here("new/file").exists(), "it is there too early");
+    ensure!(!bench.here("new/file").exists(), "the file is visible before it exists");
     fs::create_dir(bench.there("new"))?;
     fs::write(bench.there("new/file"), "new")?;
     fs::write(bench.there("first"), "another")?;
@@ -280,7 +300,7 @@ fn copies(lab: &Lab) -> Check {
     fs::write(bench.there("other"), &large)?;
     let mut read = Vec::new();
     fs::File::open(bench.here("other"))?.read_to_end(&mut read)?;
-    ensure!(read == large, "a large file is not what was stored");
+    ensure!(read == large, "a large file has wrong content");
     bench.finish()
 }
 
@@ -301,7 +321,7 @@ fn refusals(lab: &Lab) -> Check {
         Ok(()) => fail!("a read-only bucket was written to"),
         Err(error) => ensure!(error.raw_os_error() == Some(30), "{error}"),
     }
-    // What only the volume's own files have is told there.
+    // Commands that apply only to the volume's own files say so.
     for command in [&["flush"][..], &["du", "--cached"], &["place"], &["evict"], &["fsck"]] {
         let said = bench.mount.program().args(command).arg(bench.here("")).run()?;
         ensure!(said.code != 0 && said.err.contains("in the bucket that is attached"), "{command:?}: {said:?}");
@@ -315,10 +335,10 @@ fn away(lab: &Lab) -> Check {
     bench.server.stop()?;
     let started = Instant::now();
     match fs::read(bench.here("second")) {
-        Ok(_) => fail!("what is away was read"),
+        Ok(_) => fail!("a read succeeded without the server"),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "not EIO: {error}"),
     }
-    ensure!(fs::write(bench.here("third"), "third").is_err(), "what is away was written");
+    ensure!(fs::write(bench.here("third"), "third").is_err(), "a write succeeded without the server");
     ensure!(started.elapsed() < PATIENCE, "the errors took {:?}", started.elapsed());
     let path = bench.here("first");
     let reader = std::thread::spawn(move || fs::metadata(path).is_ok());
@@ -331,13 +351,13 @@ fn away(lab: &Lab) -> Check {
     bench.server.resume()?;
     wait_until("the bucket is back", PATIENCE, || Ok(fs::read(bench.here("second")).is_ok()))?;
     expect(&bench.here("second"), b"second")?;
-    // A mount without the server, too.
+    // Mounting also works without the server.
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.let_go()?.wait()?;
     bench.server.stop()?;
     bench.mount.start()?;
     wait_until("it is attached", PATIENCE, || is_mount_point(&bench.here("")))?;
-    ensure!(fs::read(bench.here("second")).is_err(), "what is away was read");
+    ensure!(fs::read(bench.here("second")).is_err(), "a read succeeded without the server");
     bench.server.resume()?;
     wait_until("the bucket is back", PATIENCE, || Ok(fs::read(bench.here("second")).is_ok()))?;
     bench.listens()?;
@@ -400,14 +420,13 @@ fn killed(lab: &Lab) -> Check {
     daemon.kill()?;
     daemon.wait()?;
     bench.mount.start()?;
-    // Until then, the kernel may still answer for the dead mount from what it has cached.
+    // Until then, Linux may still answer from the dead mount's cache.
     wait_until("it is attached again", PATIENCE, || {
         Ok(is_mount_point(&bench.here(""))? && fs::read(bench.here("first")).is_ok())
     })?;
     expect(&bench.here("first"), b"first")?;
     bench.listens()?;
-    let said = bench.mount.program().arg("status").arg(bench.mount.point()).ok()?;
-    ensure!(said.contains("attached   s3://bucket/shared"), "{said}");
+    ensure!(is_listed(&bench, &bench.here(""))?, "status does not list the attachment");
     let table = fs::read_to_string("/proc/self/mounts")?;
     let point = bench.here("").to_string_lossy().into_owned();
     let count = table.lines().filter(|line| line.split(' ').nth(1) == Some(point.as_str())).count();
@@ -415,16 +434,12 @@ fn killed(lab: &Lab) -> Check {
     bench.finish()
 }
 
-/// A directory above an attachment gets another name, other parts of the volume are mounted, a directory is gone.
+/// An attachment survives renames of its ancestors and mounts of other subdirectories.
 fn moved(lab: &Lab) -> Check {
     let mut bench = Bench::new(lab)?;
     let point = bench.mount.point().to_owned();
     let (old, new) = (point.join("old/at"), point.join("new/at"));
-    let listed = |bench: &Bench, at: &Path| -> Check<bool> {
-        let said = bench.mount.program().arg("status").arg(&point).ok()?;
-        let line = format!("attached   s3://bucket/shared at {}", at.display());
-        Ok(said.lines().any(|told| told.trim() == line))
-    };
+
     let remount = |bench: &mut Bench| -> Check {
         bench.mount.program().arg("umount").arg(&point).ok()?;
         bench.mount.ended()?;
@@ -438,12 +453,12 @@ fn moved(lab: &Lab) -> Check {
     let refused = bench.mount.program().arg("share").arg(point.join("old")).run()?;
     ensure!(refused.code != 0 && refused.err.contains("the zone would hide"), "{refused:?}");
     fs::rename(point.join("old"), point.join("new"))?;
-    ensure!(listed(&bench, &new)?, "status does not know the new name");
+    ensure!(is_listed(&bench, &new)?, "status does not know the new name");
     remount(&mut bench)?;
-    ensure!(listed(&bench, &new)?, "it is not attached below the new name");
+    ensure!(is_listed(&bench, &new)?, "it is not attached below the new name");
     expect(&new.join("first"), b"first")?;
 
-    // The directory alone is mounted, then another one.
+    // Mount only that subdirectory, then a different one.
     bench.mount = bench.mount.with_options("subdir=new");
     remount(&mut bench)?;
     expect(&point.join("at/first"), b"first")?;
@@ -455,12 +470,15 @@ fn moved(lab: &Lab) -> Check {
     bench.mount = bench.mount.with_options("ro,uid=7,gid=8");
     remount(&mut bench)?;
     let said = Tool::shell("stat -c %u:%g first; rm first").within(&new).run()?;
-    ensure!(said.out == "7:8\n" && said.err.contains("Read-only"), "the mount's options do not hold there: {said:?}");
+    ensure!(
+        said.out == "7:8\n" && said.err.contains("Read-only"),
+        "the mount's options do not apply to the attachment: {said:?}"
+    );
     bench.mount = bench.mount.with_options("subdir=/");
     remount(&mut bench)?;
     expect(&new.join("first"), b"first")?;
 
-    // Renamed, and killed before anybody asked.
+    // Rename, then kill the daemon before anything looks up the new name.
     let newer = point.join("newer/at");
     fs::rename(point.join("new"), point.join("newer"))?;
     let mut daemon = bench.mount.let_go()?;
@@ -468,11 +486,10 @@ fn moved(lab: &Lab) -> Check {
     daemon.wait()?;
     bench.mount.start()?;
     bench.listens()?;
-    ensure!(listed(&bench, &newer)?, "it is not attached below the newest name");
+    ensure!(is_listed(&bench, &newer)?, "it is not attached below the newest name");
     expect(&newer.join("first"), b"first")?;
     bench.mount.program().arg("detach").arg(&newer).ok()?;
-    let said = bench.mount.program().arg("status").arg(&point).ok()?;
-    ensure!(!said.contains("attached"), "{said}");
+    ensure!(attachments(&bench)?.is_empty(), "status still lists an attachment");
     bench.mount.stop()?;
     bench.mount.fsck()
 }
@@ -487,7 +504,7 @@ fn many(lab: &Lab) -> Check {
     wait_until("the directory is seen", PATIENCE, || Ok(bench.here("many").exists()))?;
     let listed = names(&bench.here("many"))?;
     ensure!(listed == names(&bench.there("many"))?, "{} names of {FILES} are listed", listed.len());
-    // Listings have all of these before the directory `log`.
+    // All these keys sort before the directory `log` in a listing.
     (0..1100).try_for_each(|i| fs::write(bench.there(&format!("log.{i}")), ""))?;
     fs::create_dir(bench.there("log"))?;
     fs::write(bench.there("log/a"), "a")?;

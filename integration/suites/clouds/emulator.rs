@@ -1,8 +1,7 @@
-//! Servers that speak the protocols of Azure and of Google Cloud Storage: processes of their own, on
-//! ports of 127.0.0.1, ended by their process ids.
+//! Emulators of Azure Blob Storage and Google Cloud Storage, and MinIO, as child processes on loopback.
 //!
-//! Azure's is Azurite, which `scripts/test` installs. For Google's XML API there is none to install;
-//! `gcs.py` says why, and answers as its reference has it. MinIO is no stand-in: many keep their buckets in it.
+//! Azure's is Azurite, which `scripts/test` installs. No installable emulator serves Google's XML API; `gcs.py`
+//! explains why and implements it from the reference. MinIO is a production server.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -16,30 +15,30 @@ use nexus_harness::mount::Mount;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// How long a server may take until it listens.
+/// How long a server may take to start listening.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The account and the key that Azurite is born with, as its documentation tells everybody.
+/// Azurite's built-in account and key, as published in its documentation.
 const ACCOUNT: &str = "devstoreaccount1";
 const KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
-/// What MinIO is told that its keys are.
+/// The credentials that MinIO is started with.
 const MINIO_USER: &str = "nexus-test";
 const MINIO_KEY: &str = "nexus-secret";
 /// The one bucket.
 const BUCKET: &str = "bucket";
 
-/// Whose protocol is spoken.
+/// The service to emulate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cloud {
     /// Google Cloud Storage.
     Gcs,
     /// Azure Blob Storage.
     Azure,
-    /// S3, by MinIO.
+    /// S3, served by MinIO.
     Minio,
 }
 
 impl Cloud {
-    /// As URLs begin.
+    /// The URL scheme.
     pub fn scheme(self) -> &'static str {
         match self {
             Cloud::Gcs => "gs",
@@ -58,7 +57,7 @@ pub struct Emulator {
 }
 
 impl Emulator {
-    /// Starts one; all that it keeps is in `scratch`.
+    /// Starts a server that keeps its state in `scratch`.
     pub fn start(lab: &Lab, cloud: Cloud, scratch: &Scratch) -> Check<Emulator> {
         let folder = scratch.folder(cloud.scheme())?;
         let log = folder.join("log");
@@ -75,26 +74,26 @@ impl Emulator {
         let mut emulator = Emulator { cloud, port, process, folder };
         wait_until("the server listens", PATIENCE, || {
             let ended = emulator.process.try_wait()?;
-            ensure!(ended.is_none(), "the server ended: {}", fs::read_to_string(&log)?);
+            ensure!(ended.is_none(), "the server exited: {}", fs::read_to_string(&log)?);
             Ok(TcpStream::connect(("127.0.0.1", port)).is_ok())
         })?;
         match cloud {
             Cloud::Gcs => {}
             Cloud::Azure => drop(emulator.container("make", &[])?),
-            // It listens before it knows its disk.
+            // MinIO listens before its storage is ready.
             Cloud::Minio => {
-                wait_until("a bucket is made", PATIENCE, || Ok(emulator.bucket("make", &[]).is_ok()))?;
+                wait_until("a bucket is created", PATIENCE, || Ok(emulator.bucket("make", &[]).is_ok()))?;
             }
         }
         Ok(emulator)
     }
 
-    /// As `--store` takes it.
+    /// The URL for `--store`.
     pub fn url(&self, prefix: &str) -> String {
         format!("{}://{BUCKET}/{prefix}", self.cloud.scheme())
     }
 
-    /// As `--endpoint` takes it.
+    /// The URL for `--endpoint`.
     pub fn endpoint(&self) -> String {
         let root = format!("http://127.0.0.1:{}", self.port);
         match self.cloud {
@@ -103,7 +102,7 @@ impl Emulator {
         }
     }
 
-    /// Variables with the credentials.
+    /// Environment variables with valid credentials.
     pub fn credentials(&self) -> Vec<(&'static str, String)> {
         match self.cloud {
             Cloud::Gcs => {
@@ -115,7 +114,7 @@ impl Emulator {
         }
     }
 
-    /// Variables with credentials that the server does not know.
+    /// Environment variables with credentials that the server rejects.
     pub fn false_credentials(&self) -> Check<Vec<(&'static str, String)>> {
         match self.cloud {
             Cloud::Gcs => {
@@ -127,17 +126,17 @@ impl Emulator {
         }
     }
 
-    /// A mount with the credentials.
+    /// Adds the credentials to a mount.
     pub fn lend(&self, mount: Mount) -> Mount {
         self.credentials().iter().fold(mount, |mount, (name, value)| mount.with_variable(name, value))
     }
 
-    /// A program with them.
+    /// Adds the credentials to a program.
     pub fn lend_tool(&self, tool: Tool) -> Tool {
         self.credentials().iter().fold(tool, |tool, (name, value)| tool.env(name, value))
     }
 
-    /// Names and lengths of the objects below `prefix`, in order.
+    /// The names and sizes of the objects under `prefix`, sorted.
     pub fn objects(&self, prefix: &str) -> Check<Vec<(String, u64)>> {
         let said = match self.cloud {
             Cloud::Gcs => {
@@ -158,7 +157,7 @@ impl Emulator {
         Ok(found)
     }
 
-    /// Deletes an object, as somebody else may.
+    /// Deletes an object behind the daemon's back.
     pub fn delete(&self, name: &str) -> Check {
         match self.cloud {
             Cloud::Gcs => Ok(fs::remove_file(self.folder.join("buckets").join(BUCKET).join(name))?),
@@ -167,7 +166,7 @@ impl Emulator {
         }
     }
 
-    /// Makes an empty object, as somebody else would.
+    /// Creates an empty object behind the daemon's back.
     pub fn make_empty(&self, name: &str) -> Check {
         match self.cloud {
             Cloud::Gcs => {
@@ -193,7 +192,7 @@ impl Emulator {
 impl Drop for Emulator {
     fn drop(&mut self) {
         if let Err(error) = self.process.kill().and_then(|()| self.process.wait().map(drop)) {
-            eprintln!("cannot end the server of {}://: {error}", self.cloud.scheme());
+            eprintln!("cannot stop the server of {}://: {error}", self.cloud.scheme());
         }
     }
 }
@@ -244,19 +243,20 @@ fn gcs(folder: &Path, port: u16) -> Check<Command> {
     Ok(command)
 }
 
-/// The file of a service account with a key of its own, as Google's console gives it out.
+/// Writes a service account file with a new key, in the format of Google's console.
 fn service_account(folder: &Path, name: &str) -> Check<PathBuf> {
     let key = folder.join(format!("{name}.pem"));
     let make = Tool::new("openssl").args(["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048", "-out"]);
     make.arg(&key).ok()?;
-    let pem = fs::read_to_string(&key)?.replace('\n', "\\n");
+    let pem = fs::read_to_string(&key)?;
     let file = folder.join(format!("{name}.json"));
-    fs::write(
-        &file,
-        format!(
-            "{{\"type\": \"service_account\", \"private_key_id\": \"1\", \"private_key\": \"{pem}\", \
-             \"client_email\": \"{name}@tests.example\", \"client_id\": \"1\"}}"
-        ),
-    )?;
+    let account = serde_json::json!({
+        "type": "service_account",
+        "private_key_id": "1",
+        "private_key": pem,
+        "client_email": format!("{name}@tests.example"),
+        "client_id": "1",
+    });
+    fs::write(&file, account.to_string())?;
     Ok(file)
 }

@@ -1,6 +1,5 @@
-//! Volumes in Google Cloud Storage and in Azure, as far as servers here can stand in for them, and in MinIO: the
-//! suite of stores, a volume that comes back with nothing cached, stores added to a mounted volume,
-//! and what is said when bucket or key are wrong.
+//! Stores on emulators of Google Cloud Storage and Azure, and on MinIO: driver conformance, reading back with an empty
+//! cache, adding stores to a mounted volume, and the errors for a wrong bucket or key.
 
 mod attached;
 mod emulator;
@@ -19,7 +18,7 @@ use nexus_harness::tree;
 
 use emulator::{Cloud, Emulator};
 
-/// How long deleted content may stay in the bucket while it is collected.
+/// How long GC may take to remove deleted content from the bucket.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Cases that run at a time.
@@ -31,14 +30,16 @@ pub fn cases() -> Vec<Case> {
     for cloud in [Cloud::Azure, Cloud::Gcs, Cloud::Minio] {
         let name = |what: &str| format!("{}: {what}", cloud.scheme());
         cases.extend([
-            Case::new(name("holds what a store promises"), move |lab| conforms(lab, cloud)),
-            Case::new(name("a volume comes back from its bucket"), move |lab| comes_back(lab, cloud)),
-            Case::new(name("what is wrong is told"), move |lab| refusals(lab, cloud)),
-            Case::new(name("an emptied bucket deletes nothing here"), move |lab| emptied(lab, cloud)),
-            Case::new(name("an attached bucket is like a folder"), move |lab| attached::like_a_folder(lab, cloud)),
+            Case::new(name("the driver passes the conformance suite"), move |lab| conforms(lab, cloud)),
+            Case::new(name("a volume is read back from its bucket"), move |lab| comes_back(lab, cloud)),
+            Case::new(name("a wrong bucket or key is reported"), move |lab| refusals(lab, cloud)),
+            Case::new(name("an emptied bucket deletes nothing locally"), move |lab| emptied(lab, cloud)),
+            Case::new(name("an attached bucket behaves like a directory"), move |lab| {
+                attached::like_a_folder(lab, cloud)
+            }),
         ]);
     }
-    cases.push(Case::new("a mounted volume gets a store of each", both));
+    cases.push(Case::new("a mounted volume gains a GCS store and an Azure store", both));
     cases
 }
 
@@ -46,16 +47,16 @@ fn conforms(lab: &Lab, cloud: Cloud) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let server = Emulator::start(lab, cloud, &scratch)?;
     let program = lab.binary.with_file_name("examples").join("conform");
-    ensure!(program.exists(), "{} is not there: cargo build --workspace --example conform", program.display());
+    ensure!(program.exists(), "{} is missing: cargo build --workspace --example conform", program.display());
     let said = server.lend_tool(Tool::new(program)).args([server.url("suite"), server.endpoint()]).ok()?;
-    ensure!(said.trim_end().ends_with("one daemon: passed"), "it said {said}");
+    ensure!(said.trim_end().ends_with("one daemon: passed"), "unexpected output: {said}");
     let left: Vec<_> = server.objects("suite")?.into_iter().map(|(name, _)| name).collect();
     ensure!(left == ["suite/NEXUS"], "left behind: {left:?}");
-    // The same from the command line.
+    // `store test` runs the same checks.
     let test = server.lend_tool(Tool::new(&lab.binary)).args(["store", "test", &server.url("probe")]);
     let said = test.args(["--endpoint", &server.endpoint()]).ok()?;
-    ensure!(said.contains("store only what is not there") && said.contains("in parts"), "store test said {said}");
-    ensure!(server.objects("probe")?.is_empty(), "store test left something there");
+    ensure!(said.contains("store only what is not there") && said.contains("in parts"), "store test printed {said}");
+    ensure!(server.objects("probe")?.is_empty(), "store test left objects behind");
     Ok(())
 }
 
@@ -83,12 +84,12 @@ fn comes_back(lab: &Lab, cloud: Cloud) -> Check {
     ensure!(stored(&server, "volume")? > 50 << 20, "it is not in the bucket");
 
     empty_cache(&mut mount, "cache")?;
-    ensure!(fs::read(point.join("large"))? == large, "large is not what was written, with seed {}", lab.seed);
+    ensure!(fs::read(point.join("large"))? == large, "large has wrong content, with seed {}", lab.seed);
     ensure!(tree::read(&point)? == before, "the tree has changed");
     mount.program().arg("scrub").arg(&point).ok()?;
 
     fs::remove_file(point.join("large"))?;
-    wait_until("the bucket holds little more than what is kept", PATIENCE, || {
+    wait_until("the bucket holds little more than the live content", PATIENCE, || {
         mount.program().arg("gc").arg(&point).ok()?;
         Ok(stored(&server, "volume")? < 8 << 20)
     })?;
@@ -114,9 +115,9 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
             let said = format!("{}{}", ended.out, ended.err);
             ensure!(ended.code != 0 && said.contains(says), "{url}: {} {said}, not {says:?}", ended.code);
             let secrets = variables.iter().filter(|(name, _)| name.ends_with("KEY"));
-            ensure!(secrets.into_iter().all(|(_, value)| !said.contains(value)), "a key is told: {said}");
+            ensure!(secrets.into_iter().all(|(_, value)| !said.contains(value)), "the output leaks a key: {said}");
         }
-        ensure!(!data.exists(), "{url}: a data folder was made");
+        ensure!(!data.exists(), "{url}: a data directory was created");
         Ok(())
     };
     let missing = if cloud == Cloud::Azure { "there is no such container" } else { "there is no such bucket" };
@@ -137,14 +138,14 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
             let no_key = ("AZURE_STORAGE_ACCOUNT_KEY", "nothing like it".to_owned());
             refused(&url, &[name, no_key], "AZURE_STORAGE_ACCOUNT_KEY is no key")?;
         }
-        // What is wrong with S3's variables is met in the suite `store`.
+        // The `store` suite covers bad S3 variables.
         Cloud::Minio => {}
     }
     ensure!(server.objects("volume")?.is_empty(), "something was written");
     Ok(())
 }
 
-/// What is missing in a bucket that lost its mark is not taken for deleted.
+/// If a bucket has lost its claim object, missing objects are not treated as deleted.
 fn emptied(lab: &Lab, cloud: Cloud) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let server = Emulator::start(lab, cloud, &scratch)?;
@@ -186,13 +187,13 @@ fn both(lab: &Lab) -> Check {
         mount.program().arg("place").arg(point.join(name)).arg(name).ok()?;
     }
     let listed = nexus(&["store", "ls"])?;
-    ensure!(listed.contains("gs://bucket/more") && listed.contains("az://bucket/more"), "store ls said {listed}");
+    ensure!(listed.contains("gs://bucket/more") && listed.contains("az://bucket/more"), "store ls printed {listed}");
     let contents: Vec<Vec<u8>> = (0..3).map(|i| Random::new(lab.seed + i).bytes((9 << 20) + i as usize)).collect();
     let names = ["google/file", "azure/file", "here"];
     for (name, content) in names.iter().zip(&contents) {
         let path = point.join(name);
         fs::write(&path, content)?;
-        // Waits until it is in the cloud.
+        // fsync waits for the upload.
         fs::File::open(&path)?.sync_all().during(format!("fsync of {name}"))?;
     }
     for server in &servers {
@@ -201,28 +202,28 @@ fn both(lab: &Lab) -> Check {
     mount.program().arg("place").arg(point.join("google")).arg("azure").ok()?;
     mount.program().arg("migrate").arg(point.join("google")).arg("azure").ok()?;
     mount.program().arg("flush").arg(&point).ok()?;
-    wait_until("what moved is gone from where it was", PATIENCE, || {
+    wait_until("the migrated content has left its old store", PATIENCE, || {
         mount.program().arg("gc").arg(&point).ok()?;
         Ok(stored(&servers[0], "more")? == 0)
     })?;
     nexus(&["store", "rm", "google"])?;
     empty_cache(&mut mount, "cache.2")?;
     for (name, content) in names.iter().zip(&contents) {
-        ensure!(fs::read(point.join(name))? == *content, "{name} is not what was written, with seed {}", lab.seed);
+        ensure!(fs::read(point.join(name))? == *content, "{name} has wrong content, with seed {}", lab.seed);
     }
     finish(mount)
 }
 
-/// Bytes of blobs in the bucket.
+/// The total size of the blobs under `prefix`.
 fn stored(server: &Emulator, prefix: &str) -> Check<u64> {
     Ok(server.objects(&format!("{prefix}/blobs"))?.iter().map(|(_, len)| len).sum())
 }
 
-/// Unmounts, forgets what is cached, mounts again.
+/// Unmounts, deletes the cache, and mounts again.
 fn empty_cache(mount: &mut Mount, cache: &str) -> Check {
     mount.stop()?;
     mount.fsck()?;
-    fs::remove_dir_all(mount.data().join(cache)).during("forgetting the cache")?;
+    fs::remove_dir_all(mount.data().join(cache)).during("deleting the cache")?;
     mount.start()
 }
 

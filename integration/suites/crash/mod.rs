@@ -1,7 +1,8 @@
-//! Crashes under load: SIGKILL of the daemon, and power loss of the disk under its data
-//! folder, at random moments; after some of them the metastore is lost, too. After each the data folder must pass fsck
-//! and show a prefix of what was done that holds all that was promised (I1, I2, I3). The same happens to a member of a
-//! zone, and then the others must show the same.
+//! Crash consistency: SIGKILL of the daemon and power loss of its disk, at random moments under load.
+//!
+//! After some crashes the metastore is lost too. After each, fsck must pass, and the volume must show a prefix of the
+//! operations that includes all durable ones (invariants I1, I2, I3). When a zone member crashes, the other members
+//! must show the same state.
 
 mod shadow;
 mod verdict;
@@ -30,10 +31,10 @@ use worker::{Shared, Step};
 const WORKERS: usize = 4;
 /// Cases that run at a time: they wait for disks, and for nodes to start.
 pub const LANES: usize = 2;
-/// Within this all members of a zone have the same state.
+/// How long the members of a zone may take to converge.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A round of each kind of crash, with a few seeds; each kind over one transport, then over the other.
+/// One case for each kind of crash and seed. The transports alternate.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
     let rounds = lab.scale(14, 60);
@@ -57,14 +58,14 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
     cases
 }
 
-/// What happens to the members of a zone.
+/// How a zone crashes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Crash {
-    /// The daemon of the one that is worked on is killed.
+    /// The daemon of the member that runs the load is killed.
     Kill,
-    /// It loses power.
+    /// That member loses power.
     Power,
-    /// All lose power.
+    /// All members lose power.
     AllPower,
 }
 
@@ -78,13 +79,13 @@ impl Crash {
     }
 }
 
-/// A member of a zone, on which all the work is done.
+/// Crashes a zone while one member runs all the load.
 fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Check {
     lab.needs_mount()?;
     let (worker, members) = (2, 3);
     let has_disk = |number| crash == Crash::AllPower || crash == Crash::Power && number == worker;
     let zone = Cluster::on_disks(lab, members, options, |number| has_disk(number).then_some(2048))?;
-    // A majority has each change on its disks before it is answered, but where one member answers by itself.
+    // A change is durable on a quorum before it is acknowledged, except under write delegation.
     let promise = if crash == Crash::Kill || options.is_empty() { Promise::EveryAction } else { Promise::EverySync };
     let mut load = Load::new(seed);
     for round in 0..rounds {
@@ -95,13 +96,13 @@ fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Che
         });
         let work = result.during(trail())?;
         zone.recover(if crash == Crash::AllPower { 0..members } else { worker..worker + 1 })?;
-        // What was on its way may come still; nothing comes behind a later change.
+        // Changes in flight may still commit, but not after a later change has.
         fs::write(zone.zone(worker).join("later"), format!("{round}")).during(trail())?;
         zone.agree(PATIENCE)?;
         load.judge(&zone.zone(worker), work, promise).during(trail())?;
         for (here, there) in folders(&zone.zone(worker)).iter().zip(folders(&zone.zone(0))) {
             let differences = tree::differences(&tree::read(here)?, &tree::read(&there)?, |_, _| true);
-            ensure!(differences.is_empty(), "{}: another member has it otherwise: {differences:?}", trail());
+            ensure!(differences.is_empty(), "{}: another member differs: {differences:?}", trail());
         }
     }
     zone.finish()
@@ -164,7 +165,7 @@ fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
     Ok(())
 }
 
-/// The workers' folders, as they must look when nothing is under way.
+/// The expected state of each worker's directory between rounds.
 struct Load {
     random: Random,
     folders: Vec<Shadow>,
@@ -177,8 +178,8 @@ impl Load {
         Load { random: Random::new(seed), folders: Vec::new() }
     }
 
-    /// Lets the workers loose on the mount and calls `crash` with a function that returns
-    /// when the moment has come. Answers what the workers did.
+    /// Starts the workers and calls `crash` with a function that blocks until it is time to crash. Returns the workers'
+    /// histories.
     fn crash_under_load(
         &mut self,
         point: &Path,
@@ -189,12 +190,12 @@ impl Load {
                 fs::create_dir(&folder)?;
                 self.folders.push(Shadow::new());
             }
-            // They are part of what must be there after the first power loss.
+            // These directories must survive the first power loss.
             fs::File::open(point)?.sync_all()?;
         }
         let shared = Shared::default();
         let goal = if self.random.one_in(6) { self.random.below(40) } else { 100 + self.random.below(2500) };
-        let seeds: Vec<u64> = (0..WORKERS).map(|_| self.random.next()).collect();
+        let seeds: Vec<u64> = (0..WORKERS).map(|_| self.random.next_u64()).collect();
         let (crashed, done) = std::thread::scope(|scope| {
             let workers: Vec<_> = folders(point)
                 .into_iter()
@@ -233,7 +234,7 @@ impl Load {
         Ok(work)
     }
 
-    /// Holds what is there now against what was done, and goes on from it.
+    /// Verifies the recovered tree against the workers' histories, and makes it the base of the next round.
     fn judge(&mut self, point: &Path, work: Work, promise: Promise) -> Check {
         let mut judged = Vec::new();
         for (index, ((folder, base), steps)) in folders(point).iter().zip(&mut self.folders).zip(work).enumerate() {
@@ -250,14 +251,14 @@ fn folders(point: &Path) -> Vec<PathBuf> {
     (0..WORKERS).map(|index| point.join(format!("worker{index}"))).collect()
 }
 
-/// Starts the daemon and kills it after `delay`, wherever it is then.
+/// Starts the daemon and kills it after `delay`, possibly during recovery.
 fn start_and_kill(mount: &mut Mount, delay: Duration) -> Check {
     mount.launch()?;
     std::thread::sleep(delay);
     mount.kill()
 }
 
-/// Has the disk lose the metastore, or a part of it, and what is left repaired.
+/// Deletes or corrupts the metastore, then repairs the volume.
 fn lose_metadata(mount: &Mount, random: &mut Random) -> Check {
     let path = mount.data().join("meta/root.redb");
     if random.one_in(2) {

@@ -1,7 +1,8 @@
-//! The history checker: clients on several real daemons, whose network is cut, which are suspended
-//! and killed, as a seed has it. All that the clients were told is written down, and must be what
-//! one machine could have told (it is linearizable). Then everything heals: all nodes are
-//! served again in time, what was acknowledged is there, and all have the same state.
+//! A Jepsen-style linearizability test of a zone.
+//!
+//! Clients work on several real daemons while a seeded schedule partitions, suspends and kills them. The recorded
+//! history must be linearizable. After the faults heal, every node must serve requests again in time, keep all
+//! acknowledged changes, and converge to the same state.
 
 mod check;
 mod client;
@@ -20,23 +21,23 @@ use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::report::Tally;
 use record::{Key, Line};
 
-/// Length of the troubled part of a run.
+/// How long faults are injected in each run.
 const RUN: Duration = Duration::from_secs(20);
-/// Within this every node is served again once all is well.
+/// Every node must serve requests again within this time after the faults heal.
 const LIVENESS: Duration = Duration::from_secs(60);
-/// Clients of each node.
+/// Clients per node.
 const CLIENTS: usize = 2;
 
-/// How many runs, and how long.
+/// How many runs to make.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Amount {
-    /// Runs, each with its own seed; else one of each kind.
+    /// The number of runs, each with its own seed. The default is one for each of the five configurations.
     pub seeds: Option<u64>,
-    /// Go on for so long, whatever the number.
+    /// Run for this long instead.
     pub minutes: Option<u64>,
 }
 
-/// Runs seed after seed. With a filter, its words are the seeds.
+/// Runs one seed after another. A non-empty `filter` lists the seeds.
 pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
     let wanted: Vec<u64> = filter.iter().filter_map(|word| word.parse().ok()).collect();
@@ -49,7 +50,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
         None => Box::new(lab.seed..lab.seed.saturating_add(count)),
     };
     for seed in seeds {
-        // Members with files, and witnesses. Where they do not mix, each has the zone or a part of it to itself at times.
+        // The numbers of full members and witnesses. `Turns` and `Homes` let nodes obtain write delegations.
         let (members, order) = match seed % 5 {
             0 => ((2, 1), Order::Mixed),
             1 => ((3, 0), Order::Mixed),
@@ -87,7 +88,7 @@ fn one_seed(lab: &Lab, seed: u64, members: (usize, usize), order: Order) -> Chec
     let cluster = Cluster::on_hosts(lab, members, &options)?;
     let outcome = trouble(&cluster, seed, order);
     if outcome.is_err() {
-        println!("    the daemons' last words:\n{}", cluster.last_words());
+        println!("    the end of each daemon's log:\n{}", cluster.last_words());
     }
     outcome?;
     cluster.finish()
@@ -99,7 +100,7 @@ fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
     if order == Order::Homes {
         (0..nodes).try_for_each(|node| std::fs::create_dir(cluster.zone(0).join(format!("home-{node}"))))?;
     }
-    let events = schedule::schedule(seed, cluster.len(), RUN);
+    let events = schedule::schedule(seed, cluster.node_count(), RUN);
     let mut clients: Vec<Client<'_>> =
         (0..nodes * CLIENTS).map(|number| Client::new(number, cluster.zone(number % nodes), seed, &common)).collect();
     let healed = std::thread::scope(|scope| {
@@ -108,7 +109,7 @@ fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
         }
         let done = cluster.play(&events, RUN);
         common.stop.store(true, Ordering::Relaxed);
-        // Whatever went wrong, clients must come back.
+        // Heal even after an error, or blocked clients would never return.
         let healed = cluster.heal();
         done.and(healed).map(|()| Instant::now())
     })?;
@@ -135,8 +136,8 @@ fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
     let refused: usize = clients.iter().map(|client| client.refused).sum();
     let (things, wrong) = check::check(&record);
     println!(
-        "    seed {seed}: {} troubles, {} calls on {things} things, {unclear} unanswered, {refused} refused; \
-         all served {alive:.1?} after it healed",
+        "    seed {seed}: {} faults, {} calls on {things} keys, {unclear} indeterminate, {refused} refused; \
+         all served {alive:.1?} after healing",
         events.len() / 2,
         record.len(),
     );
@@ -147,8 +148,8 @@ fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
         println!("    {:?}: {}", wrong.key, wrong.why);
     }
     if let Some(first) = wrong.first() {
-        return Err(Stop::Failed(format!("{} things are wrong; {:?}: {}", wrong.len(), first.key, first.why)));
+        return Err(Stop::Failed(format!("{} keys are not linearizable; {:?}: {}", wrong.len(), first.key, first.why)));
     }
-    ensure!(record.len() > 500, "only {} calls were answered", record.len());
+    ensure!(record.len() > 500, "only {} calls completed", record.len());
     cluster.agree(LIVENESS)
 }

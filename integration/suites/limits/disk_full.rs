@@ -106,7 +106,7 @@ pub fn beside_a_store(lab: &Lab) -> Check {
 /// Writes files until one fails; notes those that were written and synced.
 fn fill(point: &Path, random: &mut Random, files: &mut BTreeMap<String, Vec<u8>>) -> Check {
     for _ in 0..((2 * IMAGE_MIB) << 20) / FILE_BYTES as u64 {
-        let name = format!("file{:016x}", random.next());
+        let name = format!("file{:016x}", random.next_u64());
         let content = random.bytes(FILE_BYTES);
         match write(&point.join(&name), &content) {
             Ok(()) => files.insert(name, content),

@@ -1,4 +1,4 @@
-//! Files: many open at once, large ones, sparse ones.
+//! Many open files, large files, fragmented files and sparse files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use nexus_harness::tool::wait_until;
 
 const MIB: u64 = 1 << 20;
 
-/// 10,000 files open at once, all of them used, half of them without a name.
+/// Opens and uses 10,000 files at once, half of them unlinked.
 pub fn open_files(lab: &Lab) -> Check {
     const COUNT: u64 = 10_000;
     let limit = getrlimit(Resource::Nofile);
@@ -44,7 +44,7 @@ pub fn open_files(lab: &Lab) -> Check {
         let expected = format!("content {number}");
         let mut found = vec![0; expected.len()];
         file.read_exact_at(&mut found, number as u64).during(format!("file {number}"))?;
-        ensure!(found == expected.as_bytes(), "file {number} holds other content");
+        ensure!(found == expected.as_bytes(), "file {number} has wrong content");
         ensure!(file.metadata()?.nlink() == (number as u64) % 2, "file {number} has a wrong number of links");
     }
     drop(open);
@@ -53,7 +53,7 @@ pub fn open_files(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// 4 GiB in one file, within the memory limit; deleted, the space is given back (I5).
+/// Writes a 4 GiB file within the memory limit. Deleting it frees the disk space (invariant I5).
 pub fn large_write(lab: &Lab) -> Check {
     let mut place = lab.place_with("large-write", Some(&memory_option()))?;
     let path = place.root().join("large");
@@ -74,22 +74,20 @@ pub fn large_write(lab: &Lab) -> Check {
     let mut buffer = vec![0; MIB as usize];
     for at in (0..total).step_by(MIB as usize) {
         file.read_exact(&mut buffer).during(format!("at {at}"))?;
-        ensure!(buffer == block(at), "other content at {at}");
+        ensure!(buffer == block(at), "wrong content at {at}");
     }
     check_memory(&mut place)?;
     drop(file);
     fs::remove_file(&path)?;
     if let Some(mount) = place.mount() {
         let data = mount.data().to_owned();
-        wait_until("the data folder gives the space back", Duration::from_secs(120), || {
-            Ok(disk_usage(&data)? < 1024 * MIB)
-        })?;
+        wait_until("the disk space is freed", Duration::from_secs(120), || Ok(disk_usage(&data)? < 1024 * MIB))?;
     }
     place.finish()
 }
 
-/// What databases and disk images do: pages are written in no order, and read in order while some are written again.
-/// What lay in thousands of pieces is soon in few.
+/// Writes pages in random order, like a database or disk image, then reads sequentially while rewriting some. The file
+/// must soon be defragmented.
 pub fn written_at_random(lab: &Lab) -> Check {
     const PAGE: usize = 4096;
     const PAGES: usize = 8192;
@@ -117,25 +115,25 @@ pub fn written_at_random(lab: &Lab) -> Check {
         let before = said.split(" extents").next().and_then(|said| said.rsplit(' ').next()?.parse().ok());
         before.ok_or(said).map_err(Stop::Failed)
     };
-    ensure!(extents()? > PAGES * 9 / 10, "it is in {} pieces before anybody read it", extents()?);
+    ensure!(extents()? > PAGES * 9 / 10, "the file has only {} extents before the first read", extents()?);
     let mut found = vec![0; expected.len()];
-    wait_until("its pieces are gathered", Duration::from_secs(60), || {
+    wait_until("the file is defragmented", Duration::from_secs(60), || {
         for _ in 0..4 {
             write(random.below(PAGES as u64) as usize, &mut random, &mut expected)?;
         }
-        // What the kernel has of it, it does not ask for.
+        // Reads from the page cache would not reach the daemon.
         fadvise(&file, 0, None, Advice::DontNeed)?;
         file.read_exact_at(&mut found, 0)?;
-        ensure!(found == expected, "other content at {:?}", found.iter().zip(&expected).position(|(a, b)| a != b));
+        ensure!(found == expected, "wrong content at {:?}", found.iter().zip(&expected).position(|(a, b)| a != b));
         Ok(extents()? < PAGES / 16)
     })?;
     drop(file);
     place.kill_and_remount()?;
-    ensure!(fs::read(&path)? == expected, "other content after a kill");
+    ensure!(fs::read(&path)? == expected, "wrong content after a kill");
     place.finish()
 }
 
-/// A file of 8 TiB with a little data far apart.
+/// An 8 TiB file with a few widely spaced blocks of data.
 pub fn sparse(lab: &Lab) -> Check {
     const SIZE: u64 = 8 << 40;
     let mut place = lab.place("sparse")?;
@@ -160,7 +158,7 @@ pub fn sparse(lab: &Lab) -> Check {
         }
         let mut found = [0; 4096];
         file.read_exact_at(&mut found, offset)?;
-        ensure!(found == [b'x'; 4096], "other content at {offset}");
+        ensure!(found == [b'x'; 4096], "wrong content at {offset}");
     }
     let mut found = [1; 4096];
     file.read_exact_at(&mut found, 3 << 40)?;
@@ -168,12 +166,12 @@ pub fn sparse(lab: &Lab) -> Check {
     file.set_len(1 << 40)?;
     file.set_len(SIZE)?;
     file.read_exact_at(&mut found, 1 << 40)?;
-    ensure!(found == [0; 4096], "what was cut off is there again");
+    ensure!(found == [0; 4096], "truncated data reappeared");
     drop(file);
     place.finish()
 }
 
-/// A MiB of content that belongs at `at`: each page says where it is.
+/// One MiB of content for offset `at`. Each page encodes its own offset.
 fn block(at: u64) -> Vec<u8> {
     let mut block = vec![0xa5; MIB as usize];
     for (page, bytes) in block.chunks_exact_mut(4096).enumerate() {
@@ -185,12 +183,12 @@ fn block(at: u64) -> Vec<u8> {
     block
 }
 
-/// Bytes that a folder takes on disk.
+/// The disk usage of a directory tree, in bytes.
 pub fn disk_usage(folder: &Path) -> Check<u64> {
     let mut total = 0;
     let mut todo = vec![folder.to_owned()];
     while let Some(path) = todo.pop() {
-        // Files may go while we look.
+        // Files may disappear during the walk.
         let Ok(listing) = fs::read_dir(&path) else { continue };
         for entry in listing.flatten() {
             match entry.metadata() {

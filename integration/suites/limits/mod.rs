@@ -1,5 +1,5 @@
-//! Sizes at the edge: many files, many open files, large and sparse files, long and odd
-//! names, a full disk; and the daemon's memory under them (I7).
+//! Extreme sizes: many files, many open files, large and sparse files, long and unusual names, and a full disk. The
+//! daemon must stay within its memory limit (invariant I7).
 
 mod directory;
 mod disk_full;
@@ -10,7 +10,7 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Place;
 use nexus_harness::report::Case;
 
-/// All of them.
+/// The cases of this suite.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("many-files", directory::many_files),
@@ -28,15 +28,15 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// The memory limit that the daemon is given here, in MiB.
+/// The daemon's memory limit, in MiB.
 const MEMORY_MIB: u64 = 128;
 
-/// Its mount option.
+/// The mount option that sets the memory limit.
 fn memory_option() -> String {
     format!("memory={MEMORY_MIB}M")
 }
 
-/// The daemon keeps its own memory under its limit.
+/// Fails if the daemon exceeds its memory limit.
 fn check_memory(place: &mut Place) -> Check {
     if let Some(mount) = place.mount() {
         let mib = mount.memory_kib()? >> 10;

@@ -35,7 +35,7 @@ pub fn overwrite(lab: &Lab) -> Check {
     write_mib(&file, mib)?;
     let (mut random, mut expected) = (Random::new(lab.seed), vec![1; (mib * MIB / BLOCK) as usize]);
     for done in 0..expected.len() {
-        let block = random.next() as usize % expected.len();
+        let block = random.next_u64() as usize % expected.len();
         let data = [done as u8; BLOCK as usize];
         file.write_all_at(&data, block as u64 * BLOCK).during(format!("after {done} overwrites of {mib} MiB"))?;
         expected.get_mut(block).into_iter().for_each(|byte| *byte = done as u8);

@@ -1,6 +1,5 @@
-//! The model test: random system calls by several users on the place under test and on a
-//! folder of the machine's own file system, which must answer and look the same. A failing
-//! sequence is shrunk and printed.
+//! The model test: several users make random system calls on the target and on a host directory, the oracle. Results
+//! and resulting trees must be equal. A failing sequence is shrunk and printed.
 
 mod actor;
 mod compare;
@@ -23,20 +22,19 @@ use op::{Call, Node, Op, User};
 
 /// Calls in one sequence.
 const LENGTH: usize = 600;
-/// Seconds in CI.
+/// The default duration in seconds.
 const CI_SECONDS: u64 = 60;
-/// Seconds in a soak.
+/// The duration of a soak test in seconds.
 const SOAK_SECONDS: u64 = 3600;
-/// Seconds that shrinking one failure may take.
+/// The time limit for shrinking one failure, in seconds.
 const SHRINK_SECONDS: u64 = 120;
-/// Failures after which there is no point in going on.
+/// The run stops after this many failures.
 const MAX_FAILURES: usize = 3;
 
-/// Of so many seeds, the last runs on a mount for root alone, all its calls as root.
+/// One in this many seeds runs on a `root_only` mount, with all calls made as root.
 const ROOT_ONLY_EVERY: u64 = 5;
 
-/// Runs sequence after sequence until the time is over. With a filter, its words are seeds
-/// to run instead.
+/// Runs sequences until the time is up. A non-empty `filter` lists the seeds to run instead.
 pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
     let ci_seconds = if lab.zone { CI_SECONDS / 2 } else { CI_SECONDS };
@@ -72,20 +70,20 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     }
     for bench in benches.into_iter().flatten() {
         if let Err(stop) = bench.place.finish() {
-            println!("FAILED  in the end: {stop:?}");
+            println!("FAILED  final check: {stop:?}");
             tally.failed += 1;
         }
     }
     tally
 }
 
-/// What a sequence runs on; kept from one to the next.
+/// The target, oracle and threads, reused between sequences.
 struct Bench {
     place: Place,
     oracle: Scratch,
     actors: Actors,
     runs: usize,
-    /// Calls of the last run that did not fail.
+    /// The number of calls that succeeded in the last run.
     succeeded: usize,
 }
 
@@ -101,7 +99,7 @@ impl Bench {
         })
     }
 
-    /// Runs `ops` in fresh folders; `then` sees them once all is closed.
+    /// Runs `ops` in fresh directories, closes all files, and calls `then` with the target and both directories.
     fn run(
         &mut self,
         ops: &[Op],
@@ -124,7 +122,7 @@ impl Bench {
     }
 }
 
-/// Whether and how to restart the daemon between the calls and a last comparison.
+/// Restarts the daemon before the last comparison, for some seeds. Returns whether it did.
 fn restart(seed: u64, place: &mut Place) -> Check<bool> {
     match seed % 8 {
         2 => place.remount().map(|()| true),
@@ -143,7 +141,7 @@ fn one_seed(lab: &Lab, bench: &mut Option<Bench>, seed: u64, for_root: bool) -> 
         ops.iter_mut().for_each(|op| op.user = User::Root);
     }
     if lab.zone_spread {
-        // Between two mounts, Linux can't know that both are the same file; and each node has pipes of its own.
+        // Linux cannot tell that a file on two mounts is the same one, and each node has its own FIFOs.
         ops.retain(|op| !matches!(op.call, Call::CopyRange { .. } | Call::MakeNode { node: Node::Fifo, .. }));
     }
     let difference = attempt(current, seed, &ops)?;
@@ -161,7 +159,7 @@ fn one_seed(lab: &Lab, bench: &mut Option<Bench>, seed: u64, for_root: bool) -> 
             }
             Ok(None) => Ok(false),
             Err(stop) => {
-                // The daemon may have died of it.
+                // The sequence may have killed the daemon.
                 *current = Bench::new(lab, for_root)?;
                 last = Difference { after: ops.len(), what: format!("{stop:?}") };
                 Ok(true)

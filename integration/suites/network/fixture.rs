@@ -1,4 +1,4 @@
-//! What a case works on: a server, the network before it, and a mount whose content goes there.
+//! The fixture of the network suite: an S3 server, a proxy in front of it, and a mount that uses the proxy.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,14 +14,14 @@ use nexus_harness::random::Random;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 
-/// Where the volume lies in the bucket.
+/// The volume's prefix in the bucket.
 const PREFIX: &str = "volume";
 /// Enough for everything that a case writes.
 const LARGE_CACHE: &str = "1G";
 
-/// See the module.
+/// A server, its proxy and a mount.
 pub struct Bench {
-    // In the order in which they go.
+    // Fields are dropped in this order.
     pub mount: Mount,
     pub proxy: Proxy,
     pub server: Server,
@@ -29,12 +29,12 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// A bench with a new volume, which is mounted.
+    /// Creates and mounts a new volume.
     pub fn new(lab: &Lab) -> Check<Bench> {
         Bench::with_arguments(lab, &[])
     }
 
-    /// The same, with more arguments for the daemon.
+    /// Creates and mounts a new volume, with additional arguments for the daemon.
     pub fn with_arguments(lab: &Lab, more: &[&str]) -> Check<Bench> {
         let scratch = Scratch::new(&lab.scratch, "store")?;
         let server = Server::start(lab, &scratch)?;
@@ -52,7 +52,7 @@ impl Bench {
         self.mount.point().join(name)
     }
 
-    /// Bytes of all blobs in the bucket.
+    /// The total size of all blobs in the bucket.
     pub fn stored_bytes(&self) -> Check<u64> {
         let lens = self.server.blobs(PREFIX)?.into_iter().map(|path| fs::metadata(path).map(|meta| meta.len()));
         Ok(lens.sum::<std::io::Result<u64>>()?)
@@ -64,21 +64,21 @@ impl Bench {
         ended.check().during("flush")
     }
 
-    /// Unmounts, and forgets what is cached on this disk.
+    /// Unmounts and deletes the local cache.
     pub fn stop_and_forget(&mut self) -> Check {
         self.mount.stop()?;
         self.forget_cache()
     }
 
-    /// Forgets what is cached on this disk. The daemon must not run.
+    /// Deletes the local cache. The daemon must be stopped.
     pub fn forget_cache(&self) -> Check {
         let cache = self.mount.data().join("cache");
-        ensure!(cache.is_dir(), "{} is no cache", cache.display());
+        ensure!(cache.is_dir(), "{} is not a directory", cache.display());
         fs::remove_dir_all(&cache)?;
         Ok(())
     }
 
-    /// Unmounts, reads everything back, and looks for errors in the log but those in `excused`.
+    /// Unmounts, runs fsck, and fails on logged errors other than those that contain a string in `excused`.
     pub fn finish(mut self, excused: &[&str]) -> Check {
         self.mount.stop()?;
         self.mount.fsck()?;
@@ -88,12 +88,12 @@ impl Bench {
         };
         let errors: Vec<&str> = said.lines().filter(bad).collect();
         ensure!(errors.is_empty(), "the daemon logged errors: {}", errors.join(" | "));
-        ensure!(!said.contains("nexus-test"), "the log tells of credentials");
+        ensure!(!said.contains("nexus-test"), "the log leaks credentials");
         Ok(())
     }
 }
 
-/// Writes a file of random bytes, a piece at a time, and syncs it; answers its bytes.
+/// Writes and syncs a file of random bytes, in 1 MiB pieces. Returns the bytes.
 pub fn write(path: &Path, seed: u64, len: usize) -> Check<Vec<u8>> {
     let bytes = Random::new(seed).bytes(len);
     let mut file = File::create(path)?;
@@ -104,7 +104,7 @@ pub fn write(path: &Path, seed: u64, len: usize) -> Check<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Has the kernel forget the pages of a file, so that the daemon is asked again.
+/// Drops a file from the page cache, so that the next read reaches the daemon.
 pub fn drop_pages(path: &Path) -> Check {
     let file = File::open(path)?;
     file.sync_all()?;
@@ -112,10 +112,10 @@ pub fn drop_pages(path: &Path) -> Check {
     Ok(())
 }
 
-/// Reads a file past the kernel's pages; fails unless it holds `bytes`.
+/// Reads a file, bypassing the page cache, and fails unless it contains `bytes`.
 pub fn expect(path: &Path, bytes: &[u8]) -> Check {
     drop_pages(path)?;
     let read = fs::read(path).during(format!("reading {}", path.display()))?;
-    ensure!(read == bytes, "{} holds something else ({} bytes, {} expected)", path.display(), read.len(), bytes.len());
+    ensure!(read == bytes, "{} has wrong content ({} bytes, {} expected)", path.display(), read.len(), bytes.len());
     Ok(())
 }

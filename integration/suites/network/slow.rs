@@ -4,6 +4,7 @@ use super::fixture::{Bench, write};
 use super::proxy::Weather;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::status;
 
 /// An object of 8 MiB takes 40 seconds. It goes up at the first try, and a write that needs its room waits for that.
 pub fn slow_line(lab: &Lab) -> Check {
@@ -15,7 +16,7 @@ pub fn slow_line(lab: &Lab) -> Check {
     }
     write(&bench.path("last"), lab.seed, 256 << 10)?;
     bench.flush()?;
-    let (stored, failed) = (bench.stored_bytes()?, bench.mount.told("failed_tries")?);
+    let (stored, failed) = (bench.stored_bytes()?, status::store_counter(&bench.mount, "failed_tries")?);
     ensure!(stored >= 8000 << 10 && failed == 0, "{stored} bytes are stored, after {failed} tries that failed");
     bench.proxy.set(Weather::Fair);
     bench.finish(&[])

@@ -1,4 +1,4 @@
-//! A store that is away when a volume is mounted, or unmounted.
+//! A store that is unreachable at mount or unmount.
 
 use std::fs;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// What the daemon logs of reads that found the store away.
+/// The log message for a read that could not reach the store.
 const AWAY: &str = "does not answer";
-/// Within this a read of what is only in the store fails, or works again.
+/// How long a read of uncached content may take to fail, or to work again.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A store that is away when the volume is mounted does not hinder that, and comes back by itself.
+/// An unreachable store does not prevent mounting, and is used again once it is back.
 pub fn away_at_mount(lab: &Lab) -> Check {
     let mut bench = Bench::new(lab)?;
     let far = write(&bench.path("far"), lab.seed, 3 << 20)?;
@@ -25,11 +25,11 @@ pub fn away_at_mount(lab: &Lab) -> Check {
     ensure!(fs::metadata(bench.path("far"))?.len() == far.len() as u64, "a size is wrong");
     let new = write(&bench.path("new"), lab.seed + 1, 1 << 20)?;
     match fs::read(bench.path("far")) {
-        Ok(_) => ensure!(false, "what is not here was read"),
+        Ok(_) => ensure!(false, "uncached content was read without the store"),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
     }
     bench.proxy.set(Weather::Fair);
-    wait_until("the store is there", PATIENCE, || {
+    wait_until("the store is reachable", PATIENCE, || {
         Ok(drop_pages(&bench.path("far")).is_ok() && fs::read(bench.path("far")).is_ok())
     })?;
     expect(&bench.path("far"), &far)?;
@@ -38,16 +38,16 @@ pub fn away_at_mount(lab: &Lab) -> Check {
     bench.finish(&[AWAY])
 }
 
-/// Unmounting says what stays here; it goes up after the next mount.
+/// `umount` reports content that is not yet uploaded. It is uploaded after the next mount.
 pub fn unmounted_away(lab: &Lab) -> Check {
     let mut bench = Bench::new(lab)?;
     bench.proxy.set(Weather::Away);
     let bytes = write(&bench.path("file"), lab.seed, 5 << 20)?;
     let ended = bench.mount.program().arg("umount").arg(bench.mount.point()).run()?;
     ended.check()?;
-    ensure!(ended.err.contains("only on this disk"), "umount does not say what stays: {:?}", ended.err);
+    ensure!(ended.err.contains("only on this disk"), "umount does not report the pending content: {:?}", ended.err);
     let mut daemon = bench.mount.let_go()?;
-    ensure!(daemon.wait()?.success(), "the daemon ended badly");
+    ensure!(daemon.wait()?.success(), "the daemon exited with an error");
     bench.proxy.set(Weather::Fair);
     bench.mount.start()?;
     bench.flush()?;

@@ -98,7 +98,7 @@ fn history(seed: u64, commits: u64) -> Vec<u8> {
         for _ in 0..1 + random.below(3) {
             let (folder, file) = (random.below(30), random.below(20));
             let lines = 1 + random.below(60);
-            let content: String = (0..lines).map(|_| format!("{:x}\n", random.next())).collect();
+            let content: String = (0..lines).map(|_| format!("{:x}\n", random.next_u64())).collect();
             let _ = write!(stream, "M 100644 inline d{folder}/f{file}\ndata {}\n{content}", content.len());
         }
     }

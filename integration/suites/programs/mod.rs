@@ -1,4 +1,4 @@
-//! Programs that people run on a file system, each of which checks its own result.
+//! Real programs on a mount. Each case verifies the program's result.
 
 mod cargo;
 mod chattr;
@@ -12,7 +12,7 @@ mod watch;
 
 use nexus_harness::report::Case;
 
-/// All of them.
+/// The cases of this suite.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         Case::new("git", git::run),

@@ -1,4 +1,4 @@
-//! How much may wait on this disk for a store, and what writers meet beyond that.
+//! The limit on content that is pending upload, and the backpressure on writers beyond it.
 
 use std::fs;
 use std::io::Write;
@@ -14,14 +14,14 @@ use nexus_harness::mount::signal;
 use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// What may wait.
+/// The backlog limit.
 const BACKLOG: u64 = 24 << 20;
-/// Longest that a signal takes to end a write that waits, on a busy machine.
+/// How long a signal may take to interrupt a blocked write on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
-    vec![Case::new("more than may wait for its store is refused, or waits, as set", bounded)]
+    vec![Case::new("a write beyond the backlog fails or blocks, as configured", bounded)]
 }
 
 fn dd(far: &Far, name: &str) -> Check<Child> {
@@ -33,9 +33,9 @@ fn dd(far: &Far, name: &str) -> Check<Child> {
 fn bounded(lab: &Lab) -> Check {
     let far = Far::with(lab, "store", &["--store-fsync", "local", "-o", "backlog=24M"])?;
     let point = far.mount.point().to_owned();
-    // A store that answers makes room for any amount.
-    let large = far.file("large", 150 << 20).during("writing more than may wait")?;
-    let waiting = far.counter(lab, "waiting_bytes")?;
+    // With a responsive store, a write of any size succeeds.
+    let large = far.file("large", 150 << 20).during("writing more than the backlog")?;
+    let waiting = far.counter("waiting_bytes")?;
     ensure!(waiting <= BACKLOG, "{waiting} bytes wait");
     far.flush(lab)?;
     far.server.signal(Signal::STOP)?;
@@ -48,13 +48,13 @@ fn bounded(lab: &Lab) -> Check {
             Ok(()) => written.extend_from_slice(&block),
             Err(error) => break error,
         }
-        ensure!(written.len() as u64 <= BACKLOG, "{} bytes were taken", written.len());
+        ensure!(written.len() as u64 <= BACKLOG, "{} bytes were accepted", written.len());
     };
     println!("        a silent store: refused after {} bytes and {:?}", written.len(), began.elapsed());
     ensure!(error.raw_os_error() == Some(rustix::io::Errno::NOSPC.raw_os_error()), "writing gave {error}");
     drop(file);
-    ensure!(written.len() as u64 > BACKLOG / 2, "only {} bytes were taken", written.len());
-    // All else goes on.
+    ensure!(written.len() as u64 > BACKLOG / 2, "only {} bytes were accepted", written.len());
+    // Other operations still work.
     let began = Instant::now();
     far.expect("refused", &written)?;
     far.expect("large", &large)?;
@@ -73,15 +73,15 @@ fn bounded(lab: &Lab) -> Check {
             fail!("the write that should wait ended with {ended}");
         }
     }
-    ensure!(seen("killed")? < BACKLOG, "{} bytes were taken", seen("killed")?);
+    ensure!(seen("killed")? < BACKLOG, "{} bytes were accepted", seen("killed")?);
     signal(waits.id(), Signal::INT)?;
     let began = Instant::now();
-    wait_until("the write that waits ends at Ctrl-C", SOON, || Ok(waits.try_wait()?.is_some()))?;
+    wait_until("Ctrl-C interrupts the blocked write", SOON, || Ok(waits.try_wait()?.is_some()))?;
     println!("        a write that waited ended {:?} after Ctrl-C", began.elapsed());
     let mut waits = dd(&far, "waited")?;
     far.server.signal(Signal::CONT)?;
-    wait_until("the write that waited goes on", PATIENCE, || Ok(waits.try_wait()?.is_some()))?;
-    ensure!(seen("waited")? == 64 << 20, "{} bytes were taken", seen("waited")?);
+    wait_until("the blocked write completes", PATIENCE, || Ok(waits.try_wait()?.is_some()))?;
+    ensure!(seen("waited")? == 64 << 20, "{} bytes were accepted", seen("waited")?);
     far.flush(lab)?;
     far.expect("refused", &written)?;
     far.expect("renamed", &large)?;

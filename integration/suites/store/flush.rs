@@ -1,5 +1,4 @@
-//! Waiting until content is in its store: of a part of a volume, of all of it, and for less long
-//! than it takes.
+//! Waiting for uploads with `flush` and fsync, and interrupting the wait.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -17,7 +16,7 @@ use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::transport::Transport;
 
-/// System calls, as /proc numbers them.
+/// System call numbers, as /proc shows them on x86-64.
 const READ: &str = "0";
 const FSYNC: &str = "74";
 const FDATASYNC: &str = "75";
@@ -25,17 +24,19 @@ const FDATASYNC: &str = "75";
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("a flush of a directory waits for what is below it", below),
-        Case::new("a flush can be cut short, and sending goes on", cut_short),
-        Case::new("whoever waits for a silent server can be killed", killed),
-        Case::new("who is killed before the daemon has its request waits for no server", killed_early),
-        Case::new("a program's timer does not end its fsync", timer),
-        Case::new("a crowd that waits for a silent server stops nobody else", |lab| crowd(lab, None)),
-        Case::new("nor does a crowd over the device", |lab| crowd(lab, Some(Transport::Device))),
+        Case::new("a flush of a directory waits only for its subtree", below),
+        Case::new("a flush can be interrupted, and the upload continues", cut_short),
+        Case::new("a process that waits for an unresponsive server can be killed", killed),
+        Case::new("a process killed before the daemon reads its request does not wait for the server", killed_early),
+        Case::new("a program's timer does not interrupt its fsync", timer),
+        Case::new("many blocked readers do not stall other requests", |lab| crowd(lab, None)),
+        Case::new("many blocked readers do not stall other requests over /dev/fuse", |lab| {
+            crowd(lab, Some(Transport::Device))
+        }),
     ]
 }
 
-/// Bytes of a file that are only here.
+/// The bytes of a file that are pending upload.
 fn only_here(far: &Far, name: &str) -> Check<u64> {
     let path = far.mount.point().join(name);
     let said = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(path).ok()?;
@@ -59,7 +60,7 @@ fn below(lab: &Lab) -> Check {
     let mut far = Far::new(lab, "store")?;
     let point = far.mount.point().to_owned();
     fs::create_dir_all(point.join("dir/sub"))?;
-    // Nothing is sent by itself before it was counted.
+    // Keep the background upload from finishing before `flush` has counted the bytes.
     far.server.signal(Signal::STOP)?;
     let wanted = far.file("dir/sub/wanted", 40 << 20)?;
     let mut command = Command::new(&lab.binary);
@@ -73,24 +74,27 @@ fn below(lab: &Lab) -> Check {
     lines.read_to_string(&mut rest)?;
     let ended = process.wait()?;
     ensure!(ended.success(), "flush ended with {ended}: {first}{rest}");
-    ensure!(first == "0 B of 40 MiB sent\n" && rest.ends_with("40 MiB of 40 MiB sent\n"), "it said {first}{rest}");
-    ensure!(only_here(&far, "dir/sub/wanted")? == 0, "a part of the file is only here");
-    // What is elsewhere is not waited for, and could not be sent.
+    ensure!(
+        first == "0 B of 40 MiB sent\n" && rest.ends_with("40 MiB of 40 MiB sent\n"),
+        "unexpected output: {first}{rest}"
+    );
+    ensure!(only_here(&far, "dir/sub/wanted")? == 0, "part of the file is still pending upload");
+    // Content outside the directory is not waited for. It could not be uploaded now.
     far.server.signal(Signal::STOP)?;
     let other = far.file("other", 3 << 20)?;
     let flush = |path: &str| Tool::new(&lab.binary).arg("flush").arg(point.join(path)).run();
     let done = flush("dir")?;
-    ensure!(done.code == 0 && done.out.contains("nothing of"), "flush said {:?} {:?}", done.out, done.err);
-    ensure!(only_here(&far, "other")? == 3 << 20, "the other file is there, though the server is suspended");
+    ensure!(done.code == 0 && done.out.contains("nothing of"), "flush printed {:?} {:?}", done.out, done.err);
+    ensure!(only_here(&far, "other")? == 3 << 20, "the other file was uploaded, although the server is suspended");
     far.server.signal(Signal::CONT)?;
     let done = flush("other")?;
-    ensure!(done.code == 0 && only_here(&far, "other")? == 0, "flush said {:?}", done.err);
+    ensure!(done.code == 0 && only_here(&far, "other")? == 0, "flush printed {:?}", done.err);
     let nothing = flush("nobody")?;
-    ensure!(nothing.code == 1 && nothing.err.contains("there is no /"), "flush said {:?}", nothing.err);
-    // The mount point is everything.
+    ensure!(nothing.code == 1 && nothing.err.contains("there is no /"), "flush printed {:?}", nothing.err);
+    // Flushing the mount point flushes everything.
     fs::write(point.join("last"), "last")?;
     let done = flush("")?;
-    ensure!(done.code == 0 && far.counter(lab, "waiting_bytes")? == 0, "flush said {:?}", done.err);
+    ensure!(done.code == 0 && far.counter("waiting_bytes")? == 0, "flush printed {:?}", done.err);
     far.remount_empty()?;
     far.expect("dir/sub/wanted", &wanted)?;
     far.expect("other", &other)?;
@@ -105,20 +109,23 @@ fn cut_short(lab: &Lab) -> Check {
         let target = far.mount.point().join(path);
         let mut flush = Command::new(&lab.binary);
         let flush = flush.arg("flush").arg(&target).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-        wait_until("flush takes signals", super::PROMPT, || takes_interrupts(flush.id()))?;
+        wait_until("flush handles SIGINT", super::PROMPT, || takes_interrupts(flush.id()))?;
         signal(flush.id(), Signal::INT)?;
         let done = flush.wait_with_output()?;
         let said = String::from_utf8_lossy(&done.stderr);
         ensure!(done.status.code() == Some(130), "it ended with {}: {said}", done.status);
-        ensure!(said.contains("not waiting any more") && said.contains("goes on sending"), "it said {said:?}");
+        ensure!(
+            said.contains("not waiting any more") && said.contains("goes on sending"),
+            "unexpected output: {said:?}"
+        );
     }
     far.server.signal(Signal::CONT)?;
-    wait_until("what was flushed arrives by itself", super::PATIENCE, || Ok(far.counter(lab, "waiting_bytes")? == 0))?;
+    wait_until("the upload completes in the background", super::PATIENCE, || Ok(far.counter("waiting_bytes")? == 0))?;
     far.finish()
 }
 
-/// Programs that read from a silent server, or wait until it has what they wrote, end by Ctrl-C and SIGKILL at
-/// once, not when the request has been given up; what they left goes on.
+/// SIGINT and SIGKILL end a program at once while it reads from, or syncs to, an unresponsive server. It does not wait
+/// for the request to time out, and its upload continues.
 fn killed(lab: &Lab) -> Check {
     let mut far = Far::new(lab, "store")?;
     let sent = far.file("sent", 4 << 20)?;
@@ -126,7 +133,7 @@ fn killed(lab: &Lab) -> Check {
     far.remount_empty()?;
     far.server.signal(Signal::STOP)?;
     let programs: [(&str, &[&str]); 3] = [
-        // Neither catches SIGINT, as dd does; and what reads with O_DIRECT, the kernel has wait for its answer.
+        // Unlike dd, these two do not catch SIGINT. O_DIRECT is avoided because Linux always waits for such a read.
         ("head", &["-c", "4096", "sent"]),
         ("tail", &["-c", "65536", "sent"]),
         ("dd", &["if=/dev/zero", "of=new", "bs=64k", "count=1", "conv=fsync"]),
@@ -136,7 +143,7 @@ fn killed(lab: &Lab) -> Check {
             let mut command = Command::new(program);
             let command = command.args(arguments).current_dir(far.mount.point());
             let mut waits = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-            // In the kernel, and there for long enough to be at the request that does not come back.
+            // Wait until the program is blocked in the system call whose request gets no response.
             let sleeps = || is_in(waits.id(), &[READ, FSYNC, FDATASYNC]);
             wait_until("the program waits", super::PROMPT, sleeps)?;
             let began = Instant::now();
@@ -153,7 +160,7 @@ fn killed(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// Over io_uring the kernel sends no INTERRUPT for a signal that comes before the daemon has taken the request.
+/// Over io_uring, Linux sends no INTERRUPT for a signal that arrives before the daemon has taken the request.
 fn killed_early(lab: &Lab) -> Check {
     const PROGRAM: &str = "import os; f = os.open('new', os.O_CREAT | os.O_WRONLY); os.write(f, b'new')\n\
                            os.write(1, b'.'); os.read(0, 1); os.fsync(f)";
@@ -178,7 +185,8 @@ fn killed_early(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// Databases and git catch SIGALRM and SIGHUP, and go on. By the C library, as Python would call again after EINTR.
+/// Databases and git catch SIGALRM and SIGHUP and continue. The test calls libc directly, because Python would retry
+/// after EINTR.
 fn timer(lab: &Lab) -> Check {
     const PROGRAM: &str = "import ctypes, os, signal; f = os.open('new', os.O_CREAT | os.O_WRONLY)\n\
         os.write(f, bytes(3 << 20)); signal.signal(signal.SIGALRM, lambda *_: None)\n\
@@ -193,7 +201,7 @@ fn timer(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// More programs wait than there are threads for requests as a rule, and than the kernel would read ahead for.
+/// More readers block than there are request threads by default, and than Linux allows background requests.
 fn crowd(lab: &Lab, transport: Option<Transport>) -> Check {
     const READERS: usize = 200;
     let mut far = Far::new(lab, "store")?;
@@ -217,7 +225,7 @@ fn crowd(lab: &Lab, transport: Option<Transport>) -> Check {
         let worked = work.limit_s(3 * super::PROMPT.as_secs()).ok();
         far.server.signal(Signal::CONT)?;
         for (reader, content) in readers.into_iter().zip(files) {
-            ensure!(matches!(reader.join(), Ok(Ok(read)) if read == content), "who has waited did not get the file");
+            ensure!(matches!(reader.join(), Ok(Ok(read)) if read == content), "a blocked reader did not get its file");
         }
         worked
     })?;

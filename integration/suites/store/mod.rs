@@ -1,5 +1,5 @@
-//! Volumes whose content is in a real S3 server over HTTP: what a user does with one, what it
-//! costs in requests, and what happens while the server is away, silent, or wrong.
+//! Volumes with their content in a real S3 server: everyday use, request counts, and a server that is down,
+//! unresponsive or corrupt.
 
 mod backlog;
 mod failpoints;
@@ -27,14 +27,15 @@ use nexus_harness::mount::{Mount, is_mount_point};
 use nexus_harness::random::Random;
 use nexus_harness::report::Case;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
 
 use nexus_harness::s3::Server;
 
-/// How long a request may be tried again before it fails, and then some.
+/// Longer than a request is retried before it fails.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Longest that a local change may take while the server does not answer.
+/// How long a local change may take while the server does not respond.
 const PROMPT: Duration = Duration::from_secs(5);
 
 /// Cases that run at a time: they wait for servers, disks and time limits most of the time.
@@ -54,23 +55,23 @@ pub fn cases() -> Vec<Case> {
     cases.extend(upload::cases());
     cases.extend(flush::cases());
     cases.extend([
-        Case::new("a volume comes back from its bucket", comes_back),
+        Case::new("a volume is read back from its bucket", comes_back),
         Case::new("small files share requests", requests),
-        Case::new("the server is away for a while", away),
-        Case::new("the server does not answer", silent),
-        Case::new("the daemon is killed while it sends", killed),
+        Case::new("the server is down for a while", away),
+        Case::new("the server does not respond", silent),
+        Case::new("the daemon is killed during an upload", killed),
         Case::new("an object is damaged", damaged),
         Case::new("deleted content leaves the bucket", deleted),
-        Case::new("what can't be used is refused before anything is made", refusals),
-        Case::new("a copy of the data folder shuts the original out", copied),
-        Case::new("fsck takes nothing out of a backup", backed_up),
+        Case::new("an unusable store is rejected before anything is created", refusals),
+        Case::new("a stale copy of the data directory is rejected", copied),
+        Case::new("fsck deletes nothing from a copied data directory", backed_up),
     ]);
     cases
 }
 
-/// A server and a volume in it.
+/// A server, and a volume whose default store is there.
 struct Far {
-    // In the order in which they have to go.
+    // Fields are dropped in this order.
     mount: Mount,
     server: Server,
     _scratch: Scratch,
@@ -82,7 +83,7 @@ impl Far {
         Far::with(lab, name, &[])
     }
 
-    /// With more arguments of `mount`.
+    /// Creates the fixture with additional arguments for `mount`.
     fn with(lab: &Lab, name: &str, arguments: &[&str]) -> Check<Far> {
         let scratch = Scratch::new(&lab.scratch, name)?;
         let server = Server::start(lab, &scratch)?;
@@ -91,16 +92,16 @@ impl Far {
         Ok(Far { mount, server, _scratch: scratch, seed: lab.seed })
     }
 
-    /// Sends all that is only here.
+    /// Uploads all pending content.
     fn flush(&self, lab: &Lab) -> Check {
         Tool::new(&lab.binary).arg("flush").arg(self.mount.point()).ok().map(drop)
     }
 
-    /// Unmounts, forgets what is cached, mounts again.
+    /// Unmounts, deletes the cache, and mounts again.
     fn remount_empty(&mut self) -> Check {
         self.mount.stop()?;
         self.mount.fsck()?;
-        fs::remove_dir_all(self.mount.data().join("cache")).during("forgetting the cache")?;
+        fs::remove_dir_all(self.mount.data().join("cache")).during("deleting the cache")?;
         self.mount.start()
     }
 
@@ -112,18 +113,13 @@ impl Far {
 
     fn expect(&self, name: &str, content: &[u8]) -> Check {
         let read = fs::read(self.mount.point().join(name)).during(format!("reading {name}"))?;
-        ensure!(read == content, "{name} is not what was written, with seed {}", self.seed);
+        ensure!(read == content, "{name} has wrong content, with seed {}", self.seed);
         Ok(())
     }
 
-    /// A counter from `status`.
-    fn counter(&self, lab: &Lab, name: &str) -> Check<u64> {
-        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).run()?.out;
-        let found = said.split_once(&format!("\"{name}\": ")).and_then(|(_, rest)| rest.split([',', '\n']).next());
-        match found.and_then(|number| number.trim().parse().ok()) {
-            Some(number) => Ok(number),
-            None => fail!("status does not tell {name}: {said}"),
-        }
+    /// A counter of the store, from `status`.
+    fn counter(&self, name: &str) -> Check<u64> {
+        status::store_counter(&self.mount, name)
     }
 
     fn finish(mut self) -> Check {
@@ -133,7 +129,7 @@ impl Far {
     }
 }
 
-/// Has the kernel forget all pages and names.
+/// Drops Linux's page, dentry and inode caches.
 fn drop_caches() -> Check {
     rustix::fs::sync();
     fs::write("/proc/sys/vm/drop_caches", "3").during("dropping caches")
@@ -148,7 +144,7 @@ fn comes_back(lab: &Lab) -> Check {
     let large = far.file("large", 150 << 20)?;
     far.flush(lab)?;
     ensure!(!far.server.blobs("volume")?.is_empty(), "nothing is in the bucket");
-    ensure!(far.counter(lab, "waiting_bytes")? == 0, "something is still only here");
+    ensure!(far.counter("waiting_bytes")? == 0, "content is still pending upload");
     let before = tree::read(&point)?;
     far.remount_empty()?;
     far.expect("large", &large)?;
@@ -171,14 +167,14 @@ fn requests(lab: &Lab) -> Check {
     }
     rustix::fs::sync();
     far.flush(lab)?;
-    let puts = far.counter(lab, "puts")?;
+    let puts = far.counter("puts")?;
     ensure!(puts <= 20, "{puts} puts for {FILES} files");
     far.remount_empty()?;
-    let before = far.counter(lab, "gets")?;
+    let before = far.counter("gets")?;
     for i in 0..FILES {
-        ensure!(fs::read(point.join(i.to_string()))? == content(i), "file {i} is not what was written");
+        ensure!(fs::read(point.join(i.to_string()))? == content(i), "file {i} has wrong content");
     }
-    let gets = far.counter(lab, "gets")? - before;
+    let gets = far.counter("gets")? - before;
     println!("  {FILES} files of 4 KiB: {puts} puts, {gets} gets");
     ensure!(gets <= 40, "{gets} gets for {FILES} files in order");
     far.finish()
@@ -194,22 +190,22 @@ fn away(lab: &Lab) -> Check {
     far.expect("sent", &sent)?;
     far.expect("waiting", &waiting)?;
     let more = far.file("more", 3 << 20)?;
-    fs::File::open(far.mount.point().join("more"))?.sync_all().during("fsync while the server is away")?;
+    fs::File::open(far.mount.point().join("more"))?.sync_all().during("fsync while the server is down")?;
     let refused = Tool::new(&lab.binary).arg("flush").arg(far.mount.point()).run()?;
-    ensure!(refused.code != 0 && refused.err.contains("s3://"), "flush said {:?} {:?}", refused.out, refused.err);
-    // A mount without the server, too.
+    ensure!(refused.code != 0 && refused.err.contains("s3://"), "flush printed {:?} {:?}", refused.out, refused.err);
+    // Mounting also works without the server.
     far.mount.stop()?;
     far.mount.start()?;
     drop_caches()?;
     far.expect("sent", &sent)?;
     far.server.resume()?;
     far.flush(lab).during("once the server is back")?;
-    ensure!(far.counter(lab, "waiting_bytes")? == 0, "something is still only here");
+    ensure!(far.counter("waiting_bytes")? == 0, "content is still pending upload");
     far.remount_empty()?;
     for (name, content) in [("sent", &sent), ("waiting", &waiting), ("more", &more)] {
         far.expect(name, content)?;
     }
-    // What it said of the server being away is no error of its own.
+    // The log is not checked, because it reports the outage.
     far.mount.stop()?;
     far.mount.fsck()
 }
@@ -234,7 +230,7 @@ fn silent(lab: &Lab) -> Check {
     far.server.signal(Signal::CONT)?;
     ensure!(took < PROMPT, "50 local files took {took:?} while a reader waited for the server");
     match reader.join() {
-        Ok(Ok(read)) => ensure!(read == sent, "the reader got something else"),
+        Ok(Ok(read)) => ensure!(read == sent, "the reader got wrong content"),
         Ok(Err(error)) => fail!("the reader that waited got {error}"),
         Err(_) => fail!("the reader panicked"),
     }
@@ -250,7 +246,7 @@ fn killed(lab: &Lab) -> Check {
         flush.arg("flush").arg(far.mount.point()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut flush = flush.spawn()?;
         let blobs = || far.server.blobs("volume").map(|blobs| blobs.len());
-        let come = wait_until("something is sent", PATIENCE, || Ok(blobs()? > seen || flush.try_wait()?.is_some()));
+        let come = wait_until("an upload completes", PATIENCE, || Ok(blobs()? > seen || flush.try_wait()?.is_some()));
         far.mount.kill()?;
         flush.wait()?;
         come?;
@@ -286,11 +282,11 @@ fn damaged(lab: &Lab) -> Check {
     let outcome = fs::File::open(far.mount.point().join("file"))?.read_to_end(&mut read);
     let errno = outcome.err().and_then(|error| error.raw_os_error());
     ensure!(errno == Some(rustix::io::Errno::IO.raw_os_error()), "reading damaged content gave {errno:?}");
-    ensure!(content.starts_with(&read), "wrong bytes were given before the error");
+    ensure!(content.starts_with(&read), "wrong bytes were returned before the error");
     let name = blob.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let said = far.mount.last_words();
     ensure!(said.contains(&name), "the log does not name blob {name}: {said}");
-    // Put right again, it is read without a remount.
+    // Once the object is repaired, it is readable without a remount.
     object.write_all_at(&byte, 700_000)?;
     drop_caches()?;
     far.expect("file", &content)?;
@@ -301,20 +297,20 @@ fn damaged(lab: &Lab) -> Check {
 fn deleted(lab: &Lab) -> Check {
     let far = Far::new(lab, "store")?;
     far.file("gone", 40 << 20)?;
-    // What is deleted before it was sent never goes up, nor holds a flush.
+    // Content that is deleted before its upload is never uploaded, and does not block a flush.
     far.file("never", 8 << 20)?;
     fs::remove_file(far.mount.point().join("never"))?;
     let kept = far.file("kept", 1 << 20)?;
     far.flush(lab)?;
     let stored = || -> Check<u64> {
         let blobs = far.server.blobs("volume")?;
-        // One may go meanwhile.
+        // A blob may be deleted meanwhile.
         Ok(blobs.iter().filter_map(|blob| blob.metadata().ok()).map(|meta| meta.len()).sum())
     };
-    // Nothing of it was brought back at once, though a part of what was sent with it is dead.
+    // Nothing is compacted at once, although part of the uploaded content is dead.
     ensure!(stored()? > 40 << 20, "it is not in the bucket: {} bytes are", stored()?);
     fs::remove_file(far.mount.point().join("gone"))?;
-    wait_until("the bucket holds little more than what is kept", PATIENCE, || {
+    wait_until("the bucket holds little more than the live content", PATIENCE, || {
         Tool::new(&lab.binary).arg("gc").arg(far.mount.point()).ok()?;
         Ok(stored()? < 4 << 20)
     })?;
@@ -338,8 +334,8 @@ fn refusals(lab: &Lab) -> Check {
             .env("AWS_REGION", "us-east-1")
             .run()?;
         ensure!(ended.code != 0 && ended.err.contains(says), "{url}: {} {:?}", ended.code, ended.err);
-        ensure!(!ended.err.contains("nexus-test"), "a key is told: {}", ended.err);
-        ensure!(!data.exists(), "{url}: a data folder was made");
+        ensure!(!ended.err.contains("nexus-test"), "the output leaks a key: {}", ended.err);
+        ensure!(!data.exists(), "{url}: a data directory was created");
         Ok(())
     };
     refused(&far.server.url("volume"), "nexus-test", "choose a prefix of its own")?;
@@ -351,7 +347,7 @@ fn refusals(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// The library that tells a program another time.
+/// The path of libfaketime, which shifts a program's clock.
 fn faketime() -> Check<String> {
     let path = |entry: fs::DirEntry| entry.path().join("faketime/libfaketime.so.1");
     match fs::read_dir("/usr/lib")?.flatten().map(path).find(|path| path.exists()) {
@@ -360,7 +356,7 @@ fn faketime() -> Check<String> {
     }
 }
 
-/// What the service refuses is told in one sentence that says what to do, by `mount`, `store test` and `attach` alike.
+/// `mount` and `store test` report each service error in one line that says what to do.
 fn refused_by_service(lab: &Lab, server: &Server) -> Check {
     fs::create_dir_all(server.folder().join("abroad"))?;
     let scratch = Scratch::new(&lab.scratch, "store")?;
@@ -389,21 +385,21 @@ fn refused_by_service(lab: &Lab, server: &Server) -> Check {
             let tool = tool.env("AWS_ACCESS_KEY_ID", key).env("AWS_SECRET_ACCESS_KEY", key);
             let tool = variables.iter().fold(tool, |tool, (name, value)| tool.env(name, value));
             let ended = tool.run()?;
-            // `store test` tells what it tries line by line, and ends with what follows from it.
+            // `store test` prints each step, and its conclusion last.
             let told = format!("{}{}", ended.out, ended.err);
             if ended.code == 0 && is_mount_point(&point)? {
                 Tool::new(&lab.binary).arg("umount").arg(&point).run()?;
             }
             ensure!(ended.code != 0 && told.contains(says), "{key}, {url}: {ended:?}");
             ensure!(ended.err.trim().lines().count() == 1 && !told.contains(key), "{key}, {url}: {told}");
-            ensure!(!data.exists(), "{key}, {url}: a data folder was made");
+            ensure!(!data.exists(), "{key}, {url}: a data directory was created");
         }
     }
     ensure!(!server.folder().join("bucket/other").exists(), "something was written");
     Ok(())
 }
 
-/// A backup has content that was sent only later, by the folder that it is a backup of.
+/// A copy of the data directory holds content that the original uploaded later. fsck of the copy must keep it.
 fn backed_up(lab: &Lab) -> Check {
     let mut far = Far::new(lab, "store")?;
     far.file("late", 9000)?;
@@ -413,11 +409,11 @@ fn backed_up(lab: &Lab) -> Check {
     Tool::new("cp").arg("-a").arg(far.mount.data()).arg(&copy).ok()?;
     let segments = || -> Check<usize> { Ok(fs::read_dir(copy.join("segments"))?.count()) };
     let before = segments()?;
-    ensure!(before > 1, "all was sent before the backup was made");
+    ensure!(before > 1, "everything was uploaded before the copy was made");
     far.mount.start()?;
     far.flush(lab)?;
     far.server.credentials(lab.mount_on(&copy, &second)?).fsck()?;
-    ensure!(segments()? == before, "fsck removed what the backup alone has");
+    ensure!(segments()? == before, "fsck removed segments that the copy needs");
     far.finish()
 }
 
@@ -432,9 +428,9 @@ fn copied(lab: &Lab) -> Check {
     far.mount.start()?;
     let later = far.file("later", 1 << 20)?;
     far.flush(lab)?;
-    // The copy was not opened since, and must not be any more.
+    // The original has moved on, so the copy must be rejected.
     let mut other = far.server.credentials(lab.mount_on(&copy, &second)?);
-    // Its backups tell first; without any, the claim does.
+    // The metadata backups reveal that first. Without backups, the claim object does.
     for (arguments, says) in [
         (&[][..], "after this copy of its data folder was made"),
         (&["--store-backup", "none"], "another copy of this"),

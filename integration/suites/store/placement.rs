@@ -1,5 +1,4 @@
-//! Volumes with several stores: added while they are mounted, directories placed in them,
-//! content moved between them, and what fsync waits for.
+//! Volumes with several stores: adding stores while mounted, placement, migration, and what fsync waits for.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,24 +14,25 @@ use nexus_harness::random::Random;
 use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::status;
 use nexus_harness::tool::{Ended, Tool, wait_until};
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("stores come and go while the volume is mounted", come_and_go),
-        Case::new("places that are taken are refused", taken),
-        Case::new("a volume that is mounted read-only keeps its content where it is", read_only),
-        Case::new("fsync waits for the store where it should", fsync),
-        Case::new("the daemon is killed while content moves", killed),
-        Case::new("content is fetched and thrown out on request", resident),
-        Case::new("a scrub reads past the cache, and gc tells what it would free", looked_after),
+        Case::new("stores are added and removed while the volume is mounted", come_and_go),
+        Case::new("a prefix that is in use is rejected", taken),
+        Case::new("a read-only mount does not move content", read_only),
+        Case::new("fsync waits for the store as the placement says", fsync),
+        Case::new("the daemon is killed during a migration", killed),
+        Case::new("content is warmed up and evicted on request", resident),
+        Case::new("scrub bypasses the cache, and a gc dry run changes nothing", looked_after),
     ]
 }
 
-/// A server, and a volume on this disk that has a store `far` there.
+/// A server, and a local volume with an additional store `far` on it.
 struct Near {
-    // In the order in which they have to go.
+    // Fields are dropped in this order.
     mount: Mount,
     server: Server,
     _scratch: Scratch,
@@ -73,7 +73,7 @@ impl Near {
 
     fn expect(&self, name: &str, content: &[u8]) -> Check {
         let read = fs::read(self.path(name)).during(format!("reading {name}"))?;
-        ensure!(read == content, "{name} is not what was written, with seed {}", self.seed);
+        ensure!(read == content, "{name} has wrong content, with seed {}", self.seed);
         Ok(())
     }
 
@@ -89,13 +89,13 @@ impl Near {
         Tool::new(&lab.binary).arg("flush").arg(self.mount.point()).ok().map(drop)
     }
 
-    /// Bytes in the bucket.
+    /// The total size of the blobs in the bucket.
     fn stored(&self) -> Check<u64> {
         let blobs = self.server.blobs("far")?;
         Ok(blobs.iter().filter_map(|blob| blob.metadata().ok()).map(|meta| meta.len()).sum())
     }
 
-    /// Bytes of a file that are only here.
+    /// The bytes of a file that are pending upload.
     fn pending(&self, name: &str) -> Check<u64> {
         let said = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(self.path(name)).ok()?;
         match said.trim().parse() {
@@ -104,23 +104,13 @@ impl Near {
         }
     }
 
-    /// Requests to the store, from `status`.
-    fn requests(&self, lab: &Lab, name: &str) -> Check<u64> {
-        let said = Tool::new(&lab.binary).args(["status", "--json"]).arg(self.mount.point()).run()?.out;
-        let found = said.split_once(&format!("\"{name}\": ")).and_then(|(_, rest)| rest.split([',', '\n']).next());
-        match found.and_then(|number| number.trim().parse().ok()) {
-            Some(number) => Ok(number),
-            None => fail!("status does not tell {name}: {said}"),
-        }
-    }
-
-    /// Unmounts, forgets what is cached, mounts again.
+    /// Unmounts, deletes the cache, and mounts again.
     fn remount_empty(&mut self) -> Check {
         self.mount.stop()?;
         self.mount.fsck()?;
         let cache = self.mount.data().join("cache.1");
         if cache.exists() {
-            fs::remove_dir_all(cache).during("forgetting the cache")?;
+            fs::remove_dir_all(cache).during("deleting the cache")?;
         }
         self.mount.start()
     }
@@ -141,22 +131,22 @@ fn come_and_go(lab: &Lab) -> Check {
     let before = near.file("dir/old/before", 3 << 20)?;
     Tool::new("cp").arg("--reflink=auto").args([near.path("dir/old/before"), near.path("dir/old/copy")]).ok()?;
     let said = near.place(lab, "dir", "far")?;
-    ensure!(said.contains("4 of 4"), "place said {said:?}");
+    ensure!(said.contains("4 of 4"), "place printed {said:?}");
     let said = Tool::new(&lab.binary).arg("place").arg(near.path("dir/old/before")).ok()?;
-    ensure!(said.trim() == "store far, fsync waits for: store", "place said {said:?}");
-    // Also where nothing is that could move.
+    ensure!(said.trim() == "store far, fsync waits for: store", "place printed {said:?}");
+    // An unknown store is rejected even if there is nothing to move.
     for (what, name) in [("place", "dir"), ("migrate", "here")] {
         let unknown = Tool::new(&lab.binary).arg(what).arg(near.path(name)).arg("nowhere").run()?;
         ensure!(unknown.code != 0 && unknown.err.contains("there are: default, far"), "{what}: {:?}", unknown.err);
     }
-    // New files below go there, and so do new directories; what is elsewhere does not.
+    // New files and directories inherit the placement. Files elsewhere are unaffected.
     fs::create_dir(near.path("dir/old/new"))?;
     let placed = near.file("dir/old/new/placed", 5 << 20)?;
     let beside = near.file("here/beside", 7 << 20)?;
     near.flush(lab)?;
     let stored = near.stored()?;
     ensure!((5 << 20..6 << 20).contains(&stored), "{stored} bytes are in the bucket");
-    // What was there moves, shared content once.
+    // Existing content migrates, and shared content only once.
     near.migrate(lab, "dir", "far")?;
     near.flush(lab)?;
     let stored = near.stored()?;
@@ -172,7 +162,7 @@ fn come_and_go(lab: &Lab) -> Check {
     }
     let listed = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(near.mount.point()).ok()?;
     ensure!(listed.contains("default") && listed.contains("far") && listed.contains("s3://"), "{listed:?}");
-    // It goes once nothing is there or is to go there.
+    // A store can be removed once it holds no content and no placement names it.
     let remove = || Tool::new(&lab.binary).args(["store", "rm", "far", "--mount"]).arg(near.mount.point()).run();
     let refused = remove()?;
     ensure!(refused.code != 0 && refused.err.contains("nexus-fuse migrate"), "{:?}", refused.err);
@@ -186,7 +176,7 @@ fn come_and_go(lab: &Lab) -> Check {
     near.remount_empty()?;
     near.expect("dir/old/copy", &before)?;
     near.expect("dir/old/new/placed", &placed)?;
-    // Its number is not used again.
+    // The removed store's number is not reused.
     near.add(lab, "other")?.ok()?;
     near.place(lab, "here", "other")?;
     near.file("here/late", 1 << 20)?;
@@ -205,7 +195,7 @@ fn taken(lab: &Lab) -> Check {
     refused("far", "is store far already")?;
     refused("far/blobs", "must not lie in each other")?;
     refused("", "must not lie in each other")?;
-    // Marked as this volume's, and none of its stores: nobody knows what is there.
+    // This volume claims the prefix, but none of its stores uses it, so its content is unknown.
     let claim = near.server.claim("beside");
     fs::create_dir_all(claim.parent().unwrap_or(&claim))?;
     fs::copy(near.server.claim("far"), &claim)?;
@@ -233,7 +223,7 @@ fn read_only(lab: &Lab) -> Check {
     refused(near.add(lab, "other")?.run()?)?;
     refused(run(&["share"], &near.path("dir"))?)?;
     refused(run(&["store", "rm", "far", "--mount"], &point)?)?;
-    // What changes no file goes on.
+    // Commands that change no file still work.
     for words in [&["flush"][..], &["gc"], &["warmup"], &["evict"], &["place"], &["scrub"]] {
         let said = run(words, if words == ["place"] { &file } else { &point })?;
         ensure!(said.code == 0, "{words:?}: {said:?}");
@@ -264,16 +254,16 @@ fn fsync(lab: &Lab) -> Check {
     near.file("remote/a", 100_000)?;
     ensure!(near.pending("remote/a")? == 100_000, "{} bytes wait", near.pending("remote/a")?);
     write_synced(&near.path("here/a"), b"here")?;
-    ensure!(near.stored()? == 0, "something was sent");
+    ensure!(near.stored()? == 0, "something was uploaded");
     File::open(near.path("remote/a"))?.sync_all().during("fsync")?;
     ensure!(near.stored()? >= 100_000, "fsync returned before it was in the store");
     ensure!(near.pending("remote/a")? == 0, "{} bytes wait after fsync", near.pending("remote/a")?);
-    // A copy of what lies elsewhere goes there, too, though cp asks for shared bytes.
+    // A copy from another store is uploaded too, although cp asks for a reflink.
     near.file("here/source", 1 << 20)?;
     Tool::new("cp").args([near.path("here/source"), near.path("remote/copied")]).ok()?;
     Tool::new("sync").arg(near.path("remote/copied")).ok()?;
     ensure!(near.stored()? >= 1 << 20, "fsync returned, and the copy is not in the store");
-    // Many at once share requests.
+    // Concurrent fsyncs share requests.
     let before = near.server.blobs("far")?.len();
     std::thread::scope(|scope| -> Check {
         let writers: Vec<_> = (0..16)
@@ -303,7 +293,7 @@ fn fsync(lab: &Lab) -> Check {
             ensure!(near.pending(&format!("remote/{writer}-{i}"))? == 0, "file {writer}-{i} waits after fsync");
         }
     }
-    // Without the store, who need not wait for it does not; who has to, waits until it is back.
+    // While the store is down, only an fsync that requires the store blocks, until it is back.
     near.server.stop()?;
     write_synced(&near.path("local/b"), &[7; 50_000])?;
     write_synced(&near.path("here/b"), b"here")?;
@@ -376,13 +366,13 @@ fn looked_after(lab: &Lab) -> Check {
     let mut byte = [0];
     object.read_exact_at(&mut byte, 300_000)?;
     object.write_all_at(&[byte[0] ^ 1], 300_000)?;
-    // A copy is in the cache, and is whole.
+    // The cached copy is intact.
     near.expect("dir/kept", &content)?;
     let found = scrub()?;
     let name = blob.file_name().unwrap_or_default().to_string_lossy().into_owned();
     ensure!(found.code == 1 && found.out.contains(&name), "{} {:?} {:?}", found.code, found.out, found.err);
     object.write_all_at(&byte, 300_000)?;
-    ensure!(scrub()?.code == 0, "it is put right again");
+    ensure!(scrub()?.code == 0, "scrub fails after the object was repaired");
     fs::remove_file(near.path("dir/gone"))?;
     let stored = near.stored()?;
     Tool::new(&lab.binary).args(["gc", "--dry-run"]).arg(near.mount.point()).ok()?;
@@ -398,7 +388,7 @@ fn resident(lab: &Lab) -> Check {
     let small: Vec<Vec<u8>> = (0..50).map(|i| near.file(&format!("dir/{i}"), 5_000 + i)).collect::<Check<_>>()?;
     let large = near.file("dir/large", 40 << 20)?;
     let run = |command: &[&str]| Tool::new(&lab.binary).args(command).arg(near.path("dir")).ok();
-    // Most of it is not in its store yet, and that stays.
+    // Most of the content is pending upload, and cannot be evicted.
     let said = run(&["evict"])?;
     ensure!(said.contains("MiB that are only here stay"), "{said:?}");
     near.expect("dir/large", &large)?;
@@ -410,7 +400,7 @@ fn resident(lab: &Lab) -> Check {
         let line = said.lines().nth(1).unwrap_or_default();
         Ok(line.split_whitespace().map(str::to_owned).collect())
     };
-    let gets = || near.requests(lab, "gets");
+    let gets = || status::store_counter(&near.mount, "gets");
     let all = here()?;
     ensure!(all.starts_with(&["40.2", "MiB", "0", "B", "0", "B"].map(str::to_owned)), "{all:?}");
     run(&["warmup"])?;
@@ -421,7 +411,7 @@ fn resident(lab: &Lab) -> Check {
         near.expect(&format!("dir/{i}"), content)?;
     }
     near.expect("dir/large", &large)?;
-    ensure!(gets()? == before, "{} requests for what is on this disk", gets()? - before);
+    ensure!(gets()? == before, "{} requests for cached content", gets()? - before);
     run(&["warmup"])?;
     ensure!(gets()? == before, "it was fetched twice");
     let said = run(&["evict"])?;
@@ -430,8 +420,8 @@ fn resident(lab: &Lab) -> Check {
     ensure!(all.starts_with(&["40.2", "MiB", "0", "B", "0", "B"].map(str::to_owned)), "{all:?}");
     drop_caches()?;
     near.expect("dir/large", &large)?;
-    ensure!(gets()? > before, "it came from nowhere");
-    // More than the cache holds is refused.
+    ensure!(gets()? > before, "evicted content was read without a request");
+    // Warming up more than the cache holds is rejected.
     near.mount.stop()?;
     near.mount = near.mount.with_arguments(&["--store-cache", "10M"]);
     near.mount.start()?;

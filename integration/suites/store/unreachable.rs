@@ -1,5 +1,5 @@
-//! What a person is told at the shell: a store that is away, keys that don't come, credentials, what is
-//! not sent at unmounting, and the figures.
+//! What the commands report about stores: outages, missing keys and credentials, pending uploads at unmount, and
+//! metrics.
 
 use std::fs;
 use std::io::Read;
@@ -17,18 +17,18 @@ use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Longest that a mount may wait for a store that is away, and some for a machine that is busy.
+/// How long a mount may wait for an unreachable store, with a margin for a busy machine.
 const PROMPT: Duration = Duration::from_secs(25);
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("a store that is away at mounting is told of at once", mounting),
-        Case::new("a command for keys that does not end is ended", key_command),
-        Case::new("an added store has credentials of its own, or is told where they are missing", credentials),
-        Case::new("keys that have expired are renewed without a remount", renewed),
-        Case::new("unmounting waits until all is sent, if asked to", unmounting),
-        Case::new("figures of stores are told, also as Prometheus takes them", figures),
+        Case::new("a store that is unreachable at mount is reported promptly", mounting).alone(),
+        Case::new("a key command that hangs is killed", key_command),
+        Case::new("an added store has its own credentials, and missing ones are reported", credentials),
+        Case::new("expired credentials are refreshed without a remount", renewed),
+        Case::new("umount --wait waits for all uploads", unmounting),
+        Case::new("store counters appear in status and metrics", figures),
     ]
 }
 
@@ -47,16 +47,16 @@ fn mounting(lab: &Lab) -> Check {
         far.mount.start().during(how)?;
         println!("        the server {how}: mounted after {:.1} s", began.elapsed().as_secs_f64());
         ensure!(began.elapsed() < PROMPT, "mounting took {:?} while the server {how}", began.elapsed());
-        // The note comes when the mount is there already.
+        // The note is printed after the mount is up.
         let notes =
             |words: &str| words.split(" | ").filter(|line| line.starts_with("note:") && line.contains("s3://")).count();
-        wait_until("the mount tells of it", PROMPT, || Ok(notes(&far.mount.last_words()) > 0))?;
+        wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.last_words()) > 0))?;
         let words = far.mount.last_words();
         let told = notes(&words);
-        ensure!(told == 1 && words.contains("going on with what is here"), "the server {how}; told: {words}");
+        ensure!(told == 1 && words.contains("going on with what is here"), "the server {how}; output: {words}");
         far.expect("file", &content)?;
         far.mount.stop()?;
-        // A new volume can't do without.
+        // A new volume cannot be created without its store.
         let second = Scratch::new(&lab.scratch, "store")?;
         let (point, data) = (second.folder("point")?, second.path().join("data"));
         let tool = far.mount.program().arg("mount").arg(&point).arg("--data").arg(&data);
@@ -66,14 +66,14 @@ fn mounting(lab: &Lab) -> Check {
         ensure!(began.elapsed() < PROMPT, "refusing took {:?} while the server {how}", began.elapsed());
         let lines = refused.err.trim().lines().count();
         ensure!(refused.code != 0 && refused.err.contains(&url) && lines == 1, "{refused:?}");
-        ensure!(!data.exists() && !is_mount_point(&point)?, "something was made");
+        ensure!(!data.exists() && !is_mount_point(&point)?, "something was created");
         if silent {
             far.server.signal(Signal::CONT)?;
         } else {
             far.server.resume()?;
         }
     }
-    // It claims what it could not claim before.
+    // The daemon claims the prefix once the store is back.
     far.server.stop()?;
     far.mount.start()?;
     far.server.resume()?;
@@ -103,7 +103,7 @@ fn key_command(lab: &Lab) -> Check {
         .run()?;
     ensure!(began.elapsed() < PROMPT, "it took {:?}", began.elapsed());
     ensure!(refused.code != 0 && refused.err.contains("took longer than 2 seconds"), "{refused:?}");
-    ensure!(!data.exists() && !server.claim("volume").exists(), "something was made");
+    ensure!(!data.exists() && !server.claim("volume").exists(), "something was created");
     Ok(())
 }
 
@@ -115,7 +115,7 @@ fn credentials(lab: &Lab) -> Check {
     mount.start()?;
     let add = |more: &[&str]| {
         let tool = Tool::new(&lab.binary).args(["store", "add", "far", &server.url("far")]);
-        // What this command's environment has does not count.
+        // The command's own environment is ignored; only the daemon's counts.
         let tool = tool.env("AWS_ACCESS_KEY_ID", "nexus-test").env("AWS_SECRET_ACCESS_KEY", "nexus-test");
         tool.args(["--endpoint", &server.endpoint(), "--mount"]).arg(mount.point()).args(more).run()
     };
@@ -139,17 +139,17 @@ fn credentials(lab: &Lab) -> Check {
     Tool::new(&lab.binary).arg("place").arg(mount.point().join("dir")).arg("far").ok()?;
     fs::write(mount.point().join("dir/file"), vec![7; 200_000])?;
     mount.stop()?;
-    // They are found again at the next start, and written nowhere.
+    // The credentials are read again at the next start, and never copied.
     mount.start()?;
     Tool::new(&lab.binary).arg("flush").arg(mount.point()).ok()?;
     ensure!(!server.blobs("far")?.is_empty(), "nothing is in the bucket");
     let told = Tool::new(&lab.binary).args(["status", "--json"]).arg(mount.point()).ok()?;
-    ensure!(!told.contains("nexus-test"), "status tells a key");
+    ensure!(!told.contains("nexus-test"), "status leaks a key");
     mount.stop()?;
     let stores = fs::read_to_string(mount.data().join("stores"))?;
-    ensure!(stores.contains(&file) && !stores.contains("nexus-test"), "the data folder has a key: {stores}");
+    ensure!(stores.contains(&file) && !stores.contains("nexus-test"), "the data directory leaks a key: {stores}");
     let log = fs::read_to_string(scratch.path().join("daemon.log"))?;
-    ensure!(!log.contains("nexus-test"), "the log has a key");
+    ensure!(!log.contains("nexus-test"), "the log leaks a key");
     mount.fsck()
 }
 
@@ -166,7 +166,10 @@ fn renewed(lab: &Lab) -> Check {
     let mut mount = mount.with_variable("AWS_SHARED_CREDENTIALS_FILE", &file.to_string_lossy());
     set("credential_process = false")?;
     let refused = mount.start().err().map(|stop| stop.reason().to_owned()).unwrap_or_default();
-    ensure!(refused.contains("volume: the profile's credential_process gives no keys"), "it said {refused:?}");
+    ensure!(
+        refused.contains("volume: the profile's credential_process gives no keys"),
+        "unexpected error: {refused:?}"
+    );
     set(&given("nexus-test"))?;
     mount.start()?;
     let is_stored = || Ok(Tool::shell("echo x >> file; sync file").within(mount.point()).run()?.code == 0);
@@ -187,18 +190,18 @@ fn unmounting(lab: &Lab) -> Check {
     let mut waiting = Command::new(&lab.binary);
     waiting.args(["umount", "--wait"]).arg(far.mount.point());
     let mut waiting = waiting.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let puts = || far.counter(lab, "puts");
+    let puts = || far.counter("puts");
     let before = puts()?;
-    let begun = wait_until("something is sent", PATIENCE, || Ok(puts()? > before || waiting.try_wait()?.is_some()));
+    let begun = wait_until("an upload completes", PATIENCE, || Ok(puts()? > before || waiting.try_wait()?.is_some()));
     signal(waiting.id(), Signal::INT)?;
     let ended = waiting.wait()?;
     begun?;
     let mut said = String::new();
     waiting.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
     ensure!(ended.code() == Some(130), "Ctrl-C ended it with {ended:?}: {said}");
-    ensure!(said.contains(" sent") && said.contains("only on this disk"), "it said {said:?}");
+    ensure!(said.contains(" sent") && said.contains("only on this disk"), "unexpected output: {said:?}");
     ensure!(is_mount_point(far.mount.point())?, "it is not mounted any more");
-    // Without the store it stays mounted, too.
+    // It also stays mounted if the store is down.
     far.server.stop()?;
     let refused = Tool::new(&lab.binary).args(["unmount", "--wait"]).arg(far.mount.point()).run()?;
     ensure!(refused.code == 1 && refused.err.contains("stays mounted"), "{refused:?}");
@@ -208,9 +211,9 @@ fn unmounting(lab: &Lab) -> Check {
     far.mount.ended()?;
     fs::remove_dir_all(far.mount.data().join("cache"))?;
     far.mount.start()?;
-    ensure!(far.counter(lab, "waiting_bytes")? == 0, "something was only here");
+    ensure!(far.counter("waiting_bytes")? == 0, "content was still pending upload");
     far.expect("file", &content)?;
-    // Without being asked to, it tells what stays.
+    // Without --wait, umount reports the pending content.
     far.file("late", 3 << 20)?;
     let told = Tool::new(&lab.binary).arg("umount").arg(far.mount.point()).run()?;
     ensure!(told.code == 0 && told.err.contains("umount --wait"), "{told:?}");
@@ -222,26 +225,23 @@ fn figures(lab: &Lab) -> Check {
     let mut far = Far::with(lab, "store", &["--store-fsync", "local", "--store-upload-limit", "16M"])?;
     let content = far.file("file", 20 << 20)?;
     far.flush(lab)?;
-    ensure!(
-        far.counter(lab, "throttled")? > 0 && far.counter(lab, "throttled_ms")? > 100,
-        "nothing waited for the limit"
-    );
+    ensure!(far.counter("throttled")? > 0 && far.counter("throttled_ms")? > 100, "nothing waited for the limit");
     far.remount_empty()?;
     far.expect("file", &content)?;
-    let (hits, misses) = (far.counter(lab, "cache_hits")?, far.counter(lab, "cache_misses")?);
-    ensure!(misses > 0, "what was not here is no miss: {hits} hits");
+    let (hits, misses) = (far.counter("cache_hits")?, far.counter("cache_misses")?);
+    ensure!(misses > 0, "an uncached read was not counted as a miss: {hits} hits");
     drop_caches()?;
     far.expect("file", &content)?;
-    ensure!(far.counter(lab, "cache_hits")? > hits, "what was here is no hit");
-    ensure!(far.counter(lab, "cache_misses")? == misses, "what was here is a miss");
-    // The server goes while something is to be sent.
+    ensure!(far.counter("cache_hits")? > hits, "a cached read was not counted as a hit");
+    ensure!(far.counter("cache_misses")? == misses, "a cached read was counted as a miss");
+    // Stop the server while an upload is pending.
     far.file("late", 1 << 20)?;
     far.server.stop()?;
     ensure!(Tool::new(&lab.binary).arg("flush").arg(far.mount.point()).run()?.code != 0, "flush without a server");
     far.server.resume()?;
-    ensure!(far.counter(lab, "failed_tries")? > 1 && far.counter(lab, "failures")? > 0, "no try has failed");
+    ensure!(far.counter("failed_tries")? > 1 && far.counter("failures")? > 0, "no failure was counted");
     far.flush(lab)?;
-    let (puts, down) = (far.counter(lab, "puts")?, far.counter(lab, "bytes_down")?);
+    let (puts, down) = (far.counter("puts")?, far.counter("bytes_down")?);
     let text = Tool::new(&lab.binary).arg("metrics").arg(far.mount.point()).ok()?;
     let value = |name: &str, label: &str| {
         let line = text.lines().find(|line| line.starts_with(&format!("{name}{{")) && line.contains(label))?;
@@ -261,9 +261,9 @@ fn figures(lab: &Lab) -> Check {
     let written = fs::read_to_string(&file)?;
     for line in written.lines().filter(|line| !line.starts_with("# ")) {
         let is_good = line.starts_with("nexus_") && line.rsplit(' ').next().is_some_and(|n| n.parse::<f64>().is_ok());
-        ensure!(is_good, "{line:?} is no figure");
+        ensure!(is_good, "{line:?} is not a sample");
     }
-    ensure!(written.lines().count() == text.lines().count(), "the file has other figures");
+    ensure!(written.lines().count() == text.lines().count(), "the file has different metrics");
     far.mount.stop()?;
     far.mount.fsck()
 }

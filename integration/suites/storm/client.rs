@@ -222,7 +222,7 @@ impl Client {
         if self.files.len() >= MOST_FILES {
             return self.unlink();
         }
-        let (name, content) = (self.new_name(), Content { seed: self.random.next(), len: self.some_bytes() });
+        let (name, content) = (self.new_name(), Content { seed: self.random.next_u64(), len: self.some_bytes() });
         let (action, synced) = (Action::Create(name.clone(), content), self.random.one_in(4));
         self.act(action, |client| {
             let file = client.open(&name, OFlags::CREATE | OFlags::EXCL | OFlags::RDWR)?;
@@ -277,7 +277,7 @@ impl Client {
 
     fn map(&mut self) -> Step {
         let Some((name, content)) = self.a_file().filter(|(_, content)| content.len > 0) else { return Ok(()) };
-        let other = Content { seed: self.random.next(), ..content };
+        let other = Content { seed: self.random.next_u64(), ..content };
         self.forget_held(content);
         self.act(Action::Map(name.clone(), other.seed), |client| {
             let file = client.open(&name, OFlags::RDWR)?;

@@ -1,4 +1,4 @@
-//! The clients of one round: started, stopped, killed, and at the end all accounted for.
+//! Starts, suspends, kills and reaps the client processes of one round.
 
 use std::fs;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -15,13 +15,12 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::mount::signal;
 use nexus_harness::tool::wait_until;
 
-/// Errors that a call may end with once the mount is gone: ENOTCONN, ECONNABORTED, EIO, EINTR of
-/// a process that is being killed, EROFS of a daemon that closes its volume, ECANCELED of a request
-/// that a ring held when its thread died, EAGAIN of one that the kernel was copying into that thread's memory (it logs
-/// "Copy to ring failed: -11").
+/// The errors that a call may return once the mount is gone: ENOTCONN, ECONNABORTED, EIO, EINTR (the process is being
+/// killed), EROFS (the daemon is closing its volume), ECANCELED (a ring held the request when its thread died), and
+/// EAGAIN (Linux was copying the request into that thread's memory; it logs "Copy to ring failed: -11").
 const OF_A_LOST_MOUNT: [i32; 7] = [107, 103, 5, 4, 30, 125, 11];
 
-/// One of them.
+/// A client process.
 struct Client {
     child: Child,
     folder: String,
@@ -31,13 +30,13 @@ struct Client {
     ended: Option<ExitStatus>,
 }
 
-/// All of them. None outlives it.
+/// All clients of a round. They are killed on drop.
 pub struct Crowd {
     clients: Vec<Client>,
     stop: PathBuf,
 }
 
-/// What a client left, by the name of its folder.
+/// Each client's directory name and journal.
 pub type Legacy = Vec<(String, Journal)>;
 
 impl Crowd {
@@ -61,23 +60,23 @@ impl Crowd {
         Ok(crowd)
     }
 
-    /// How many there are.
+    /// The number of clients.
     pub fn len(&self) -> usize {
         self.clients.len()
     }
 
-    /// Bytes of all journals: how far the clients came.
+    /// The total size of all journals, as a measure of progress.
     pub fn progress(&self) -> u64 {
         self.clients.iter().filter_map(|client| fs::metadata(&client.journal).ok()).map(|meta| meta.len()).sum()
     }
 
-    /// How many have made their folder.
+    /// The number of clients that have created their directory.
     pub fn begun(&self) -> usize {
         let has_begun = |client: &&Client| fs::metadata(&client.journal).is_ok_and(|meta| meta.len() > 10);
         self.clients.iter().filter(has_begun).count()
     }
 
-    /// Suspends a client, or has it go on.
+    /// Suspends a running client, or resumes a suspended one.
     pub fn stop_or_continue(&mut self, number: u64) -> Check {
         let count = self.clients.len() as u64;
         let Some(client) = self.clients.get_mut(number.checked_rem(count).unwrap_or(0) as usize) else { return Ok(()) };
@@ -88,7 +87,7 @@ impl Crowd {
         Ok(())
     }
 
-    /// Kills a client, wherever it is.
+    /// Kills a client with SIGKILL.
     pub fn kill(&mut self, number: u64) -> Check {
         let count = self.clients.len() as u64;
         let Some(client) = self.clients.get_mut(number.checked_rem(count).unwrap_or(0) as usize) else { return Ok(()) };
@@ -99,22 +98,17 @@ impl Crowd {
         Ok(())
     }
 
-    /// Fails if any client came to an end of its own.
+    /// Fails if a client has exited without being killed.
     pub fn check_all_work(&mut self) -> Check {
         for client in &mut self.clients {
             if !client.was_killed && !client.is_running()? {
-                fail!(
-                    "client {} ended with {:?} while all was well: {:?}",
-                    client.folder,
-                    client.ended,
-                    client.last()?
-                );
+                fail!("client {} exited with {:?} before any fault: {:?}", client.folder, client.ended, client.last()?);
             }
         }
         Ok(())
     }
 
-    /// Has all clients go on, and stop.
+    /// Resumes all clients and asks them to stop.
     pub fn tell_to_stop(&mut self) -> Check {
         fs::write(&self.stop, "")?;
         for client in &mut self.clients {
@@ -126,10 +120,11 @@ impl Crowd {
         Ok(())
     }
 
-    /// Tells all to stop and waits for each. After `losing` the mount their calls may have failed.
+    /// Stops all clients and waits for them. If `losing` is set, the mount is gone and their last calls may have
+    /// failed.
     pub fn finish(mut self, losing: bool, patience: Duration) -> Check<Legacy> {
         self.tell_to_stop()?;
-        let all_ended = wait_until("all clients end", patience, || {
+        let all_ended = wait_until("all clients exit", patience, || {
             let mut running = false;
             for client in &mut self.clients {
                 running |= client.is_running()?;
@@ -165,7 +160,7 @@ impl Client {
     }
 
     fn read(&self) -> Check<Journal> {
-        // One that was killed early has none.
+        // A client that was killed early has no journal.
         Journal::parse(&fs::read_to_string(&self.journal).unwrap_or_default())
     }
 
@@ -176,16 +171,16 @@ impl Client {
     fn judge_end(&self, journal: &Journal, losing: bool) -> Check {
         let signal = self.ended.and_then(|status| status.signal()).map(Signal::from_named_raw);
         match &journal.last {
-            Last::Wrong(what) => fail!("saw what cannot be: {what}"),
+            Last::Wrong(what) => fail!("observed an impossible state: {what}"),
             Last::Error(errno, doing) => {
                 let error = std::io::Error::from_raw_os_error(*errno);
                 ensure!(losing && OF_A_LOST_MOUNT.contains(errno), "{doing}: {error}");
             }
             Last::Stopped => {}
             Last::Silence if self.was_killed => {}
-            // A map of a file whose mount is gone.
+            // Touching a mapping of a file whose mount is gone raises SIGBUS.
             Last::Silence if losing && signal == Some(Some(Signal::BUS)) => {}
-            Last::Silence => fail!("ended with {:?}, without a word", self.ended),
+            Last::Silence => fail!("exited with {:?} and no final journal entry", self.ended),
         }
         Ok(())
     }
@@ -198,10 +193,10 @@ impl Drop for Crowd {
                 let _ = client.child.kill();
             }
         }
-        // Whoever hangs in the kernel hangs until its mount goes; the machine takes it then.
+        // A client that is blocked in Linux stays until its mount is gone. init reaps it then.
         for client in &mut self.clients {
             let gone = || Ok(client.child.try_wait()?.is_some());
-            let _ = wait_until("a killed client ends", Duration::from_secs(1), gone);
+            let _ = wait_until("a killed client exits", Duration::from_secs(1), gone);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What the kernel is told and asked beside the mount: to abort a connection, to drop caches,
-//! where a process is, what it logged.
+//! Linux facilities that the storm uses: aborting a FUSE connection, dropping caches, thread stacks and dmesg.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,16 +9,16 @@ use nexus_harness::failure::{Check, During, Stop};
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-/// The control files of all FUSE connections, mounted for us.
+/// A private mount of fusectl, the control files of all FUSE connections.
 pub struct Connections(PathBuf);
 
 impl Connections {
-    /// Mounts them in `scratch`.
+    /// Mounts fusectl in `scratch`.
     pub fn new(scratch: &Scratch) -> Check<Connections> {
         let folder = scratch.folder("connections")?;
         match rustix::mount::mount("fusectl", &folder, "fusectl", MountFlags::empty(), None) {
             Ok(()) => Ok(Connections(folder)),
-            Err(error) => Err(Stop::Skipped(format!("the control files of FUSE can't be mounted: {error}"))),
+            Err(error) => Err(Stop::Skipped(format!("cannot mount fusectl: {error}"))),
         }
     }
 
@@ -38,12 +37,12 @@ impl Drop for Connections {
     }
 }
 
-/// Drops the machine's unused entries and inodes: the daemon is told to forget.
+/// Drops Linux's unused dentries and inodes, which sends FORGET requests to the daemon.
 pub fn drop_caches() -> Check {
     fs::write("/proc/sys/vm/drop_caches", "2").during("cannot drop caches")
 }
 
-/// State of a process and of each of its threads, and what of the kernel they are in.
+/// Describes the state and in-kernel stack of each thread of a process.
 pub fn where_is(pid: u32) -> String {
     let tasks: Vec<PathBuf> = fs::read_dir(format!("/proc/{pid}/task"))
         .map(|tasks| tasks.flatten().map(|task| task.path()).collect())
@@ -60,16 +59,16 @@ pub fn where_is(pid: u32) -> String {
     format!("process {pid}: {}", tasks.iter().map(tell).collect::<Vec<_>>().join(", "))
 }
 
-/// What the kernel logs from now on.
+/// A position in dmesg.
 pub struct Messages(Option<String>);
 
 impl Messages {
-    /// Begins here.
+    /// Marks the current end of dmesg.
     pub fn from_now() -> Messages {
         Messages(read_messages().map(|text| text.lines().last().unwrap_or_default().to_owned()))
     }
 
-    /// Lines since that tell of something broken; `None` if the log can't be read.
+    /// Returns the warnings and oopses logged since the mark, or `None` if dmesg is not readable.
     pub fn alarming(&self) -> Option<Vec<String>> {
         let (start, text) = (self.0.as_ref()?, read_messages()?);
         let new: Vec<&str> = match text.lines().position(|line| line == start) {
@@ -86,7 +85,7 @@ fn is_alarm(line: &str) -> bool {
         .any(|word| line.contains(word))
 }
 
-/// The line, and where it happened.
+/// The line at `at` and the stack trace after it.
 fn around(lines: &[&str], at: usize) -> Vec<String> {
     lines.iter().skip(at).take(24).map(|line| (*line).to_owned()).collect()
 }

@@ -1,7 +1,8 @@
-//! The storm: many processes work on a mount while it is unmounted under them, its connection
-//! aborted, its daemon killed or suspended, they themselves suspended or killed, the kernel's
-//! caches dropped, and the volume mounted again at once. Nothing may hang or be left behind,
-//! the volume must pass fsck, and all that was acknowledged must be there.
+//! Stress test of mount teardown under load.
+//!
+//! Many processes work on a mount while it is unmounted, its connection is aborted, its daemon is killed or suspended,
+//! they themselves are suspended or killed, Linux's caches are dropped, and the volume is remounted at once. Nothing
+//! may hang or leak, fsck must pass, and every acknowledged change must survive.
 
 mod client;
 mod clients;
@@ -29,39 +30,39 @@ use nexus_harness::report::Tally;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::wait_until;
 
-/// Seconds in CI, and in a soak.
+/// The default duration in seconds, and that of a soak test.
 const CI_SECONDS: u64 = 75;
 const SOAK_SECONDS: u64 = 1800;
-/// How long anything may take to end.
+/// How long a process may take to exit.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The daemon's memory limit here, in MiB.
+/// The daemon's memory limit, in MiB.
 const MEMORY_MIB: u64 = 128;
-/// Clients of the round with very many, and of the largest other one.
+/// The number of clients in a crowded round, and the upper bound in other rounds.
 const VERY_MANY: u64 = 200;
 const MANY: u64 = 24;
-/// The round with very many; there is another in each hundred.
+/// The number of the crowded round within each hundred rounds.
 const ROUND_OF_MANY: u64 = 2;
 
 pub use client::from_words as client;
 
-/// How a mount goes.
+/// How a round's mount is torn down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Disaster {
-    /// Unmounted lazily; its clients go on.
+    /// A lazy unmount. The clients keep working.
     Detach,
-    /// Unmounted by force, which aborts it, too.
+    /// A forced unmount, which also aborts the connection.
     Force,
-    /// Aborted by the kernel's control file.
+    /// An abort through fusectl.
     Abort,
     /// The daemon is killed.
     Kill,
-    /// The daemon is asked to end.
+    /// The daemon receives SIGTERM.
     Terminate,
-    /// The daemon is suspended, and then goes this way.
+    /// The daemon is suspended first.
     Suspended(Blow),
 }
 
-/// What becomes of a suspended daemon.
+/// How the mount of a suspended daemon is torn down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Blow {
     Detach,
@@ -84,18 +85,18 @@ const DISASTERS: [Disaster; 11] = [
 ];
 
 impl Disaster {
-    /// Whether calls fail by it.
+    /// Whether the clients' calls fail afterwards.
     fn loses_the_mount(self) -> bool {
         !matches!(self, Disaster::Detach | Disaster::Suspended(Blow::Detach))
     }
 
-    /// Whether the daemon dies of it, and not by itself.
+    /// Whether the daemon is killed, as opposed to exiting by itself.
     fn kills(self) -> bool {
         matches!(self, Disaster::Kill | Disaster::Suspended(Blow::Kill))
     }
 }
 
-/// Round after round until the time is over; each counts. A word of `filter` is a round's number.
+/// Runs rounds until the time is up, and counts each. A non-empty `filter` lists the rounds to run.
 pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
     let messages = Messages::from_now();
@@ -104,7 +105,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let mut storm = match Storm::new(lab) {
         Ok(storm) => storm,
         Err(stop) => {
-            println!("no storm: {stop:?}");
+            println!("setup failed: {stop:?}");
             tally.count(&Err(stop));
             return tally;
         }
@@ -122,19 +123,19 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
         }
         tally.count(&result);
         if tally.failed > 0 {
-            // What is left of it would fail the rounds that follow.
+            // The leftovers of a failed round would fail the following ones.
             break;
         }
     }
     drop(storm);
     match messages.alarming() {
-        None => println!("(the kernel's log can't be read here)"),
-        Some(lines) => lines.iter().for_each(|line| println!("kernel: {line}")),
+        None => println!("(dmesg is not readable)"),
+        Some(lines) => lines.iter().for_each(|line| println!("dmesg: {line}")),
     }
     tally
 }
 
-/// One volume through all rounds.
+/// The volume that all rounds share.
 struct Storm<'a> {
     lab: &'a Lab,
     mount: Mount,
@@ -151,8 +152,8 @@ impl<'a> Storm<'a> {
         Ok(Storm { lab, mount, connections, scratch })
     }
 
-    /// A mount, its load, its end, and what is there afterwards. `told` is what happens, in a
-    /// few words.
+    /// Mounts, applies load, tears the mount down, and verifies the result. Writes a short description of the round to
+    /// `told`.
     fn round(&mut self, number: u64, told: &mut String) -> Check {
         let mut random = Random::new(self.lab.seed.wrapping_mul(1000).wrapping_add(number));
         let very_many = number % 100 == ROUND_OF_MANY;
@@ -173,7 +174,7 @@ impl<'a> Storm<'a> {
         let old = self.strike(disaster, device, &mut random)?;
         if at_once {
             if !disaster.loses_the_mount() {
-                // The old daemon serves for as long as anybody uses the mount.
+                // The old daemon keeps serving as long as anyone uses the detached mount.
                 crowd.tell_to_stop()?;
             }
             self.mount.start().during("mounting again at once")?;
@@ -203,7 +204,7 @@ impl<'a> Storm<'a> {
             journal: self.scratch.path().join(format!("{folder}.journal")),
             folder,
             stop: stop.to_owned(),
-            seed: random.next(),
+            seed: random.next_u64(),
             habit: match (client, small) {
                 (0, _) => Habit::Holds,
                 (_, true) => Habit::Small,
@@ -212,20 +213,20 @@ impl<'a> Storm<'a> {
         }
     }
 
-    /// Lets the clients work until they came far enough, with bad weather all the time.
+    /// Lets the clients work, with random disturbances, until they have made enough progress.
     fn load(&mut self, crowd: &mut Crowd, very_many: bool, random: &mut Random) -> Check {
         let goal = if very_many { 100_000 } else { random.below(20_000) };
         let daemon = self.mount.pid()?;
         let mut most_kib = 0;
         let start = Instant::now();
-        // Those that are suspended or killed can't begin.
+        // Suspended or killed clients may never start.
         let enough = |crowd: &Crowd| crowd.progress() >= goal && (!very_many || crowd.begun() * 2 > crowd.len());
         while !enough(crowd) && start.elapsed() < PATIENCE {
             std::thread::sleep(Duration::from_millis(random.below(40)));
             match random.below(14) {
                 0 => linux::drop_caches()?,
-                1..=4 => crowd.stop_or_continue(random.next())?,
-                5 if random.one_in(3) => crowd.kill(random.next())?,
+                1..=4 => crowd.stop_or_continue(random.next_u64())?,
+                5 if random.one_in(3) => crowd.kill(random.next_u64())?,
                 6 => {
                     signal(daemon, Signal::STOP)?;
                     std::thread::sleep(Duration::from_millis(random.below(120)));
@@ -244,7 +245,7 @@ impl<'a> Storm<'a> {
         Ok(())
     }
 
-    /// Takes the mount away in the way of `disaster`. Answers the daemon that was.
+    /// Tears the mount down as `disaster` says, and returns its daemon.
     fn strike(&mut self, disaster: Disaster, device: u64, random: &mut Random) -> Check<OldDaemon> {
         let mut old = OldDaemon(self.mount.let_go()?);
         let point = self.mount.point().to_owned();
@@ -256,7 +257,7 @@ impl<'a> Storm<'a> {
             Disaster::Kill => old.0.kill()?,
             Disaster::Terminate => {
                 signal(old.0.id(), Signal::TERM)?;
-                wait_until("the daemon takes its mount away", PATIENCE, || Ok(!is_mount_point(&point)?))?;
+                wait_until("the daemon unmounts", PATIENCE, || Ok(!is_mount_point(&point)?))?;
             }
             Disaster::Suspended(blow) => {
                 signal(old.0.id(), Signal::STOP)?;
@@ -275,7 +276,7 @@ impl<'a> Storm<'a> {
         Ok(old)
     }
 
-    /// Holds what is there against what was done, and clears it away.
+    /// Verifies each client's directory against its journal, then removes it.
     fn judge(&self, legacy: &Legacy) -> Check {
         for (name, journal) in legacy {
             let folder = self.mount.point().join(name);
@@ -286,7 +287,7 @@ impl<'a> Storm<'a> {
             }
         }
         let left: Vec<_> = fs::read_dir(self.mount.point())?.flatten().map(|entry| entry.file_name()).collect();
-        ensure!(left.is_empty(), "nobody made these: {left:?}");
+        ensure!(left.is_empty(), "unexpected files: {left:?}");
         Ok(())
     }
 }
@@ -306,21 +307,21 @@ fn read_folder(folder: &Path) -> Check<Option<BTreeMap<String, Vec<u8>>>> {
     Ok(Some(files))
 }
 
-/// A daemon whose mount is gone, or about to go. It does not outlive this.
+/// A daemon whose mount is being torn down. It is killed on drop.
 struct OldDaemon(Child);
 
 impl OldDaemon {
-    /// Waits for its end.
+    /// Waits for the daemon to exit.
     fn retire(mut self, disaster: Disaster) -> Check {
         let mut ended = None;
-        let gone = wait_until("the daemon ends", PATIENCE, || {
+        let gone = wait_until("the daemon exits", PATIENCE, || {
             ended = self.0.try_wait()?;
             Ok(ended.is_some())
         });
         gone.map_err(|stop| stop.during(linux::where_is(self.0.id())))?;
         match ended {
             Some(status) if status.success() || disaster.kills() => Ok(()),
-            _ => Err(Stop::Failed(format!("the daemon ended with {ended:?}"))),
+            _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}"))),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Zones: a directory that several daemons have, each with a data folder, a mount and a port of
-//! its own. They are shared and joined as a user does it, worked in from all sides, and their
-//! daemons are killed.
+//! Zones: directories replicated among several daemons, each with its own data directory, mount and port.
+//!
+//! This file lists all cases and holds the basic ones: sharing, joining, failover, losing the quorum, and leaving.
 
 mod admin;
 mod conditions;
@@ -27,11 +27,11 @@ use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 use nodes::{Node, Nodes};
 
-/// Within this a node that was away is up to date, and a zone has a leader again.
+/// How long a restarted node may take to catch up, and a zone to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest that a change may take while a zone finds a new leader, on a busy machine.
+/// How long a change may take during a failover on a busy machine.
 const FAILOVER: Duration = Duration::from_secs(10);
-/// Longest that anything may take that needs no other node.
+/// How long an operation may take that needs no other node.
 const PROMPT: Duration = Duration::from_secs(5);
 
 /// Cases that run at a time: they wait for leases, timeouts and elections most of the time.
@@ -40,85 +40,87 @@ pub const LANES: usize = 4;
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
-        // Those that wait longest, so that they end before the others.
-        Case::new("certificates renew themselves", certificates::renewed),
-        Case::new("what a removed member wrote is taken over once a copy is back", replication::inherited),
+        // The slowest cases come first, so that they overlap with the others.
+        Case::new("certificates are renewed automatically", certificates::renewed),
+        Case::new("a removed member's content is adopted once its replica is back", replication::inherited),
         Case::new("a zone is left, and destroyed for all", lifecycle::destroyed),
-        Case::new("slow lines take their time", bandwidth::lines),
-        Case::new("members far apart work together", latency::apart),
+        Case::new("slow links cause no timeouts", bandwidth::lines),
+        Case::new("members work with high latency", latency::apart),
         Case::new("a directory is shared, and joined elsewhere", shared),
-        Case::new("of many that make a name one wins", exclusive),
-        Case::new("a name that comes and goes can always be opened", |lab| contention::together(lab, "names")),
-        Case::new("the lock of one file guards another", |lab| contention::together(lab, "counter")),
-        Case::new("who waits for a majority can be killed", contention::killed),
-        Case::new("a zone that is left or destroyed gives its space back", buckets::given_back),
-        Case::new("what was warmed up or read before is read without its writer", buckets::warmed),
-        Case::new("nothing is lost that is written while its directory is shared", contention::shared_meanwhile),
+        Case::new("exactly one concurrent exclusive create wins", exclusive),
+        Case::new("open with O_CREAT succeeds while the name is created and removed", |lab| {
+            contention::together(lab, "names")
+        }),
+        Case::new("a lock on one file protects another", |lab| contention::together(lab, "counter")),
+        Case::new("a process that waits for a quorum can be killed", contention::killed),
+        Case::new("a zone that is left or destroyed frees its objects", buckets::given_back),
+        Case::new("cached content is readable without its writer", buckets::warmed).alone(),
+        Case::new("writes during a share are not lost", contention::shared_meanwhile),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
-        Case::new("a zone at rest costs nothing, and wakes", quiescence::at_rest).alone(),
-        Case::new("without a majority nothing is changed, and nothing hangs", no_majority),
-        Case::new("how long changes wait, and how they fail, is a mount option", options::majority_lost),
-        Case::new("mount options hold in zones, too", options::within),
+        Case::new("a quiescent zone uses no CPU, and wakes", quiescence::at_rest).alone(),
+        Case::new("without a quorum changes fail and nothing hangs", no_majority),
+        Case::new("the quorum timeout and errno are mount options", options::majority_lost),
+        Case::new("mount options apply to zones", options::within),
         Case::new("members leave, and are removed", leaving),
         Case::new("a lost disk loses nothing that was synced", replication::disk_lost),
-        Case::new("copies are made up for and follow the zone's setting", replication::made_up),
-        Case::new("members are sent nothing of files outside their zone", isolation::stays),
-        Case::new("members with one bucket read there", buckets::shared),
-        Case::new("members with one bucket and one key read there", buckets::shared_coded),
-        Case::new("another member's large file is fetched ahead", buckets::ahead),
-        Case::new("a member whose bucket is away reads what others have", buckets::own_store_away),
-        Case::new("what was shared out of an added store is read elsewhere", buckets::added_store),
-        Case::new("what is written counts at once on its node, and soon on all", write_behind::seen),
+        Case::new("the number of replicas follows the zone's setting", replication::made_up),
+        Case::new("members receive no content from outside their zone", isolation::stays),
+        Case::new("members with the same bucket read from it", buckets::shared),
+        Case::new("members with the same bucket and key read from it", buckets::shared_coded),
+        Case::new("another member's large file is prefetched", buckets::ahead),
+        Case::new("a member whose bucket is down reads other members' content", buckets::own_store_away),
+        Case::new("content in an added store is readable by other members", buckets::added_store),
+        Case::new("a write is visible locally at once, and soon everywhere", write_behind::seen),
         Case::new("writes and other changes of a file keep their order", write_behind::in_order),
-        Case::new("writes that are lost are told of", write_behind::lost),
-        Case::new("a node alone is answered at once, and missed by nobody", delegation::seen),
-        Case::new("a node alone that is killed loses nothing", delegation::killed),
-        Case::new("a node alone that does not answer is replaced", delegation::replaced),
-        Case::new("a node alone without a majority is told so", delegation::without_majority),
-        Case::new("a node alone at work leads soon", delegation::leads),
-        Case::new("what was closed elsewhere is whole when it is opened", close_to_open::closed),
-        Case::new("what was written out of order is read elsewhere as it is", close_to_open::out_of_order),
-        Case::new("a file that is open gives its name away at once", close_to_open::renamed_while_open),
-        Case::new("a path leads to what it stands for now", close_to_open::paths).alone(),
-        Case::new("what the kernel keeps is told of", invalidation::told),
-        Case::new("what the kernel keeps is never behind what it is told", invalidation::in_order),
-        Case::new("locks hold on all nodes", locks::everywhere),
-        Case::new("locks go with who held them", locks::lost),
-        Case::new("locks go with a mount that is forced away", locks::forced_away),
-        Case::new("what is removed elsewhere stays for who uses it", unlinked::removed),
-        Case::new("what a lost node used is freed after its lease", unlinked::lost),
+        Case::new("lost writes are reported", write_behind::lost),
+        Case::new("delegated changes are visible to all members", delegation::seen),
+        Case::new("a delegation holder that is killed loses nothing", delegation::killed),
+        Case::new("an unresponsive holder's delegation is revoked", delegation::replaced).alone(),
+        Case::new("a delegation holder without a quorum gets errors", delegation::without_majority),
+        Case::new("the only writer becomes the leader", delegation::leads),
+        Case::new("a file closed on another node is complete at open", close_to_open::closed),
+        Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
+        Case::new("the name of an open file resolves to its replacement", close_to_open::renamed_while_open),
+        Case::new("paths resolve to their current targets", close_to_open::paths).alone(),
+        Case::new("remote changes invalidate Linux's caches", invalidation::told),
+        Case::new("cached attributes are never older than a change already seen", invalidation::in_order),
+        Case::new("locks apply on all nodes", locks::everywhere),
+        Case::new("a failed node's locks are released after its lease", locks::lost).alone(),
+        Case::new("a forced unmount releases its locks", locks::forced_away),
+        Case::new("a file unlinked on another node stays usable while open", unlinked::removed),
+        Case::new("a failed node's unlinked files are freed after its lease", unlinked::lost).alone(),
         Case::new("two nodes write one SQLite database", locks::sqlite),
-        Case::new("a witness lets two go on without any one of three", witness::of_two).alone(),
-        Case::new("a witness hands on what it alone has", witness::hands_on),
-        Case::new("a witness keeps so much and no more", witness::within_bounds),
-        Case::new("what changes in a zone is told to who watches it", watch::told),
-        Case::new("what can't be shared or joined is refused", refusals),
-        Case::new("a zone that can't be opened keeps nothing else from it", failed::closed),
-        Case::new("content files of a zone that are missing are made up for", missing::made_up),
-        Case::new("what a disk loses with its power comes from the others", missing::lost_with_power),
-        Case::new("who lost its disk is another, and who copied one is nobody", cloned::wiped_and_copied),
-        Case::new("members are upgraded one after the other under load", upgrade::rolling),
+        Case::new("two members and a witness survive any one failure", witness::of_two).alone(),
+        Case::new("a witness forwards entries that only it has", witness::hands_on).alone(),
+        Case::new("a witness's log is bounded", witness::within_bounds),
+        Case::new("zone watch reports changes", watch::told),
+        Case::new("invalid shares and joins are rejected", refusals),
+        Case::new("a zone that fails to open does not affect the volume", failed::closed),
+        Case::new("missing content files are restored from replicas", missing::made_up),
+        Case::new("content lost in a power failure is restored from replicas", missing::lost_with_power),
+        Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied),
+        Case::new("a rolling upgrade works under load", upgrade::rolling),
         Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),
-        Case::new("a share that is cut short", failed::cut_short),
-        Case::new("a directory of a zone becomes a zone within it", nested::within),
-        Case::new("a share within a zone that is cut short", nested::cut_short),
-        Case::new("a zone goes with the directory that it stands in", nested::moved),
-        Case::new("a witness of a zone within its own shows nothing of it", nested::witnessed),
-        Case::new("a zone within another is joined by its path", open_join::by_path),
-        Case::new("a zone is found by a path from a node", open_join::by_address),
-        Case::new("a zone is made, mounted, put in the trash and destroyed", lifecycle::alone),
-        Case::new("a zone that can't be opened is given up", lifecycle::given_up),
-        Case::new("a zone goes on after its majority was lost for good", recover::majority_lost),
+        Case::new("an interrupted share is atomic", failed::cut_short),
+        Case::new("a directory of a zone becomes a nested zone", nested::within),
+        Case::new("an interrupted nested share is atomic", nested::cut_short),
+        Case::new("a nested zone moves with its parent directory", nested::moved),
+        Case::new("a witness of a nested zone sees none of its files", nested::witnessed),
+        Case::new("an open nested zone is joined by path", open_join::by_path),
+        Case::new("an open nested zone is joined by address and path", open_join::by_address),
+        Case::new("a zone is created, mounted, trashed and destroyed", lifecycle::alone),
+        Case::new("a zone that fails to open can be discarded", lifecycle::given_up),
+        Case::new("a zone is recovered after losing its quorum for good", recover::majority_lost),
         Case::new("reports name paths, and listings are current", reports::paths),
         Case::new("reports show a lost quorum", reports::quorum_lost),
-        Case::new("fsck looks at zones", fsck::proven),
+        Case::new("fsck checks zones", fsck::proven),
     ];
     cases.extend(stress::cases());
     cases
 }
 
-/// A file has this content: as the kernel may have cached it, and from wherever it lies.
+/// Asserts a file's content twice: through the page cache, and bypassing it.
 fn expect(path: &Path, content: &[u8]) -> Check {
     expect_cached(path, content)?;
     rustix::fs::fadvise(File::open(path)?, 0, None, rustix::fs::Advice::DontNeed)?;
@@ -140,7 +142,7 @@ fn shared(lab: &Lab) -> Check {
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
     expect(&b.path("before"), b"from before")?;
     expect(&c.path("before"), b"from before")?;
-    // Content goes every way, large and small, and what is written again is seen again.
+    // Large and small content reaches every node, and overwrites are visible.
     let large: Vec<u8> = (0..5_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     for (node, name) in [(a, "of a"), (b, "of b"), (c, "of c")] {
         fs::create_dir(node.path(name))?;
@@ -160,20 +162,20 @@ fn shared(lab: &Lab) -> Check {
         expect(&reader.path("again"), text.as_bytes())?;
         fs::rename(reader.path("again"), reader.path("moved"))?;
         let old = writer.path("again");
-        wait_until("a name that is gone elsewhere is gone", PROMPT, || Ok(!old.exists()))?;
+        wait_until("a name removed on another node disappears", PROMPT, || Ok(!old.exists()))?;
         fs::rename(writer.path("moved"), writer.path("again"))?;
     }
-    // A zone is a file system of its own.
+    // A zone is a separate file system.
     let outside = a.mount.point().join("outside");
     fs::write(&outside, "x")?;
-    ensure!(errno(fs::rename(&outside, a.path("x"))) == Some(libc_exdev()), "renamed into the zone");
-    ensure!(errno(fs::hard_link(a.path("before"), a.mount.point().join("y"))) == Some(libc_exdev()), "linked out");
+    ensure!(errno(fs::rename(&outside, a.path("x"))) == Some(libc::EXDEV), "renamed into the zone");
+    ensure!(errno(fs::hard_link(a.path("before"), a.mount.point().join("y"))) == Some(libc::EXDEV), "linked out");
     ensure!(fs::metadata(&outside)?.dev() != fs::metadata(a.path("before"))?.dev(), "one device");
     Tool::shell("mv outside zone/ && test ! -e outside && cat zone/outside").within(a.mount.point()).ok()?;
     expect(&c.path("outside"), b"x")?;
     ensure!(fs::remove_dir(&a.zone).is_err(), "a zone's directory was removed");
     nodes.agree()?;
-    // It is all there after a night.
+    // Everything survives a restart.
     let mut nodes = nodes;
     for node in &mut nodes.0 {
         node.stop()?;
@@ -189,11 +191,6 @@ fn shared(lab: &Lab) -> Check {
     expect(&nodes.at(0)?.path("in the morning"), b"well")?;
     nodes.agree()?;
     nodes.finish()
-}
-
-/// Not linked against libc for one number.
-fn libc_exdev() -> i32 {
-    rustix::io::Errno::XDEV.raw_os_error()
 }
 
 fn exclusive(lab: &Lab) -> Check {
@@ -216,10 +213,10 @@ fn exclusive(lab: &Lab) -> Check {
             });
         }
     });
-    ensure!(!failed.load(Ordering::Relaxed), "a name could neither be made nor was it there");
+    ensure!(!failed.load(Ordering::Relaxed), "an exclusive create failed with an error other than EEXIST");
     for (name, won) in won.iter().enumerate() {
         let won = won.load(Ordering::Relaxed);
-        ensure!(won == 1, "name {name} was made by {won} nodes");
+        ensure!(won == 1, "name {name} was created by {won} nodes");
     }
     nodes.agree()?;
     nodes.finish()
@@ -247,8 +244,8 @@ fn programs(lab: &Lab) -> Check {
         .within(&a.zone)
         .ok()?;
     Tool::shell("mkdir copy && tar xf t.tar -C copy && diff -r tree copy/tree && rm -r tree").within(&b.zone).ok()?;
-    // The name of a directory may be seen a moment longer.
-    wait_until("what was removed is gone elsewhere", PATIENCE, || Ok(!a.zone.join("tree").exists()))?;
+    // A directory's name may stay cached a moment longer.
+    wait_until("the removed tree disappears on the other node", PATIENCE, || Ok(!a.zone.join("tree").exists()))?;
     Tool::shell("find copy -type f | wc -l | grep -qx 200 && cp -a copy again && diff -r copy again")
         .within(&a.zone)
         .ok()?;
@@ -256,8 +253,7 @@ fn programs(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Makes files one after the other until told to stop; answers those that were acknowledged,
-/// and the longest that one took.
+/// Creates and syncs files until `stop` is set. Returns the acknowledged names and the longest latency.
 fn make_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
     let (mut made, mut longest, mut number) = (Vec::new(), Duration::ZERO, 0u64);
     while !stop.load(Ordering::Relaxed) {
@@ -276,8 +272,8 @@ fn make_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Dura
     (made, longest)
 }
 
-/// Makes files in all folders at once; half a second later something happens, and six more later it ends.
-/// Answers which were made, and how long the slowest took.
+/// Creates files in all `folders` concurrently, runs `happens` after half a second, and stops six seconds later.
+/// Returns the acknowledged names and the longest latency.
 fn files_beside(folders: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
     let stop = AtomicBool::new(false);
     let (mut acknowledged, mut slowest) = (Vec::new(), Duration::ZERO);
@@ -302,7 +298,7 @@ fn files_beside(folders: &[PathBuf], who: &str, happens: impl FnOnce() -> Check)
     Ok((acknowledged, slowest))
 }
 
-/// Twice by SIGKILL, and once by unmounting it.
+/// The leader fails three times under load: twice by SIGKILL, and once by an unmount.
 fn leader_gone(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     for round in 0..3 {
@@ -314,7 +310,7 @@ fn leader_gone(lab: &Lab) -> Check {
         let (acknowledged, slowest) = files_beside(&folders, &format!("round {round}"), || gone.map_or(Ok(()), go))?;
         println!("    {} files, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} when the leader was gone");
-        ensure!(acknowledged.len() > 20, "only {} files were made", acknowledged.len());
+        ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
         {
             let node = nodes.at_mut(leader)?;
             node.mount.start()?;
@@ -349,18 +345,18 @@ fn no_majority(lab: &Lab) -> Check {
         let began = Instant::now();
         (fs::create_dir(zone.join("not agreed on")), began.elapsed())
     });
-    // What needs nobody else goes on meanwhile.
+    // Operations that need no other node still work.
     let began = Instant::now();
     Tool::new("stat").arg("-f").arg(&alone.zone).ok()?;
-    fs::metadata(alone.path("kept 1")).during("stat of what is here")?;
+    fs::metadata(alone.path("kept 1")).during("stat without a quorum")?;
     fs::write(point.join("elsewhere"), "x")?;
     ensure!(began.elapsed() < PROMPT, "it took {:?}", began.elapsed());
     let Ok((refused, took)) = writing.join() else { fail!("the writer panicked") };
-    ensure!(refused.is_err(), "a change was made by one of three");
+    ensure!(refused.is_err(), "a change succeeded without a quorum");
     ensure!(took < PATIENCE, "it took {took:?} until a change was refused");
     println!("    refused after {took:?}: {refused:?}");
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("changes are made again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
+    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
     nodes.at_mut(2)?.mount.start()?;
     for node in &nodes.0 {
         wait_until("the zone is mounted", PATIENCE, || Ok(node.path("with two").exists()))?;
@@ -378,12 +374,12 @@ fn leaving(lab: &Lab) -> Check {
     let Some(mut gone) = gone else { fail!("no third node") };
     gone.zone(&["leave", "zone"]).ok()?;
     ensure!(fs::read_dir(&gone.zone)?.next().is_none(), "files of a zone are there after it was left");
-    ensure!(gone.zone(&["ls"]).ok()?.contains("no zones"), "it is still listed");
-    fs::remove_dir(&gone.zone).during("the directory is a directory like any other")?;
+    ensure!(gone.zones()?.is_empty(), "it is still listed");
+    fs::remove_dir(&gone.zone).during("removing the former mount point")?;
     fs::write(nodes.at(0)?.path("without the third"), "x")?;
     expect(&nodes.at(1)?.path("without the third"), b"x")?;
-    ensure!(!nodes.at(0)?.zone(&["status", "zone"]).ok()?.contains("carol"), "it is still a member");
-    // It may come back, by a new invitation, as somebody new.
+    ensure!(nodes.at(0)?.status()?.members.len() == 2, "it is still a member");
+    // With a new invitation, it rejoins under a new identity.
     let invite = nodes.at(1)?.zone(&["invite", "zone"]).ok()?;
     gone.mount.program().arg("join").arg(invite.trim()).arg(&gone.zone).ok()?;
     expect(&gone.path("without the third"), b"x")?;
@@ -391,18 +387,21 @@ fn leaving(lab: &Lab) -> Check {
     gone.mount.kill()?;
     nodes.at(0)?.zone(&["remove-member", "zone", &member]).ok()?;
     fs::write(nodes.at(1)?.path("after the removal"), "x")?;
-    // A dead member that was removed comes back, and is not let in.
+    // A member that was removed while it was down is not readmitted.
     gone.mount.start()?;
-    let said = nodes.at(0)?.zone(&["status", "zone"]).ok()?;
-    ensure!(said.matches("  member ").count() == 2, "{said}");
-    ensure!(!gone.path("after the removal").exists(), "who was removed is told of changes");
-    // It is told so, and gets rid of what it has.
+    let zone = nodes.at(0)?.status()?;
+    ensure!(zone.members.len() == 2, "{zone:?}");
+    ensure!(!gone.path("after the removal").exists(), "a removed member receives changes");
+    // It learns that it was removed, and rejects changes.
     wait_until("it knows that it was removed", PATIENCE, || {
         Ok(gone.zone(&["status", "zone"]).ok()?.contains("REMOVED"))
     })?;
     let began = Instant::now();
-    ensure!(fs::write(gone.path("x"), "x").is_err() && began.elapsed() < PROMPT, "a change waits for nobody");
-    // What it has is not taken for the zone, elsewhere either.
+    ensure!(
+        fs::write(gone.path("x"), "x").is_err() && began.elapsed() < PROMPT,
+        "a removed member's write did not fail promptly"
+    );
+    // Its stale replica cannot be mounted elsewhere, or used to invite.
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
     let elsewhere = gone.mount.point().join("elsewhere");
     for early in [gone.mount.program().arg("join").arg(invite.trim()).arg(&elsewhere), gone.zone(&["invite", "zone"])] {
@@ -410,9 +409,9 @@ fn leaving(lab: &Lab) -> Check {
         ensure!(early.code != 0 && early.err.contains("was removed from"), "{early:?}");
     }
     gone.zone(&["leave", "zone"]).ok()?;
-    ensure!(gone.zone(&["ls"]).ok()?.contains("no zones"), "what it had is still listed");
+    ensure!(gone.zones()?.is_empty(), "the stale replica is still listed");
     gone.stop()?;
-    // The last one can't leave: its files would be gone.
+    // The last member cannot leave, because the files would be lost.
     nodes.at(1)?.zone(&["leave", "zone"]).ok()?;
     let last = nodes.at(0)?.zone(&["leave", "zone"]).run()?;
     ensure!(last.code != 0 && last.err.contains("last member"), "{last:?}");
@@ -437,9 +436,9 @@ fn refusals(lab: &Lab) -> Check {
     refused(join(invite.split_at(invite.len() - 3).0), "invitation")?;
     let outside = lab.scratch.join("no mount of ours");
     refused(b.mount.program().arg("join").arg(&invite).arg(&outside), "not on a mount")?;
-    ensure!(!outside.exists(), "a directory was made where nothing can be joined");
+    ensure!(!outside.exists(), "a failed join left a directory behind");
     refused(a.mount.program().arg("share").arg(a.mount.point()), "root")?;
-    // A file with a name outside.
+    // A file with a hard link outside the directory.
     let dir = a.mount.point().join("dir");
     fs::create_dir(&dir)?;
     fs::write(dir.join("in"), "x")?;
@@ -447,15 +446,15 @@ fn refusals(lab: &Lab) -> Check {
     refused(a.mount.program().arg("share").arg(&dir), "hard link")?;
     expect(&dir.join("in"), b"x")?;
     fs::remove_file(a.mount.point().join("out"))?;
-    // A file that somebody has open.
+    // An open file.
     let held = File::open(dir.join("in"))?;
     refused(a.mount.program().arg("share").arg(&dir), "in use")?;
     drop(held);
-    // A name that no invitation can carry.
+    // Names that an invitation cannot carry.
     for name in ["", "two\nlines"] {
         refused(a.mount.program().arg("share").arg(&dir).args(["--name", name]), "control characters")?;
     }
-    ensure!(!a.zone(&["ls"]).ok()?.contains("1 members"), "a zone was made of it");
+    ensure!(a.zones()?.zones.iter().all(|zone| zone.members.len() != 1), "a rejected share created a zone");
     a.mount.program().arg("share").arg(&dir).ok()?;
     expect(&dir.join("in"), b"x")?;
     refused(a.mount.program().arg("join").arg(&dir), "already")?;

@@ -1,4 +1,4 @@
-//! What the cases work on: daemons, and a zone of them.
+//! The fixtures of the zone suite: a daemon, and a zone of several.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::ports;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::status::{self, Zone, ZoneList};
 use nexus_harness::tool::{Tool, wait_until};
 
 /// A daemon with its mount.
@@ -19,7 +20,7 @@ pub struct Node {
     pub _scratch: Scratch,
 }
 
-/// Daemons of one zone.
+/// The members of one zone.
 pub struct Nodes(pub Vec<Node>);
 
 impl Node {
@@ -27,7 +28,7 @@ impl Node {
         Node::made(lab, name, |mount| mount)
     }
 
-    /// With a variable in its daemon's environment.
+    /// Starts a daemon with an additional environment variable.
     pub fn with_variable(lab: &Lab, name: &str, (key, value): (&str, &str)) -> Check<Node> {
         Node::made(lab, name, |mount| mount.with_variable(key, value))
     }
@@ -45,7 +46,7 @@ impl Node {
         Ok(node)
     }
 
-    /// A program's word about zones, on this node's mount.
+    /// A `zone` subcommand for this node's mount.
     pub fn zone(&self, arguments: &[&str]) -> Tool {
         self.mount.program().arg("zone").args(arguments).arg("--mount").arg(self.mount.point())
     }
@@ -54,26 +55,37 @@ impl Node {
         self.zone.join(name)
     }
 
-    /// The state's sum, and up to which entry it goes.
+    /// The digest of the zone's state, followed by the log index that it covers.
     pub fn digest(&self) -> Check<String> {
         Ok(self.zone(&["digest", "zone"]).ok()?.trim().to_owned())
     }
 
-    /// This node's id as a member.
+    /// This node's member id.
     pub fn member(&self) -> Check<String> {
-        let said = self.zone(&["status", "zone"]).ok()?;
-        let own = said.lines().find(|line| line.contains("this node"));
-        match own.and_then(|line| line.split_whitespace().nth(1)) {
-            Some(id) => Ok(id.to_owned()),
-            None => fail!("this node is no member: {said}"),
-        }
+        Ok(self.status()?.own_member()?.id.clone())
     }
 
+    /// This node's view of the zone called `zone`.
+    pub fn status(&self) -> Check<Zone> {
+        status::zone(&self.mount, "zone")
+    }
+
+    /// The zones of this node's volume, except those in the trash.
+    pub fn zones(&self) -> Check<ZoneList> {
+        status::zones(&self.mount)
+    }
+
+    /// Whether the zone called `name` is in this node's trash.
+    pub fn has_in_trash(&self, name: &str) -> Check<bool> {
+        Ok(status::trash(&self.mount)?.get(name).is_some())
+    }
+
+    /// Whether this node is the leader of any of its zones.
     pub fn leads(&self) -> Check<bool> {
-        Ok(self.zone(&["ls"]).ok()?.contains("leader"))
+        Ok(self.zones()?.zones.iter().any(|zone| zone.role == "leader"))
     }
 
-    /// Unmounts as a user does who has zones in the mount.
+    /// Unmounts with `nexus-fuse umount`, which also unmounts the zones.
     pub fn stop(&mut self) -> Check {
         self.mount.program().arg("umount").arg(self.mount.point()).ok()?;
         self.mount.ended()
@@ -81,12 +93,12 @@ impl Node {
 }
 
 impl Nodes {
-    /// A zone of so many nodes, with a file in it from before it was one.
+    /// Starts a zone of `count` members. It contains a file `before` that predates the share.
     pub fn new(lab: &Lab, count: usize) -> Check<Nodes> {
         Nodes::made(lab, count, |mount| mount)
     }
 
-    /// The same, of daemons that are made in some way.
+    /// Like [`Nodes::new`], but `with` customises each mount.
     pub fn made(lab: &Lab, count: usize, with: impl Fn(Mount) -> Mount) -> Check<Nodes> {
         let names = ["alice", "bob", "carol"];
         let nodes: Vec<Node> =
@@ -94,12 +106,12 @@ impl Nodes {
         let Some(first) = nodes.first() else { fail!("no nodes") };
         fs::create_dir(&first.zone)?;
         fs::write(first.path("before"), "from before")?;
-        // The kernel keeps the listing of the directory that the zone takes the place of.
+        // This makes Linux cache the listing of the directory that the zone replaces.
         ensure!(fs::read_dir(&first.zone)?.count() == 1, "the new directory has other files");
         Nodes::of(nodes, &[])
     }
 
-    /// The first shares its directory with these arguments, and the others join.
+    /// The first node shares its directory with `arguments`, and the others join.
     pub fn of(nodes: Vec<Node>, arguments: &[&str]) -> Check<Nodes> {
         let Some((first, others)) = nodes.split_first() else { fail!("no nodes") };
         fs::create_dir_all(&first.zone)?;
@@ -113,7 +125,7 @@ impl Nodes {
         Ok(Nodes(nodes))
     }
 
-    /// All have the same state, once nothing more comes.
+    /// Waits until all members have the same state digest.
     pub fn agree(&self) -> Check {
         let mut last = Vec::new();
         wait_until("all nodes have the same state", PATIENCE, || {
@@ -123,7 +135,7 @@ impl Nodes {
         .during(format!("{last:?}"))
     }
 
-    /// Unmounts all, the last first, and holds what is left against its rules.
+    /// Unmounts all nodes in reverse order and runs fsck on each.
     pub fn finish(mut self) -> Check {
         while let Some(mut node) = self.0.pop() {
             node.stop()?;
@@ -142,7 +154,7 @@ impl Nodes {
 
     pub fn leader(&self) -> Check<usize> {
         let mut found = None;
-        wait_until("somebody leads", PATIENCE, || {
+        wait_until("there is a leader", PATIENCE, || {
             for (place, node) in self.0.iter().enumerate() {
                 if node.leads()? {
                     found = Some(place);
@@ -150,6 +162,6 @@ impl Nodes {
             }
             Ok(found.is_some())
         })?;
-        found.ok_or_else(|| nexus_harness::failure::Stop::Failed("nobody leads".into()))
+        found.ok_or_else(|| nexus_harness::failure::Stop::Failed("there is no leader".into()))
     }
 }

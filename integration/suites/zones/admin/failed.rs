@@ -1,4 +1,4 @@
-//! Zones that can't be opened, and shares that were cut short.
+//! Zones that fail to open, and shares that are interrupted by a crash.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,14 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// More than a segment, so that some of it is sealed.
+/// Larger than a segment, so that part of the file is sealed.
 const LARGE: usize = 40 << 20;
 
 fn io() -> Option<i32> {
     Some(rustix::io::Errno::IO.raw_os_error())
 }
 
-/// The files that a zone can't be opened without.
+/// The files that a zone needs in order to open.
 fn needed(data: &Path) -> Check<Vec<PathBuf>> {
     let folder = data.join("zones").join("1");
     let mut found: Vec<PathBuf> = ["zone", "node.der", "node.key"].iter().map(|name| folder.join(name)).collect();
@@ -35,7 +35,7 @@ fn all_is_well(node: &Node, large: &[u8]) -> Check {
     expect(&node.path("large"), large)
 }
 
-/// Whatever of a zone is damaged, the volume mounts, says so, and deletes nothing.
+/// Whichever of a zone's files is damaged, the volume mounts, reports the problem, and deletes nothing.
 pub fn closed(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 1)?;
     let large: Vec<u8> = (0..LARGE).map(|n| (n.wrapping_mul(2_654_435_761) >> 16) as u8).collect();
@@ -47,7 +47,7 @@ pub fn closed(lab: &Lab) -> Check {
     ensure!(files.len() == 4, "{files:?}");
     for (round, file) in files.iter().enumerate() {
         let whole = fs::read(file)?;
-        // Damaged, and missing.
+        // First corrupt the file, then remove it.
         for missing in [false, true] {
             let context = format!("{} (missing: {missing})", file.display());
             if missing {
@@ -60,7 +60,7 @@ pub fn closed(lab: &Lab) -> Check {
             node.mount.start().during(&context)?;
             expect(&node.mount.point().join("outside"), b"outside")?;
             if missing && file.starts_with(node.mount.data().join("meta")) {
-                // The log, of which nothing is given up yet, has the whole state.
+                // The log is not truncated yet, so it can rebuild the whole state.
                 all_is_well(node, &large).during(&context)?;
                 node.stop()?;
                 continue;
@@ -68,17 +68,20 @@ pub fn closed(lab: &Lab) -> Check {
             fs::write(node.mount.point().join(format!("round {round} {missing}")), "x")?;
             let listed = fs::read_dir(&node.zone).and_then(|mut entries| entries.next().transpose()).map(drop);
             ensure!(errno(listed.map(drop)) == io(), "{context}: the zone's directory can be listed");
-            ensure!(errno(fs::metadata(node.path("before")).map(drop)) == io(), "{context}: its files are looked for");
-            ensure!(errno(fs::write(node.path("new"), "x")) == io(), "{context}: a file is made in its place");
+            ensure!(
+                errno(fs::metadata(node.path("before")).map(drop)) == io(),
+                "{context}: a lookup did not fail with EIO"
+            );
+            ensure!(errno(fs::write(node.path("new"), "x")) == io(), "{context}: a create did not fail with EIO");
             let said = node.mount.program().arg("status").arg(node.mount.point()).run()?;
-            ensure!(said.code == 1, "{context}: status is content: {said:?}");
+            ensure!(said.code == 1, "{context}: status reports no problem: {said:?}");
             let said = said.out;
             for words in ["can't be opened", "no content is deleted"] {
                 ensure!(said.contains(words), "{context}: status does not say {words:?}: {said}");
             }
             let listed = node.zone(&["ls"]).ok()?;
             ensure!(listed.contains("CAN'T BE OPENED"), "{context}: {listed}");
-            // What it may refer to is not collected, however much that is wanted.
+            // GC must not collect content that the zone may refer to.
             node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
             node.stop()?;
             fs::write(file, &whole)?;
@@ -91,7 +94,7 @@ pub fn closed(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// A share that is cut short leaves a directory, or a zone, and nothing between.
+/// An interrupted share leaves either a directory or a zone, nothing in between.
 pub fn cut_short(lab: &Lab) -> Check {
     for (step, is_zone) in [("share.filled", false), ("share.mounted", true)] {
         let mut node = Node::with_variable(lab, step, ("NEXUS_FAILPOINT", step))?;
@@ -104,14 +107,14 @@ pub fn cut_short(lab: &Lab) -> Check {
         node.mount.kill()?;
         node.mount.start().during(step)?;
         let file = node.path("sub").join("file");
-        wait_until("the files are there", PATIENCE, || Ok(file.exists()))?;
+        wait_until("the files are visible", PATIENCE, || Ok(file.exists()))?;
         expect(&file, b"text")?;
-        let listed = node.zone(&["ls"]).ok()?;
+        let listed = node.zones()?;
         if is_zone {
-            ensure!(listed.contains("zone  1 members"), "{step}: {listed}");
+            ensure!(listed.get("zone").is_some_and(|zone| zone.members.len() == 1), "{step}: {listed:?}");
         } else {
-            ensure!(listed.contains("no zones"), "{step}: {listed}");
-            // It can be shared as if nothing had been.
+            ensure!(listed.is_empty(), "{step}: {listed:?}");
+            // The share can be repeated.
             node.mount.program().arg("share").arg(&node.zone).ok()?;
         }
         let invite = node.zone(&["invite", "zone"]).ok()?;

@@ -1,5 +1,4 @@
-//! A zone's life beside sharing and joining: made empty, mounted in several places, unmounted, in
-//! the trash and back, destroyed, given up.
+//! A zone's lifecycle: create, mount in several places, unmount, trash, restore, destroy, and discard locally.
 
 use std::fs;
 use std::io::Write;
@@ -8,6 +7,7 @@ use std::path::Path;
 use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
+use nexus_harness::status::{self, Zone};
 use nexus_harness::tool::{Tool, wait_until};
 
 fn refused(tool: Tool, words: &str) -> Check {
@@ -24,7 +24,7 @@ fn mount(node: &Node, verb: &str, zone: &str, name: &str) -> Tool {
     node.mount.program().args(["zone", verb, zone]).arg(node.mount.point().join(name))
 }
 
-/// What is done in one place counts at once in the other, whatever the kernel was told there.
+/// A change through one mount point is visible through the other at once, whatever Linux has cached.
 fn same_in_both(here: &Path, there: &Path) -> Check {
     let mut file = fs::File::create(here.join("log"))?;
     for round in 1..=50 {
@@ -41,22 +41,25 @@ fn same_in_both(here: &Path, there: &Path) -> Check {
     Ok(fs::remove_file(here.join("log"))?)
 }
 
-/// One node alone: made, mounted twice, unmounted, in the trash over a restart, restored, destroyed.
+/// On one node: create, mount twice, unmount, keep in the trash across a restart, restore, destroy.
 pub fn alone(lab: &Lab) -> Check {
     let mut node = Node::new(lab, "alone")?;
     let at = |node: &Node, name: &str| node.mount.point().join(name);
     node.zone(&["create", "notes"]).ok()?;
-    ensure!(node.zone(&["ls"]).ok()?.contains("notes  1 members, leader  not mounted"), "it is not listed");
+    let listed = node.zones()?;
+    let is_new =
+        |zone: &Zone| zone.members.len() == 1 && zone.role == "leader" && zone.has_quorum && zone.mounts.is_empty();
+    ensure!(listed.get("notes").is_some_and(is_new), "{listed:?}");
     mount(&node, "mount", "notes", "one").ok()?;
     fs::write(at(&node, "one").join("file"), "text")?;
-    // It stands in two places, and is the same in both; not within itself.
+    // Both mount points show the same zone. It cannot be mounted inside itself.
     mount(&node, "mount", "notes", "two").ok()?;
     expect(&at(&node, "two").join("file"), b"text")?;
     same_in_both(&at(&node, "one"), &at(&node, "two"))?;
     same_in_both(&at(&node, "two"), &at(&node, "one"))?;
     fs::create_dir(at(&node, "one").join("in"))?;
     refused(mount(&node, "mount", "notes", "one/in"), "within itself")?;
-    // Nor in one that is within it.
+    // Nor can it be mounted inside a zone that it contains.
     node.zone(&["create", "inner"]).ok()?;
     mount(&node, "mount", "inner", "one/in").ok()?;
     fs::create_dir(at(&node, "two").join("in/deeper"))?;
@@ -66,8 +69,8 @@ pub fn alone(lab: &Lab) -> Check {
     ensure!(said.contains("elsewhere"), "{said}");
     refused(mount(&node, "mount", "nosuch", "three"), "zone ls")?;
     refused(node.mount.program().args(["zone", "unmount"]).arg(at(&node, "two")), "no zone stands")?;
-    fs::remove_dir(at(&node, "two")).during("where it stood is a directory like any other")?;
-    // Somebody is in it.
+    fs::remove_dir(at(&node, "two")).during("removing the former mount point")?;
+    // An open file prevents the unmount.
     let inside = fs::File::open(at(&node, "one").join("file"))?;
     ensure!(unmount(&node, "one").is_err(), "it was unmounted while a file of it is open");
     drop(inside);
@@ -76,71 +79,73 @@ pub fn alone(lab: &Lab) -> Check {
     ensure!(fs::read_dir(at(&node, "one"))?.next().is_none(), "its files are still seen");
     let listed = node.zone(&["ls"]).ok()?;
     ensure!(!listed.contains("notes"), "{listed}");
-    // The trash is there after a night, and gives it back as it was.
+    // The trash survives a restart, and restores the zone unchanged.
     node.stop()?;
     node.mount.start()?;
-    let trash = node.zone(&["ls", "--trash"]).ok()?;
-    ensure!(trash.contains("notes") && trash.contains("inner") && trash.contains("since 20"), "{trash}");
-    ensure!(node.zone(&["status", "notes"]).ok()?.contains("trash "), "its status does not tell of the trash");
+    let trash = status::trash(&node.mount)?;
+    let has_date = |name| trash.get(name).is_some_and(|zone| zone.trashed_since > Some(1_000_000_000));
+    ensure!(has_date("notes") && has_date("inner"), "{trash:?}");
+    ensure!(node.zone(&["status", "notes"]).ok()?.contains("trash"), "its status does not mention the trash");
     mount(&node, "restore", "notes", "back").ok()?;
     expect(&at(&node, "back").join("file"), b"text")?;
     let trash = node.zone(&["ls", "--trash"]).ok()?;
     ensure!(!trash.contains("notes") && trash.contains("inner"), "{trash}");
-    // Deleted for good, on the record, only when that is said.
+    // Destroying needs --yes, is permanent, and is recorded in the audit log.
     refused(node.zone(&["destroy", "inner"]), "--yes")?;
     node.zone(&["destroy", "inner", "--yes"]).ok()?;
     node.zone(&["destroy", "notes", "--yes"]).ok()?;
     ensure!(fs::read_dir(at(&node, "back"))?.next().is_none(), "files of a zone are there after it was destroyed");
-    ensure!(node.zone(&["ls"]).ok()?.contains("no zones"), "it is still listed");
-    ensure!(node.zone(&["ls", "--trash"]).ok()?.contains("nothing"), "it is still in the trash");
+    ensure!(node.zones()?.is_empty(), "it is still listed");
+    ensure!(status::trash(&node.mount)?.is_empty(), "it is still in the trash");
     let audit = node.zone(&["audit"]).ok()?;
     ensure!(audit.lines().count() == 2 && audit.contains("zone notes (") && audit.contains("user 0"), "{audit}");
     node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
     Nodes(vec![node]).finish()
 }
 
-/// Three nodes: who unmounts leaves, one destroys for all; and one that was away gives up what it has.
+/// On three nodes: unmounting leaves the zone, destroying affects all members, and a member that was down discards its
+/// replica.
 pub fn destroyed(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let said = unmount(nodes.at(2)?, "zone")?;
     ensure!(said.contains("has left it"), "{said}");
-    let status = nodes.at(0)?.zone(&["status", "zone"]).ok()?;
-    ensure!(status.matches("  member ").count() == 2, "{status}");
+    let status = nodes.at(0)?.status()?;
+    ensure!(status.members.len() == 2, "{status:?}");
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
     let c = nodes.at(2)?;
     c.mount.program().arg("join").arg(invite.trim()).arg(&c.zone).ok()?;
     expect(&c.path("before"), b"from before")?;
     refused(c.zone(&["destroy", "zone", "--here", "--yes"]), "zone leave")?;
     nodes.at_mut(2)?.mount.kill()?;
-    // Asked for where nobody leads, too.
+    // A follower can destroy the zone too.
     let said = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
     ensure!(said.contains("not reached"), "{said}");
     for place in [0, 1] {
         let node = nodes.at(place)?;
-        wait_until("it is gone everywhere", PATIENCE, || Ok(node.zone(&["ls"]).ok()?.contains("no zones")))?;
+        wait_until("it is gone everywhere", PATIENCE, || Ok(node.zones()?.is_empty()))?;
         ensure!(fs::read_dir(&node.zone)?.next().is_none(), "files of a destroyed zone are there");
-        ensure!(!node.path("before").exists(), "what was there before the zone was is seen again");
-        ensure!(node.zone(&["audit"]).ok()?.contains("destroyed"), "it is not on the record");
+        ensure!(!node.path("before").exists(), "a file from before the share reappeared");
+        ensure!(node.zone(&["audit"]).ok()?.contains("destroyed"), "it is not in the audit log");
         fs::write(node.mount.point().join("outside"), "x")?;
     }
     nodes.at_mut(2)?.mount.start()?;
     let c = nodes.at(2)?;
-    wait_until("what is left of it is there", PATIENCE, || Ok(c.path("before").exists()))?;
+    wait_until("the stale replica is mounted", PATIENCE, || Ok(c.path("before").exists()))?;
     let refused_for = errno(fs::write(c.path("new"), "x"));
-    ensure!(refused_for.is_some(), "one of three makes changes");
+    ensure!(refused_for.is_some(), "a write succeeded without a quorum");
     refused(c.zone(&["destroy", "zone", "--yes"]), "majority")?;
     let mut said = String::new();
-    wait_until("it knows that it is alone", PATIENCE, || {
+    wait_until("the node notices that it has no quorum", PATIENCE, || {
         let done = c.zone(&["destroy", "zone", "--here", "--yes"]).run()?;
         said = done.err;
         Ok(done.code == 0)
     })
     .during(said)?;
-    ensure!(c.zone(&["ls"]).ok()?.contains("no zones"), "it is still listed");
+    ensure!(c.zones()?.is_empty(), "it is still listed");
     nodes.finish()
 }
 
-/// A zone that can't be opened is given up, and the rest is as it was.
+/// A zone that fails to open can be discarded without affecting the rest of the volume.
 pub fn given_up(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 1)?;
     let node = nodes.at_mut(0)?;
@@ -150,7 +155,7 @@ pub fn given_up(lab: &Lab) -> Check {
     node.mount.start()?;
     refused(node.zone(&["destroy", "zone", "--yes"]), "--here")?;
     node.zone(&["destroy", "zone", "--here", "--yes"]).ok()?;
-    ensure!(node.zone(&["ls"]).ok()?.contains("no zones"), "it is still listed");
+    ensure!(node.zones()?.is_empty(), "it is still listed");
     let status = node.mount.program().arg("status").arg(node.mount.point()).ok()?;
     ensure!(status.contains("healthy"), "{status}");
     ensure!(fs::read_dir(&node.zone)?.next().is_none(), "its directory is not empty");

@@ -1,4 +1,4 @@
-//! Zones within zones.
+//! Nested zones.
 
 use std::fs;
 use std::path::Path;
@@ -10,14 +10,14 @@ use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Longest that a change waits while a directory is shared, on a busy machine.
+/// How long a change may block during a share, on a busy machine.
 const PAUSE: Duration = Duration::from_secs(20);
 
 fn remote() -> Option<i32> {
     Some(rustix::io::Errno::REMOTE.raw_os_error())
 }
 
-/// What listing a directory fails with.
+/// The errno of listing a directory, if that fails.
 fn list(path: &Path) -> Option<i32> {
     errno(fs::read_dir(path).and_then(|mut entries| entries.next().transpose()).map(drop))
 }
@@ -34,8 +34,7 @@ fn join(node: &Node, invite: &str, path: &Path) -> Check {
     node.mount.program().arg("join").arg(invite).arg(path).ok().map(drop)
 }
 
-/// Looks at a file without a pause until told to stop, and never opens it; what went wrong, if
-/// anything did.
+/// Calls stat on a file in a loop until `stop` is set. Returns the number of calls and the first error.
 fn look(path: &Path, text: &[u8], stop: &AtomicBool) -> (u64, Option<String>) {
     let mut times = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -48,7 +47,7 @@ fn look(path: &Path, text: &[u8], stop: &AtomicBool) -> (u64, Option<String>) {
     (times, None)
 }
 
-/// Makes files and reads them; what was made, and the longest that one took.
+/// Creates files until `stop` is set. Returns their number and the longest latency.
 fn make(folder: &Path, stop: &AtomicBool) -> Check<(u32, Duration)> {
     let (mut made, mut longest) = (0u32, Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
@@ -60,8 +59,8 @@ fn make(folder: &Path, stop: &AtomicBool) -> Check<(u32, Duration)> {
     Ok((made, longest))
 }
 
-/// A directory of a zone is shared while it is looked at and others work beside it: it is never
-/// missing, no change is lost, and who does not take part is told how to.
+/// A directory of a zone is shared under concurrent stats and writes. It never disappears, no change is lost, and
+/// non-members learn how to join.
 pub fn within(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
@@ -77,7 +76,7 @@ pub fn within(lab: &Lab) -> Check {
     std::os::unix::fs::symlink("sub/of b", inner.join("link"))?;
     fs::hard_link(inner.join("of a"), inner.join("sub/again"))?;
     Tool::shell("setfattr -n user.x -v y sub && chmod 1770 sub").within(&inner).ok()?;
-    // A mount point is in it, too.
+    // The directory also contains a mount point.
     fs::write(inner.join("sub/deep/file"), "deep down")?;
     share(a, &inner.join("sub/deep"))?;
     expect(&inner.join("sub/deep/file"), b"deep down")?;
@@ -99,7 +98,7 @@ pub fn within(lab: &Lab) -> Check {
             }
         }
         let (made, longest) = making.join().map_err(|_| Stop::Failed("a writer panicked".into()))??;
-        println!("    {made} files were made beside it, the slowest took {longest:?}");
+        println!("    {made} files were created beside it, the slowest took {longest:?}");
         ensure!(longest < PAUSE, "a change waited {longest:?}");
         for number in 0..made {
             expect(&a.path("beside").join(format!("made {number}")), number.to_string().as_bytes())?;
@@ -121,43 +120,47 @@ pub fn within(lab: &Lab) -> Check {
     whole(a)?;
     expect(&inner.join("sub/deep/file"), b"deep down")?;
     fs::write(inner.join("after"), "x")?;
-    // Who takes no part sees where it is, and how to join.
+    // A non-member sees the mount point, and advice on joining.
     let place = b.path("inner");
-    wait_until("the others have it out of sight", PATIENCE, || Ok(list(&place) == remote()))?;
+    wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
     ensure!(fs::metadata(&place)?.is_dir(), "the mount point is gone");
     ensure!(errno(fs::metadata(place.join("of a")).map(drop)) == remote(), "a file of it is seen");
-    ensure!(errno(fs::write(place.join("new"), "x")) == remote(), "a file is made in its place");
+    ensure!(errno(fs::write(place.join("new"), "x")) == remote(), "a file was created in its place");
     let status = b.mount.program().arg("status").arg(b.mount.point()).ok()?;
     for words in ["zone inner stands at", "zone invite inner", "healthy"] {
         ensure!(status.contains(words), "status does not say {words:?}: {status}");
     }
-    ensure!(b.zone(&["ls"]).ok()?.contains("inner  not joined"), "zone ls does not tell of it");
-    ensure!(b.mount.log()?.contains("zone inner stands at"), "the log does not tell of it");
-    // It is joined where it stands, and then is there for all.
+    let listed = b.zone(&["ls"]).ok()?;
+    ensure!(
+        listed.lines().any(|line| line.contains("inner") && line.contains("not joined")),
+        "zone ls does not list the unjoined zone"
+    );
+    ensure!(b.mount.log()?.contains("zone inner stands at"), "the log does not mention the unjoined zone");
+    // Joining in place makes the files visible.
     join(b, &invite, &place)?;
     whole(b)?;
-    ensure!(list(&place.join("sub/deep")) == remote(), "deep was joined by nobody");
+    ensure!(list(&place.join("sub/deep")) == remote(), "deep is accessible without joining");
     let deep = a.zone(&["invite", "deep"]).ok()?;
     join(b, deep.trim(), &place.join("sub/deep"))?;
     expect(&place.join("sub/deep/file"), b"deep down")?;
     fs::write(place.join("sub/deep/of b"), "x")?;
     expect(&inner.join("sub/deep/of b"), b"x")?;
-    // No zone is within itself.
+    // A zone cannot be mounted inside itself.
     let outer = a.zone(&["invite", "zone"]).ok()?;
     fs::create_dir(place.join("sub/deep/loop"))?;
     let looped = b.mount.program().arg("join").arg(outer.trim()).arg(place.join("sub/deep/loop")).run()?;
     ensure!(looped.code != 0 && looped.err.contains("within itself"), "{looped:?}");
-    // Who takes no part in the inner one has lost nothing of the outer one.
+    // A non-member of the inner zone keeps full use of the outer one.
     c.zone(&["digest", "zone"]).ok()?;
     fs::write(c.path("beside").join("of c"), "x")?;
     nodes.agree()?;
-    // The writer of what was there goes for good; the inner zone does not need it.
+    // The node that wrote the small files is lost for good. The inner zone does not depend on it.
     let mut nodes = nodes;
     drop(nodes.0.remove(2));
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
     whole(a)?;
     whole(b)?;
-    // It is all there after a night.
+    // Everything survives a restart.
     for node in &mut nodes.0 {
         node.stop()?;
     }
@@ -174,7 +177,7 @@ pub fn within(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// A share within a zone that is cut short leaves a directory, or a zone, and the others go on.
+/// An interrupted share inside a zone leaves either a directory or a zone, and the other members continue.
 pub fn cut_short(lab: &Lab) -> Check {
     for (step, is_zone) in [("share.filled:2", false), ("share.mounted:2", true)] {
         let outer = |name: &str, key: &str| Node::with_variable(lab, name, (key, step));
@@ -189,7 +192,7 @@ pub fn cut_short(lab: &Lab) -> Check {
         let shared = a.mount.program().arg("share").arg(a.path("sub")).run()?;
         ensure!(shared.code != 0, "{step} was not reached");
         wait_until("the daemon is gone", PATIENCE, || Ok(!a.mount.is_running()?))?;
-        // A pause whose maker is gone ends by itself.
+        // The write pause expires if the node that requested it is gone.
         let began = Instant::now();
         fs::write(b.path("meanwhile"), "x").during("a change while the sharer is gone")?;
         println!("    {step}: a change waited {:?}", began.elapsed());
@@ -198,10 +201,10 @@ pub fn cut_short(lab: &Lab) -> Check {
         a.mount.kill()?;
         a.mount.start()?;
         let file = a.path("sub/deeper/file");
-        wait_until("the files are there", PATIENCE, || Ok(file.exists()))?;
+        wait_until("the files are visible", PATIENCE, || Ok(file.exists()))?;
         expect(&file, b"text")?;
-        wait_until("what was begun is ended", PATIENCE, || {
-            Ok(a.zone(&["ls"]).ok()?.contains("sub  1 members") == is_zone)
+        wait_until("the share is completed or rolled back", PATIENCE, || {
+            Ok(a.zones()?.get("sub").is_some_and(|zone| zone.members.len() == 1) == is_zone)
         })?;
         let at_b = b.path("sub/deeper/file");
         if is_zone {
@@ -216,7 +219,7 @@ pub fn cut_short(lab: &Lab) -> Check {
             })?;
         }
         let place = b.path("sub");
-        wait_until("it is out of sight elsewhere", PATIENCE, || Ok(list(&place) == remote()))?;
+        wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
         join(&b, &invite, &place)?;
         expect(&at_b, b"text")?;
         fs::write(a.path("sub/deeper/more"), "more")?;
@@ -228,8 +231,7 @@ pub fn cut_short(lab: &Lab) -> Check {
     Ok(())
 }
 
-/// Who renames a directory takes the zones below it along, on all nodes; and one that was in the trash is not once it
-/// stands somewhere again, whoever has put it there.
+/// Renaming a directory moves the zones below it on all nodes. A zone leaves the trash once any member mounts it again.
 pub fn moved(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
@@ -238,36 +240,35 @@ pub fn moved(lab: &Lab) -> Check {
     let mut invite = share(a, &a.path("above/inner"))?;
     for node in [b, c] {
         let place = node.path("above/inner");
-        wait_until("it is out of sight", PATIENCE, || Ok(list(&place) == remote()))?;
+        wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
         join(node, &invite, &place)?;
         invite = a.zone(&["invite", "inner"]).ok()?.trim().to_owned();
     }
     let open = fs::File::open(b.path("above/inner/file"))?;
     fs::rename(a.path("above"), a.path("below"))?;
     let lists = |node: &Node, name: &str| -> Check<bool> {
-        let place = node.path(name).display().to_string();
-        Ok(node.zone(&["ls"]).ok()?.lines().any(|line| line.ends_with(&place)))
+        Ok(node.zones()?.zones.iter().any(|zone| zone.mounts.contains(&node.path(name))))
     };
     for node in [a, b, c] {
-        wait_until("it is where it was moved to", PATIENCE, || lists(node, "below/inner"))?;
+        wait_until("the zone is mounted at its new path", PATIENCE, || lists(node, "below/inner"))?;
         expect(&node.path("below/inner/file"), b"text")?;
     }
-    ensure!(std::io::read_to_string(&open)? == "text", "what was open is not");
+    ensure!(std::io::read_to_string(&open)? == "text", "an open file became unreadable");
     drop(open);
-    // It leaves the node that unmounts it, and is in the trash of the others.
+    // The node that unmounts the zone leaves it. The other members move it to the trash.
     a.mount.program().args(["zone", "unmount"]).arg(a.path("below/inner")).ok()?;
     for node in [b, c] {
-        wait_until("it is in the trash", PATIENCE, || Ok(node.zone(&["ls", "--trash"]).ok()?.contains("inner")))?;
+        wait_until("it is in the trash", PATIENCE, || node.has_in_trash("inner"))?;
     }
     b.mount.program().args(["zone", "restore", "inner"]).arg(b.path("again")).ok()?;
-    wait_until("it is where another has put it", PATIENCE, || lists(c, "again"))?;
+    wait_until("the zone is mounted where another member restored it", PATIENCE, || lists(c, "again"))?;
     expect(&c.path("again/file"), b"text")?;
-    ensure!(!c.zone(&["ls", "--trash"]).ok()?.contains("inner"), "it is in the trash, and mounted");
+    ensure!(!c.has_in_trash("inner")?, "it is in the trash, and mounted");
     nodes.finish()
 }
 
-/// Who is a witness of the inner zone has none of its files: in the outer one it stands there as for who takes no part
-/// in it, and keeps nothing else from being done.
+/// A witness of the inner zone has none of its files. It sees the mount point as a non-member does, and other commands
+/// still work.
 pub fn witnessed(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -277,9 +278,9 @@ pub fn witnessed(lab: &Lab) -> Check {
     let invite = a.zone(&["invite", "inner", "--witness"]).ok()?;
     let point = b.mount.point();
     b.mount.program().args(["join", "--witness", invite.trim(), "--mount"]).arg(point).ok()?;
-    wait_until("it is out of sight", PATIENCE, || Ok(list(&b.path("inner")) == remote()))?;
-    let listed = b.zone(&["ls"]).ok()?;
-    ensure!(listed.contains("witness, mounted nowhere") && !listed.contains("not joined"), "{listed}");
+    wait_until("the witness gets EREMOTE", PATIENCE, || Ok(list(&b.path("inner")) == remote()))?;
+    let listed = b.zones()?;
+    ensure!(listed.get("inner").is_some_and(|zone| zone.witness) && listed.elsewhere.is_empty(), "{listed:?}");
     b.mount.program().args(["zone", "mount", "zone"]).arg(point.join("also")).ok()?;
     expect(&point.join("also/before"), b"from before")?;
     let invite = a.zone(&["invite", "inner"]).ok()?;

@@ -1,4 +1,4 @@
-//! Mount options: what they say of a zone in the mount, and of one without a majority.
+//! How mount options apply to zones, with and without a quorum.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn remount(node: &Node, options: &str) -> Check {
     node.mount.program().args(["mount", "-o", &options]).arg(node.mount.point()).ok().map(drop)
 }
 
-/// A directory can't be made, by this errno after these seconds.
+/// Asserts that mkdir fails with `by` after about `seconds`.
 fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
     let began = Instant::now();
     let failed = errno(fs::create_dir(path));
@@ -25,7 +25,7 @@ fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
     Ok(())
 }
 
-/// What other nodes put into a zone is allowed no more here than what is in the mount around it.
+/// A zone inherits `nosuid`, `nodev`, `noexec` and `ro` from the surrounding mount, so other nodes cannot bypass them.
 pub fn within(lab: &Lab) -> Check {
     use rustix::fs::StatVfsMountFlags as Flags;
     let nodes = Nodes::made(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
@@ -42,7 +42,7 @@ pub fn within(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Changes wait as long as the options say, and fail as they say, also after a remount; reads go on but where
+/// Without a quorum, changes fail with the configured timeout and errno, also after a remount. Reads still work unless
 /// the mount is strict.
 pub fn majority_lost(lab: &Lab) -> Check {
     use rustix::io::Errno;
@@ -59,21 +59,23 @@ pub fn majority_lost(lab: &Lab) -> Check {
     remount(alone, "zone_timeout=1")?;
     refused(&alone.path("c"), Errno::IO, 1)?;
     remount(alone, "consistency=strict")?;
-    ensure!(errno(fs::read(alone.path("kept")).map(drop)) == Some(Errno::IO.raw_os_error()), "a strict mount reads");
+    ensure!(
+        errno(fs::read(alone.path("kept")).map(drop)) == Some(Errno::IO.raw_os_error()),
+        "a strict read succeeded without a quorum"
+    );
     remount(alone, "consistency=close-to-open")?;
     expect(&alone.path("kept"), b"kept")?;
     nodes.at_mut(1)?.mount.start()?;
     let (alone, back) = (nodes.at(0)?, nodes.at(1)?);
-    wait_until("changes are made again", PATIENCE, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
+    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
     wait_until("the zone is mounted again", PATIENCE, || Ok(back.path("with both").exists()))?;
     nodes.agree()?;
-    // A zone that can't be left is unmounted all the same, and not lost.
+    // A zone that cannot be left is still unmounted, and kept in the trash.
     nodes.at_mut(1)?.mount.kill()?;
     let alone = nodes.at(0)?;
     let said = alone.mount.program().args(["zone", "unmount"]).arg(&alone.zone).run()?;
     ensure!(said.code != 0 && said.err.contains("in the trash"), "{said:?}");
-    let trash = alone.zone(&["ls", "--trash"]).ok()?;
-    ensure!(trash.contains("zone  "), "{trash}");
+    ensure!(alone.has_in_trash("zone")?, "the zone is not in the trash");
     nodes.at_mut(1)?.mount.start()?;
     nodes.finish()
 }

@@ -3,10 +3,13 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use crate::zones::write_behind::entries;
 use crate::zones::{Nodes, PATIENCE};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::status::{Zone, parse};
 use nexus_harness::tool::wait_until;
+use serde_json::Value;
 
 /// Zone commands take paths and print JSON, listings are current, and `watch` prints escaped paths.
 pub fn paths(lab: &Lab) -> Check {
@@ -18,19 +21,18 @@ pub fn paths(lab: &Lab) -> Check {
         ensure!(fs::read_dir(&b.zone)?.flatten().any(|entry| entry.file_name() == *name), "a listing lacks {name}");
     }
     let json = b.mount.program().args(["zone", "status", "--json"]).arg(b.path("n0")).ok()?;
-    ensure!(json.contains("\"name\": \"zone\""), "{json}");
+    ensure!(parse::<Vec<Zone>>(&json)?.iter().any(|zone| zone.name == "zone"), "{json}");
     ensure!(a.zone(&["replicas", "2"]).ok()?.contains("content of zone"), "the only zone is not the default");
     let inside = a.mount.program().args(["zone", "destroy", "--yes"]).arg(a.path("n0"));
     for unsafe_form in [a.zone(&["destroy", "--yes"]), inside] {
         let said = unsafe_form.run()?;
         ensure!(said.code != 0 && said.err.contains("give the zone's name"), "{said:?}");
     }
-    let digest = a.digest()?;
-    let from = digest.rsplit(' ').next().unwrap_or_default();
+    let from = entries(a)?.to_string();
     fs::set_permissions(a.path("before"), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
     fs::create_dir(a.path("n0/two\nlines\x1b"))?;
     fs::remove_dir_all(a.path("n0"))?;
-    let seen = b.zone(&["watch", "--from", from, "--count", "2"]).ok()?;
+    let seen = b.zone(&["watch", "--from", &from, "--count", "2"]).ok()?;
     let seen: Vec<_> = seen.lines().filter_map(|line| Some(line.split_once("  ")?.1)).collect();
     ensure!(seen == ["changed  before", r"made  n0/two\nlines\x1b"], "{seen:?}");
     nodes.finish()
@@ -47,8 +49,10 @@ pub fn quorum_lost(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.kill()?;
     let text = status(&nodes, &["status"])?;
     ensure!(text.code == 1 && text.out.contains("has no quorum") && text.out.contains("is unreachable"), "{text:?}");
-    let json = status(&nodes, &["status", "--json"])?.out;
-    ensure!(json.contains("\"ok\": false") && json.contains("\"kind\": \"zone_no_quorum\""), "{json}");
+    let json: Value = parse(&status(&nodes, &["status", "--json"])?.out)?;
+    let health = json.pointer("/0/running/health").unwrap_or(&Value::Null);
+    let mut conditions = health["conditions"].as_array().into_iter().flatten();
+    ensure!(health["ok"] == false && conditions.any(|condition| condition["kind"] == "zone_no_quorum"), "{json}");
     let metrics = status(&nodes, &["metrics"])?.out;
     for name in ["nexus_healthy{", "nexus_zone_has_quorum{", "nexus_zone_member_up{"] {
         ensure!(metrics.lines().any(|line| line.starts_with(name) && line.ends_with(" 0")), "{name}: {metrics}");

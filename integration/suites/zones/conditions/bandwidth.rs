@@ -1,4 +1,4 @@
-//! Members at the ends of slow lines, which whatever is large fills for many seconds.
+//! Members on slow links, which a large transfer saturates for many seconds.
 
 use std::fs;
 
@@ -8,10 +8,10 @@ use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 
-/// Files from before, whose names take some seconds.
+/// The number of files created before the share. Transferring their names takes several seconds.
 const FILES: usize = 6000;
 
-/// At 2 Mbit/s a zone is joined, written to and read.
+/// Joining, writing and reading all work at 2 Mbit/s.
 pub fn lines(lab: &Lab) -> Check {
     let hosts = Hosts::new(2)?;
     let on_host = |name, host| {
@@ -20,7 +20,7 @@ pub fn lines(lab: &Lab) -> Check {
     };
     let (alice, bob) = (on_host("alice", 0)?, on_host("bob", 1)?);
     if !hosts.slow_down("2mbit")? {
-        return Err(Stop::Skipped("this kernel can't slow a line down (sch_tbf)".to_owned()));
+        return Err(Stop::Skipped("Linux lacks sch_tbf".to_owned()));
     }
     fs::create_dir(&alice.zone)?;
     (0..FILES).try_for_each(|number| fs::write(alice.path(&format!("{number:0200}")), ""))?;

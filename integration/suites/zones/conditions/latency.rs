@@ -1,4 +1,4 @@
-//! Members on different continents: whatever one sends arrives late.
+//! Members with intercontinental latency between them.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,13 +12,13 @@ use nexus_harness::failure::Check;
 use nexus_harness::lab::Lab;
 use nexus_harness::ports;
 
-/// Half of a round trip.
+/// Half the round-trip time.
 const ONE_WAY: Duration = Duration::from_millis(125);
 
-/// The way to a node. Its connections end with the daemons.
+/// A TCP proxy that delays the traffic to a node. Its connections close when the daemons exit.
 struct Way {
     address: String,
-    /// Takes connections while this is there.
+    /// The proxy accepts connections while this exists.
     open: Option<Arc<()>>,
 }
 
@@ -29,7 +29,7 @@ impl Way {
         let watched = Arc::downgrade(&open);
         thread::spawn(move || {
             for near in listener.incoming().flatten().take_while(|_| watched.strong_count() > 0) {
-                // A node that is not there is the caller's to notice.
+                // If the node is down, the caller sees its connection close.
                 let _ = TcpStream::connect(&target).and_then(|far| carry(&near, &far).and(carry(&far, &near)));
             }
         });
@@ -45,7 +45,7 @@ impl Drop for Way {
     }
 }
 
-/// Passes bytes on, each as late as all others.
+/// Forwards bytes with a constant delay.
 fn carry(from: &TcpStream, to: &TcpStream) -> std::io::Result<()> {
     let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
     to.set_nodelay(true)?;
@@ -66,7 +66,7 @@ fn carry(from: &TcpStream, to: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// With a quarter of a second there and back between any two, a zone is joined, used, and outlives its leader.
+/// With a 250 ms round trip between any two members, joining, reading, writing and failover all work.
 pub fn apart(lab: &Lab) -> Check {
     let (mut ways, mut nodes) = (Vec::new(), Vec::new());
     for name in ["alice", "bob", "carol"] {

@@ -1,4 +1,4 @@
-//! Zones in which nothing happens: they cost nothing, and are there at once when something does.
+//! Idle zones become quiescent: they use almost no CPU, and wake at once on demand.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -8,24 +8,24 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// How long it is watched what daemons cost, and how much of it each may spend on a CPU: 3 %.
+/// How long CPU use is measured, and the most that each daemon may use in that time (3 %).
 const WATCHED: Duration = Duration::from_secs(5);
 const MOST: Duration = Duration::from_millis(150);
-/// Longest that a change may take when the leader of a zone at rest has died.
+/// How long a change may take after the leader of a quiescent zone has died.
 const REPLACED: Duration = Duration::from_secs(3);
 
 fn rests(node: &Node) -> Check<bool> {
-    Ok(node.zone(&["status", "zone"]).ok()?.contains("at rest"))
+    Ok(node.status()?.resting)
 }
 
 fn await_rest<'a>(nodes: impl Iterator<Item = &'a Node>) -> Check {
     let nodes: Vec<&Node> = nodes.collect();
-    wait_until("the zone rests", PATIENCE, || {
+    wait_until("the zone is quiescent", PATIENCE, || {
         Ok(nodes.iter().map(|node| rests(node)).collect::<Check<Vec<_>>>()?.iter().all(|rests| *rests))
     })
 }
 
-/// Time that a daemon has spent on a CPU.
+/// The CPU time that a daemon has used.
 fn cpu_time(node: &Node) -> Check<Duration> {
     let pid = node.mount.pid()?;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).during("the daemon's times")?;
@@ -34,7 +34,7 @@ fn cpu_time(node: &Node) -> Check<Duration> {
     Ok(Duration::from_millis(10 * ticks))
 }
 
-/// It rests, wakes for a change, and its leader is replaced when it dies meanwhile.
+/// A zone becomes quiescent, wakes for a change, and fails over if its leader dies while it is quiescent.
 pub fn at_rest(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     await_rest(nodes.0.iter())?;
@@ -42,8 +42,8 @@ pub fn at_rest(lab: &Lab) -> Check {
     std::thread::sleep(WATCHED);
     for (node, before) in nodes.0.iter().zip(before) {
         let spent = cpu_time(node)?.saturating_sub(before);
-        println!("    at rest a daemon needs {spent:?} in {WATCHED:?}");
-        ensure!(spent <= MOST, "a daemon whose zone rests needs {spent:?} in {WATCHED:?}");
+        println!("    a quiescent daemon uses {spent:?} in {WATCHED:?}");
+        ensure!(spent <= MOST, "a quiescent daemon uses {spent:?} in {WATCHED:?}");
     }
     await_rest(nodes.0.iter())?;
     let leader = nodes.leader()?;
@@ -62,7 +62,7 @@ pub fn at_rest(lab: &Lab) -> Check {
     ensure!(took < REPLACED, "it took {took:?}");
     nodes.at_mut(leader)?.mount.start()?;
     let back = nodes.at(leader)?;
-    wait_until("it sees what was made", PATIENCE, || Ok(back.path("replaced").exists()))?;
+    wait_until("the old leader has caught up", PATIENCE, || Ok(back.path("replaced").exists()))?;
     if !back.path("of 0").exists() {
         fail!("a file is missing");
     }

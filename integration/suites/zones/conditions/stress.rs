@@ -1,5 +1,4 @@
-//! What zones are put through beside cuts and kills: programs that share a tree from two nodes at once,
-//! and a node whose disk is full.
+//! Real programs that share a tree from two nodes at once, and a node with a full disk.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,11 +12,11 @@ use nexus_harness::lab::Lab;
 use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 
-/// How long all may take to have the same state again.
+/// How long the members may take to converge.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Changes of 60 KB.
+/// The number of 60 KB changes that overflow the full node's log.
 const LARGE_CHANGES: usize = 1200;
-/// Longest that a change may take for a node that has no space.
+/// How long an operation may take while one node's disk is full.
 const PROMPT: Duration = Duration::from_secs(10);
 
 /// The cases.
@@ -25,14 +24,14 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new("two nodes push to one git repository", git),
         Case::new("two nodes build one tree", build),
-        Case::new("a full disk takes down its node alone", full_disk).alone(),
+        Case::new("a full disk affects only its own node", full_disk).alone(),
     ]
 }
 
 const GIT: &str = "git -c user.name=x -c user.email=x@y -c init.defaultBranch=main -c safe.directory='*'";
 const PUSHES: usize = 5;
 
-/// Pushes come at once; who is second takes the other's in, and tries again.
+/// Two nodes push concurrently. The loser rebases and retries.
 fn git(lab: &Lab) -> Check {
     let zone = Cluster::on_this_host(lab, 2, "")?;
     Tool::shell(&format!("{GIT} init -q --bare origin.git")).within(zone.zone(0)).ok()?;
@@ -46,7 +45,7 @@ fn git(lab: &Lab) -> Check {
                          {GIT} push -q origin HEAD:main 2>/dev/null && continue 2
                      fi
                  done
-                 echo push $i came to nothing; exit 1
+                 echo push $i failed; exit 1
              done"
         );
         Tool::shell(&line).within(zone.zone(number)).ok().during(format!("node {number}"))
@@ -68,7 +67,7 @@ fn git(lab: &Lab) -> Check {
 
 const SOURCES: usize = 30;
 
-/// Each of two nodes makes half of the objects, at the same time; then either finds that all is made.
+/// Two nodes each compile half of the objects concurrently. Afterwards both consider the build up to date.
 fn build(lab: &Lab) -> Check {
     let zone = Cluster::on_this_host(lab, 2, "")?;
     let tree = zone.zone(0).join("tree");
@@ -107,15 +106,15 @@ fn build(lab: &Lab) -> Check {
     for node in [1, 0] {
         make(node, "program")?;
         let said = Tool::new("./program").within(zone.zone(node).join("tree")).ok()?;
-        ensure!(said.trim() == (SOURCES * (SOURCES - 1) / 2).to_string(), "the program of node {node} says {said}");
+        ensure!(said.trim() == (SOURCES * (SOURCES - 1) / 2).to_string(), "the program of node {node} printed {said}");
     }
     let again = Tool::new("make").args(["-q", "program"]).within(zone.zone(0).join("tree")).run()?;
-    ensure!(again.code == 0, "what the other node has made seems to be out of date");
+    ensure!(again.code == 0, "make considers the other node's output out of date");
     zone.agree(PATIENCE)?;
     zone.finish()
 }
 
-/// The others go on; and so does it, once there is space.
+/// The other members continue, and the full node recovers once it has disk space.
 fn full_disk(lab: &Lab) -> Check {
     let small = 2;
     let zone = Cluster::on_disks(lab, 3, "", |number| (number == small).then_some(400))?;
@@ -139,9 +138,9 @@ fn full_disk(lab: &Lab) -> Check {
     ensure!(slowest < PROMPT, "a file took {slowest:?} because another node's disk is full");
     let began = Instant::now();
     let seen = fs::read(zone.zone(small).join("before"));
-    ensure!(began.elapsed() < PROMPT, "the full node did not answer for {:?}", began.elapsed());
-    println!("    the node with the full disk, asked for a file: {:?}", seen.map(|bytes| bytes.len()));
-    // More than its log has room for.
+    ensure!(began.elapsed() < PROMPT, "the full node did not respond for {:?}", began.elapsed());
+    println!("    a read on the node with the full disk: {:?}", seen.map(|bytes| bytes.len()));
+    // More than the full node's log can hold.
     let value = vec![7u8; 60_000];
     for number in 0..LARGE_CHANGES {
         let path = zone.zone(0).join(format!("file {}", number % 400));
@@ -151,7 +150,7 @@ fn full_disk(lab: &Lab) -> Check {
     let refused = fs::write(zone.zone(small).join("too much"), "there is no space");
     ensure!(
         refused.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull),
-        "the node with the full disk was asked for a change, and said {refused:?}"
+        "a write on the node with the full disk returned {refused:?}"
     );
     fs::remove_file(&ballast)?;
     zone.agree(PATIENCE)?;
@@ -159,7 +158,7 @@ fn full_disk(lab: &Lab) -> Check {
     zone.agree(PATIENCE)?;
     for number in [0, 199, 399] {
         let read = fs::read(zone.zone(small).join(format!("file {number}")))?;
-        ensure!(read == content, "file {number} is not what was written");
+        ensure!(read == content, "file {number} has wrong content");
     }
     zone.finish()
 }

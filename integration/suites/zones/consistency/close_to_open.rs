@@ -1,4 +1,4 @@
-//! What another node has written is read as it is, at once.
+//! Close-to-open consistency between nodes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -14,13 +14,13 @@ const FILES: usize = 600;
 const BLOCK: usize = 128 << 10;
 const BLOCKS: usize = 24;
 
-/// A file that was closed is whole for whoever opens it elsewhere, who may be hearing of its name at that moment.
+/// A closed file is complete when another node opens it, even if that node is only just learning of its name.
 pub fn closed(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let content = vec![b'n'; 5000];
     for number in 0..FILES {
         let name = format!("file {number}");
-        // Long enough with each for it to lead, and for another to.
+        // Each node writes long enough to become the leader.
         let writer = number * nodes.0.len() / FILES;
         for (place, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
             let path = node.zone.join(&name);
@@ -28,16 +28,16 @@ pub fn closed(lab: &Lab) -> Check {
                 fs::write(path, &content).during("write")?;
                 continue;
             }
-            // Without a look at its size, which would have the kernel ask for that.
+            // Avoid stat, which would make Linux refresh the size.
             let (open, mut read) = (File::open(path).during("open elsewhere")?, vec![0; content.len()]);
-            let len = open.read_at(&mut read, 0).during("read what was closed elsewhere")?;
+            let len = open.read_at(&mut read, 0).during("read a file closed on another node")?;
             ensure!(read == content, "{name} has {len} bytes elsewhere instead of {}", content.len());
         }
     }
     Ok(())
 }
 
-/// Every other block of a file is read elsewhere before those in between are written, which come to lie among them.
+/// Writes the even blocks of a file and then the odd ones. Other nodes read each block as soon as it is synced.
 pub fn out_of_order(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [writer, readers @ ..] = nodes.0.as_slice() else { fail!("there are no nodes") };
@@ -51,15 +51,14 @@ pub fn out_of_order(lab: &Lab) -> Check {
                 let mut read = vec![0; BLOCK];
                 let open = File::open(reader.zone.join(&name)).during("open elsewhere")?;
                 open.read_exact_at(&mut read, at).during("read a block elsewhere")?;
-                ensure!(read == block, "block {place} of {name} is not what was written");
+                ensure!(read == block, "block {place} of {name} has wrong content");
             }
         }
     }
     Ok(())
 }
 
-/// A log that a program has open is rotated on another node. Whoever opens it by its name then, where that program runs,
-/// has the new one.
+/// One node rotates a log that is open on another. Opening the name there must give the new file.
 pub fn renamed_while_open(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [here, there] = nodes.0.as_slice() else { fail!("there are not two nodes") };
@@ -73,7 +72,7 @@ pub fn renamed_while_open(lab: &Lab) -> Check {
             fs::write(&new, "new").and_then(|()| fs::rename(&new, &other)).during("replace elsewhere")?;
         } else {
             fs::rename(&other, there.zone.join(format!("{name}.1"))).during("rename elsewhere")?;
-            fs::write(&other, "new").during("make another one elsewhere")?;
+            fs::write(&other, "new").during("create a new log elsewhere")?;
         }
         fs::write(there.zone.join(&mark), "").during("write a mark")?;
         wait_until("the mark is seen", PATIENCE, || Ok(here.zone.join(&mark).exists()))?;
@@ -82,18 +81,18 @@ pub fn renamed_while_open(lab: &Lab) -> Check {
         again.write_all(b" line").during("append")?;
         drop(again);
         let found = fs::read_to_string(&other).during("read elsewhere")?;
-        ensure!(found == "new line", "round {round}: what was appended by its name is not there, but {found:?}");
+        ensure!(found == "new line", "round {round}: the append did not reach the new log, which holds {found:?}");
         let mut old = vec![0; 10];
         let len = held.read_at(&mut old, 0).during("read the old one")?;
         ensure!(old.get(..len) == Some(b"old"), "round {round}: the file that was open has changed");
-        // By no name at all, it is still to be had.
-        let same = File::open(format!("/proc/self/fd/{}", held.as_raw_fd())).during("open what is open once more")?;
+        // The old file can still be reopened through /proc.
+        let same = File::open(format!("/proc/self/fd/{}", held.as_raw_fd())).during("reopen through /proc")?;
         ensure!(same.metadata()?.ino() == held.metadata()?.ino(), "round {round}: that is another file");
     }
     Ok(())
 }
 
-/// Directories and links are replaced as releases are, and used elsewhere right away.
+/// Directories and symlinks are swapped as in a deployment, and used on another node at once.
 pub fn paths(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     Tool::python(include_str!("paths.py")).args(nodes.0.iter().map(|node| &node.zone)).ok().map(drop)

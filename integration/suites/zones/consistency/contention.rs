@@ -1,4 +1,4 @@
-//! Programs that get in each other's way, and those that are killed while they wait.
+//! Programs that race with each other across nodes, and programs that are killed while they wait.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -13,14 +13,14 @@ use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// One of those of `crowd.py`, on three nodes.
+/// Runs one scenario of `crowd.py` on three nodes.
 pub fn together(lab: &Lab, what: &str) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     Tool::python(include_str!("crowd.py")).arg(what).args(nodes.0.iter().map(|node| &node.zone)).ok()?;
     nodes.finish()
 }
 
-/// Without a majority, whoever waits for a change ends by a signal, and leaves no lock or open file behind.
+/// Without a quorum, a signal ends a process that waits for a change, and no lock or open file is left behind.
 pub fn killed(lab: &Lab) -> Check {
     const CALLS: [&str; 6] = [
         "os.mkdir('new')",
@@ -49,7 +49,7 @@ pub fn killed(lab: &Lab) -> Check {
     }
     signal(bob.mount.pid()?, Signal::STOP)?;
     programs.iter_mut().for_each(|child| drop(child.stdin.take()));
-    // Readers wait for nobody's writes.
+    // Readers do not wait for pending writes.
     let read = Tool::shell("until grep x 2/f && grep x 3/f; do :; done").within(&alice.zone);
     read.limit_s(2 * PROMPT.as_secs()).ok()?;
     programs.iter().try_for_each(|child| signal(child.id(), Signal::TERM))?;
@@ -68,8 +68,8 @@ pub fn killed(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Who has a file open that `share` does not see, as it is another user's or was opened just now, is refused or has the share
-/// refused; what is moved into the directory meanwhile is in one of its two places.
+/// A share races with a writer that `share` cannot see (another user's, or one that has just opened its file). Either
+/// the share or the write fails. A directory that is moved in meanwhile ends up in exactly one place.
 pub fn shared_meanwhile(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 1)?;
     let node = nodes.at(0)?;
@@ -83,7 +83,7 @@ pub fn shared_meanwhile(lab: &Lab) -> Check {
             while !stop.load(Ordering::Relaxed) {
                 let from = around.join(count.to_string());
                 fs::create_dir(&from)?;
-                // Across a zone's edge it stays where it is.
+                // The rename fails once it crosses a zone boundary.
                 let _ = fs::rename(from, dir.join(format!("sub/{count}")));
                 count += 1;
             }
@@ -102,7 +102,10 @@ pub fn shared_meanwhile(lab: &Lab) -> Check {
             expect(&dir.join("sub/open"), b"late")?;
         }
         for name in (0..brought?).map(|number| number.to_string()) {
-            ensure!(around.join(&name).exists() != dir.join("sub").join(&name).exists(), "{name} is lost or doubled");
+            ensure!(
+                around.join(&name).exists() != dir.join("sub").join(&name).exists(),
+                "{name} is lost or duplicated"
+            );
         }
     }
     nodes.finish()

@@ -1,5 +1,5 @@
-//! A node that has a zone to itself is answered before the others have its changes: nobody can tell, but by the
-//! speed; and a killed daemon takes nothing with it.
+//! Write delegation: a node acknowledges changes before it replicates them. Only the speed reveals it, and killing the
+//! daemon loses nothing.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -22,22 +22,22 @@ fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
     Nodes::made(lab, count, |mount| mount.with_options(ASYNC))
 }
 
-/// Makes files until the node has the zone to itself: many changes then share an entry.
+/// Creates files until the node holds a delegation, so that many changes share one log entry.
 fn warm_up(nodes: &Nodes, place: usize) -> Check {
     let node = nodes.at(place)?;
     let mut round = 0;
-    wait_until("the node has the zone to itself", PATIENCE, || {
+    wait_until("the node holds a delegation", PATIENCE, || {
         round += 1;
         let before = entries(node)?;
         for number in 0..100 {
             File::create(node.path(&format!("warm {place} {round} {number}")))?;
         }
-        let said = node.zone(&["status", "zone"]).ok()?;
-        Ok(entries(node)?.saturating_sub(before) < 50 && said.contains("to itself for now"))
+        let is_delegated = node.status()?.members.iter().any(|member| member.alone.is_some());
+        Ok(entries(node)?.saturating_sub(before) < 50 && is_delegated)
     })
 }
 
-/// Others see at once what it was told is done, and it sees theirs.
+/// Other nodes see the holder's acknowledged changes at once, and the holder sees theirs.
 pub fn seen(lab: &Lab) -> Check {
     let nodes = nodes(lab, 3)?;
     for (place, other) in [(1, 2), (2, 0), (0, 1)] {
@@ -54,13 +54,13 @@ pub fn seen(lab: &Lab) -> Check {
         expect(&last, format!("file {}", FILES - 1).as_bytes())?;
         let listed = fs::read_dir(other.path(&folder))?.count() as u64;
         ensure!(listed == FILES, "another node lists {listed} of {FILES} files");
-        // What is there by the word of one can't be made by another.
+        // A file created under the delegation cannot be created again elsewhere.
         let again = OpenOptions::new().write(true).create_new(true).open(&last);
-        ensure!(again.is_err(), "a file was made that was there");
+        ensure!(again.is_err(), "O_EXCL succeeded on an existing file");
         fs::write(other.path(&folder).join("answer"), "seen")?;
         expect(&node.path(&folder).join("answer"), b"seen")?;
     }
-    // Programs that lock, link and rename, and a directory that becomes a zone of its own.
+    // Locks, links and renames work under a delegation, and so does sharing a directory.
     warm_up(&nodes, 1)?;
     let node = nodes.at(1)?;
     Tool::shell(
@@ -77,7 +77,7 @@ pub fn seen(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Its daemon is killed while programs work, and started again: all is there that they were told is.
+/// The holder's daemon is killed under load and restarted. Every acknowledged change survives.
 pub fn killed(lab: &Lab) -> Check {
     let mut nodes = nodes(lab, 3)?;
     for round in 0..4u64 {
@@ -98,8 +98,10 @@ pub fn killed(lab: &Lab) -> Check {
                     done.store(number + 1, Ordering::Relaxed);
                 }
             });
-            let killed = wait_until("it works", PATIENCE, || Ok(done.load(Ordering::Relaxed) > 100 + 170 * round))
-                .and_then(|()| nodes.at_mut(place)?.mount.kill());
+            let killed = wait_until("the writer makes progress", PATIENCE, || {
+                Ok(done.load(Ordering::Relaxed) > 100 + 170 * round)
+            })
+            .and_then(|()| nodes.at_mut(place)?.mount.kill());
             stop.store(true, Ordering::Relaxed);
             killed
         })?;
@@ -110,9 +112,10 @@ pub fn killed(lab: &Lab) -> Check {
             let folder = nodes.at(place)?.path(&format!("round {round}"));
             wait_until("the zone is mounted again", PATIENCE, || Ok(folder.exists()))?;
             let (began, last) = (Instant::now(), folder.join(format!("done {}", done - 1)));
-            // As long as nobody leads, what is here is read after three seconds: a busy machine may take longer to elect.
-            wait_until("what it was told is there again", PATIENCE, || Ok(last.exists()))?;
-            println!("    there again after {:.1?}", began.elapsed());
+            // Without a leader, reads fall back to local state after three seconds, and a busy machine may need longer
+            // to elect one.
+            wait_until("the acknowledged files are back", PATIENCE, || Ok(last.exists()))?;
+            println!("    back after {:.1?}", began.elapsed());
             for number in 0..done {
                 expect(&folder.join(format!("done {number}")), &content(number)).during(format!("at node {place}"))?;
             }
@@ -126,7 +129,7 @@ fn content(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(1 + number as usize % 300)
 }
 
-/// It does not come back: the others go on without what it had not synced. Who syncs then is told.
+/// The holder stops responding. The others continue without its unsynced changes, and its next fsync reports the loss.
 pub fn replaced(lab: &Lab) -> Check {
     let mut nodes = nodes(lab, 3)?;
     warm_up(&nodes, 1)?;
@@ -136,7 +139,7 @@ pub fn replaced(lab: &Lab) -> Check {
     file.sync_all()?;
     drop(file);
     let pid = nodes.at(1)?.mount.pid()?;
-    // Open while its daemon is away.
+    // This file stays open while the daemon is suspended.
     let mut open = File::create(nodes.at(1)?.path("open"))?;
     warm_up(&nodes, 1)?;
     open.write_all(b"written")?;
@@ -146,20 +149,20 @@ pub fn replaced(lab: &Lab) -> Check {
     expect(&first.path("synced"), b"synced")?;
     fs::write(first.path("after"), "after")?;
     let took = began.elapsed();
-    println!("    the others went on after {took:.1?}");
+    println!("    the others continued after {took:.1?}");
     expect(&third.path("after"), b"after")?;
     nexus_harness::mount::signal(pid, rustix::process::Signal::CONT)?;
     ensure!(took < FAILOVER, "the others waited for {took:?}");
     let back = nodes.at(1)?.path("after");
-    wait_until("it hears of the others", PATIENCE, || Ok(back.exists()))?;
-    // Either the others had it by then, or it is told.
+    wait_until("the old holder has caught up", PATIENCE, || Ok(back.exists()))?;
+    // Either the write was replicated in time, or fsync reports an error.
     let told = errno(open.sync_all());
     let seen = fs::read(nodes.at(0)?.path("open"));
     let is_there = seen.as_ref().is_ok_and(|bytes| bytes == b"written");
-    ensure!(told.is_some() != is_there, "fsync told {told:?}, and others read {seen:?}");
+    ensure!(told.is_some() != is_there, "fsync returned {told:?}, and others read {seen:?}");
     drop(open);
     nodes.agree()?;
-    // Killed for good.
+    // Now kill a holder instead of suspending it.
     warm_up(&nodes, 2)?;
     let synced = make_synced(&nodes.at(2)?.path("last"))?;
     nodes.at_mut(2)?.mount.kill()?;
@@ -172,12 +175,12 @@ pub fn replaced(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Whoever makes all the changes leads after some seconds, with the option or without.
+/// The node that makes all the changes becomes the leader within seconds, even without delegation.
 pub fn leads(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     for place in [1, 2] {
         let (node, mut number) = (nodes.at(place)?, 0);
-        wait_until("who works leads", PATIENCE, || {
+        wait_until("the writer is the leader", PATIENCE, || {
             for _ in 0..20 {
                 File::create(node.path(&format!("{place} {number}")))?;
                 number += 1;
@@ -189,12 +192,12 @@ pub fn leads(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// The others are gone for a while: it is told so soon, and what it was told before is there afterwards.
+/// A holder that loses its quorum soon gets errors, and what it acknowledged before then survives.
 pub fn without_majority(lab: &Lab) -> Check {
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
     warm_up(&nodes, 0)?;
     let (began, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
-    // It is at work all the time: for how long it is answered then depends on when it last heard of the others.
+    // The writer never pauses. How long it succeeds depends on the holder's last contact with the others.
     let work = || {
         let mut made = 0;
         while began.elapsed() < PATIENCE {
@@ -211,16 +214,16 @@ pub fn without_majority(lab: &Lab) -> Check {
         let refused = working.join();
         killed.map(|()| refused)
     })?;
-    let Ok(Some((made, refused))) = refused else { fail!("a node without the others goes on for ever") };
+    let Ok(Some((made, refused))) = refused else { fail!("writes never failed without a quorum") };
     println!("    {made} files, and after {:.1?}: {refused}", began.elapsed());
-    ensure!(refused.raw_os_error() == Some(Errno::IO.raw_os_error()), "it is refused by {refused}");
-    ensure!(made > 0, "nothing was done without the others");
+    ensure!(refused.raw_os_error() == Some(Errno::IO.raw_os_error()), "the write failed with {refused}");
+    ensure!(made > 0, "no write succeeded under the delegation");
     nodes.at_mut(1)?.mount.start()?;
     nodes.at_mut(2)?.mount.start()?;
-    wait_until("changes are made again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
+    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
     for node in &nodes.0 {
         wait_until("the zone is mounted", PATIENCE, || Ok(node.path("with them").exists()))?;
-        // Nobody has looked what the last one's close has said.
+        // Skip the last file, because the result of its close was not checked.
         (0..made - 1).try_for_each(|number| expect(&node.path(&format!("alone {number}")), &content(number)))?;
     }
     nodes.agree()?;

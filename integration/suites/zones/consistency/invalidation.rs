@@ -1,4 +1,4 @@
-//! What the kernel keeps of a zone: names and attributes that it was told, which another node then changes.
+//! Invalidation of the dentries and attributes that Linux caches, when another node changes them.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -12,19 +12,19 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// At the median, changes are seen sooner than this, and would be seen later if the kernel were told of none:
-/// it keeps what it was told for a second.
+/// The limit on the median delay until a change is visible. Without invalidation it would be exceeded, because Linux
+/// caches for one second.
 const TOLD: Duration = Duration::from_millis(200);
 const ROUNDS: usize = 15;
 const TURNS: usize = 200;
-/// Threads that ask all the time, so that answers meet in the kernel.
+/// Threads that call stat in a loop, so that replies race in Linux.
 const STATS: usize = 3;
 const HURRY: Duration = Duration::from_secs(5);
 
-/// Does something on one node, when the other has what is there in its kernel, and waits until that one sees it.
+/// Fills one node's caches, runs `work` on another node, and returns how long the change takes to become visible.
 fn seen_after(work: impl FnOnce() -> Check, is_seen: impl Fn() -> Check<bool>) -> Check<Duration> {
     for _ in 0..3 {
-        ensure!(!is_seen()?, "it is seen before it is done");
+        ensure!(!is_seen()?, "the change is visible before it is made");
     }
     work()?;
     let done = Instant::now();
@@ -32,7 +32,7 @@ fn seen_after(work: impl FnOnce() -> Check, is_seen: impl Fn() -> Check<bool>) -
     Ok(done.elapsed())
 }
 
-/// Each kind of change is seen soon, though nothing is asked again that the kernel has.
+/// Each kind of change becomes visible promptly, although Linux serves the old state from its cache.
 pub fn told(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -113,8 +113,8 @@ fn replace(zone: &Path, round: usize) -> Check {
     Ok(fs::rename(zone.join("new"), zone.join("replaced"))?)
 }
 
-/// Who opens a file has it as it was closed elsewhere, and who was told of something has all that came before it,
-/// also by what was open already: whatever the kernel had of it.
+/// Whatever Linux has cached, an open sees the file as it was last closed elsewhere. A process that has seen a change
+/// also sees all earlier ones, even through an old descriptor.
 pub fn in_order(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -124,7 +124,7 @@ pub fn in_order(lab: &Lab) -> Check {
     let kept = File::open(&read)?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Have the kernel of the reader keep the newest that it was told, all the time.
+        // Keep the reader's attribute cache fresh at all times.
         let stats = [(); STATS].map(|()| {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
@@ -146,18 +146,19 @@ pub fn in_order(lab: &Lab) -> Check {
                 let told = opened.metadata()?.len();
                 if told != size {
                     let after = opened.metadata()?.len();
-                    fail!("turn {turn}: {told} bytes behind an open, where {size} were closed, then {after}");
+                    fail!("turn {turn}: {told} bytes after open, expected {size}; a second stat gave {after}");
                 }
                 let mut last = [0];
                 opened.read_exact_at(&mut last, size - 1).during(format!("turn {turn}: the last byte"))?;
                 ensure!(last == [turn as u8], "turn {turn}: the last byte is {last:?}");
-                // A sign that it has changed, and a descriptor of before.
+                // Change the size, create a marker, and check the size through the old descriptor once the marker is
+                // visible.
                 let size = size + 1;
                 OpenOptions::new().write(true).open(&written)?.set_len(size)?;
                 fs::write(a.path(&format!("sign {turn}")), "")?;
                 wait_until("the sign is seen", PROMPT, || Ok(b.path(&format!("sign {turn}")).exists()))?;
                 let seen = kept.metadata()?.len();
-                ensure!(seen == size, "turn {turn}: {seen} bytes behind a sign that there are {size}");
+                ensure!(seen == size, "turn {turn}: {seen} bytes after the marker, expected {size}");
                 OpenOptions::new().write(true).open(&written)?.set_len(size - 1)?;
             }
             Ok(())
@@ -174,7 +175,8 @@ pub fn in_order(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// One writes and syncs, and others open and ask all the time: each time as it comes.
+/// One node appends and syncs while another opens and stats, with no coordination. No open may see less than was
+/// synced.
 fn in_a_hurry(written: &Path, read: &Path) -> Check {
     let mut file = File::create(written)?;
     let acknowledged = AtomicU64::new(0);

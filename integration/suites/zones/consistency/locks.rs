@@ -1,4 +1,4 @@
-//! Locks across nodes: they hold on all of them, go with who held them, and outlive a leader.
+//! File locks across nodes: they apply on every node, are released with their holder, and survive a failover.
 
 use std::fs;
 use std::path::Path;
@@ -15,20 +15,20 @@ use nexus_harness::mount::signal;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// For so long a lock stays whose holder's node does not answer, and somewhat longer.
+/// The lease of a lock whose holder's node does not respond.
 const SILENCE: Duration = Duration::from_secs(15);
-/// Longest until such a lock is another's, on a busy machine.
+/// How long such a lock may take to become free on a busy machine.
 const FREED: Duration = Duration::from_secs(40);
 
 fn program(what: &str) -> Tool {
     Tool::python(include_str!("locks.py")).arg(what)
 }
 
-/// Locks taken on one node hold on all, and what is done under them is seen by all.
+/// A lock taken on one node applies on all, and changes made under it are visible on all.
 pub fn everywhere(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let zones: Vec<&Path> = nodes.0.iter().map(|node| node.zone.as_path()).collect();
-    // Of one node's programs, they are those that any file system has.
+    // Within one node, locks behave as on any file system.
     fs::create_dir(nodes.at(1)?.path("one node"))?;
     Tool::python(include_str!("../../programs/locks.py")).arg(nodes.at(1)?.path("one node")).ok()?;
     program("everywhere").args(&zones).ok()?;
@@ -46,7 +46,7 @@ pub fn sqlite(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// A program with a lock, that can be told to go on.
+/// A program that holds a lock until it is told to continue.
 struct Holder {
     signals: Scratch,
     ended: JoinHandle<Check<String>>,
@@ -71,7 +71,7 @@ impl Holder {
     }
 }
 
-/// A lock stays while its holder's node is there, whoever leads, and goes soon after that is not.
+/// A lock survives a failover while its holder's node is up, and is released soon after that node fails.
 pub fn lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let leader = nodes.leader()?;
@@ -80,7 +80,7 @@ pub fn lost(lab: &Lab) -> Check {
     fs::write(nodes.at(other)?.path("file source"), "0123456789")?;
     let refused = || program("refused").arg(&path).ok().map(drop);
 
-    // Another leads. The lock is as it was, and stays for longer than a silent one would.
+    // After a failover the lock is still held, for longer than one lease.
     let held = Holder::start(lab, "hold", nodes.at(holder)?)?;
     nodes.at_mut(leader)?.mount.kill()?;
     let began = Instant::now();
@@ -92,12 +92,12 @@ pub fn lost(lab: &Lab) -> Check {
     held.go_on()?;
     let began = Instant::now();
     program("take").arg(&path).ok()?;
-    ensure!(began.elapsed() < SILENCE, "what was given back was free only after {:?}", began.elapsed());
+    ensure!(began.elapsed() < SILENCE, "a released lock was free only after {:?}", began.elapsed());
     let node = nodes.at_mut(leader)?;
     node.mount.start()?;
     wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
 
-    // The holder's node is silent: another gets the lock, and the holder is told.
+    // The holder's node is suspended. Another process gets the lock, and the holder gets an error.
     let held = Holder::start(lab, "victim", nodes.at(holder)?)?;
     let daemon = nodes.at(holder)?.mount.pid()?;
     signal(daemon, Signal::STOP)?;
@@ -106,7 +106,7 @@ pub fn lost(lab: &Lab) -> Check {
     println!("    the lock of a frozen node was free after {:?}", taken?);
     held.go_on()?;
 
-    // It is killed.
+    // The holder's node is killed.
     let held = Holder::start(lab, "hold", nodes.at(holder)?)?;
     refused()?;
     nodes.at_mut(holder)?.mount.kill()?;
@@ -119,15 +119,15 @@ pub fn lost(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Locks go with a mount that is forced away under their holders, though its node stays.
+/// A forced unmount releases the mount's locks, although its node stays up.
 pub fn forced_away(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let path = nodes.at(1)?.path("file");
     let held = Holder::start(lab, "hold", nodes.at(0)?)?;
     program("refused").arg(&path).ok()?;
-    // It is in use, so only its connection ends.
+    // The mount is busy, so only its connection is aborted.
     let forced = rustix::mount::unmount(&nodes.at(0)?.zone, UnmountFlags::FORCE);
-    ensure!(forced == Err(rustix::io::Errno::BUSY), "a mount in use was taken away: {forced:?}");
+    ensure!(forced == Err(rustix::io::Errno::BUSY), "a busy mount was unmounted: {forced:?}");
     program("take").arg(&path).limit_s(PATIENCE.as_secs()).ok()?;
     wait_until("the zone is mounted again", PATIENCE, || Ok(nodes.at(0)?.path("before").exists()))?;
     held.go_on()?;
@@ -138,9 +138,9 @@ fn timed_take(path: &Path) -> Check<Duration> {
     let began = Instant::now();
     program("take").arg(path).limit_s(FREED.as_secs()).ok()?;
     let took = began.elapsed();
-    // Never while the holder may still take it for its own.
+    // The lock must not be granted while its holder may still believe that it has it.
     if took < Duration::from_secs(7) {
-        return Err(Stop::Failed(format!("a silent node's lock was another's after {took:?}")));
+        return Err(Stop::Failed(format!("an unresponsive node's lock was granted after only {took:?}")));
     }
     Ok(took)
 }

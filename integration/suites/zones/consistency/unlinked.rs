@@ -1,4 +1,4 @@
-//! Files that lose their last name on one node while programs on another use them.
+//! Files that are unlinked on one node while they are open on another.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -16,12 +16,12 @@ use nexus_harness::mount::signal;
 use nexus_harness::random::Random;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// For so long a removed file is used.
+/// How long the unlinked files are kept in use.
 const USED: Duration = Duration::from_secs(20);
-/// A member that is silent for so long uses nothing any more.
+/// A member that is unresponsive for this long loses its references.
 const LEASE: Duration = Duration::from_secs(15);
 
-/// A program that is ended with this value.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -36,11 +36,11 @@ fn inodes(node: &Node) -> Check<u64> {
     Ok(stats.f_files - stats.f_ffree)
 }
 
-/// Each node counts so many inodes.
+/// Waits until each node reports `count` inodes.
 fn await_inodes<'a>(nodes: impl IntoIterator<Item = &'a Node>, count: u64, limit: Duration) -> Check {
     for node in nodes {
         let mut found = 0;
-        wait_until("what nobody uses is freed", limit, || {
+        wait_until("unused inodes are freed", limit, || {
             found = inodes(node)?;
             Ok(found == count)
         })
@@ -53,16 +53,16 @@ fn opened(path: &Path) -> Check<File> {
     OpenOptions::new().read(true).write(true).open(path).during(path.display())
 }
 
-/// Reads past the kernel's pages.
+/// Asserts the content of an open file, bypassing the page cache.
 fn expect_open(file: &File, at: u64, bytes: &[u8]) -> Check {
     rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?;
     let mut read = vec![0; bytes.len()];
-    file.read_exact_at(&mut read, at).during("reading a file without a name")?;
-    ensure!(read == bytes, "a file without a name has other bytes at {at}");
+    file.read_exact_at(&mut read, at).during("reading an unlinked file")?;
+    ensure!(read == bytes, "an unlinked file has wrong content at {at}");
     Ok(())
 }
 
-/// KiB of content in a node's data folder, without copies of others', which stay for some minutes.
+/// The KiB of content in a node's data directory. Replicas are excluded, because they linger for some minutes.
 fn content_kib(node: &Node) -> Check<u64> {
     let said = Tool::new("du")
         .args(["-sk", "--exclude=log", "--exclude=meta", "--exclude=mirror"])
@@ -72,7 +72,7 @@ fn content_kib(node: &Node) -> Check<u64> {
     number.ok_or_else(|| nexus_harness::failure::Stop::Failed(format!("du said {said}")))
 }
 
-/// Files, a program that runs, a directory and a pipe: removed on one node, used on another.
+/// Files, a running executable, a directory and a FIFO are removed on one node while in use on another.
 pub fn removed(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
@@ -93,11 +93,11 @@ pub fn removed(lab: &Lab) -> Check {
     let folder = rustix::fs::open(b.path("folder"), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?;
     let began = Instant::now();
     let mut program = Running(Command::new(b.path("program")).arg("25").stdin(Stdio::null()).spawn()?);
-    // Seen, and so in the kernel's cache, but used by nobody.
+    // This file is in Linux's cache, but not in use.
     fs::write(a.path("seen"), "x")?;
     fs::metadata(b.path("seen"))?;
     fs::metadata(c.path("seen"))?;
-    // By another name than the one that goes last.
+    // It is also cached under a second name.
     fs::hard_link(a.path("seen"), a.path("seen too"))?;
     fs::metadata(b.path("seen too"))?;
 
@@ -107,7 +107,7 @@ pub fn removed(lab: &Lab) -> Check {
     fs::rename(c.path("other"), c.path("replaced"))?;
     fs::remove_dir(c.path("folder"))?;
     fs::remove_file(b.path("of its own"))?;
-    // The root, "before" and what replaced; six that are used: three files, the program, the pipe, the folder.
+    // The root, "before" and the replacement, plus six in use: three files, the executable, the FIFO and the directory.
     let used = 3 + 6;
     await_inodes(&nodes.0, used, PATIENCE)?;
     let mut round = 0u64;
@@ -123,8 +123,8 @@ pub fn removed(lab: &Lab) -> Check {
             expect_open(file, end, text.as_bytes()).during(what)?;
         }
         ensure!(pipe.metadata()?.nlink() == 0, "the pipe has a name");
-        ensure!(rustix::fs::fstat(&folder)?.st_ino != 0, "the folder has no number");
-        ensure!(program.0.try_wait()?.is_none(), "the program ended before its time");
+        ensure!(rustix::fs::fstat(&folder)?.st_ino != 0, "the directory has no inode number");
+        ensure!(program.0.try_wait()?.is_none(), "the program exited early");
         round += 1;
         std::thread::sleep(Duration::from_millis(250));
     }
@@ -138,7 +138,7 @@ pub fn removed(lab: &Lab) -> Check {
     await_inodes(&nodes.0, 3, PATIENCE)?;
     nodes.agree()?;
     for node in [b, c] {
-        wait_until("the space is given back", PATIENCE, || {
+        wait_until("the disk space is freed", PATIENCE, || {
             node.mount.program().arg("flush").arg(node.mount.point()).ok()?;
             node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
             Ok(content_kib(node)? < 8 << 10)
@@ -148,7 +148,7 @@ pub fn removed(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Whoever uses removed files is killed, frozen, or taken out of the zone.
+/// The node that uses an unlinked file is killed, suspended, or removed from the zone.
 pub fn lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     await_inodes(&nodes.0, 2, PATIENCE)?;
@@ -158,7 +158,7 @@ pub fn lost(lab: &Lab) -> Check {
         fs::write(nodes.at(other)?.path(name), vec![7; 100_000])?;
     }
 
-    // Its daemon is killed and does not come back in time.
+    // The daemon is killed and stays down past its lease.
     let held = opened(&nodes.at(holder)?.path("killed"))?;
     fs::remove_file(nodes.at(other)?.path("killed"))?;
     std::thread::sleep(Duration::from_secs(1));
@@ -167,12 +167,12 @@ pub fn lost(lab: &Lab) -> Check {
     let began = Instant::now();
     await_inodes([nodes.at(leader)?, nodes.at(other)?], 5, PATIENCE)?;
     let took = began.elapsed();
-    println!("    what a killed node used was freed after {took:?}");
-    ensure!(took > LEASE / 2, "what a silent node used was freed after {took:?}");
+    println!("    a killed node's file was freed after {took:?}");
+    ensure!(took > LEASE / 2, "a killed node's file was freed after only {took:?}");
     drop(held);
     started(nodes.at_mut(holder)?)?;
 
-    // It comes back at once, and then uses nothing.
+    // The daemon restarts at once, which drops its references.
     let held = opened(&nodes.at(holder)?.path("back"))?;
     fs::remove_file(nodes.at(other)?.path("back"))?;
     nodes.at_mut(holder)?.mount.kill()?;
@@ -180,9 +180,9 @@ pub fn lost(lab: &Lab) -> Check {
     started(nodes.at_mut(holder)?)?;
     let began = Instant::now();
     await_inodes(&nodes.0, 4, PATIENCE)?;
-    println!("    what a node used that was started anew was freed {:?} later", began.elapsed());
+    println!("    a restarted node's file was freed {:?} later", began.elapsed());
 
-    // It is frozen for longer than its lease, and is told.
+    // The daemon is suspended past its lease, and gets ESTALE afterwards.
     let held = opened(&nodes.at(holder)?.path("frozen"))?;
     fs::remove_file(nodes.at(other)?.path("frozen"))?;
     let daemon = nodes.at(holder)?.mount.pid()?;
@@ -192,20 +192,20 @@ pub fn lost(lab: &Lab) -> Check {
     let took = began.elapsed();
     signal(daemon, Signal::CONT)?;
     freed?;
-    ensure!(took > LEASE / 2, "what a frozen node used was freed after {took:?}");
+    ensure!(took > LEASE / 2, "a suspended node's file was freed after only {took:?}");
     await_inodes(&nodes.0, 3, PATIENCE)?;
     let told = held.metadata().err().and_then(|error| error.raw_os_error());
     ensure!(told == Some(rustix::io::Errno::STALE.raw_os_error()), "a file that was freed: {told:?}");
     drop(held);
 
-    // Who is taken out uses nothing.
+    // A removed member holds no references.
     let held = opened(&nodes.at(holder)?.path("out"))?;
     fs::remove_file(nodes.at(other)?.path("out"))?;
     let member = nodes.at(holder)?.member()?;
     nodes.at(other)?.zone(&["remove-member", "zone", &member]).ok()?;
     let began = Instant::now();
     await_inodes([nodes.at(leader)?, nodes.at(other)?], 2, PATIENCE)?;
-    ensure!(began.elapsed() < LEASE, "a lease of no member was waited for");
+    ensure!(began.elapsed() < LEASE, "the zone waited for a removed member's lease");
     drop(held);
     let mut out = nodes.0.remove(holder);
     out.stop()?;

@@ -1,4 +1,4 @@
-//! Changes of a zone, as `zone watch` tells them of this node and of another.
+//! The change feed of `zone watch`, from the local node and from another member.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -8,8 +8,10 @@ use std::sync::mpsc::{Receiver, channel};
 use crate::zones::{Node, Nodes, PATIENCE};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::status;
+use serde_json::Value;
 
-/// `zone watch` as it runs, and its lines.
+/// A running `zone watch` and its output lines.
 struct Watching {
     child: Child,
     lines: Receiver<String>,
@@ -25,7 +27,7 @@ impl Watching {
             .spawn()?;
         let (Some(out), Some(said)) = (child.stdout.take(), child.stderr.take()) else { fail!("no pipes") };
         let (sender, lines) = channel();
-        // It says where it begins, before which it must not be left behind.
+        // Wait until it prints its starting index, or it could miss the first changes.
         let mut first = String::new();
         if !arguments.contains(&"--json") {
             BufReader::new(said).read_line(&mut first)?;
@@ -44,11 +46,11 @@ impl Watching {
     fn next(&self) -> Check<String> {
         match self.lines.recv_timeout(PATIENCE) {
             Ok(line) => Ok(line),
-            Err(_) => fail!("no change is told"),
+            Err(_) => fail!("no change was reported"),
         }
     }
 
-    /// Awaits a line that ends so; where to go on after it.
+    /// Waits for a line that ends with `end`, and returns its resume index.
     fn await_line(&self, end: &str) -> Check<u64> {
         loop {
             let line = self.next()?;
@@ -70,7 +72,7 @@ impl Drop for Watching {
     }
 }
 
-/// What any node does is told in order, by this node and by another, and again from where one left off.
+/// Every node's changes are reported in order, locally and by another member, and a watch can resume.
 pub fn told(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -97,13 +99,13 @@ pub fn told(lab: &Lab) -> Check {
             watching.await_line(&format!("  removed  {name}/renamed"))?;
         }
     }
-    // From where it left off, as objects.
+    // Resume from an index, with JSON output.
     let from = begin.to_string();
     let again = Watching::begin(lab, &[&place, "--from", &from, "--json", "--count", "1", "--member", &a.member()?])?;
-    let line = again.next()?;
-    ensure!(line.starts_with('{') && line.contains("\"path\":\"of a/file\""), "{line}");
-    ensure!(line.contains("\"change\":\"made\""), "{line}");
-    // What is too long ago is not made up.
+    let change: Value = status::parse(&again.next()?)?;
+    let field = |name| change.get(name).and_then(Value::as_str);
+    ensure!(field("path") == Some("of a/file") && field("change") == Some("made"), "{change}");
+    // Changes that have left the feed are reported as missed.
     for number in 0..4500 {
         fs::create_dir(a.path(&format!("many {number}")))?;
     }

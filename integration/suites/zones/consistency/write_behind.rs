@@ -1,5 +1,5 @@
-//! Writes that the other nodes are told of a little later: on their own node they count at once, in their
-//! order with all else that is done to the file, and what is lost of them is told.
+//! Write-behind: writes are visible on their own node at once and replicated slightly later. They stay ordered with
+//! other changes to the file, and lost writes are reported.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -13,19 +13,21 @@ use rustix::io::Errno;
 use crate::zones::{Node, Nodes, PATIENCE, PROMPT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
+use serde_json::Value;
 
-/// Longest that a write may wait that nobody has taken.
+/// How long an uncommitted write may wait before it fails.
 const GIVEN_UP: Duration = Duration::from_secs(60);
 const WRITES: u64 = 2000;
 const BLOCK: u64 = 512;
 
-/// Up to which entry the node's state goes.
+/// The log index that the node's state covers.
 pub fn entries(node: &Node) -> Check<u64> {
-    let said = node.digest()?;
-    match said.split_whitespace().filter_map(|word| word.parse().ok()).next() {
+    let digest: Value = status::parse(&node.zone(&["digest", "zone", "--json"]).ok()?)?;
+    match digest.get("index").and_then(Value::as_u64) {
         Some(index) => Ok(index),
-        None => fail!("no index in {said:?}"),
+        None => fail!("no index in {digest}"),
     }
 }
 
@@ -37,7 +39,7 @@ fn content(numbers: impl Iterator<Item = u64>) -> Vec<u8> {
     numbers.flat_map(block).collect()
 }
 
-/// What is written is read on its node before anybody else knows of it, and elsewhere once it is closed.
+/// A write is visible on its own node before it is replicated, and on other nodes after close.
 pub fn seen(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -53,10 +55,10 @@ pub fn seen(lab: &Lab) -> Check {
                 other.seek(SeekFrom::Start(number * BLOCK))?;
                 let mut read = Vec::new();
                 other.read_to_end(&mut read)?;
-                ensure!(read == block(number), "write {number} is not what is read");
+                ensure!(read == block(number), "write {number} is not read back");
             }
         }
-        // A file with a hole, whose data is found where it was written.
+        // SEEK_DATA and SEEK_HOLE see buffered writes.
         file.write_all_at(b"far", 1 << 30)?;
         let (end, hole) = (seek(&file, Seeks::Data(WRITES * BLOCK)), seek(&file, Seeks::Hole(0)));
         let within = |found: u64, at: u64| found.abs_diff(at) <= 4096;
@@ -69,10 +71,10 @@ pub fn seen(lab: &Lab) -> Check {
         let seen = File::open(reader.path(name))?;
         let mut read = vec![0; (WRITES * BLOCK) as usize];
         seen.read_exact_at(&mut read, 0)?;
-        ensure!(read == content(0..WRITES), "the other node reads something else");
+        ensure!(read == content(0..WRITES), "the other node reads wrong content");
         ensure!(seen.metadata()?.size() == (1 << 30) + 3, "{} bytes elsewhere", seen.metadata()?.size());
     }
-    // Nobody has to close it.
+    // Writes are also replicated while the file stays open.
     let mut file = File::create(a.path("open"))?;
     file.write_all(b"not closed")?;
     let elsewhere = b.path("open");
@@ -82,7 +84,7 @@ pub fn seen(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Writes come before what is done to the file after them, and behind what was done before.
+/// Writes are ordered with earlier and later changes to the file.
 pub fn in_order(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -105,14 +107,14 @@ pub fn in_order(lab: &Lab) -> Check {
         expect(&path, &parts)?;
         file.sync_all()?;
         expect(&b.path("file"), &parts)?;
-        // What O_APPEND adds goes behind what is there by then.
+        // O_APPEND writes after the buffered data.
         let mut end = OpenOptions::new().append(true).open(&path)?;
         file.write_all_at(&block(1), 7 * BLOCK)?;
         end.write_all(b"end")?;
         expect(&path, &[parts, block(1), b"end".to_vec()].concat())?;
         file.set_len(0)?;
     }
-    // A time that was set stays set.
+    // An explicit mtime is not overwritten by a buffered write.
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     file.write_all(b"old")?;
     file.set_modified(long_ago)?;
@@ -124,7 +126,7 @@ pub fn in_order(lab: &Lab) -> Check {
         let set = node.path("file").metadata()?.modified()?;
         ensure!(set == long_ago, "the time that was set did not stay set: {set:?}");
     }
-    // What is copied from a file, or named anew, has what was written to it.
+    // Copies and renames include buffered writes.
     Tool::shell(
         "exec 3>new; printf one >&3; cp --reflink=auto new copy; printf two >&3; mv new moved; grep -qx one copy",
     )
@@ -136,8 +138,8 @@ pub fn in_order(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Without a majority a write returns, and fsync and close say that it is lost; then it is lost
-/// here, too, with all that was written after it.
+/// Without a quorum, write succeeds, but fsync and close report the loss. The write and all later ones are then
+/// discarded locally too.
 pub fn lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     fs::write(nodes.at(0)?.path("file"), "as it was")?;
@@ -157,24 +159,24 @@ pub fn lost(lab: &Lab) -> Check {
     file.write_all_at(b"will be", 2)?;
     ensure!(began.elapsed() < PROMPT, "a write waited for others");
     expect(&path, b"ASwill be")?;
-    // A copy of the descriptor is closed by nobody who looks at the answer, as whoever is started does with it.
+    // Closing a duplicate, as a child process does at exec, must not consume the error.
     drop(file.try_clone()?);
     let synced = file.sync_all();
-    ensure!(errno(synced) == Some(Errno::IO.raw_os_error()), "fsync has told of no loss");
+    ensure!(errno(synced) == Some(Errno::IO.raw_os_error()), "fsync did not report the loss");
     ensure!(began.elapsed() < GIVEN_UP, "it took {:?}", began.elapsed());
     let Ok(closed) = closing.join() else { fail!("the thread panicked") };
-    ensure!(closed?.contains("EIO"), "close has told of no loss");
-    expect(&path, b"as it was").during("what is lost is gone")?;
+    ensure!(closed?.contains("EIO"), "close did not report the loss");
+    expect(&path, b"as it was").during("after the writes were lost")?;
     nodes.at_mut(1)?.mount.start()?;
     nodes.at_mut(2)?.mount.start()?;
-    // The same open file can be used from then on.
-    wait_until("writes are taken again", PATIENCE, || {
+    // The open file is usable again.
+    wait_until("writes succeed again", PATIENCE, || {
         Ok(file.write_all_at(b"AS", 0).and_then(|()| file.sync_all()).is_ok())
     })?;
     for node in &nodes.0 {
         wait_until("the zone is mounted", PATIENCE, || Ok(node.path("file").exists()))?;
         let read = fs::read(node.path("file"))?;
-        // What nobody answered for may have been taken after all.
+        // A write whose outcome was unknown may have committed after all.
         ensure!(read == b"AS it was" || read == b"ASwill be", "it is {:?}", String::from_utf8_lossy(&read));
     }
     drop(file);
@@ -182,7 +184,7 @@ pub fn lost(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// What close(2) says after a write.
+/// Writes to a file and returns the name of the errno from close(2).
 fn close_after_write(path: &Path) -> Check<String> {
     let lines = "import errno, os, sys\n\
                  file = os.open(sys.argv[1], os.O_WRONLY)\n\

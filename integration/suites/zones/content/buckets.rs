@@ -1,4 +1,4 @@
-//! Zones whose members have their content in buckets.
+//! Zones whose members keep their content in buckets.
 
 use std::fs;
 use std::io::Read;
@@ -13,9 +13,10 @@ use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Bytes of a file: several chunks, the last one short.
+/// The size of a test file: several chunks and a short last one.
 const LEN: usize = 3_000_000;
 
 fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
@@ -24,12 +25,12 @@ fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Nod
     Node::made(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))
 }
 
-/// The first shares its directory with the others, who keep no copies.
+/// The first node shares its directory with the others, without replicas.
 fn share(nodes: Vec<Node>) -> Check<Nodes> {
     Nodes::of(nodes, &["--replicas", "1"])
 }
 
-/// Writes a file, which is an object of its own in its store then.
+/// Writes and flushes a file, so that it becomes one object in its store.
 fn stored(node: &Node, name: &str, seed: u64) -> Check<Vec<u8>> {
     let bytes = Random::new(seed).bytes(LEN);
     fs::write(node.path(name), &bytes)?;
@@ -39,16 +40,17 @@ fn stored(node: &Node, name: &str, seed: u64) -> Check<Vec<u8>> {
 
 fn knows_of(node: &Node, objects: usize) -> Check {
     wait_until(&format!("a member knows of {objects} objects"), PATIENCE, || {
-        Ok(node.zone(&["status", "zone"]).ok()?.contains(&format!("in buckets {objects} ")))
+        Ok(node.status()?.bucket_objects == objects)
     })
 }
 
-/// Members with the same bucket read there what nobody has on its disk, also without its writer; others ask the writer.
+/// A member with the same bucket reads uncached content from it, even when the writer is down. Other members ask the
+/// writer.
 pub fn shared(lab: &Lab) -> Check {
     shared_with(lab, &[])
 }
 
-/// The same, compressed and encrypted.
+/// Runs [`shared`] with compression and encryption.
 pub fn shared_coded(lab: &Lab) -> Check {
     let key = format!("command:echo k:{}", "0f".repeat(32));
     shared_with(lab, &["--store-compression", "lz4", "--store-key", &key])
@@ -66,15 +68,15 @@ fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
     let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
     let (cached, evicted) = (stored(alice, "cached", 3)?, stored(alice, "evicted", 4)?);
     knows_of(bob, server.blobs("alice")?.len())?;
-    let fetched = |node: &Node| node.mount.told("bytes_down");
+    let fetched = |node: &Node| status::store_counter(&node.mount, "bytes_down");
 
     expect(&bob.path("cached"), &cached)?;
-    ensure!(fetched(bob)? == 0, "the store was asked for what a member has cached");
+    ensure!(fetched(bob)? == 0, "the store was asked for content that a member has cached");
     nodes.at_mut(0)?.stop()?;
-    // Who has tried in vain pauses before it connects again, but not for a read.
+    // Failed connections cause a backoff, but a read must bypass it.
     for _ in 0..8 {
         let read = errno(fs::read(nodes.at(2)?.path("cached")).map(drop));
-        ensure!(read == Some(5), "what nobody can give was read with {read:?}, not EIO");
+        ensure!(read == Some(5), "reading unavailable content gave {read:?}, not EIO");
     }
     let alice = nodes.at_mut(0)?;
     fs::remove_dir_all(alice.mount.data().join("cache"))?;
@@ -94,7 +96,7 @@ fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
     let sound = fs::read(object)?;
     fs::write(object, sound.iter().zip(0..).map(|(byte, at)| byte ^ u8::from(at == 1000)).collect::<Vec<u8>>())?;
     let read = errno(fs::read(nodes.at(1)?.path("damaged")).map(drop));
-    ensure!(read == Some(5), "a damaged object was read with {read:?}, not EIO");
+    ensure!(read == Some(5), "reading a damaged object gave {read:?}, not EIO");
     fs::write(object, sound)?;
     expect(&nodes.at(1)?.path("damaged"), &Random::new(1).bytes(LEN))?;
 
@@ -107,7 +109,7 @@ fn shared_with(lab: &Lab, coding: &[&str]) -> Check {
     nodes.finish()
 }
 
-/// Who reads a large file of another member has its next objects fetched before it comes to them, but not all.
+/// Reading another member's large file prefetches the next objects, within a bound.
 pub fn ahead(lab: &Lab) -> Check {
     const MIB: usize = 1 << 20;
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
@@ -121,22 +123,22 @@ pub fn ahead(lab: &Lab) -> Check {
     let nodes = share(vec![alice, in_bucket(lab, &server, "bob", &[])?])?;
     let bob = nodes.at(1)?;
     knows_of(bob, server.blobs("alice")?.len())?;
-    // Past the kernel's own reading ahead, up to the end of the second object.
+    // Bypass Linux's readahead, and read to the end of the second object.
     let direct = rustix::fs::OFlags::DIRECT.bits().cast_signed();
     fs::File::options()
         .read(true)
         .custom_flags(direct)
         .open(bob.path("large"))
         .and_then(|mut file| (0..64).try_for_each(|_| file.read_exact(&mut vec![0; MIB / 4])))?;
-    let fetched = || bob.mount.told("bytes_down").map(|bytes| bytes as usize / MIB);
+    let fetched = || status::store_counter(&bob.mount, "bytes_down").map(|bytes| bytes as usize / MIB);
     wait_until("the third object is being fetched", PATIENCE, || Ok(fetched()? > 16))?;
     ensure!(fetched()? <= 48, "{} MiB were fetched for 16", fetched()?);
     expect_cached(&bob.path("large"), &bytes)?;
-    ensure!(fetched()? <= 96, "{} MiB were fetched: some was let go of before it was read", fetched()?);
+    ensure!(fetched()? <= 96, "{} MiB were fetched: prefetched data was dropped before it was read", fetched()?);
     nodes.finish()
 }
 
-/// What others have written is read without a word to the reader's own store.
+/// Reading another member's content does not involve the reader's own store.
 pub fn own_store_away(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &scratch)?;
@@ -150,7 +152,7 @@ pub fn own_store_away(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// A directory is shared whose content is in a store that its node alone has.
+/// Shares a directory whose content is in a store that only its node has.
 pub fn added_store(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "folder")?;
     let alice = Node::new(lab, "alice")?;
@@ -164,7 +166,7 @@ pub fn added_store(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Objects go that only the zone had a use for; one that it shares with the volume stays.
+/// GC deletes the objects that only the zone used, and keeps one that it shares with the volume.
 pub fn given_back(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &scratch)?;
@@ -190,7 +192,7 @@ pub fn given_back(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// The commands about what is on this disk work in a zone, and a file keeps its pages until it is changed.
+/// `warmup`, `evict` and `du` work in a zone, and a file stays in the page cache until it changes.
 pub fn warmed(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &scratch)?;
@@ -199,7 +201,7 @@ pub fn warmed(lab: &Lab) -> Check {
     let run = |node: &Node, command: &[&str]| node.mount.program().args(command).arg(node.path("warm")).ok();
     let has = |node: &Node, expected: &str| -> Check {
         let said = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
-        ensure!(said.contains(&format!("only here 2 MiB {expected} 0 B")), "not {expected} are here: {said}");
+        ensure!(said.contains(&format!("only here 2 MiB {expected} 0 B")), "expected {expected} to be cached: {said}");
         Ok(())
     };
     let warm = Random::new(lab.seed).bytes(2 << 20);
@@ -212,11 +214,11 @@ pub fn warmed(lab: &Lab) -> Check {
         has(node, "2 MiB")?;
     }
     for content in ["one", "two"] {
-        // Of the same size and time as before, which is all that the kernel looks at.
+        // Keep size and mtime unchanged, which is all that Linux compares.
         Tool::shell(&format!("printf {content} 1<> same; touch -d @1 same")).within(&alice.zone).ok()?;
         (0..2).try_for_each(|_| expect(&bob.path("same"), content.as_bytes()))?;
     }
-    // More than the daemon keeps in its own memory.
+    // Larger than the daemon's in-memory cache.
     let large = vec![7; 40 << 20];
     fs::write(alice.path("large"), &large)?;
     expect(&bob.path("large"), &large)?;

@@ -1,4 +1,4 @@
-//! fsck looks at zones, too: as they are on disk, and through the daemon.
+//! fsck checks zones, both offline and through the daemon.
 
 use std::fs;
 
@@ -16,16 +16,16 @@ pub fn proven(lab: &Lab) -> Check {
         let said = node.mount.program().args(["fsck", "--deep"]).arg(node.mount.point()).ok()?;
         ensure!(said.contains("no damage") && said.contains("zone zone: 5 inodes"), "{said}");
     }
-    // What the log is ahead of the metastore counts, too.
+    // Log entries beyond the metastore's checkpoint count too.
     nodes.at_mut(1)?.mount.kill()?;
     let b = nodes.at(1)?;
     let fsck = || b.mount.program().args(["fsck", "--deep"]).arg(b.mount.data());
     let said = fsck().ok()?;
     ensure!(said.contains("no damage") && said.contains("zone zone: 5 inodes"), "{said}");
-    // Its own content is gone: others have copies, but it is damage here.
+    // Missing local content is damage, even though other members have replicas.
     let mut segments: Vec<_> = fs::read_dir(b.mount.data().join("segments"))?.collect::<Result<_, _>>()?;
     segments.retain(|entry| entry.metadata().is_ok_and(|metadata| metadata.len() > 1_000_000));
-    ensure!(!segments.is_empty(), "nothing was written there");
+    ensure!(!segments.is_empty(), "the node has no large segment");
     let aside = lab.scratch.join("segments aside");
     fs::create_dir(&aside)?;
     for entry in &segments {
@@ -38,10 +38,10 @@ pub fn proven(lab: &Lab) -> Check {
         fs::copy(aside.join(entry.file_name()), entry.path())?;
     }
     fs::remove_dir_all(&aside)?;
-    // The volume itself can be repaired, with zones in it.
+    // `--repair` works on a volume that contains zones.
     let said = b.mount.program().args(["fsck", "--repair"]).arg(b.mount.data()).ok()?;
     ensure!(said.contains("nothing needed a repair"), "{said}");
-    // A zone that can't be opened is damage.
+    // A zone that fails to open is damage.
     let key = b.mount.data().join("zones/1/node.key");
     let whole = fs::read(&key)?;
     fs::remove_file(&key)?;

@@ -1,4 +1,4 @@
-//! What members are sent of a node's content: that of their zone, and nothing that lies beside it.
+//! Members receive only their zone's content, never other data from the same blobs.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Prints what fits a pattern in the memory of a process.
+/// Prints the matches of a regular expression in the memory of a process.
 const SEARCH: &str = r"
 import os, re, sys
 memory, found = os.open(f'/proc/{sys.argv[1]}/mem', os.O_RDONLY), set()
@@ -23,7 +23,7 @@ for words in sorted(found):
     print(words.decode())
 ";
 
-/// Small files share blobs, and members fetch more of a blob than they were asked for.
+/// Small files share blobs, and members prefetch beyond the requested range, so neighbouring data could leak.
 pub fn stays(lab: &Lab) -> Check {
     let (alice, bob) = (Node::new(lab, "alice")?, Node::new(lab, "bob")?);
     let (root, other) = (alice.mount.point().to_owned(), alice.mount.point().join("other"));
@@ -42,7 +42,7 @@ pub fn stays(lab: &Lab) -> Check {
     alice.mount.program().arg("share").arg(&other).ok()?;
     let mut nodes = Nodes::of(vec![alice, bob], &["--replicas", "1"])?;
     write("after")?;
-    // What may be had of the blobs is read from the disk then.
+    // After a restart, the blob grants are loaded from disk.
     nodes.at_mut(0)?.stop()?;
     nodes.at_mut(0)?.mount.start()?;
     wait_until("both zones are mounted", PATIENCE, || {
@@ -56,8 +56,11 @@ pub fn stays(lab: &Lab) -> Check {
         expect(&bob.path(&name), format!("for all, {name}\n").as_bytes())?;
     }
     let found = |words: &str| Tool::python(SEARCH).arg(bob.mount.pid()?.to_string()).arg(words).ok();
-    ensure!(!found("for all, before")?.is_empty(), "what the member was sent is not found in its memory");
+    ensure!(
+        !found("for all, before")?.is_empty(),
+        "the search does not find the zone's own content in the member's memory"
+    );
     let secrets = found("SECRET [a-z0-9, ]*")?;
-    ensure!(secrets.is_empty(), "a member was sent:\n{secrets}");
+    ensure!(secrets.is_empty(), "a member received:\n{secrets}");
     nodes.finish()
 }

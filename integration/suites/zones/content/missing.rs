@@ -1,4 +1,4 @@
-//! A node that has lost content files of a zone, and nothing else.
+//! A node that has lost a zone's content files, but not its metadata.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 use nexus_harness::tool::wait_until;
 
-/// All content files in a data folder: segments and sealed blobs.
+/// All content files in a data directory: segments and sealed blobs.
 fn content_files(folder: &Path) -> Check<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -24,8 +24,8 @@ fn content_files(folder: &Path) -> Check<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The volume is mounted all the same; what others have copies of is read from them, and is whole here
-/// again soon. What nobody has gives EIO, and nothing else does.
+/// The volume still mounts. Replicated content is read from other members and soon restored locally. Only content with
+/// no replica gives EIO.
 pub fn made_up(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 2)?;
     let content = Random::new(5).bytes(48 << 20);
@@ -44,18 +44,18 @@ pub fn made_up(lab: &Lab) -> Check {
     wait_until("the zone is mounted", PATIENCE, || Ok(lost.path("small").exists()))?;
     expect(&lost.path("small"), b"small")?;
     expect(&lost.path("large"), &content)?;
-    wait_until("what is missing is written anew", PATIENCE, || {
+    wait_until("the missing content is restored", PATIENCE, || {
         Ok(lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out.contains("healthy"))
     })?;
     expect(&lost.path("large"), &content)?;
-    ensure!(!content_files(lost.mount.data())?.is_empty(), "nothing was written anew");
+    ensure!(!content_files(lost.mount.data())?.is_empty(), "nothing was restored");
     nodes.agree()?;
 
-    // Without copies.
+    // Now without replicas.
     nodes.at(0)?.zone(&["replicas", "zone", "1"]).ok()?;
     fs::write(nodes.at(1)?.path("alone"), &content)?;
     fs::write(nodes.at(0)?.path("of the other"), "other")?;
-    // Of the volume itself, content must be there.
+    // The volume's own content must not be missing, so delete that file first.
     fs::remove_file(nodes.at(1)?.mount.point().join("outside"))?;
     nodes.at_mut(1)?.stop()?;
     for file in content_files(nodes.at(1)?.mount.data())? {
@@ -65,11 +65,11 @@ pub fn made_up(lab: &Lab) -> Check {
     let lost = nodes.at(1)?;
     wait_until("the zone is mounted", PATIENCE, || Ok(lost.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
-    ensure!(errno(fs::read(lost.path("alone")).map(drop)) == eio, "a file of which nothing is left was read");
+    ensure!(errno(fs::read(lost.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     expect(&lost.path("of the other"), b"other")?;
     let said = lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out;
     ensure!(said.contains("content files of zones are missing"), "status does not say so: {said}");
-    // It goes with the file.
+    // Deleting the file clears the condition.
     fs::remove_file(lost.path("alone"))?;
     wait_until("nothing is missing any more", PATIENCE, || {
         Ok(lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out.contains("healthy"))
@@ -78,7 +78,7 @@ pub fn made_up(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Its disk said that they were on it, and has lost them with its power.
+/// The disk acknowledged the content, and then lost it in a power failure.
 pub fn lost_with_power(lab: &Lab) -> Check {
     const FILES: u64 = 20;
     let content = |number| Random::new(number).bytes(30_000);
@@ -86,7 +86,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     for number in 0..FILES {
         fs::write(nodes.at(1)?.path(&format!("{number}")), content(number))?;
     }
-    // Nobody asks for that any more.
+    // The content of a deleted file needs no repair.
     fs::write(nodes.at(1)?.path("gone"), content(FILES))?;
     fs::remove_file(nodes.at(1)?.path("gone"))?;
     nodes.at_mut(1)?.mount.kill()?;
@@ -97,12 +97,12 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     for number in 0..FILES {
         expect(&node.path(&format!("{number}")), &content(number))?;
     }
-    wait_until("it is whole again", PATIENCE, || {
+    wait_until("the content is restored", PATIENCE, || {
         let said = node.mount.log()?;
         Ok(said.contains("are whole again")
             && node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains("healthy"))
     })?;
-    // What it has now does without the others.
+    // The restored content is readable without the other members.
     nodes.at_mut(0)?.stop()?;
     nodes.at_mut(2)?.stop()?;
     nodes.at_mut(1)?.mount.kill()?;
@@ -116,7 +116,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     nodes.at_mut(2)?.mount.start()?;
     nodes.agree()?;
 
-    // Without copies it is lost, which is told, and not zeros.
+    // Without replicas the content is lost. Reads must fail rather than return zeros.
     nodes.at(1)?.zone(&["replicas", "zone", "1"]).ok()?;
     fs::write(nodes.at(1)?.path("alone"), content(FILES))?;
     nodes.at_mut(1)?.mount.kill()?;
@@ -125,10 +125,10 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     let node = nodes.at(1)?;
     wait_until("the zone is mounted", PATIENCE, || Ok(node.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
-    ensure!(errno(fs::read(node.path("alone")).map(drop)) == eio, "a file was read that is lost");
+    ensure!(errno(fs::read(node.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     let says = |words: &str| Ok(node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains(words));
-    ensure!(says("lost from this disk since its power was cut")?, "status does not tell of it");
-    // It goes with the files; the others may have come to blobs without copies meanwhile.
+    ensure!(says("lost from this disk since its power was cut")?, "status does not report the loss");
+    // Deleting the files clears the condition. The older ones may have moved to unreplicated blobs meanwhile.
     fs::remove_file(node.path("alone"))?;
     (0..FILES).try_for_each(|number| fs::remove_file(node.path(&format!("{number}"))))?;
     wait_until("nothing is damaged any more", PATIENCE, || says("healthy"))?;
@@ -136,7 +136,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Has the disk of a node forget all content.
+/// Zeroes all of a node's content files.
 fn lose_all(node: &Node) -> Check {
     for file in content_files(node.mount.data())? {
         fs::write(&file, vec![0; fs::metadata(&file)?.len() as usize])?;

@@ -1,4 +1,4 @@
-//! Copies of content: what was synced is there when the disk that it was written to is gone.
+//! Content replication: synced data survives the loss of the writer's disk.
 
 use std::fs;
 use std::path::Path;
@@ -12,14 +12,14 @@ fn bytes(seed: u32, len: u32) -> Vec<u8> {
     (0..len).map(|n| ((n ^ seed).wrapping_mul(2_654_435_761) >> 24) as u8).collect()
 }
 
-/// What is in a node's folder of copies, in bytes.
+/// The total size of the replicas that a node keeps for others.
 fn mirrored(data: &Path) -> u64 {
     let folders = fs::read_dir(data.join("mirror")).into_iter().flatten().flatten();
     let files = folders.flat_map(|folder| fs::read_dir(folder.path()).into_iter().flatten().flatten());
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
-/// A writer is killed right after its last fsync, and its disk is gone for good.
+/// The writer is killed right after its last fsync, and its disk is lost for good.
 pub fn disk_lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let folder = nodes.at(2)?.path("work");
@@ -29,7 +29,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
     for number in 0..200u32 {
         fs::write(folder.join(format!("small {number}")), bytes(number, 100 + number * 37))?;
     }
-    // Written over in part, so that it has pieces in several places.
+    // A partial overwrite spreads the file over several blobs.
     Tool::shell("printf changed | dd of=large bs=1 seek=5000000 conv=notrunc status=none && sync large")
         .within(&folder)
         .ok()?;
@@ -41,7 +41,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
     let look = |nodes: &Nodes| -> Check {
         for place in [0, 1] {
             let folder = nodes.at(place)?.path("work");
-            wait_until("the others go on", PATIENCE, || Ok(fs::read_dir(&folder).is_ok()))?;
+            wait_until("the others continue", PATIENCE, || Ok(fs::read_dir(&folder).is_ok()))?;
             expect(&folder.join("large"), &changed)?;
             for number in 0..200u32 {
                 expect(&folder.join(format!("small {number}")), &bytes(number, 100 + number * 37))?;
@@ -50,20 +50,19 @@ pub fn disk_lost(lab: &Lab) -> Check {
         Ok(())
     };
     look(&nodes)?;
-    // Taken out, what it wrote becomes another's, and is copied anew.
+    // Once the writer is removed, another member adopts its content and replicates it again.
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     look(&nodes)?;
-    wait_until("there are copies again", PATIENCE, || {
-        let said = nodes.at(0)?.zone(&["status", "zone"]).ok()? + &nodes.at(1)?.zone(&["status", "zone"]).ok()?;
+    wait_until("the content is replicated again", PATIENCE, || {
+        let lacking = nodes.at(0)?.status()?.is_under_replicated() || nodes.at(1)?.status()?.is_under_replicated();
         let kept: Vec<u64> = (0..2).map(|place| Ok(mirrored(nodes.at(place)?.mount.data()))).collect::<Check<_>>()?;
-        Ok(!said.contains("too few") && kept.iter().sum::<u64>() > 12_000_000)
+        Ok(!lacking && kept.iter().sum::<u64>() > 12_000_000)
     })?;
     drop(nodes.0.remove(2));
     nodes.finish()
 }
 
-/// Content from before the zone was shared, and from when nobody was there to copy it, is
-/// copied later; more copies are made when they are asked for.
+/// Content gets the configured number of replicas, and more when the setting is raised.
 pub fn made_up(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
@@ -71,19 +70,19 @@ pub fn made_up(lab: &Lab) -> Check {
     fs::write(a.path("large"), &large)?;
     let sums = || [mirrored(b.mount.data()), mirrored(c.mount.data())];
     let sum = sums().iter().sum::<u64>();
-    ensure!((3_000_000..6_000_000).contains(&sum), "{sum} bytes are kept of 3 million, which was to be once");
-    let said = a.zone(&["status", "zone"]).ok()?;
-    ensure!(said.contains("copies     2 wanted"), "{said}");
+    ensure!((3_000_000..6_000_000).contains(&sum), "{sum} bytes are kept, expected one replica of 3 million");
+    let zone = a.status()?;
+    ensure!(zone.replicas == 2, "{zone:?}");
     a.zone(&["replicas", "zone", "3"]).ok()?;
-    wait_until("both others have copies", PATIENCE, || Ok(sums().iter().all(|kept| *kept >= 3_000_000)))?;
-    // A file that is gone takes its copies with it, though not at once; one that stays is whole.
+    wait_until("both others have replicas", PATIENCE, || Ok(sums().iter().all(|kept| *kept >= 3_000_000)))?;
+    // Every member reads the file intact.
     expect(&b.path("large"), &large)?;
     expect(&c.path("large"), &large)?;
     nodes.agree()?;
     nodes.finish()
 }
 
-/// A writer is lost and removed while the member is away that has the copy of its file.
+/// The writer is lost and removed while the member that holds the replica of its file is down.
 pub fn inherited(lab: &Lab) -> Check {
     let all = ["alice", "bob", "carol", "dave", "erin"].iter().map(|name| Node::new(lab, name));
     let mut nodes = Nodes::of(all.collect::<Check<_>>()?, &[])?;
@@ -96,10 +95,10 @@ pub fn inherited(lab: &Lab) -> Check {
     writer.mount.kill()?;
     keeper.stop()?;
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
-    let lacks = |node: &Node| -> Check<bool> { Ok(node.zone(&["status", "zone"]).ok()?.contains("too few")) };
-    wait_until("status tells of it", PATIENCE, || lacks(nodes.at(0)?))?;
+    let lacks = |node: &Node| -> Check<bool> { Ok(node.status()?.is_under_replicated()) };
+    wait_until("status reports under-replication", PATIENCE, || lacks(nodes.at(0)?))?;
     keeper.mount.start()?;
-    wait_until("another member has taken it over", PATIENCE, || Ok(!lacks(nodes.at(0)?)?))?;
+    wait_until("another member has adopted the content", PATIENCE, || Ok(!lacks(nodes.at(0)?)?))?;
     keeper.zone(&["leave", "zone"]).ok()?;
     keeper.stop()?;
     nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &content))?;

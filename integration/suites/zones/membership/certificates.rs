@@ -1,4 +1,4 @@
-//! Certificates that run out: they are renewed on a living zone, and by a node that was away.
+//! Certificate renewal, in a running zone and by a member that was down.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,15 +9,15 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// How long a certificate is valid here.
+/// The certificate lifetime in this test.
 const VALID: Duration = Duration::from_secs(24);
 
 fn certificate(node: &Node) -> PathBuf {
     node.mount.data().join("zones").join("1").join("node.der")
 }
 
-/// Each member renews its own before it runs out, connections that are made later are by the new ones,
-/// and one that was away for too long is back as soon as it is started.
+/// Each member renews its certificate before it expires, and new connections use the new one. A member whose
+/// certificate expired while it was down rejoins on restart.
 pub fn renewed(lab: &Lab) -> Check {
     let seconds = VALID.as_secs().to_string();
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_variable("NEXUS_CERTIFICATE_SECONDS", &seconds))?;
@@ -31,14 +31,14 @@ pub fn renewed(lab: &Lab) -> Check {
     while began.elapsed() < VALID + Duration::from_secs(2) {
         std::thread::sleep(Duration::from_millis(100));
     }
-    // All connections to and from this one are new, and no certificate of the beginning is valid any more.
+    // After this restart all its connections are new, and the initial certificates have expired.
     nodes.at_mut(1)?.mount.kill()?;
     nodes.at_mut(1)?.mount.start()?;
     let back = nodes.at(1)?;
     wait_until("the zone is mounted again", PATIENCE, || Ok(back.path("before").exists()))?;
     fs::write(back.path("by the new one"), "renewed")?;
     expect(&nodes.at(0)?.path("by the new one"), b"renewed")?;
-    // One that is away while its certificate runs out.
+    // This member is down while its certificate expires.
     nodes.at_mut(2)?.mount.kill()?;
     let expired = fs::read(certificate(nodes.at(2)?))?;
     std::thread::sleep(VALID + Duration::from_secs(1));
@@ -49,7 +49,7 @@ pub fn renewed(lab: &Lab) -> Check {
     ensure!(fs::read(certificate(back))? != expired, "its certificate is the old one");
     fs::write(back.path("back"), "back")?;
     expect(&nodes.at(0)?.path("back"), b"back")?;
-    // Renewing is not being let in: who was removed stays out, however new its certificate is.
+    // Renewal does not grant membership: a removed member stays out.
     let member = nodes.at(2)?.member()?;
     nodes.at_mut(2)?.mount.kill()?;
     nodes.at(0)?.zone(&["remove-member", "zone", &member]).ok()?;
@@ -58,7 +58,7 @@ pub fn renewed(lab: &Lab) -> Check {
     let mut out = nodes.0.remove(2);
     out.mount.start()?;
     std::thread::sleep(Duration::from_secs(3));
-    ensure!(!out.path("after the removal").exists(), "who was removed has let itself in");
+    ensure!(!out.path("after the removal").exists(), "a removed member rejoined by renewing its certificate");
     out.stop()?;
     nodes.agree()?;
     nodes.finish()

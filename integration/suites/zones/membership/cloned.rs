@@ -1,4 +1,4 @@
-//! Nodes that are not what they were: one whose disk is new, and one whose disk is a copy of another's.
+//! Nodes whose data directory was wiped, or cloned from another member.
 
 use std::fs;
 
@@ -8,27 +8,26 @@ use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// A member that lost its data folder is none any more: started anew at its old address it votes for
-/// nobody, so that one of three alone leads nothing. A copy of a member's folder takes part in nothing either, nor
-/// harms the member that it was copied from.
+/// A node with a wiped data directory is no longer a member and does not vote, even at its old address. A clone of a
+/// member's data directory is rejected, and does not harm the original.
 pub fn wiped_and_copied(lab: &Lab) -> Check {
     // Longer than an election takes.
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options("zone_timeout=8"))?;
     fs::write(nodes.at(0)?.path("kept"), "kept")?;
     nodes.agree()?;
 
-    // Two of three are gone; one of them is back at its address, with nothing.
+    // Two of three members are down. One returns at its old address with an empty data directory.
     let lost = nodes.at(2)?.member()?;
     nodes.at_mut(1)?.mount.kill()?;
     nodes.at_mut(2)?.mount.kill()?;
     fs::remove_dir_all(nodes.at(2)?.mount.data())?;
     nodes.at_mut(2)?.mount.start()?;
     let made = fs::create_dir(nodes.at(0)?.path("by one of three"));
-    ensure!(made.is_err(), "one of three has made a change, with another at the address of a third");
-    ensure!(nodes.at(2)?.zone(&["ls"]).ok()?.contains("no zones"), "a new folder knows a zone");
+    ensure!(made.is_err(), "a wiped node counted towards the quorum");
+    ensure!(nodes.at(2)?.zones()?.is_empty(), "a new data directory knows a zone");
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("two of three go on", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
-    // Its old self is taken out, and it comes in anew.
+    wait_until("two of three accept writes", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
+    // Remove the old identity, and join again as a new member.
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
     let wiped = nodes.at(2)?;
@@ -36,7 +35,7 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     expect(&wiped.path("kept"), b"kept")?;
     nodes.agree()?;
 
-    // A copy of a member's folder, started while that member is there.
+    // Start a clone of a member's data directory while that member is up.
     nodes.at_mut(1)?.stop()?;
     let scratch = Scratch::new(&lab.scratch, "copy")?;
     Tool::new("cp").arg("-a").arg(nodes.at(1)?.mount.data()).arg(scratch.path().join("data")).ok()?;
@@ -48,8 +47,8 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     copy.start()?;
     let inside = copy.point().join("zone").join("by the copy");
     let made = fs::write(&inside, "x");
-    println!("    a file made through a copy of a member's folder: {made:?}");
-    ensure!(made.is_err(), "a copy of a member's folder takes part in the zone");
+    println!("    a write through the clone: {made:?}");
+    ensure!(made.is_err(), "a write through the clone succeeded");
     let said = copy.program().arg("status").arg(copy.point()).run()?;
     ensure!(said.out.contains("copied"), "status does not say what is wrong: {}", said.out);
     for (place, node) in nodes.0.iter().enumerate() {
@@ -59,8 +58,8 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     copy.program().arg("umount").arg(copy.point()).ok()?;
     copy.ended()?;
     nodes.agree()?;
-    if nodes.at(1)?.zone(&["status", "zone"]).ok()?.matches("  member ").count() != 3 {
-        fail!("the original is not what it was");
+    if nodes.at(1)?.status()?.members.len() != 3 {
+        fail!("the clone changed the membership");
     }
     nodes.finish()
 }

@@ -1,4 +1,4 @@
-//! Zones that members of the zone around them join by their path.
+//! Open zones, which members of the parent zone join by path, without an invitation.
 
 use std::fs;
 use std::path::Path;
@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
+use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
 
 fn join(node: &Node, path: &Path) -> Tool {
@@ -18,7 +19,7 @@ fn refused(tool: Tool, words: &str) -> Check {
     Ok(())
 }
 
-/// It needs to be open, and a member of both zones; zones are found one within the other.
+/// Joining by path needs an open zone and a member of both zones. It works through several levels.
 pub fn by_path(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
@@ -27,42 +28,42 @@ pub fn by_path(lab: &Lab) -> Check {
     }
     fs::write(a.path("inner").join("file"), "of a")?;
     a.mount.program().arg("share").arg(a.path("inner")).ok()?;
-    // Who does not take part is told what to do.
+    // A non-member gets advice on joining.
     let inner = b.path("inner");
     let remote = Some(rustix::io::Errno::REMOTE.raw_os_error());
     let listed = || errno(fs::read_dir(&inner).and_then(|mut entries| entries.next().transpose()).map(drop));
-    wait_until("it stands there for others, too", PATIENCE, || Ok(listed() == remote))?;
+    wait_until("non-members get EREMOTE", PATIENCE, || Ok(listed() == remote))?;
     let said = b.mount.program().arg("status").arg(b.mount.point()).run()?.out;
     let advice = format!("`nexus-fuse join {}`", inner.display());
     ensure!(said.contains(&advice), "status does not say {advice}: {said}");
     refused(join(b, &inner), "not open")?;
     refused(join(b, &b.path("plain")), "no zone stands there")?;
     refused(join(b, &b.path("nothing")), "give an invitation")?;
-    ensure!(!b.path("nothing").exists(), "a directory was made where nothing was joined");
+    ensure!(!b.path("nothing").exists(), "a failed join left a directory behind");
     a.zone(&["open", "inner"]).ok()?;
-    ensure!(a.zone(&["status", "inner"]).ok()?.contains("by members of the zones"), "status does not say so");
+    ensure!(status::zone(&a.mount, "inner")?.open, "the zone is not reported as open");
     join(b, &inner).ok()?;
     expect(&inner.join("file"), b"of a")?;
-    // One more within that one, which is open from the beginning.
+    // A third level, open from the start.
     let deep = inner.join("deep");
     fs::create_dir(&deep)?;
     fs::write(deep.join("file"), "of b")?;
     b.mount.program().arg("share").arg(&deep).arg("--open").ok()?;
-    // Not to be had from outside of the one around it.
-    ensure!(join(c, &c.path("inner/deep")).run()?.code != 0, "a zone was joined past the one around it");
+    // It cannot be joined without joining its parent.
+    ensure!(join(c, &c.path("inner/deep")).run()?.code != 0, "a zone was joined without its parent");
     join(c, &c.path("inner")).ok()?;
     join(c, &c.path("inner/deep")).ok()?;
     expect(&c.path("inner/deep/file"), b"of b")?;
     fs::write(c.path("inner/deep/back"), "of c")?;
     expect(&b.path("inner/deep/back"), b"of c")?;
-    // Closed again, it is joined by invitation alone.
+    // Once it is no longer open, it needs an invitation.
     b.zone(&["open", "deep", "--no"]).ok()?;
     refused(join(a, &a.path("inner/deep")), "not open")?;
     nodes.agree()?;
     nodes.finish()
 }
 
-/// A path from a node leads over open zones to another, for members of the first.
+/// A member of the top zone joins a nested one by `nexus://ADDRESS/PATH`, through open zones.
 pub fn by_address(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, c] = nodes.0.as_slice() else { fail!("two nodes") };
@@ -71,9 +72,8 @@ pub fn by_address(lab: &Lab) -> Check {
     fs::write(a.path("some/inner/deep/file"), "of a")?;
     a.mount.program().arg("share").arg(a.path("some/inner")).ok()?;
     a.mount.program().arg("share").arg(a.path("some/inner/deep")).arg("--open").ok()?;
-    let said = a.zone(&["status", "zone"]).ok()?;
-    let own = said.lines().find(|line| line.contains("this node"));
-    let Some(address) = own.and_then(|line| line.split_whitespace().last()) else { fail!("{said}") };
+    let zone = a.status()?;
+    let Some(address) = zone.own_member()?.addresses.last() else { fail!("no address: {zone:?}") };
     let elsewhere = |node: &Node| node.mount.point().join("elsewhere");
     let by = |node: &Node, address: &str, path: &str| {
         node.mount.program().arg("join").arg(format!("nexus://{address}/{path}")).arg(elsewhere(node))
@@ -87,7 +87,7 @@ pub fn by_address(lab: &Lab) -> Check {
     expect(&elsewhere(c).join("file"), b"of a")?;
     fs::write(elsewhere(c).join("back"), "of c")?;
     expect(&a.path("some/inner/deep/back"), b"of c")?;
-    // What was on the way is joined, too, and shows where it stands.
+    // The zones along the path are joined and mounted too.
     expect(&c.path("some/inner/deep/file"), b"of a")?;
     let mut stranger = stranger;
     stranger.stop()?;

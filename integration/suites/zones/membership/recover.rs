@@ -1,4 +1,4 @@
-//! A majority is lost for good, and the zone goes on without it.
+//! Recovery of a zone that has lost its quorum for good.
 
 use std::fs;
 
@@ -7,8 +7,8 @@ use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// Two of three are destroyed: the third goes on alone, then with others; those that come back
-/// from old data folders are refused.
+/// Two of three members are lost. The third recovers the zone and admits new members. Lost members that return with
+/// their old data directories are rejected.
 pub fn majority_lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -28,7 +28,7 @@ pub fn majority_lost(lab: &Lab) -> Check {
         nodes.at_mut(place)?.mount.kill()?;
     }
     let a = nodes.at(0)?;
-    wait_until("it knows that it is alone", PATIENCE, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
+    wait_until("the node notices that it has no quorum", PATIENCE, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
     let told = a.zone(&["recover", "zone"]).run()?;
     ensure!(told.code != 0 && told.err.contains("Lost for good") && told.err.contains("--yes"), "{told:?}");
     let said = a.zone(&["recover", "zone", "--yes"]).ok()?;
@@ -40,29 +40,29 @@ pub fn majority_lost(lab: &Lab) -> Check {
     };
     whole(a)?;
     fs::write(a.path("alone"), "alone")?;
-    let status = a.zone(&["status", "zone"]).ok()?;
-    ensure!(status.matches("  member ").count() == 1 && status.contains("a majority is there"), "{status}");
+    let status = a.status()?;
+    ensure!(status.members.len() == 1 && status.has_quorum, "{status:?}");
     let audit = a.zone(&["audit"]).ok()?;
     ensure!(audit.contains("is recovered at entry") && audit.contains("user 0"), "{audit}");
-    // Another one joins; it has all.
+    // A new member joins and gets all the data.
     let invite = a.zone(&["invite", "zone"]).ok()?;
     let d = Node::new(lab, "dave")?;
     d.mount.program().arg("join").arg(invite.trim()).arg(&d.zone).ok()?;
     whole(&d)?;
     fs::write(d.path("of d"), "d")?;
     expect(&a.path("of d"), b"d")?;
-    // One of the lost comes back as it was: nobody takes it for a member.
+    // A lost member returns with its old state, and is not treated as a member.
     nodes.at_mut(1)?.mount.start()?;
     let (a, b) = (nodes.at(0)?, nodes.at(1)?);
     wait_until("the one that was lost is back", PATIENCE, || Ok(b.path("of b").exists()))?;
-    ensure!(fs::write(b.path("of the lost"), "x").is_err(), "who was lost makes changes");
-    ensure!(!b.path("alone").exists(), "who was lost is told of changes");
-    let status = a.zone(&["status", "zone"]).ok()?;
-    ensure!(status.matches("  member ").count() == 2, "{status}");
+    ensure!(fs::write(b.path("of the lost"), "x").is_err(), "a lost member can write");
+    ensure!(!b.path("alone").exists(), "a lost member receives changes");
+    let status = a.status()?;
+    ensure!(status.members.len() == 2, "{status:?}");
     fs::write(a.path("meanwhile"), "x")?;
     expect(&d.path("meanwhile"), b"x")?;
-    ensure!(!a.path("of the lost").exists(), "a change of who was lost was made");
-    // It gives up what it has, and joins anew.
+    ensure!(!a.path("of the lost").exists(), "a lost member's change was committed");
+    // It discards its replica and joins again.
     b.zone(&["destroy", "zone", "--here", "--yes"]).ok()?;
     let invite = d.zone(&["invite", "zone"]).ok()?;
     b.mount.program().arg("join").arg(invite.trim()).arg(&b.zone).ok()?;
@@ -73,7 +73,7 @@ pub fn majority_lost(lab: &Lab) -> Check {
     left.push(d);
     let mut nodes = Nodes(left);
     nodes.agree()?;
-    // And all of it after a night.
+    // Everything survives a restart.
     for node in &mut nodes.0 {
         node.stop()?;
     }

@@ -1,4 +1,4 @@
-//! Members of two versions in one zone, upgraded one after the other while it is worked in.
+//! Rolling upgrades, with older builds simulated by capping the command version.
 
 use std::fs::{self, File};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,9 +11,9 @@ use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// What holds a daemon at the version before locks.
+/// Caps a daemon at the last command version without locks.
 const HELD: (&str, &str) = ("NEXUS_COMMAND_VERSION", "5");
-/// The newest version.
+/// The newest command version.
 const NEWEST: u8 = 11;
 
 fn lock(node: &Node) -> Result<(), rustix::io::Errno> {
@@ -22,21 +22,21 @@ fn lock(node: &Node) -> Result<(), rustix::io::Errno> {
 }
 
 fn says(node: &Node, version: u8) -> Check<bool> {
-    Ok(node.zone(&["status", "zone"]).ok()?.contains(&format!("up to version {version},")))
+    Ok(node.status()?.commands == version)
 }
 
-/// What only some members know is refused, and comes with the last that is upgraded; nothing that was
-/// acknowledged meanwhile is lost.
+/// A command that only some members support is rejected until the last member is upgraded. No change that is
+/// acknowledged during the upgrade is lost.
 pub fn rolling(lab: &Lab) -> Check {
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
     for node in &nodes.0 {
-        wait_until("all know what all know", PATIENCE, || says(node, 5))?;
+        wait_until("the members agree on the command version", PATIENCE, || says(node, 5))?;
     }
     for place in 0..3 {
         for node in &nodes.0 {
             let answer = lock(node);
             let refused = answer == Err(rustix::io::Errno::OPNOTSUPP);
-            ensure!(refused, "with a member of an older version a lock was answered by {answer:?}");
+            ensure!(refused, "with an older member present, a lock returned {answer:?}");
         }
         let (stop, mut made) = (AtomicBool::new(false), Vec::new());
         let (upgraded, others): (Vec<_>, Vec<_>) =
@@ -63,11 +63,11 @@ pub fn rolling(lab: &Lab) -> Check {
             }
             back
         })?;
-        println!("    {} files were made while member {place} was upgraded", made.len());
-        ensure!(made.len() > 10, "only {} files were made", made.len());
+        println!("    {} files were created while member {place} was upgraded", made.len());
+        ensure!(made.len() > 10, "only {} files were created", made.len());
         for node in &nodes.0 {
             for name in &made {
-                wait_until("what was made is on every node", PATIENCE, || Ok(node.path(name).exists()))?;
+                wait_until("every node has the new files", PATIENCE, || Ok(node.path(name).exists()))?;
             }
         }
         if let Some(name) = made.last() {
@@ -76,10 +76,10 @@ pub fn rolling(lab: &Lab) -> Check {
         nodes.agree()?;
     }
     for node in &nodes.0 {
-        wait_until("all know the newest", PATIENCE, || says(node, NEWEST))?;
-        ensure!(lock(node).is_ok(), "a lock is refused though all members know of them");
+        wait_until("all members support the newest version", PATIENCE, || says(node, NEWEST))?;
+        ensure!(lock(node).is_ok(), "a lock was rejected although all members support locks");
     }
-    // Who is older than what the zone uses is not let in.
+    // A build that is older than the commands in use cannot join.
     let old = Node::with_variable(lab, "dave", HELD)?;
     fs::create_dir_all(&old.zone)?;
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
@@ -90,18 +90,18 @@ pub fn rolling(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// A build of the first release joins a zone that a newer one made, until the zone uses `chattr`.
+/// A build at the command version of the first release can join a newer build's zone, until the zone uses `chattr`.
 pub fn released_build_joins(lab: &Lab) -> Check {
     let released = |name| Node::with_variable(lab, name, (HELD.0, "10"));
     let chattr = |node: &Node| Tool::new("chattr").arg("+a").arg(&node.zone).run();
     let mut nodes = Nodes::of(vec![Node::new(lab, "alice")?, released("bob")?], &[])?;
     let refused = chattr(nodes.at(0)?)?;
-    ensure!(refused.err.contains("not supported"), "chattr with a member that does not know it: {refused:?}");
+    ensure!(refused.err.contains("not supported"), "chattr with a member that does not support it: {refused:?}");
     let bob = nodes.at_mut(1)?;
     bob.stop()?;
     bob.mount.forget_variable(HELD.0);
     bob.mount.start()?;
-    wait_until("all know the newest version", PATIENCE, || says(nodes.at(0)?, NEWEST))?;
+    wait_until("all members support the newest version", PATIENCE, || says(nodes.at(0)?, NEWEST))?;
     chattr(nodes.at(0)?)?.check()?;
     let carol = released("carol")?;
     fs::create_dir_all(&carol.zone)?;

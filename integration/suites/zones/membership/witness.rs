@@ -1,4 +1,4 @@
-//! A witness beside two members: it votes and holds the log, and has none of the files.
+//! Two members and a witness, which votes and keeps the log but stores no files.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,16 +8,17 @@ use std::time::Instant;
 use rustix::process::Signal;
 
 use crate::zones::{FAILOVER, Node, Nodes, PATIENCE, errno, expect, files_beside};
-use nexus_harness::failure::{Check, During, ensure, fail};
+use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
 use nexus_harness::random::Random;
+use nexus_harness::status::Member;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// KiB by which what a witness has may grow beside the log of its node, whatever is done in the zone.
+/// How much a witness's disk usage may grow under any workload, in KiB, excluding the WAL.
 const SMALL: u64 = 1 << 10;
 
-/// KiB on disk below a data folder but for the node's log, which is laid out ahead for local files, too.
+/// The disk usage of a data directory in KiB. The WAL is excluded, because it is preallocated for local files too.
 fn kib(folder: &Path) -> Check<u64> {
     let mut blocks = 0;
     let mut ahead: Vec<PathBuf> = vec![folder.to_owned()];
@@ -41,7 +42,7 @@ fn refused(tool: Tool, words: &str) -> Check {
     Ok(())
 }
 
-/// Two nodes of a zone, and a witness.
+/// Starts two full members and a witness.
 fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
     let nodes = Nodes::new(lab, 2)?;
     let witness = Node::new(lab, "carol")?;
@@ -52,13 +53,11 @@ fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
     refused(join().arg("--witness").arg(point.join("zone")), "mounted nowhere")?;
     ensure!(!point.join("zone").exists(), "a join that was refused left its directory behind");
     join().arg("--witness").arg("--mount").arg(point).ok()?;
-    let said = nodes.at(0)?.zone(&["status", "zone"]).ok()?;
-    ensure!(said.contains("(votes, witness, ") && said.matches("  member ").count() == 3, "{said}");
-    let said = witness.zone(&["status", "zone"]).ok()?;
-    ensure!(
-        said.contains("follower, term") && said.contains("witness, ") && said.contains("(votes, witness, this node, "),
-        "{said}"
-    );
+    let is_voting_witness = |member: &Member| member.votes && member.witness && !member.leads;
+    let zone = nodes.at(0)?.status()?;
+    ensure!(zone.members.len() == 3 && zone.members.iter().any(is_voting_witness), "{zone:?}");
+    let zone = witness.status()?;
+    ensure!(zone.role == "follower" && zone.witness && is_voting_witness(zone.own_member()?), "{zone:?}");
     Ok((nodes, witness))
 }
 
@@ -67,7 +66,7 @@ fn back(node: &mut Node, name: &str) -> Check {
     wait_until("the zone is mounted again", PATIENCE, || Ok(node.path(name).exists()))
 }
 
-/// Any one of the three may be lost, under load.
+/// The zone survives the loss of any one of the three under load.
 pub fn of_two(lab: &Lab) -> Check {
     let (mut nodes, mut witness) = with_witness(lab)?;
     let before = kib(witness.mount.data())?;
@@ -88,11 +87,11 @@ pub fn of_two(lab: &Lab) -> Check {
         let (acknowledged, slowest) = files_beside(&folders, &format!("without {lost}"), || killed.mount.kill())?;
         println!("    {} files without {lost}, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} without {lost}");
-        ensure!(acknowledged.len() > 20, "only {} files were made", acknowledged.len());
+        ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
         if lost == 2 {
             witness.mount.start()?;
         } else {
-            // What the other wrote is there, from its copy.
+            // The lost member's content is readable from its replica.
             expect(&nodes.at(1 - lost)?.path(&format!("of {lost}")), &content)?;
             back(nodes.at_mut(lost)?, "before")?;
         }
@@ -107,14 +106,13 @@ pub fn of_two(lab: &Lab) -> Check {
         }
         wait_until("a witness does not lead for long", PATIENCE, || Ok(!witness.leads()?))?;
     }
-    wait_until("what was written alone has its copies", PATIENCE, || {
-        let said = |place: usize| nodes.at(place)?.zone(&["status", "zone"]).ok();
-        Ok(!said(0)?.contains("too few") && !said(1)?.contains("too few"))
+    wait_until("all content is replicated again", PATIENCE, || {
+        Ok(!nodes.at(0)?.status()?.is_under_replicated() && !nodes.at(1)?.status()?.is_under_replicated())
     })?;
     let kept = kib(witness.mount.data())?;
     println!("    the witness has {kept} KiB beside its log, after {before} KiB");
     ensure!(kept <= before + SMALL, "a witness has {kept} KiB, after {before}");
-    // The files are not left to a witness.
+    // The last full member cannot leave the zone to a witness.
     nodes.at(1)?.zone(&["leave", "zone"]).ok()?;
     expect(&nodes.at(0)?.path("of 1"), &content)?;
     let last = nodes.at(0)?;
@@ -124,12 +122,12 @@ pub fn of_two(lab: &Lab) -> Check {
     last.mount.program().args(["zone", "restore", "zone"]).arg(&last.zone).ok()?;
     expect(&last.path("of 1"), &content)?;
     witness.zone(&["leave", "zone"]).ok()?;
-    ensure!(witness.zone(&["ls"]).ok()?.contains("no zones"), "a witness that has left is one still");
+    ensure!(witness.zones()?.is_empty(), "the witness still lists the zone after leaving");
     witness.stop()?;
     nodes.finish()
 }
 
-/// What only the witness has beside a member that is lost comes to the other from its log.
+/// Entries that only the witness and a failed member have reach the other member from the witness's log.
 pub fn hands_on(lab: &Lab) -> Check {
     let (mut nodes, mut witness) = with_witness(lab)?;
     for (writer, sleeper) in [(0, 1), (1, 0)] {
@@ -141,17 +139,17 @@ pub fn hands_on(lab: &Lab) -> Check {
             let path = nodes.at(writer)?.path(&name(number));
             fs::create_dir(&path).during(path.display())?;
             if number == 0 {
-                println!("    the first change beside a node that sleeps took {:?}", began.elapsed());
+                println!("    the first change with a suspended member took {:?}", began.elapsed());
                 ensure!(began.elapsed() < FAILOVER, "it took {:?}", began.elapsed());
             }
         }
         fs::write(nodes.at(writer)?.path(&format!("text of {writer}")), "on one disk")
-            .during("a write that nobody else can keep a copy of")?;
+            .during("a write that no other member can replicate")?;
         nodes.at_mut(writer)?.mount.kill()?;
         signal(sleeping, Signal::CONT)?;
         let began = Instant::now();
         fs::create_dir(nodes.at(sleeper)?.path(&format!("after {writer}"))).during("the first change after that")?;
-        println!("    it went on after {:?}", began.elapsed());
+        println!("    the zone continued after {:?}", began.elapsed());
         ensure!(began.elapsed() < FAILOVER, "it took {:?}", began.elapsed());
         for number in 0..300 {
             ensure!(nodes.at(sleeper)?.path(&name(number)).exists(), "{} is lost", name(number));
@@ -159,7 +157,7 @@ pub fn hands_on(lab: &Lab) -> Check {
         wait_until("the witness leads no more", PATIENCE, || nodes.at(sleeper)?.leads())?;
         back(nodes.at_mut(writer)?, "before")?;
         let text = nodes.at(sleeper)?.path(&format!("text of {writer}"));
-        wait_until("what only the writer has is there with it", PATIENCE, || Ok(fs::read(&text).is_ok()))?;
+        wait_until("the unreplicated content is readable again", PATIENCE, || Ok(fs::read(&text).is_ok()))?;
         expect(&text, b"on one disk")?;
         nodes.agree()?;
     }
@@ -167,25 +165,7 @@ pub fn hands_on(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-/// Bytes of its log that a node keeps for others.
-fn kept_bytes(node: &Node) -> Check<f64> {
-    let said = node.zone(&["status", "zone"]).ok()?;
-    let words: Vec<&str> = said.split_whitespace().collect();
-    let at = words.windows(4).find(|words| matches!(words, [_, _, "kept", "for"]));
-    match at {
-        Some([number, unit, ..]) => {
-            let unit = match *unit {
-                "B" => 1.0,
-                "KiB" => 1024.0,
-                _ => f64::INFINITY,
-            };
-            Ok(number.parse::<f64>().map_or(f64::INFINITY, |number| number * unit))
-        }
-        _ => fail!("{said}"),
-    }
-}
-
-/// A witness keeps so much of what a member lacks, and no more: then who has the files must come back.
+/// A witness keeps a bounded amount of log for a lagging member. Beyond that, an up-to-date full member must return.
 pub fn within_bounds(lab: &Lab) -> Check {
     let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=8"))?;
     let mut witness = Node::with_variable(lab, "carol", ("NEXUS_WITNESS_LOG_BYTES", "20000"))?;
@@ -196,17 +176,17 @@ pub fn within_bounds(lab: &Lab) -> Check {
     for number in 0..1500 {
         fs::create_dir(nodes.at(0)?.path(&format!("number {number}")))?;
     }
-    wait_until("the witness has cut off its log", PATIENCE, || {
-        let kept = kept_bytes(&witness)?;
-        Ok(kept > 0.0 && kept < 22_000.0)
+    wait_until("the witness has truncated its log", PATIENCE, || {
+        let kept = witness.status()?.log_bytes;
+        Ok(kept > 0 && kept < 22_000)
     })?;
     nodes.at_mut(0)?.mount.kill()?;
     back(nodes.at_mut(1)?, "before")?;
     let made = errno(fs::create_dir(nodes.at(1)?.path("too early")));
-    ensure!(made.is_some(), "a change was made without what was agreed on before");
-    // Nothing is lost: it goes on when who has it is there.
+    ensure!(made.is_some(), "a member that lacks committed entries accepted a write");
+    // Nothing is lost: the zone continues once the up-to-date member is back.
     back(nodes.at_mut(0)?, "before")?;
-    wait_until("changes are made again", PATIENCE, || Ok(fs::write(nodes.at(1)?.path("after"), "x").is_ok()))?;
+    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(1)?.path("after"), "x").is_ok()))?;
     for node in &nodes.0 {
         for number in 0..1500 {
             let path = node.path(&format!("number {number}"));
