@@ -25,22 +25,22 @@ use crate::cluster::rpc::links::ClientLinks;
 const LEASE: Duration = Duration::from_secs(10);
 /// How long the leader waits for a renewal before it releases a session's locks. It exceeds [`LEASE`], so the holder
 /// knows that it has lost its locks before another node gets them, even with clock drift.
-pub const SILENCE: Duration = Duration::from_secs(15);
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between renewals.
-const RENEWAL: Duration = Duration::from_secs(3);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a session without locks is still renewed.
-const UNUSED: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Polling interval of the background task.
 const TICK: Duration = Duration::from_millis(500);
 /// Timeout of one request to the leader.
-const QUESTION: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the first lock request waits for the leader to start a session.
-const BEGIN: Duration = Duration::from_secs(10);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a new leader before retrying the last one.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The dependencies of a [`Leases`].
-pub struct LeaseParts {
+/// The dependencies of a [`LockSessionManager`].
+pub struct LockSessionDeps {
     /// The zone's local state machine.
     pub replica: Arc<Replica>,
     /// The zone's Raft group.
@@ -52,10 +52,10 @@ pub struct LeaseParts {
 }
 
 /// Manages this node's lock session in a zone and, on the leader, expires those of other members.
-pub struct Leases {
-    parts: LeaseParts,
-    own: Mutex<Own>,
-    watch: Mutex<Watch>,
+pub struct LockSessionManager {
+    parts: LockSessionDeps,
+    own: Mutex<OwnSession>,
+    renewals: Mutex<Renewals>,
     ended: AtomicBool,
     /// Set while `EndLocks` commands are being proposed.
     ending: AtomicBool,
@@ -63,7 +63,7 @@ pub struct Leases {
 
 /// This node's current session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Own {
+struct OwnSession {
     number: u64,
     /// When the lease expires. `None` before the first renewal.
     until: Option<Instant>,
@@ -73,18 +73,18 @@ struct Own {
 
 /// The next action for this node's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Due {
+enum Action {
     Nothing,
     Renew(u64),
 }
 
-impl Own {
+impl OwnSession {
     fn holds(&self, number: u64, now: Instant) -> bool {
         number == self.number && self.until.is_some_and(|until| now < until)
     }
 
     /// Moves on to the next session number, unless this one was never used.
-    fn begin_anew(&mut self) {
+    fn advance(&mut self) {
         if self.until.take().is_some() {
             self.number += 1;
         }
@@ -98,7 +98,7 @@ impl Own {
         }
         if self.until.is_some_and(|until| now >= until) || now >= sent + LEASE {
             self.until = Some(now);
-            self.begin_anew();
+            self.advance();
             return false;
         }
         self.until = Some(sent + LEASE);
@@ -106,41 +106,41 @@ impl Own {
     }
 
     /// Returns the next action. `has_locks` reports whether a session holds any locks.
-    fn due(&mut self, now: Instant, has_locks: impl FnOnce(u64) -> bool) -> Due {
-        let Some(until) = self.until else { return Due::Nothing };
+    fn due(&mut self, now: Instant, has_locks: impl FnOnce(u64) -> bool) -> Action {
+        let Some(until) = self.until else { return Action::Nothing };
         if now >= until {
-            self.begin_anew();
-            return Due::Nothing;
+            self.advance();
+            return Action::Nothing;
         }
-        if now + LEASE < until + RENEWAL {
-            return Due::Nothing;
+        if now + LEASE < until + RENEWAL_INTERVAL {
+            return Action::Nothing;
         }
-        if now >= self.used + UNUSED && !has_locks(self.number) {
-            self.begin_anew();
-            return Due::Nothing;
+        if now >= self.used + IDLE_TIMEOUT && !has_locks(self.number) {
+            self.advance();
+            return Action::Nothing;
         }
-        Due::Renew(self.number)
+        Action::Renew(self.number)
     }
 }
 
 /// The leader's record of each member's last renewal.
 #[derive(Default, Debug)]
-struct Watch {
+struct Renewals {
     /// The term in which the renewals were received.
     term: u64,
-    heard: HashMap<u64, (u64, Instant)>,
+    last_renewed: HashMap<u64, (u64, Instant)>,
 }
 
-impl Watch {
+impl Renewals {
     /// Discards the renewals of earlier terms, because another member may have been leader in between.
     fn lead(&mut self, term: u64) {
         if term != self.term {
-            *self = Watch { term, ..Watch::default() };
+            *self = Renewals { term, ..Renewals::default() };
         }
     }
 
-    fn hear(&mut self, session: LockSession, now: Instant) {
-        self.heard.insert(session.member, (session.number, now));
+    fn record_renewal(&mut self, session: LockSession, now: Instant) {
+        self.last_renewed.insert(session.member, (session.number, now));
     }
 
     /// Returns those of `sessions` whose locks must be released. A session seen for the first time gets a full timeout,
@@ -151,34 +151,36 @@ impl Watch {
         is_member: impl Fn(u64) -> bool,
         now: Instant,
     ) -> Vec<LockSession> {
-        self.heard.retain(|member, _| sessions.iter().any(|session| session.member == *member));
-        let mut over = Vec::new();
+        self.last_renewed.retain(|member, _| sessions.iter().any(|session| session.member == *member));
+        let mut expired = Vec::new();
         for &session in sessions {
             if !is_member(session.member) {
-                over.push(LockSession { number: u64::MAX, ..session });
+                expired.push(LockSession { number: u64::MAX, ..session });
                 continue;
             }
-            match self.heard.get(&session.member) {
-                Some((number, _)) if *number > session.number => over.push(session),
-                Some((number, at)) if *number == session.number && now >= *at + SILENCE => over.push(session),
+            match self.last_renewed.get(&session.member) {
+                Some((number, _)) if *number > session.number => expired.push(session),
+                Some((number, at)) if *number == session.number && now >= *at + SESSION_TIMEOUT => {
+                    expired.push(session)
+                }
                 Some((number, _)) if *number == session.number => {}
-                _ => self.hear(session, now),
+                _ => self.record_renewal(session, now),
             }
         }
-        over
+        expired
     }
 }
 
-impl Leases {
+impl LockSessionManager {
     /// Creates the manager for a zone that has just been opened.
-    pub fn new(parts: LeaseParts) -> Leases {
+    pub fn new(parts: LockSessionDeps) -> LockSessionManager {
         // Higher than any session number from an earlier start.
         let number = (parts.replica.session() << 32) | 1;
-        let own = Own { number, until: None, used: Instant::now() };
-        Leases {
+        let own = OwnSession { number, until: None, used: Instant::now() };
+        LockSessionManager {
             parts,
             own: Mutex::new(own),
-            watch: Mutex::default(),
+            renewals: Mutex::default(),
             ended: AtomicBool::new(false),
             ending: AtomicBool::new(false),
         }
@@ -195,20 +197,20 @@ impl Leases {
     }
 
     /// Handles a renewal on the leader. Returns `false` if the session has ended.
-    pub async fn hear(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
-        let came = Instant::now();
+    pub async fn record_renewal(&self, session: LockSession) -> std::result::Result<bool, Refusal> {
+        let received = Instant::now();
         // Confirm leadership first: a deposed leader must not extend a lease.
         self.parts.group.read_index().await?;
-        let mut over = false;
+        let mut expired = false;
         let read = self.parts.replica.state().read(&mut |state| {
-            over = locks_ended(state, session)?;
+            expired = locks_ended(state, session)?;
             Ok(())
         });
         read.map_err(|error| Refusal::Unclear(error.to_string()))?;
-        if !over {
-            self.watch.lock().hear(session, came);
+        if !expired {
+            self.renewals.lock().record_renewal(session, received);
         }
-        Ok(!over)
+        Ok(!expired)
     }
 
     /// Renews a session with the leader. Returns `false` if the session has ended.
@@ -221,7 +223,8 @@ impl Leases {
             if left.is_zero() {
                 return Err(Error::Unavailable("timed out waiting for the zone's leader".into()));
             }
-            let refusal = match tokio::time::timeout(left.min(QUESTION), self.tell(leader, number)).await {
+            let refusal = match tokio::time::timeout(left.min(REQUEST_TIMEOUT), self.send_renewal(leader, number)).await
+            {
                 Ok(Ok(true)) => return Ok(self.own.lock().renewed(number, sent, Instant::now())),
                 Ok(Ok(false)) => {
                     self.lose(number);
@@ -233,25 +236,27 @@ impl Leases {
             leader = match refusal {
                 Refusal::NotLeader(Some(hint)) if Some(hint) != leader => Some(hint),
                 _ => {
-                    let other = self.parts.group.other_leader(leader, PAUSE.min(left)).await;
+                    let other = self.parts.group.other_leader(leader, RETRY_DELAY.min(left)).await;
                     other.or(self.parts.group.status().leader)
                 }
             };
         }
     }
 
-    async fn tell(&self, leader: Option<MemberId>, number: u64) -> std::result::Result<bool, Refusal> {
-        let LeaseParts { replica, group, links, .. } = &self.parts;
+    async fn send_renewal(&self, leader: Option<MemberId>, number: u64) -> std::result::Result<bool, Refusal> {
+        let LockSessionDeps { replica, group, links, .. } = &self.parts;
         match leader {
-            Some(leader) if leader == replica.me() => self.hear(LockSession { member: self.me(), number }).await,
+            Some(leader) if leader == replica.me() => {
+                self.record_renewal(LockSession { member: self.me(), number }).await
+            }
             Some(leader) => {
                 let membership = group.status().membership;
                 let about = membership.members.get(&leader).ok_or(Refusal::NotLeader(None))?;
                 let client = links.client(leader, about).map_err(|error| Refusal::Unclear(error.to_string()))?;
-                match client.renew_locks(number, QUESTION).await {
+                match client.renew_locks(number, REQUEST_TIMEOUT).await {
                     Ok(()) => Ok(true),
-                    Err(CallError::Refused(rpc::Refusal::Denied(_))) => Ok(false),
-                    Err(CallError::Refused(rpc::Refusal::NotLeader { leader, .. })) => Err(Refusal::NotLeader(leader)),
+                    Err(CallError::Refused(rpc::RpcError::Denied(_))) => Ok(false),
+                    Err(CallError::Refused(rpc::RpcError::NotLeader { leader, .. })) => Err(Refusal::NotLeader(leader)),
                     Err(error) => Err(Refusal::Unclear(error.to_string())),
                 }
             }
@@ -263,7 +268,7 @@ impl Leases {
         let mut own = self.own.lock();
         if own.number == number {
             own.until.get_or_insert_with(Instant::now);
-            own.begin_anew();
+            own.advance();
         }
     }
 
@@ -277,40 +282,40 @@ impl Leases {
     }
 
     /// Returns the sessions whose locks this node must release now.
-    async fn over(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
+    async fn expired(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
         let (me, number) = (self.me(), self.own.lock().number);
-        let mut over: Vec<LockSession> =
+        let mut expired: Vec<LockSession> =
             sessions.iter().filter(|session| session.member == me && session.number < number).copied().collect();
         let overdue = self.overdue(sessions);
         // A leader that was suspended may have been replaced by one that receives the renewals.
         if !overdue.is_empty()
-            && matches!(tokio::time::timeout(QUESTION, self.parts.group.read_index()).await, Ok(Ok(_)))
+            && matches!(tokio::time::timeout(REQUEST_TIMEOUT, self.parts.group.read_index()).await, Ok(Ok(_)))
         {
-            over.extend(overdue);
+            expired.extend(overdue);
         }
-        over
+        expired
     }
 
     /// On the leader, returns the sessions that have timed out.
     fn overdue(&self, sessions: &BTreeSet<LockSession>) -> Vec<LockSession> {
         let status = self.parts.group.status();
-        let mut watch = self.watch.lock();
+        let mut renewals = self.renewals.lock();
         if status.role != Role::Leader {
-            *watch = Watch::default();
+            *renewals = Renewals::default();
             return Vec::new();
         }
-        watch.lead(status.term);
+        renewals.lead(status.term);
         let is_member = |member| status.membership.members.contains_key(&MemberId(member));
-        watch.overdue(sessions, is_member, Instant::now())
+        renewals.overdue(sessions, is_member, Instant::now())
     }
 }
 
-impl LockSessions for Leases {
+impl LockSessions for LockSessionManager {
     fn begin(&self) -> Result<LockSession> {
         if self.ended.load(Ordering::Acquire) {
             return Err(Error::Unavailable("this node is shutting down".into()));
         }
-        let until = Instant::now() + BEGIN;
+        let until = Instant::now() + BEGIN_TIMEOUT;
         loop {
             let number = {
                 let mut own = self.own.lock();
@@ -319,7 +324,7 @@ impl LockSessions for Leases {
                 if own.holds(own.number, now) {
                     return Ok(LockSession { member: self.me(), number: own.number });
                 }
-                own.begin_anew();
+                own.advance();
                 own.number
             };
             let left = until.saturating_duration_since(Instant::now());
@@ -350,31 +355,31 @@ pub async fn run(zone: Weak<JoinedZone>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(joined) = zone.upgrade() else { return };
-        let leases = joined.leases().clone();
-        let count = leases.parts.replica.locks.count();
+        let lock_manager = joined.lock_manager().clone();
+        let count = lock_manager.parts.replica.locks.count();
         if seen != Some(count) {
-            match leases.sessions() {
+            match lock_manager.sessions() {
                 Ok(found) => (seen, sessions) = (Some(count), found),
                 Err(error) => tracing::warn!("cannot read the locks of zone {}: {error}", joined.name()),
             }
         }
-        let me = leases.me();
+        let me = lock_manager.me();
         let has_locks = |number| sessions.contains(&LockSession { member: me, number });
-        let due = leases.own.lock().due(Instant::now(), has_locks);
-        if let Due::Renew(number) = due
-            && let Err(error) = leases.renew(number, QUESTION).await
+        let due = lock_manager.own.lock().due(Instant::now(), has_locks);
+        if let Action::Renew(number) = due
+            && let Err(error) = lock_manager.renew(number, REQUEST_TIMEOUT).await
         {
             tracing::warn!("zone {}: cannot renew this node's locks, which will expire soon: {error}", joined.name());
         }
-        let over = leases.over(&sessions).await;
-        if !over.is_empty() && !leases.ending.swap(true, Ordering::AcqRel) {
-            tokio::task::spawn_blocking(move || end_sessions(&joined, &over));
+        let expired = lock_manager.expired(&sessions).await;
+        if !expired.is_empty() && !lock_manager.ending.swap(true, Ordering::AcqRel) {
+            tokio::task::spawn_blocking(move || end_sessions(&joined, &expired));
         }
     }
 }
 
-fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
-    for &session in over {
+fn end_sessions(joined: &JoinedZone, expired: &[LockSession]) {
+    for &session in expired {
         match joined.zone().propose(&Command::EndLocks { session }) {
             Ok(_) => {
                 tracing::info!("zone {}: released the locks of member {}", joined.name(), MemberId(session.member))
@@ -382,7 +387,7 @@ fn end_sessions(joined: &JoinedZone, over: &[LockSession]) {
             Err(error) => tracing::warn!("cannot release expired locks in zone {} yet: {error}", joined.name()),
         }
     }
-    joined.leases().ending.store(false, Ordering::Release);
+    joined.lock_manager().ending.store(false, Ordering::Release);
 }
 
 #[cfg(test)]
@@ -398,13 +403,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_renewed_while_it_is_used_and_over_once_it_has_run_out() {
+    fn a_lease_is_renewed_while_in_use_and_ends_on_expiry() {
         let began = Instant::now();
-        let mut own = Own { number: 5, until: None, used: began };
-        assert_eq!(own.due(began, |_| true), Due::Nothing);
+        let mut own = OwnSession { number: 5, until: None, used: began };
+        assert_eq!(own.due(began, |_| true), Action::Nothing);
         assert!(own.renewed(5, began, began) && own.holds(5, after(began, 9)) && !own.holds(5, after(began, 10)));
-        assert_eq!(own.due(after(began, 2), |_| true), Due::Nothing);
-        assert_eq!(own.due(after(began, 3), |_| true), Due::Renew(5));
+        assert_eq!(own.due(after(began, 2), |_| true), Action::Nothing);
+        assert_eq!(own.due(after(began, 3), |_| true), Action::Renew(5));
         assert!(own.renewed(5, after(began, 3), after(began, 5)));
         assert!(own.holds(5, after(began, 12)), "the lease starts when the renewal is sent");
         assert!(!own.renewed(4, after(began, 5), after(began, 5)), "an earlier session");
@@ -413,47 +418,47 @@ mod tests {
         assert_eq!((own.number, own.until), (6, None));
         assert!(!own.renewed(6, began, after(began, 10)) && own.number == 7);
         assert!(own.renewed(7, began, began));
-        assert_eq!(own.due(after(began, 10), |_| true), Due::Nothing);
+        assert_eq!(own.due(after(began, 10), |_| true), Action::Nothing);
         assert_eq!((own.number, own.until), (8, None));
     }
 
     #[test]
-    fn without_locks_nobody_is_told_after_a_while() {
+    fn an_idle_session_without_locks_is_not_renewed() {
         let began = Instant::now();
-        let mut own = Own { number: 5, until: None, used: began };
+        let mut own = OwnSession { number: 5, until: None, used: began };
         assert!(own.renewed(5, after(began, 15), after(began, 15)));
-        assert_eq!(own.due(after(began, 19), |_| false), Due::Renew(5));
-        assert_eq!(own.due(after(began, 20), |_| true), Due::Renew(5));
-        assert_eq!(own.due(after(began, 20), |_| false), Due::Nothing);
+        assert_eq!(own.due(after(began, 19), |_| false), Action::Renew(5));
+        assert_eq!(own.due(after(began, 20), |_| true), Action::Renew(5));
+        assert_eq!(own.due(after(began, 20), |_| false), Action::Nothing);
         assert_eq!((own.number, own.until), (6, None));
     }
 
     #[test]
-    fn who_leads_ends_what_it_has_not_heard_of_for_long() {
-        let (began, mut watch) = (Instant::now(), Watch::default());
+    fn the_leader_expires_unrenewed_sessions() {
+        let (began, mut renewals) = (Instant::now(), Renewals::default());
         let sessions = BTreeSet::from([session(1, 5), session(2, 6)]);
         let all = |_| true;
-        watch.hear(session(1, 5), began);
-        assert_eq!(watch.overdue(&sessions, all, after(began, 14)), []);
-        watch.hear(session(1, 5), after(began, 14));
-        assert_eq!(watch.overdue(&sessions, all, after(began, 28)), []);
-        assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(1, 5), session(2, 6)]);
+        renewals.record_renewal(session(1, 5), began);
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 14)), []);
+        renewals.record_renewal(session(1, 5), after(began, 14));
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 28)), []);
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 29)), [session(1, 5), session(2, 6)]);
         // Renewing a later session ends the earlier one.
-        watch.hear(session(2, 7), after(began, 29));
-        watch.hear(session(1, 5), after(began, 29));
-        assert_eq!(watch.overdue(&sessions, all, after(began, 29)), [session(2, 6)]);
+        renewals.record_renewal(session(2, 7), after(began, 29));
+        renewals.record_renewal(session(1, 5), after(began, 29));
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 29)), [session(2, 6)]);
         // A removed member loses all its sessions.
         assert_eq!(
-            watch.overdue(&sessions, |member| member == 2, after(began, 29)),
+            renewals.overdue(&sessions, |member| member == 2, after(began, 29)),
             [session(1, u64::MAX), session(2, 6)]
         );
         // A session without locks is forgotten, and gets a full timeout when it reappears.
-        watch.overdue(&BTreeSet::new(), all, after(began, 30));
-        assert_eq!(watch.overdue(&sessions, all, after(began, 60)), []);
+        renewals.overdue(&BTreeSet::new(), all, after(began, 30));
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 60)), []);
         // A new term also grants a full timeout.
-        watch.lead(7);
-        assert_eq!(watch.overdue(&sessions, all, after(began, 80)), []);
-        watch.lead(7);
-        assert_eq!(watch.overdue(&sessions, all, after(began, 95)), [session(1, 5), session(2, 6)]);
+        renewals.lead(7);
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 80)), []);
+        renewals.lead(7);
+        assert_eq!(renewals.overdue(&sessions, all, after(began, 95)), [session(1, 5), session(2, 6)]);
     }
 }

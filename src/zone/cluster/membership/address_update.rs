@@ -12,15 +12,15 @@ use parking_lot::RwLock;
 
 use super::reconciler::JOINING;
 use crate::cluster::node::JoinedZone;
-use crate::cluster::node::{JOIN, ZoneNode, bad_identity, heartbeat};
+use crate::cluster::node::{ADMIN_TIMEOUT, ZoneNode, bad_identity, heartbeat};
 use crate::cluster::pki::check_address;
 use crate::cluster::raft::{Member, MemberId};
 use crate::cluster::rpc::{PeerClient, Timing};
 
 /// Polling interval.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay between repeated announcements.
-const AGAIN: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 impl ZoneNode {
     /// Contacts a member at an address that the membership does not list, and sends it this node's addresses. Fails if
@@ -34,9 +34,9 @@ impl ZoneNode {
         let (identity, target) = (joined.links().identity(), (member, vec![address.to_owned()]));
         let client = PeerClient::new(&identity, target, self.parts.clock.clone(), &self.handle, Timing::default());
         let client = client.map_err(|error| bad_identity(&error))?;
-        let why = match joined.block_on(client.greet(joined.openings(), &self.addresses(), JOIN)) {
+        let why = match joined.block_on(client.greet(joined.incarnations(), &self.addresses(), ADMIN_TIMEOUT)) {
             Ok(true) => {
-                joined.found_at(member, vec![address.to_owned()]);
+                joined.override_addresses(member, vec![address.to_owned()]);
                 return Ok(());
             }
             Ok(false) => "it rejects this data directory as a copy or an older state of another".to_owned(),
@@ -48,16 +48,16 @@ impl ZoneNode {
 
 impl JoinedZone {
     /// Tries these addresses first for a member.
-    pub(crate) fn found_at(&self, member: MemberId, addresses: Vec<String>) {
+    pub(crate) fn override_addresses(&self, member: MemberId, addresses: Vec<String>) {
         if let Some(about) = self.zone().group().status().membership.members.get(&member) {
-            self.links().found_at(member, about, addresses);
+            self.links().override_addresses(member, about, addresses);
         }
     }
 }
 
 /// Runs until the zone is closed. `addresses` are the node's advertised addresses, empty until it listens.
 pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
-    let (mut pause, mut last) = (LOOK, Vec::new());
+    let (mut pause, mut last) = (POLL_INTERVAL, Vec::new());
     loop {
         tokio::time::sleep(pause).await;
         let Some(joined) = zone.upgrade() else { return };
@@ -68,24 +68,24 @@ pub async fn run(zone: Weak<JoinedZone>, addresses: Arc<RwLock<Vec<String>>>) {
         let moved = known.filter(|known| is_settled && known.addresses != addresses);
         let Some(known) = moved else {
             drop(joined);
-            pause = LOOK;
-            heartbeat::rested(&zone).await;
+            pause = POLL_INTERVAL;
+            heartbeat::wait_while_quiescent(&zone).await;
             continue;
         };
         let about = Member { addresses, ..known };
         let name = joined.name().to_owned();
-        let told = tokio::task::spawn_blocking(move || tell(&joined, &about)).await;
-        match told {
+        let result = tokio::task::spawn_blocking(move || announce(&joined, &about)).await;
+        match result {
             Ok(Ok(())) => tracing::info!("announced this node's new addresses to zone {name}"),
             Ok(Err(error)) => tracing::warn!("cannot announce this node's new addresses to zone {name} yet: {error}"),
             Err(_) => return,
         }
         // Back off, because a leader with an older build ignores the announcement.
-        pause = (pause * 2).min(AGAIN);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 
-fn tell(joined: &JoinedZone, about: &Member) -> Result<()> {
+fn announce(joined: &JoinedZone, about: &Member) -> Result<()> {
     let (key, value) = (format!("{JOINING}{}", joined.member()), Some(model::encode(about)?.to_vec()));
     joined.zone().propose(&Command::SetSys { key, value }).map(drop)
 }

@@ -12,43 +12,43 @@ use futures_util::future::join_all;
 use nexus_kernel::{Command, Error, Result, Zone, model};
 use parking_lot::Mutex;
 
-use super::records::{opening_key, read};
+use super::records::{incarnation_key, read};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{Member, MemberId, Membership};
 use crate::cluster::rpc::links::ClientLinks;
 
 /// How long to wait for the other members before opening the zone without their answer.
-const ANSWER: Duration = Duration::from_secs(1);
+const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unresponsive peer is skipped. A node may share many zones with the same peers.
-const SILENT: Duration = Duration::from_secs(30);
+const SKIP_UNRESPONSIVE: Duration = Duration::from_secs(30);
 
 /// The latest incarnation id that each peer has reported to this process, and the peers that did not respond.
 #[derive(Default)]
-pub struct Greeted {
+pub struct PeerIncarnations {
     newest: Mutex<HashMap<(ZoneId, MemberId), u64>>,
     silent: Mutex<HashMap<Vec<String>, Instant>>,
 }
 
-fn copied() -> Error {
+fn clone_error() -> Error {
     Error::Corrupt(
         "the data directory was copied from a member that has run since, or was rolled back to an older state".into(),
     )
 }
 
-impl Greeted {
+impl PeerIncarnations {
     /// Returns whether a member's history contains every incarnation id that this node knows for it.
-    pub fn goes_on(&self, joined: &JoinedZone, member: MemberId, openings: &[u64]) -> Result<bool> {
-        let last = openings.last().copied().unwrap_or_default();
+    pub fn is_continuation(&self, joined: &JoinedZone, member: MemberId, incarnations: &[u64]) -> Result<bool> {
+        let last = incarnations.last().copied().unwrap_or_default();
         if member == joined.member() {
             // The caller claims to be this member, which is true only if it is this very process.
-            return Ok(joined.openings().last() == Some(&last));
+            return Ok(joined.incarnations().last() == Some(&last));
         }
-        let told = told(joined, member)?;
+        let recorded = recorded(joined, member)?;
         let mut newest = self.newest.lock();
-        let heard = newest.get(&(joined.id(), member)).copied();
-        if told.into_iter().chain(heard).any(|known| !openings.contains(&known)) {
-            tracing::warn!("zone {}: {}: refused member {member}", joined.name(), copied());
+        let reported = newest.get(&(joined.id(), member)).copied();
+        if recorded.into_iter().chain(reported).any(|known| !incarnations.contains(&known)) {
+            tracing::warn!("zone {}: {}: refused member {member}", joined.name(), clone_error());
             return Ok(false);
         }
         newest.insert((joined.id(), member), last);
@@ -62,49 +62,49 @@ impl Greeted {
         links: &Arc<ClientLinks>,
         membership: &Membership,
         (me, about): (MemberId, &Member),
-        (openings, addresses): (&[u64], &[String]),
+        (incarnations, addresses): (&[u64], &[String]),
     ) -> Result<()> {
         let others = membership.members.iter().filter(|(id, _)| **id != me).map(|(id, other)| (*id, other));
         let own = membership.members.get(&me).unwrap_or(about);
         let now = Instant::now();
         let is_silent = |other: &Member| {
             let silent = self.silent.lock();
-            silent.get(&other.addresses).is_some_and(|since| now < *since + SILENT)
+            silent.get(&other.addresses).is_some_and(|since| now < *since + SKIP_UNRESPONSIVE)
         };
-        let asked = others.chain([(me, own)]).filter(|(_, other)| !is_silent(other)).map(|(id, other)| async move {
+        let requests = others.chain([(me, own)]).filter(|(_, other)| !is_silent(other)).map(|(id, other)| async move {
             let client = links.client(id, other).ok()?;
             // An error is ignored: the peer may be an older build without this RPC.
-            let answer = client.greet(openings, addresses, ANSWER).await;
+            let reply = client.greet(incarnations, addresses, GREET_TIMEOUT).await;
             if let Err(crate::cluster::rpc::CallError::Unreachable(_) | crate::cluster::rpc::CallError::TimedOut) =
-                answer
+                reply
             {
                 self.silent.lock().insert(other.addresses.clone(), Instant::now());
             }
-            answer.ok()
+            reply.ok()
         });
-        let answers = join_all(asked).await;
-        if answers.into_iter().flatten().any(|goes_on| !goes_on) { Err(copied()) } else { Ok(()) }
+        let replies = join_all(requests).await;
+        if replies.into_iter().flatten().any(|is_continuation| !is_continuation) { Err(clone_error()) } else { Ok(()) }
     }
 }
 
-fn told(joined: &JoinedZone, member: MemberId) -> Result<Option<u64>> {
-    let mut told = None;
+fn recorded(joined: &JoinedZone, member: MemberId) -> Result<Option<u64>> {
+    let mut recorded = None;
     joined.zone().read(&mut |state| {
-        told = read::<u64>(state, &opening_key(member))?;
+        recorded = read::<u64>(state, &incarnation_key(member))?;
         Ok(())
     })?;
-    Ok(told)
+    Ok(recorded)
 }
 
 /// Records this node's incarnation id in the zone. If the zone has an id that is missing from the local history, shuts
 /// down the Raft group instead.
-pub fn tell(joined: &JoinedZone) -> Result<()> {
-    let (openings, told) = (joined.openings(), told(joined, joined.member())?);
-    let last = openings.last().copied().unwrap_or_default();
-    match told {
-        Some(told) if told == last => return Ok(()),
-        Some(told) if !openings.contains(&told) => {
-            tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), copied());
+pub fn record(joined: &JoinedZone) -> Result<()> {
+    let (incarnations, recorded) = (joined.incarnations(), recorded(joined, joined.member())?);
+    let last = incarnations.last().copied().unwrap_or_default();
+    match recorded {
+        Some(recorded) if recorded == last => return Ok(()),
+        Some(recorded) if !incarnations.contains(&recorded) => {
+            tracing::error!("zone {}: {}; this node takes no more part in it", joined.name(), clone_error());
             joined.zone().stop_waiting();
             joined.block_on(joined.zone().group().shut_down());
             return Ok(());
@@ -112,5 +112,5 @@ pub fn tell(joined: &JoinedZone) -> Result<()> {
         _ => {}
     }
     let value = Some(model::encode(&last)?.to_vec());
-    joined.zone().propose(&Command::SetSys { key: opening_key(joined.member()), value }).map(drop)
+    joined.zone().propose(&Command::SetSys { key: incarnation_key(joined.member()), value }).map(drop)
 }

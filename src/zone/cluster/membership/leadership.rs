@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use nexus_kernel::{Error, Result};
 
-use super::witness::no_files;
+use super::witness::witness_error;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
 use crate::cluster::raft::MemberId;
 
 /// Minimum time as leader, so that leadership does not bounce between members that take turns writing.
-const TERM: Duration = Duration::from_secs(2);
+const MIN_TENURE: Duration = Duration::from_secs(2);
 /// Minimum length of a sampling period.
-const PERIOD: Duration = Duration::from_millis(250);
+const MIN_PERIOD: Duration = Duration::from_millis(250);
 /// Minimum number of changes in a sampling period.
-const ENOUGH: u64 = 64;
+const MIN_CHANGES: u64 = 64;
 
 /// Timeout of a leadership transfer.
-const HAND_ON: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer at shutdown.
-const ENDING: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of changes made by each member since this node opened the zone.
-pub type Made = BTreeMap<MemberId, u64>;
+pub type ChangeCounts = BTreeMap<MemberId, u64>;
 
 /// Decides from the write rates whether another member should lead.
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub struct Leadership {
     /// When this node noticed that it is the leader.
     since: Option<Instant>,
     /// The start of the sampling period, and the counts at that time.
-    counted: Option<(Instant, Made)>,
+    counted: Option<(Instant, ChangeCounts)>,
 }
 
 impl Leadership {
@@ -44,7 +44,7 @@ impl Leadership {
     }
 
     /// Returns the member that should take over from `me`: one that made three quarters of the last period's changes.
-    pub fn due(&mut self, me: MemberId, made: Made, now: Instant) -> Option<MemberId> {
+    pub fn due(&mut self, me: MemberId, made: ChangeCounts, now: Instant) -> Option<MemberId> {
         let since = *self.since.get_or_insert(now);
         let Some((began, before)) = &self.counted else {
             self.counted = Some((now, made));
@@ -52,12 +52,12 @@ impl Leadership {
         };
         let fresh = |(id, count): (&MemberId, &u64)| (count - before.get(id).copied().unwrap_or(0).min(*count), *id);
         let total: u64 = made.iter().map(fresh).map(|(count, _)| count).sum();
-        if now.duration_since(*began) < PERIOD || total < ENOUGH {
+        if now.duration_since(*began) < MIN_PERIOD || total < MIN_CHANGES {
             return None;
         }
         let (most, member) = made.iter().map(fresh).max()?;
         self.counted = Some((now, made));
-        (member != me && 4 * most >= 3 * total && now.duration_since(since) >= TERM).then_some(member)
+        (member != me && 4 * most >= 3 * total && now.duration_since(since) >= MIN_TENURE).then_some(member)
     }
 }
 
@@ -66,8 +66,8 @@ impl ZoneNode {
     pub fn transfer(&self, joined: &JoinedZone, to: MemberId) -> Result<()> {
         let group = joined.zone().group();
         let leader = group.status().leader;
-        if joined.is_another_witness(to) {
-            return Err(no_files("choose another member as leader"));
+        if joined.is_witness_member(to) {
+            return Err(witness_error("choose another member as leader"));
         }
         if leader == Some(to) {
             return Ok(());
@@ -79,7 +79,7 @@ impl ZoneNode {
         }
         self.handle.block_on(async {
             group.transfer(to).await?;
-            match group.other_leader(leader, HAND_ON).await {
+            match group.other_leader(leader, TRANSFER_TIMEOUT).await {
                 Some(_) => Ok(()),
                 None => Err(Error::Unavailable("the member did not take over as leader: check that it is up".into())),
             }
@@ -87,17 +87,17 @@ impl ZoneNode {
     }
 
     /// If this node is the leader, transfers leadership to any voter that is not a witness.
-    pub(crate) fn hand_on(&self, joined: &JoinedZone) -> Result<()> {
-        match self.handle.block_on(joined.zone().succession().hand_on(HAND_ON)) {
+    pub(crate) fn transfer_leadership(&self, joined: &JoinedZone) -> Result<()> {
+        match self.handle.block_on(joined.zone().succession().hand_on(TRANSFER_TIMEOUT)) {
             true => Ok(()),
             false => Err(Error::Unavailable("no other member has taken over as leader; try again".into())),
         }
     }
 
     /// Tries to transfer leadership of all zones before shutdown.
-    pub(crate) fn hand_on_all(&self) {
+    pub(crate) fn transfer_all_leadership(&self) {
         let zones = self.zones();
-        self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().succession().hand_on(ENDING))));
+        self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().succession().hand_on(SHUTDOWN_TIMEOUT))));
     }
 }
 
@@ -110,7 +110,13 @@ mod tests {
 
     /// Simulates `seconds` of writes at `rates` per second, polling every 100 ms. Returns the second in which
     /// leadership moves.
-    fn lead(leadership: &mut Leadership, from: Instant, seconds: u64, made: &mut Made, rates: [u64; 3]) -> Option<u64> {
+    fn lead(
+        leadership: &mut Leadership,
+        from: Instant,
+        seconds: u64,
+        made: &mut ChangeCounts,
+        rates: [u64; 3],
+    ) -> Option<u64> {
         for step in 0..seconds * 10 {
             for (id, rate) in [ME, OTHER, MemberId(3)].into_iter().zip(rates) {
                 *made.entry(id).or_default() += rate / 10;
@@ -124,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_to_who_makes_nearly_all_changes_for_a_while() {
+    fn leadership_moves_to_the_dominant_writer() {
         let begin = Instant::now();
         for (rates, after) in [
             ([0, 100, 0], Some(2)),
@@ -136,15 +142,15 @@ mod tests {
             // At a low rate it takes longer to collect enough changes.
             ([0, 10, 0], Some(6)),
         ] {
-            let (mut leadership, mut made) = (Leadership::default(), Made::from([(OTHER, 5_000)]));
+            let (mut leadership, mut made) = (Leadership::default(), ChangeCounts::from([(OTHER, 5_000)]));
             let moved = lead(&mut leadership, begin, 30, &mut made, rates);
             assert_eq!(moved, after, "{rates:?}");
         }
     }
 
     #[test]
-    fn a_new_leader_leads_for_its_term() {
-        let (mut leadership, mut made, begin) = (Leadership::default(), Made::new(), Instant::now());
+    fn a_new_leader_keeps_its_minimum_tenure() {
+        let (mut leadership, mut made, begin) = (Leadership::default(), ChangeCounts::new(), Instant::now());
         assert_eq!(lead(&mut leadership, begin, 1, &mut made, [0, 100, 0]), None);
         leadership.ended();
         let later = begin + Duration::from_secs(60);

@@ -15,4 +15,4 @@ pub(crate) mod removal_detection;
 pub(crate) mod versions;
 pub(crate) mod witness;
 
-pub use recovery::{NoRecovery, RecoveryPlan, plan as plan_recovery};
+pub use recovery::{RecoveryError, RecoveryPlan, plan as plan_recovery};

@@ -12,13 +12,13 @@ use nexus_kernel::{Command, Error, Result, Table, Zone, model::keys};
 use super::records::OPEN_KEY;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::handlers::refused;
-use crate::cluster::node::{JOIN, ZoneNode};
+use crate::cluster::node::{ADMIN_TIMEOUT, ZoneNode};
 use crate::cluster::pki::{Invite, ZoneId};
 use crate::cluster::rpc;
 use crate::cluster::rpc::CallError;
 
 /// Lifetime of such an invitation, which is redeemed immediately.
-const VALID: Duration = Duration::from_secs(600);
+const INVITE_TTL: Duration = Duration::from_secs(600);
 
 impl JoinedZone {
     /// Returns whether members of a parent zone may join this zone.
@@ -39,38 +39,38 @@ impl JoinedZone {
 }
 
 impl ZoneNode {
-    /// Creates an invitation to the zone `child` for a member of its parent `outer`.
+    /// Creates an invitation to the zone `child` for a member of its parent `parent`.
     pub(crate) fn invite_to_child(
         &self,
-        outer: &JoinedZone,
+        parent: &JoinedZone,
         child: ZoneId,
         ttl: Duration,
-    ) -> std::result::Result<Invite, rpc::Refusal> {
+    ) -> std::result::Result<Invite, rpc::RpcError> {
         let failed = |error: Error| refused(&error);
-        let unknown = || rpc::Refusal::NotFound("this node has no such child zone".into());
-        if !stands_in(&**outer.zone(), &child.0).map_err(failed)? {
+        let unknown = || rpc::RpcError::NotFound("this node has no such child zone".into());
+        if !stands_in(&**parent.zone(), &child.0).map_err(failed)? {
             return Err(unknown());
         }
         let joined = self.zone(child).ok_or_else(unknown)?;
         if !joined.is_open().map_err(failed)? {
-            return Err(rpc::Refusal::Denied("the zone is not open to members of its parent zone".into()));
+            return Err(rpc::RpcError::Denied("the zone is not open to members of its parent zone".into()));
         }
-        self.invite(&joined, ttl.min(VALID)).map_err(failed)
+        self.invite(&joined, ttl.min(INVITE_TTL)).map_err(failed)
     }
 
-    /// Requests an invitation to the zone `child` from the members of its parent `outer`. Members with an address in
+    /// Requests an invitation to the zone `child` from the members of its parent `parent`. Members with an address in
     /// `hints` are asked first.
-    pub fn invitation_within(&self, outer: &JoinedZone, child: ZoneId, hints: &[String]) -> Result<Invite> {
-        let members = outer.zone().group().status().membership.members;
-        let mut others: Vec<_> = members.iter().filter(|(id, _)| **id != outer.member()).collect();
+    pub fn invitation_within(&self, parent: &JoinedZone, child: ZoneId, hints: &[String]) -> Result<Invite> {
+        let members = parent.zone().group().status().membership.members;
+        let mut others: Vec<_> = members.iter().filter(|(id, _)| **id != parent.member()).collect();
         others.sort_by_key(|(_, about)| !about.addresses.iter().any(|address| hints.contains(address)));
         let (mut denied, mut silent) = (false, Vec::new());
         for (id, about) in others {
-            let client = outer.links().client(*id, about)?;
-            match outer.block_on(client.invite(Some(child), VALID, JOIN)) {
+            let client = parent.links().client(*id, about)?;
+            match parent.block_on(client.invite(Some(child), INVITE_TTL, ADMIN_TIMEOUT)) {
                 Ok(invite) if invite.zone == child => return Ok(invite),
-                Err(CallError::Refused(rpc::Refusal::Denied(_))) => denied = true,
-                Err(CallError::Refused(rpc::Refusal::NotFound(_))) => {}
+                Err(CallError::Refused(rpc::RpcError::Denied(_))) => denied = true,
+                Err(CallError::Refused(rpc::RpcError::NotFound(_))) => {}
                 Ok(_) | Err(_) => silent.push(about.name.clone()),
             }
         }

@@ -11,7 +11,7 @@ use nexus_kernel::model::{self, keys};
 use nexus_kernel::{Command, Error, MetaRead, Result, Table, Zone};
 
 use super::leadership::Leadership;
-use super::records::{INVITES, farewell};
+use super::records::{INVITES, revoke_member};
 use super::{removal_checks, witness};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::heartbeat;
@@ -19,24 +19,24 @@ use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::raft::{GroupStatus, Member, MemberId, PAUSE_LEASE, Role};
 
 /// Polling interval.
-const PAUSE: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(100);
 /// Interval between checks whether the Raft log can be compacted.
-const RELIEF: Duration = Duration::from_secs(2);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the in-memory Raft log above which it is compacted.
-const MOST_LOG_BYTES: usize = 16 << 20;
+const MAX_LOG_BYTES: usize = 16 << 20;
 /// Interval between a witness's attempts to transfer leadership.
-const OFFER: Duration = Duration::from_secs(1);
+const WITNESS_TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag, in entries, of a member that is to become leader. It catches up before the transfer.
-const NEAR: u64 = 256;
+const MAX_TRANSFER_LAG: u64 = 256;
 /// Timeout of a member's removal.
-const REMOVAL: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a voluntary leave, which first copies the member's content.
-const PARTING: Duration = Duration::from_secs(3600);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How a member departs. The discriminants are stored in [`LEAVING`] records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Parting {
+pub enum Departure {
     /// It leaves voluntarily. Its content must be adopted first.
     Leaving = 1,
     /// Another member removes it.
@@ -50,22 +50,22 @@ pub const LEAVING: &str = "leaving/";
 
 /// Runs until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
-    let (mut seen, mut relieved, mut offered) = (None, Instant::now(), None);
-    let (mut mark, mut leadership) = (Watched::default(), Leadership::default());
+    let (mut seen, mut last_compaction, mut offered) = (None, Instant::now(), None);
+    let (mut mark, mut leadership) = (PauseWatch::default(), Leadership::default());
     loop {
-        tokio::time::sleep(PAUSE).await;
-        heartbeat::rested(&zone).await;
+        tokio::time::sleep(TICK).await;
+        heartbeat::wait_while_quiescent(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
-        if relieved.elapsed() >= RELIEF {
-            relieved = Instant::now();
+        if last_compaction.elapsed() >= COMPACTION_INTERVAL {
+            last_compaction = Instant::now();
             let log = joined.log().clone();
             if joined.is_witness() {
-                witness::cut_off(&joined).await;
-            } else if log.bytes() > MOST_LOG_BYTES {
+                witness::compact_log(&joined).await;
+            } else if log.bytes() > MAX_LOG_BYTES {
                 joined.zone().group().compact().await;
             }
             if joined.zone().group().status().role == Role::Leader
-                && let Err(error) = witness::note(&joined).await
+                && let Err(error) = witness::record_replicated_index(&joined).await
             {
                 tracing::debug!("cannot record the fully replicated index yet: {error}");
             }
@@ -83,12 +83,14 @@ pub async fn run(zone: Weak<JoinedZone>) {
         }
         if joined.is_witness() {
             // A transfer blocks proposals briefly, so attempts are rate-limited.
-            if offered.is_none_or(|at: Instant| at.elapsed() >= OFFER) && witness::hand_on(&joined).await {
+            if offered.is_none_or(|at: Instant| at.elapsed() >= WITNESS_TRANSFER_INTERVAL)
+                && witness::transfer_leadership(&joined).await
+            {
                 offered = Some(Instant::now());
             }
             continue;
         }
-        if let Err(error) = mark.end_left_behind(&joined).await {
+        if let Err(error) = mark.end_if_abandoned(&joined).await {
             tracing::warn!("zone {} stays paused: {error}", joined.name());
         }
         let due = leadership.due(joined.member(), joined.zone().replica().made(), Instant::now());
@@ -101,11 +103,11 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if seen == Some(applied) {
             continue;
         }
-        match tend(&joined).await {
+        match reconcile(&joined).await {
             Ok(all) => seen = all.then_some(applied),
             Err(error) => {
                 tracing::warn!("cannot change the membership of zone {} yet: {error}", joined.name());
-                tokio::time::sleep(PAUSE * 5).await;
+                tokio::time::sleep(TICK * 5).await;
             }
         }
     }
@@ -116,18 +118,18 @@ fn may_lead(joined: &JoinedZone, status: &GroupStatus, next: MemberId) -> bool {
     let votes = status.membership.voters.iter().all(|voters| voters.contains(&next));
     let has_files = status.membership.members.get(&next).is_some_and(|about| !about.witness);
     let matched = status.matched.iter().find(|(id, _)| *id == next).and_then(|(_, at)| at.map(|at| at.index));
-    let is_near = matched.zip(status.last).is_some_and(|(matched, last)| matched + NEAR >= last);
+    let is_near = matched.zip(status.last).is_some_and(|(matched, last)| matched + MAX_TRANSFER_LAG >= last);
     let stays = || matches!(listed(joined, LEAVING), Ok(leaving) if leaving.iter().all(|(id, _)| *id != next));
     votes && has_files && is_near && matches!(joined.zone().replica().paused(), Ok(None)) && stays()
 }
 
 /// The zone's pause marker, and when this node first saw its current value.
 #[derive(Default)]
-struct Watched(Option<(bytes::Bytes, Instant)>);
+struct PauseWatch(Option<(bytes::Bytes, Instant)>);
 
-impl Watched {
+impl PauseWatch {
     /// Ends a pause whose owner has stopped renewing it.
-    async fn end_left_behind(&mut self, joined: &JoinedZone) -> Result<()> {
+    async fn end_if_abandoned(&mut self, joined: &JoinedZone) -> Result<()> {
         let Some(mark) = joined.zone().replica().paused()? else {
             self.0 = None;
             return Ok(());
@@ -153,13 +155,13 @@ impl Watched {
 }
 
 /// Applies the pending membership changes. Returns `false` if a new member is not a voter yet.
-async fn tend(joined: &JoinedZone) -> Result<bool> {
+async fn reconcile(joined: &JoinedZone) -> Result<bool> {
     let group = joined.zone().group().clone();
     // Continue after a failure: one removal may be blocked until another completes.
-    let mut parted = Ok(());
+    let mut removals = Ok(());
     for (id, value) in listed(joined, LEAVING)? {
-        let how = if value.as_ref() == [Parting::Leaving as u8] { Parting::Leaving } else { Parting::Removed };
-        parted = parted.and(take_out(joined, id, how).await);
+        let how = if value.as_ref() == [Departure::Leaving as u8] { Departure::Leaving } else { Departure::Removed };
+        removals = removals.and(remove_from_group(joined, id, how).await);
     }
     let mut all = true;
     for (id, value) in listed(joined, JOINING)? {
@@ -172,10 +174,10 @@ async fn tend(joined: &JoinedZone) -> Result<bool> {
         joined.copies().shortfall().recheck.notify_one();
         set(joined, format!("{JOINING}{id}"), None).await?;
     }
-    parted.map(|()| all)
+    removals.map(|()| all)
 }
 
-async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()> {
+async fn remove_from_group(joined: &JoinedZone, id: MemberId, how: Departure) -> Result<()> {
     let group = joined.zone().group();
     let membership = group.status().membership;
     if id == joined.member() {
@@ -183,14 +185,14 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
         let Some(other) = membership.another_keeper(id) else { return Ok(()) };
         return group.transfer(other).await;
     }
-    if how == Parting::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {
-        propose_all(joined, invitations_void(joined)?).await?;
+    if how == Departure::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {
+        propose_all(joined, revoke_invitations(joined)?).await?;
     }
     if let Some(writer) = membership.members.get(&id).map(|member| member.writer) {
         let (listeners, index) = (joined.listeners().clone(), joined.index());
         let adopted = tokio::task::spawn_blocking(move || listeners.adopt(index, writer)).await;
         match adopted.map_err(|error| Error::Io(error.to_string()))? {
-            Err(error) if how == Parting::Leaving => return Err(error),
+            Err(error) if how == Departure::Leaving => return Err(error),
             // A full local disk does not mean that the content is lost, so retry later.
             Err(error @ (Error::NoSpace | Error::QuotaExceeded)) => return Err(error),
             // A removed member may be permanently gone, along with its content.
@@ -200,16 +202,16 @@ async fn take_out(joined: &JoinedZone, id: MemberId, how: Parting) -> Result<()>
             Ok(()) => {}
         }
     }
-    removal_checks::leaves_majority(joined, id).await?;
+    removal_checks::check_quorum_remains(joined, id).await?;
     group.remove(id).await?;
     tracing::info!("removed member {id} from zone {}", joined.name());
     propose(joined, Secrets::here(joined.zone().replica())?.renewed()?).await?;
-    propose_all(joined, farewell(id)?).await
+    propose_all(joined, revoke_member(id)?).await
 }
 
 /// Returns the commands that revoke all outstanding invitations. There is no telling which of them a removed member
 /// knows.
-pub(crate) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
+pub(crate) fn revoke_invitations(joined: &JoinedZone) -> Result<Vec<Command>> {
     let void = |(name, _)| Command::SetSys { key: format!("{INVITES}{name}"), value: None };
     Ok(records(joined, INVITES)?.into_iter().map(void).collect())
 }
@@ -220,14 +222,14 @@ pub(crate) fn invitations_void(joined: &JoinedZone) -> Result<Vec<Command>> {
 /// new invitation after a failed join. So for a learner they are revoked here.
 pub fn remove(joined: &JoinedZone, id: MemberId) -> Result<()> {
     let votes = joined.zone().group().status().membership.voters.iter().any(|voters| voters.contains(&id));
-    ask_to_remove(joined, id, Parting::Removed)?;
-    if votes { Ok(()) } else { joined.block_on(propose_all(joined, invitations_void(joined)?)) }
+    request_removal(joined, id, Departure::Removed)?;
+    if votes { Ok(()) } else { joined.block_on(propose_all(joined, revoke_invitations(joined)?)) }
 }
 
 /// Returns whether another member has requested the removal of `id`.
 pub(crate) fn is_revoked(joined: &JoinedZone, id: MemberId) -> Result<bool> {
     let mark = joined.zone().replica().state().fetch(Table::Sys, &keys::sys(&format!("{LEAVING}{id}")))?;
-    Ok(mark.is_some_and(|how| how.as_ref() == [Parting::Removed as u8]))
+    Ok(mark.is_some_and(|how| how.as_ref() == [Departure::Removed as u8]))
 }
 
 /// Proposes the commands in order, treating a conflict as success.
@@ -273,9 +275,9 @@ fn records(joined: &JoinedZone, prefix: &str) -> Result<Vec<(String, bytes::Byte
 }
 
 /// Asks the leader to remove a member, and waits until it has.
-pub fn ask_to_remove(joined: &JoinedZone, member: MemberId, how: Parting) -> Result<()> {
-    let is_there = || joined.zone().group().status().membership.members.contains_key(&member);
-    if !is_there() {
+pub fn request_removal(joined: &JoinedZone, member: MemberId, how: Departure) -> Result<()> {
+    let is_member = || joined.zone().group().status().membership.members.contains_key(&member);
+    if !is_member() {
         return Err(Error::NotFound);
     }
     if member == joined.member() {
@@ -284,13 +286,13 @@ pub fn ask_to_remove(joined: &JoinedZone, member: MemberId, how: Parting) -> Res
     }
     // The record revokes a removed member at once, so it cannot rejoin during its removal.
     joined.zone().propose(&Command::SetSys { key: format!("{LEAVING}{member}"), value: Some(vec![how as u8]) })?;
-    let until = Instant::now() + if how == Parting::Leaving { PARTING } else { REMOVAL };
-    while is_there() {
+    let until = Instant::now() + if how == Departure::Leaving { LEAVE_TIMEOUT } else { REMOVAL_TIMEOUT };
+    while is_member() {
         // A removed node no longer receives the log, so it has to ask.
         if member == joined.member() {
             let others = joined.zone().group().status().membership.members;
             let mut others = others.iter().filter(|(id, _)| **id != member);
-            if others.any(|(id, about)| joined.links().turns_away(*id, about) == Some(true)) {
+            if others.any(|(id, about)| joined.links().has_revoked_us(*id, about) == Some(true)) {
                 return Ok(());
             }
         }

@@ -42,7 +42,7 @@ pub fn pin_key(id: MemberId) -> String {
 }
 
 /// Key of a member's latest incarnation id (`u64`).
-pub fn opening_key(id: MemberId) -> String {
+pub fn incarnation_key(id: MemberId) -> String {
     format!("opening/{id}")
 }
 
@@ -81,7 +81,7 @@ pub fn is_member(state: &dyn MetaRead, id: MemberId, certificate: &Fingerprint, 
     Ok(record.certificate == certificate.0 || is_pinned(state, id, key)?)
 }
 
-/// Returns whether `id` is or ever was a member. The proposal session record outlives the member, and [`farewell`]
+/// Returns whether `id` is or ever was a member. The proposal session record outlives the member, and [`revoke_member`]
 /// creates one for a member that never proposed anything.
 pub fn is_known(state: &dyn MetaRead, id: MemberId) -> Result<bool> {
     let has = |key: String| state.get(Table::Sys, &keys::sys(&key)).map(|found| found.is_some());
@@ -90,11 +90,11 @@ pub fn is_known(state: &dyn MetaRead, id: MemberId) -> Result<bool> {
 
 /// Returns the commands that revoke a removed member and delete its records. Propose them in order, and treat a
 /// conflict as success.
-pub fn farewell(id: MemberId) -> Result<Vec<Command>> {
+pub fn revoke_member(id: MemberId) -> Result<Vec<Command>> {
     let known = Some(Session::default().encode()?.to_vec());
     let mut all = vec![Command::CompareSys { key: Session::key(id), expect: None, value: known }];
     // The `leaving/` marker is deleted last, so that a new leader resumes an interrupted removal.
-    let records = [member_key(id), pin_key(id), version_key(id), opening_key(id), holder_key(id), recall_key(id)];
+    let records = [member_key(id), pin_key(id), version_key(id), incarnation_key(id), holder_key(id), recall_key(id)];
     let marks = [JOINING, LEAVING].map(|mark| format!("{mark}{id}"));
     all.extend(records.into_iter().chain(marks).map(|key| Command::SetSys { key, value: None }));
     Ok(all)

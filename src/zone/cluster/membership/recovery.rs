@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::{Error, Interest, Result, Zone};
 
-use super::reconciler::invitations_void;
-use super::records::farewell;
+use super::reconciler::revoke_invitations;
+use super::records::revoke_member;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::raft::{Batch, Entry, MemberId, Membership, Payload, Position, Vote};
 
 /// How long the survivors may take to elect a leader.
-const AGREE: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of terms to skip, so that elections among the lost members never reach the new term.
-const TERMS: u64 = 1_000_000;
+const TERM_GAP: u64 = 1_000_000;
 
 /// The membership change that a recovery would force.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub struct RecoveryPlan {
 
 /// Why a recovery cannot be planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoRecovery {
+pub enum RecoveryError {
     /// The survivors form a quorum, so no recovery is needed.
     NotNeeded,
     /// This node is not a member of the zone.
@@ -41,23 +41,27 @@ pub enum NoRecovery {
 }
 
 /// Plans a recovery in which only `me` and `keep` survive.
-pub fn plan(membership: &Membership, me: MemberId, keep: &[MemberId]) -> std::result::Result<RecoveryPlan, NoRecovery> {
-    let left: BTreeSet<MemberId> = keep.iter().copied().chain([me]).collect();
+pub fn plan(
+    membership: &Membership,
+    me: MemberId,
+    keep: &[MemberId],
+) -> std::result::Result<RecoveryPlan, RecoveryError> {
+    let survivors: BTreeSet<MemberId> = keep.iter().copied().chain([me]).collect();
     if !membership.members.contains_key(&me) {
-        return Err(NoRecovery::NotWithout);
+        return Err(RecoveryError::NotWithout);
     }
-    if !left.iter().all(|id| membership.members.contains_key(id)) {
-        return Err(NoRecovery::NoMember);
+    if !survivors.iter().all(|id| membership.members.contains_key(id)) {
+        return Err(RecoveryError::NoMember);
     }
-    let is_majority = |voters: &BTreeSet<MemberId>| voters.intersection(&left).count() * 2 > voters.len();
+    let is_majority = |voters: &BTreeSet<MemberId>| voters.intersection(&survivors).count() * 2 > voters.len();
     if membership.voters.iter().all(is_majority) {
-        return Err(NoRecovery::NotNeeded);
+        return Err(RecoveryError::NotNeeded);
     }
     let (kept, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        membership.members.clone().into_iter().partition(|(id, _)| left.contains(id));
+        membership.members.clone().into_iter().partition(|(id, _)| survivors.contains(id));
     let lost = lost.into_iter().map(|(id, about)| (id, about.name)).collect();
     // Surviving learners become voters, since there are no others.
-    Ok(RecoveryPlan { membership: Membership { voters: vec![left], members: kept }, lost })
+    Ok(RecoveryPlan { membership: Membership { voters: vec![survivors], members: kept }, lost })
 }
 
 impl ZoneNode {
@@ -71,10 +75,10 @@ impl ZoneNode {
         self.close_one(joined)?;
         let log = joined.log().clone();
         let state = log.state();
-        let term = state.last.map_or(0, |last| last.term).max(state.vote.map_or(0, |vote| vote.term)) + TERMS;
+        let term = state.last.map_or(0, |last| last.term).max(state.vote.map_or(0, |vote| vote.term)) + TERM_GAP;
         let first = state.last.map_or(0, |last| last.index + 1);
         // The revocations go into the log as well, so they take effect whenever the survivors commit it.
-        let payloads = [Payload::Membership(plan.membership.clone()), self.farewells(joined, plan)?];
+        let payloads = [Payload::Membership(plan.membership.clone()), self.revoke_lost_members(joined, plan)?];
         let entry = |(index, payload)| Entry { position: Position { term, index }, payload };
         let entries = (first..).zip(payloads).map(entry).collect();
         // The saved vote must not be older than the last entry's term.
@@ -83,11 +87,11 @@ impl ZoneNode {
         self.start_with(index, &files, log)
     }
 
-    fn farewells(&self, joined: &JoinedZone, plan: &RecoveryPlan) -> Result<Payload> {
+    fn revoke_lost_members(&self, joined: &JoinedZone, plan: &RecoveryPlan) -> Result<Payload> {
         let mut all = vec![Secrets::here(joined.zone().replica())?.renewed()?];
-        all.extend(invitations_void(joined)?);
+        all.extend(revoke_invitations(joined)?);
         for id in plan.lost.keys() {
-            all.extend(farewell(*id)?);
+            all.extend(revoke_member(*id)?);
         }
         let numbered = (0..).zip(&all).map(|(seq, command)| Ok((seq, command.encode()?.into())));
         let (me, commands) = (joined.member(), numbered.collect::<Result<_>>()?);
@@ -97,8 +101,8 @@ impl ZoneNode {
 
 impl JoinedZone {
     /// Waits until the members of a recovered zone have elected a leader.
-    pub fn agree(&self) -> Result<()> {
-        let until = Instant::now() + AGREE;
+    pub fn wait_for_leader(&self) -> Result<()> {
+        let until = Instant::now() + ELECTION_TIMEOUT;
         while self.zone().be_current(Interest::Anything).is_err() {
             if Instant::now() >= until {
                 return Err(Error::Unavailable(
@@ -112,9 +116,9 @@ impl JoinedZone {
 
 /// Starts a log write and waits until it is durable.
 fn wait(save: impl FnOnce(crate::cluster::raft::Flushed) -> Result<()>) -> Result<()> {
-    let (tell, told) = std::sync::mpsc::channel();
-    save(Box::new(move |done| drop(tell.send(done))))?;
-    told.recv().map_err(|_| Error::Unavailable("the WAL is closed".into()))?
+    let (sender, receiver) = std::sync::mpsc::channel();
+    save(Box::new(move |done| drop(sender.send(done))))?;
+    receiver.recv().map_err(|_| Error::Unavailable("the WAL is closed".into()))?
 }
 
 #[cfg(test)]
@@ -129,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_minority_of_members_is_recovered_to() {
+    fn recovery_is_planned_only_for_a_minority() {
         let five = membership(&[1, 2, 3, 4, 5]);
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect::<Vec<_>>();
         let two = plan(&five, MemberId(1), &ids(&[2])).unwrap();
         assert_eq!(two.membership.voters, [BTreeSet::from([MemberId(1), MemberId(2)])]);
         assert_eq!(two.lost.keys().map(|id| id.0).collect::<Vec<_>>(), [3, 4, 5]);
         assert_eq!(two.membership.members.len(), 2);
-        assert_eq!(plan(&five, MemberId(1), &ids(&[2, 3])), Err(NoRecovery::NotNeeded));
-        assert_eq!(plan(&five, MemberId(9), &[]), Err(NoRecovery::NotWithout));
-        assert_eq!(plan(&five, MemberId(1), &ids(&[8])), Err(NoRecovery::NoMember));
-        assert_eq!(plan(&membership(&[1]), MemberId(1), &[]), Err(NoRecovery::NotNeeded));
+        assert_eq!(plan(&five, MemberId(1), &ids(&[2, 3])), Err(RecoveryError::NotNeeded));
+        assert_eq!(plan(&five, MemberId(9), &[]), Err(RecoveryError::NotWithout));
+        assert_eq!(plan(&five, MemberId(1), &ids(&[8])), Err(RecoveryError::NoMember));
+        assert_eq!(plan(&membership(&[1]), MemberId(1), &[]), Err(RecoveryError::NotNeeded));
         // In a joint configuration, both voter sets need a majority.
         let mut changing = membership(&[1, 2, 3]);
         changing.voters.push(BTreeSet::from([MemberId(1)]));

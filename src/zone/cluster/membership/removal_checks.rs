@@ -9,17 +9,17 @@ use nexus_kernel::{Error, Result};
 
 use crate::cluster::node::JoinedZone;
 use crate::cluster::raft::{Member, MemberId};
-use crate::cluster::replication::MirrorStore;
+use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::replica_repair::live;
 
 /// Timeout of a liveness check.
-const ANSWER: Duration = Duration::from_secs(3);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails if only witnesses would remain after removing `member`.
-pub fn leaves_files(joined: &JoinedZone, member: MemberId) -> Result<()> {
+pub fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let membership = joined.zone().group().status().membership;
-    let is_keeper = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
-    match !is_keeper(&member) || membership.members.keys().any(|id| *id != member && is_keeper(id)) {
+    let is_data_member = |id: &MemberId| membership.members.get(id).is_some_and(|about| !about.witness);
+    match !is_data_member(&member) || membership.members.keys().any(|id| *id != member && is_data_member(id)) {
         true => Ok(()),
         false => Err(Error::Unavailable(
             "only witnesses would remain, and they store no files: add another member first, remove the \
@@ -31,11 +31,11 @@ pub fn leaves_files(joined: &JoinedZone, member: MemberId) -> Result<()> {
 
 /// Fails unless a majority of the remaining voters responds. A membership change needs them and cannot be cancelled
 /// once begun, so the zone would stall.
-pub async fn leaves_majority(joined: &JoinedZone, member: MemberId) -> Result<()> {
+pub async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
     let membership = joined.zone().group().status().membership;
     let votes = |id: &MemberId| membership.voters.iter().any(|voters| voters.contains(id));
     let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).collect();
-    match silent(joined, &left, left.len() / 2 + 1).await {
+    match unreachable(joined, &left, left.len() / 2 + 1).await {
         Some(names) if votes(&member) => Err(Error::Unavailable(format!(
             "the remaining members would have no majority (no answer from {names}): wait for them to return, or \
              first remove those that are permanently gone (`nexus-fuse zone remove-member`)"
@@ -45,26 +45,26 @@ pub async fn leaves_majority(joined: &JoinedZone, member: MemberId) -> Result<()
 }
 
 /// Fails if this node may hold the last copy of another member's content. Must not be called from an async task.
-pub fn leaves_copies(joined: &JoinedZone, mirror: &MirrorStore) -> Result<()> {
+pub fn check_no_last_copy(joined: &JoinedZone, mirror: &ReplicaStore) -> Result<()> {
     let members = joined.zone().group().status().membership.members;
     let others = || members.iter().filter(|(id, _)| **id != joined.member());
-    let answering = |writer: u32| {
-        let its: BTreeMap<_, _> = others().filter(|(_, about)| about.writer == writer).collect();
-        joined.block_on(silent(joined, &its, 1))
+    let unreachable_writer = |writer: u32| {
+        let matching: BTreeMap<_, _> = others().filter(|(_, about)| about.writer == writer).collect();
+        joined.block_on(unreachable(joined, &matching, 1))
     };
-    let mut asked = BTreeSet::new();
+    let mut reachable = BTreeSet::new();
     for (blob, _) in mirror.blobs(joined.index()) {
         let writer = blob.origin().0;
-        if asked.contains(&writer) {
+        if reachable.contains(&writer) {
             continue;
         }
         let kept = mirror.ranges(joined.index(), blob)?;
         if live(&**joined.zone(), blob)?.iter().all(|range| kept.missing(range.0, range.1) == [range]) {
             continue;
         }
-        let todo = match answering(writer) {
+        let detail = match unreachable_writer(writer) {
             None => {
-                asked.insert(writer);
+                reachable.insert(writer);
                 continue;
             }
             Some(name) if name.is_empty() => {
@@ -77,22 +77,22 @@ pub fn leaves_copies(joined: &JoinedZone, mirror: &MirrorStore) -> Result<()> {
                  (`nexus-fuse zone remove-member`)"
             ),
         };
-        return Err(Error::Unavailable(format!("this node may have the last copy of data written by {todo}")));
+        return Err(Error::Unavailable(format!("this node may have the last copy of data written by {detail}")));
     }
     Ok(())
 }
 
 /// Returns `None` once `enough` of the members respond, or else the names of those that do not.
-async fn silent(joined: &JoinedZone, members: &BTreeMap<&MemberId, &Member>, enough: usize) -> Option<String> {
-    let until = Instant::now() + ANSWER;
+async fn unreachable(joined: &JoinedZone, members: &BTreeMap<&MemberId, &Member>, enough: usize) -> Option<String> {
+    let until = Instant::now() + LIVENESS_TIMEOUT;
     let ask = async |id: MemberId, about: &Member| {
-        (id == joined.member() || joined.links().lives(id, about, until).await, about.name.clone())
+        (id == joined.member() || joined.links().is_alive(id, about, until).await, about.name.clone())
     };
-    let mut answers: FuturesUnordered<_> = members.iter().map(|(id, about)| ask(**id, about)).collect();
-    let (mut heard, mut names) = (0, Vec::new());
-    while heard < enough {
-        match answers.next().await {
-            Some((true, _)) => heard += 1,
+    let mut replies: FuturesUnordered<_> = members.iter().map(|(id, about)| ask(**id, about)).collect();
+    let (mut alive, mut names) = (0, Vec::new());
+    while alive < enough {
+        match replies.next().await {
+            Some((true, _)) => alive += 1,
             Some((false, name)) => names.push(name),
             None => return Some(names.join(", ")),
         }

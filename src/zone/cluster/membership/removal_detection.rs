@@ -11,23 +11,23 @@ use crate::cluster::node::heartbeat;
 use crate::cluster::raft::{MemberId, Role};
 
 /// Polling interval.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long this node must be without contact to a quorum before it asks.
-const SILENT: Duration = Duration::from_secs(4);
+const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(4);
 /// How long a member must be without a leader before it accepts unknown peers. Longer than an election takes.
-const ALONE: Duration = Duration::from_secs(3);
+const LEADERLESS_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Runs until the zone is closed or this node is found to be removed.
 pub async fn run(zone: Weak<JoinedZone>) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        heartbeat::rested(&zone).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        heartbeat::wait_while_quiescent(&zone).await;
         let Some(joined) = zone.upgrade() else { return };
-        if joined.zone().group().status().quorum_silent.is_none_or(|silent| silent < SILENT) {
+        if joined.zone().group().status().quorum_silent.is_none_or(|silent| silent < NO_QUORUM_THRESHOLD) {
             continue;
         }
-        let asked = joined.clone();
-        if tokio::task::spawn_blocking(move || asked.is_turned_away()).await.unwrap_or(false) {
+        let checked = joined.clone();
+        if tokio::task::spawn_blocking(move || checked.confirm_removed()).await.unwrap_or(false) {
             tracing::warn!("this node was removed from zone {} by another member", joined.name());
             joined.removed.store(true, Ordering::Release);
             // Its proposals can never commit.
@@ -48,18 +48,19 @@ impl JoinedZone {
     ///
     /// The peer may have joined while this node was down, and no member that this node knows may be left to say so.
     /// Raft still elects only a leader with an up-to-date log.
-    pub(crate) fn listens_to_unknown(&self, id: MemberId) -> bool {
+    pub(crate) fn accepts_unknown_peer(&self, id: MemberId) -> bool {
         let status = self.zone().group().status();
-        let is_alone = status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= ALONE);
-        status.leader == Some(id) || is_alone
+        let is_leaderless =
+            status.role != Role::Leader && status.quorum_silent.is_some_and(|silent| silent >= LEADERLESS_THRESHOLD);
+        status.leader == Some(id) || is_leaderless
     }
 
     /// Asks the other members whether this node was removed. Returns `true` if at least one says so and none disagrees.
     /// Must not be called from an async task.
-    pub(crate) fn is_turned_away(&self) -> bool {
+    pub(crate) fn confirm_removed(&self) -> bool {
         let members = self.zone().group().status().membership.members;
         let others = members.iter().filter(|(id, _)| **id != self.member());
-        let answers: Vec<bool> = others.filter_map(|(id, about)| self.links().turns_away(*id, about)).collect();
-        !answers.is_empty() && answers.iter().all(|away| *away)
+        let replies: Vec<bool> = others.filter_map(|(id, about)| self.links().has_revoked_us(*id, about)).collect();
+        !replies.is_empty() && replies.iter().all(|revoked| *revoked)
     }
 }

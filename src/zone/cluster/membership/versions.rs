@@ -12,7 +12,7 @@ use crate::cluster::node::heartbeat;
 use crate::cluster::raft::{announced, version_key};
 
 /// Retry interval.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retries until both are committed.
 pub async fn run(zone: Weak<JoinedZone>) {
@@ -26,21 +26,21 @@ pub async fn run(zone: Weak<JoinedZone>) {
                 Err(error) => tracing::debug!("cannot announce this node's version yet: {error}"),
             }
         }
-        tokio::time::sleep(AGAIN).await;
-        heartbeat::rested(&zone).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        heartbeat::wait_while_quiescent(&zone).await;
     }
 }
 
 fn announce(joined: &JoinedZone) -> Result<()> {
     joined.zone().be_current(Interest::Anything)?;
-    let (key, mut said) = (version_key(joined.member()), None);
+    let (key, mut current) = (version_key(joined.member()), None);
     joined.zone().read(&mut |state| {
-        said = announced(state, joined.member())?;
+        current = announced(state, joined.member())?;
         Ok(())
     })?;
-    if said != Some(known_version()) {
+    if current != Some(known_version()) {
         let value = Some(model::encode(&known_version())?.to_vec());
         joined.zone().propose(&Command::SetSys { key, value })?;
     }
-    incarnation::tell(joined)
+    incarnation::record(joined)
 }

@@ -19,7 +19,7 @@ use nexus_kernel::{Command, Error, Ino, Interest, MetaRead, Name, Outcome, Resul
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::JOIN;
+use super::ADMIN_TIMEOUT;
 use super::handlers::refused;
 use super::joined::JoinedZone;
 use crate::cluster::raft::{Change, Listener, MemberId};
@@ -27,20 +27,20 @@ use crate::cluster::rpc;
 use crate::cluster::rpc::{BoxStream, NamedChange, Query, QueryAnswer, WatchEvent};
 
 /// Approximate capacity of the ring.
-const KEPT_BYTES: usize = 512 << 10;
+const RING_BYTES: usize = 512 << 10;
 /// Maximum number of inodes, and of names, in one event. A larger entry is reported as missed changes.
-const MOST_CHANGES: usize = 4096;
+const MAX_CHANGES: usize = 4096;
 /// Maximum number of concurrent watchers of a zone.
-const MOST_WATCHERS: usize = 64;
+const MAX_WATCHERS: usize = 64;
 /// How long a query waits for the replica to reach the requested index.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Events that follow each other within this time are returned together.
-const TOGETHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of events returned together.
-const MOST_EVENTS: usize = 512;
+const MAX_EVENTS: usize = 512;
 
 /// A zone's recent changes and their watchers.
-pub struct Hub {
+pub struct ChangeFeed {
     ring: Mutex<Ring>,
     /// The index after the last applied entry. `None` once the zone is closed.
     next: watch::Sender<Option<u64>>,
@@ -71,7 +71,7 @@ impl Ring {
             }
         }
         building.names.extend(names(change.command, change.outcome));
-        if building.inodes.len() > MOST_CHANGES || building.names.len() > MOST_CHANGES {
+        if building.inodes.len() > MAX_CHANGES || building.names.len() > MAX_CHANGES {
             *building = WatchEvent { fell_behind: true, ..WatchEvent::default() };
         }
     }
@@ -87,7 +87,7 @@ impl Ring {
         }
         self.bytes += bytes(&built);
         self.events.push_back(WatchEvent { next, ..built });
-        while self.bytes > KEPT_BYTES
+        while self.bytes > RING_BYTES
             && let Some(oldest) = self.events.pop_front()
         {
             self.bytes -= bytes(&oldest);
@@ -131,7 +131,7 @@ fn names(command: &Command, outcome: &Outcome) -> Vec<NamedChange> {
 }
 
 /// Holds one of the watcher slots until it is dropped.
-struct Watcher(Arc<Hub>);
+struct Watcher(Arc<ChangeFeed>);
 
 impl Drop for Watcher {
     fn drop(&mut self) {
@@ -139,10 +139,14 @@ impl Drop for Watcher {
     }
 }
 
-impl Hub {
+impl ChangeFeed {
     /// Creates an empty feed.
-    pub fn new() -> Arc<Hub> {
-        Arc::new(Hub { ring: Mutex::default(), next: watch::Sender::new(Some(0)), watchers: AtomicUsize::new(0) })
+    pub fn new() -> Arc<ChangeFeed> {
+        Arc::new(ChangeFeed {
+            ring: Mutex::default(),
+            next: watch::Sender::new(Some(0)),
+            watchers: AtomicUsize::new(0),
+        })
     }
 
     /// Sets the index of the first entry that the feed will receive.
@@ -168,24 +172,24 @@ impl Hub {
 
     /// Streams the changes from the index `from`, or from now. Returns `None` if there are too many watchers or the
     /// feed is closed.
-    pub fn watch(self: &Arc<Hub>, from: Option<u64>) -> Option<BoxStream<WatchEvent>> {
-        if self.watchers.fetch_add(1, Ordering::AcqRel) >= MOST_WATCHERS {
+    pub fn watch(self: &Arc<ChangeFeed>, from: Option<u64>) -> Option<BoxStream<WatchEvent>> {
+        if self.watchers.fetch_add(1, Ordering::AcqRel) >= MAX_WATCHERS {
             self.watchers.fetch_sub(1, Ordering::AcqRel);
             return None;
         }
-        let (watcher, mut news) = (Watcher(self.clone()), self.next.subscribe());
-        let start = from.or(*news.borrow_and_update());
+        let (watcher, mut updates) = (Watcher(self.clone()), self.next.subscribe());
+        let start = from.or(*updates.borrow_and_update());
         let first = WatchEvent { next: start?, ..WatchEvent::default() };
-        let events = stream::unfold((watcher, news, first.next), |(watcher, mut news, at)| async move {
+        let events = stream::unfold((watcher, updates, first.next), |(watcher, mut updates, at)| async move {
             loop {
-                let next = *news.borrow_and_update();
+                let next = *updates.borrow_and_update();
                 next?;
                 let found = watcher.0.ring.lock().from(at);
                 if let Some(event) = found {
                     let at = event.next;
-                    return Some((event, (watcher, news, at)));
+                    return Some((event, (watcher, updates, at)));
                 }
-                news.changed().await.ok()?;
+                updates.changed().await.ok()?;
             }
         });
         Some(Box::pin(stream::once(std::future::ready(first)).chain(events)))
@@ -193,16 +197,16 @@ impl Hub {
 }
 
 /// A listener that records changes in the feed and forwards them to another listener.
-pub struct Overheard {
+pub struct FeedListener {
     /// The wrapped listener.
     pub listener: Arc<dyn Listener>,
     /// The feed.
-    pub hub: Arc<Hub>,
+    pub feed: Arc<ChangeFeed>,
 }
 
-impl Listener for Overheard {
+impl Listener for FeedListener {
     fn applied(&self, change: &Change<'_>) {
-        self.hub.ring.lock().take(change);
+        self.feed.ring.lock().take(change);
         self.listener.applied(change);
     }
 
@@ -215,7 +219,7 @@ impl Listener for Overheard {
     }
 
     fn replaced(&self) {
-        self.hub.ring.lock().is_replaced = true;
+        self.feed.ring.lock().is_replaced = true;
         self.listener.replaced();
     }
 
@@ -228,10 +232,10 @@ impl Listener for Overheard {
     }
 
     fn reached(&self, next: u64) {
-        self.hub.ring.lock().done(next);
-        self.hub.next.send_if_modified(|told| match told {
-            Some(told) => {
-                *told = next;
+        self.feed.ring.lock().done(next);
+        self.feed.next.send_if_modified(|next_index| match next_index {
+            Some(index) => {
+                *index = next;
                 true
             }
             None => false,
@@ -242,14 +246,14 @@ impl Listener for Overheard {
 
 impl JoinedZone {
     /// Serves a linearizable query. Blocks, so it must not be called from an async task.
-    pub(crate) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, rpc::Refusal> {
+    pub(crate) fn query(&self, at_least: u64, query: &Query) -> std::result::Result<QueryAnswer, rpc::RpcError> {
         if self.is_witness() {
-            return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
+            return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
         }
         let replica = self.zone().replica();
         self.zone().be_current(Interest::Anything).map_err(|error| refused(&error))?;
-        if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP) {
-            return Err(rpc::Refusal::Unavailable("this member is behind".into()));
+        if at_least > 0 && !replica.wait_applied(at_least - 1, CATCH_UP_TIMEOUT) {
+            return Err(rpc::RpcError::Unavailable("this member is behind".into()));
         }
         let (index, mut records) = (replica.applied(), Vec::new());
         let read = self.zone().read(&mut |state| {
@@ -264,11 +268,11 @@ impl JoinedZone {
     }
 
     /// Streams changes from the local feed.
-    pub(crate) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, rpc::Refusal> {
+    pub(crate) fn watch(&self, from: Option<u64>) -> std::result::Result<BoxStream<WatchEvent>, rpc::RpcError> {
         if self.is_witness() {
-            return Err(rpc::Refusal::Denied("a witness has none of the zone's files".into()));
+            return Err(rpc::RpcError::Denied("a witness has none of the zone's files".into()));
         }
-        self.hub().watch(from).ok_or_else(|| rpc::Refusal::Unavailable("too many watchers of this zone".into()))
+        self.feed().watch(from).ok_or_else(|| rpc::RpcError::Unavailable("too many watchers of this zone".into()))
     }
 
     /// Returns the next changes from the index `from`, or from now, as reported by the member `by` or else by this
@@ -284,16 +288,16 @@ impl JoinedZone {
                 Some(id) => {
                     let members = self.zone().group().status().membership.members;
                     let client = self.links().client(id, members.get(&id).ok_or(Error::NotFound)?)?;
-                    let events = client.watch(from, JOIN).await.map_err(|error| failed(&error))?;
+                    let events = client.watch(from, ADMIN_TIMEOUT).await.map_err(|error| failed(&error))?;
                     Box::pin(events.map(move |event| event.map_err(|error| failed(&error))))
                 }
             };
-            let (mut found, mut limit) = (Vec::new(), at_most.max(JOIN));
-            while found.len() < MOST_EVENTS
+            let (mut found, mut limit) = (Vec::new(), at_most.max(ADMIN_TIMEOUT));
+            while found.len() < MAX_EVENTS
                 && let Ok(Some(event)) = tokio::time::timeout(limit, events.next()).await
             {
                 found.push(event?);
-                limit = if found.len() == 1 { at_most } else { TOGETHER };
+                limit = if found.len() == 1 { at_most } else { BATCH_DELAY };
             }
             Ok(found)
         })
@@ -346,60 +350,60 @@ fn read(state: &dyn MetaRead, query: &Query) -> Result<Vec<Bytes>> {
 mod tests {
     use super::*;
 
-    fn setting(hub: &Arc<Hub>, inodes: &[Ino], next: u64) {
+    fn apply_entry(feed: &Arc<ChangeFeed>, inodes: &[Ino], next: u64) {
         let (command, outcome) = (Command::ReserveInos { count: 1 }, Outcome::default());
         let change = Change { command: &command, outcome: &outcome, inodes, ours: false };
-        let heard = Overheard { listener: Arc::new(crate::cluster::raft::NoopListener), hub: hub.clone() };
-        heard.applied(&change);
-        heard.reached(next);
+        let listener = FeedListener { listener: Arc::new(crate::cluster::raft::NoopListener), feed: feed.clone() };
+        listener.applied(&change);
+        listener.reached(next);
     }
 
     #[tokio::test]
-    async fn a_watcher_takes_changes_at_its_own_pace_and_is_told_of_those_it_missed() {
-        let hub = Hub::new();
-        hub.begin(10);
-        let mut slow = hub.watch(None).unwrap();
+    async fn watchers_resume_and_learn_of_missed_changes() {
+        let feed = ChangeFeed::new();
+        feed.begin(10);
+        let mut slow = feed.watch(None).unwrap();
         assert_eq!(slow.next().await.unwrap(), WatchEvent { next: 10, ..WatchEvent::default() });
-        setting(&hub, &[Ino(5)], 11);
+        apply_entry(&feed, &[Ino(5)], 11);
         // An entry that changes nothing produces no event.
-        setting(&hub, &[], 12);
-        setting(&hub, &[Ino(6)], 13);
+        apply_entry(&feed, &[], 12);
+        apply_entry(&feed, &[Ino(6)], 13);
         let event = slow.next().await.unwrap();
         assert_eq!((event.next, event.inodes), (11, vec![Ino(5)]));
         // Other watchers can resume from that index, repeatedly.
         for _ in 0..2 {
-            let mut again = hub.watch(Some(11)).unwrap();
+            let mut again = feed.watch(Some(11)).unwrap();
             again.next().await.unwrap();
             assert_eq!(again.next().await.unwrap().next, 13);
         }
-        let many: Vec<Ino> = (1..=MOST_CHANGES as u64).map(Ino).collect();
+        let many: Vec<Ino> = (1..=MAX_CHANGES as u64).map(Ino).collect();
         for index in 14..60 {
-            setting(&hub, &many, index);
+            apply_entry(&feed, &many, index);
         }
-        assert!(hub.ring.lock().bytes <= KEPT_BYTES);
-        let told = slow.next().await.unwrap();
-        assert!(told.fell_behind && told.inodes.is_empty() && told.next > 13 && told.next < 59, "{told:?}");
-        assert_eq!(slow.next().await.unwrap().next, told.next + 1);
+        assert!(feed.ring.lock().bytes <= RING_BYTES);
+        let missed = slow.next().await.unwrap();
+        assert!(missed.fell_behind && missed.inodes.is_empty() && missed.next > 13 && missed.next < 59, "{missed:?}");
+        assert_eq!(slow.next().await.unwrap().next, missed.next + 1);
         // An entry with too many changes.
-        setting(&hub, &[many.as_slice(), &[Ino(9)]].concat(), 60);
-        let mut last = hub.watch(Some(59)).unwrap();
+        apply_entry(&feed, &[many.as_slice(), &[Ino(9)]].concat(), 60);
+        let mut last = feed.watch(Some(59)).unwrap();
         last.next().await.unwrap();
         assert_eq!(last.next().await.unwrap(), WatchEvent { next: 60, fell_behind: true, ..WatchEvent::default() });
         // A Raft snapshot was installed.
-        hub.ring.lock().is_replaced = true;
-        setting(&hub, &[], 90);
+        feed.ring.lock().is_replaced = true;
+        apply_entry(&feed, &[], 90);
         assert_eq!(last.next().await.unwrap(), WatchEvent { next: 90, fell_behind: true, ..WatchEvent::default() });
-        hub.close();
+        feed.close();
         assert_eq!(last.next().await, None);
-        assert!(hub.watch(None).is_none());
+        assert!(feed.watch(None).is_none());
     }
 
     #[test]
-    fn so_many_watch_and_no_more() {
-        let hub = Hub::new();
-        let mut watches: Vec<_> = (0..MOST_WATCHERS).map(|_| hub.watch(None).unwrap()).collect();
-        assert!(hub.watch(None).is_none());
+    fn the_number_of_watchers_is_limited() {
+        let feed = ChangeFeed::new();
+        let mut watches: Vec<_> = (0..MAX_WATCHERS).map(|_| feed.watch(None).unwrap()).collect();
+        assert!(feed.watch(None).is_none());
         watches.pop();
-        assert!(hub.watch(None).is_some());
+        assert!(feed.watch(None).is_some());
     }
 }

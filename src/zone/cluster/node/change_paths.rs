@@ -93,7 +93,7 @@ impl JoinedZone {
             // Read again in each round: a name that a round did not find may have been removed meanwhile.
             let own = events.iter().flat_map(|event| event.names.iter().map(|named| (event.next, named.clone())));
             resolver.removed.clear();
-            for (next, named) in own.chain(self.hub().removed_names(first.next)) {
+            for (next, named) in own.chain(self.feed().removed_names(first.next)) {
                 if let Some(ino) = named.inode.filter(|_| named.removed) {
                     resolver.removed.entry(ino).or_default().push((next, (named.parent, named.name)));
                 }

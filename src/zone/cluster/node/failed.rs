@@ -2,12 +2,12 @@
 
 use nexus_kernel::{Error, ZoneIndex};
 
-use super::zone_dirs::ZoneFolder;
+use super::zone_dirs::ZoneDirs;
 use crate::cluster::pki::ZoneId;
 
 /// A zone that failed to open. The rest of the node keeps running without it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClosedZone {
+pub struct FailedZone {
     /// The zone's index on this node. `None` if the zones could not be listed at all.
     pub index: Option<ZoneIndex>,
     /// The zone's id, if it could be read.
@@ -18,9 +18,9 @@ pub struct ClosedZone {
     pub why: String,
 }
 
-impl ClosedZone {
+impl FailedZone {
     /// Describes the zone at `index`, which failed to open with `error`.
-    pub(crate) fn new(folder: &ZoneFolder, index: ZoneIndex, error: &Error) -> ClosedZone {
+    pub(crate) fn new(folder: &ZoneDirs, index: ZoneIndex, error: &Error) -> FailedZone {
         let (id, name) = folder.hints(index);
         let text = error.to_string();
         let advice = if text.contains("copied") {
@@ -32,13 +32,13 @@ impl ClosedZone {
         } else {
             "restore the files in the data directory, then mount again"
         };
-        ClosedZone { index: Some(index), id, name, why: format!("{text}: {advice}") }
+        FailedZone { index: Some(index), id, name, why: format!("{text}: {advice}") }
     }
 
     /// Stands for all zones when the `zones` directory cannot be read.
-    pub(crate) fn unlisted(error: &Error) -> ClosedZone {
+    pub(crate) fn unlisted(error: &Error) -> FailedZone {
         let why = format!("cannot list this node's zones: {error}: repair the data directory, then mount again");
-        ClosedZone { index: None, id: None, name: None, why }
+        FailedZone { index: None, id: None, name: None, why }
     }
 
     /// Returns the zone's name for messages, falling back to its id or index.

@@ -1,4 +1,4 @@
-//! The node's RPC handlers: its implementations of [`Peer`] and [`Guard`].
+//! The node's RPC handlers: its implementations of [`Peer`] and [`PeerAuthorizer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use nexus_kernel::{BlobId, Command, Error, Ino, Interest, Result, Table, Zone};
 
 use super::joined::JoinedZone;
 use super::{ZoneNode, orphans};
-use crate::cluster::membership::reconciler::{JOINING, Parting, ask_to_remove, is_revoked};
+use crate::cluster::membership::reconciler::{Departure, JOINING, is_revoked, request_removal};
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, invite_key, is_known, is_member, member_key, pin_key, read, witness_invite_key,
 };
@@ -25,94 +25,94 @@ use crate::cluster::raft::{
 use crate::cluster::replication::{Part, Ranges};
 use crate::cluster::rpc::links::Frames;
 use crate::cluster::rpc::{
-    Admission, Answer, BlobRange, BoxStream, Caller, Guard, JoinRequest, Joined, Peer, Proposal, Resolved,
+    Admission, BlobRange, BoxStream, Caller, JoinRequest, Joined, Peer, PeerAuthorizer, Proposal, Resolved, RpcFuture,
     SnapshotHead, ZoneAddress,
 };
 use crate::cluster::{raft, rpc};
 
 /// Size of the messages in which a blob is streamed.
-const PIECE: usize = 128 << 10;
+const STREAM_PIECE: usize = 128 << 10;
 
-pub(crate) fn refused(error: &Error) -> rpc::Refusal {
+pub(crate) fn refused(error: &Error) -> rpc::RpcError {
     match error {
-        Error::NotFound => rpc::Refusal::NotFound("no such item on this node".into()),
-        Error::Invalid => rpc::Refusal::Invalid("invalid request".into()),
-        other => rpc::Refusal::Unavailable(other.to_string()),
+        Error::NotFound => rpc::RpcError::NotFound("no such item on this node".into()),
+        Error::Invalid => rpc::RpcError::Invalid("invalid request".into()),
+        other => rpc::RpcError::Unavailable(other.to_string()),
     }
 }
 
 impl ZoneNode {
-    fn asked(&self, zone: ZoneId) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
-        self.zone(zone).ok_or_else(|| rpc::Refusal::NotFound("this node is not a member of the zone".into()))
+    fn find_zone(&self, zone: ZoneId) -> std::result::Result<Arc<JoinedZone>, rpc::RpcError> {
+        self.zone(zone).ok_or_else(|| rpc::RpcError::NotFound("this node is not a member of the zone".into()))
     }
 
     /// Returns the caller's zone, unless the caller is being removed. Raft's own RPCs skip this check, because a member
     /// takes part in consensus until its removal commits.
-    fn asked_by(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, rpc::Refusal> {
-        let joined = self.asked(caller.zone)?;
+    fn zone_for_caller(&self, caller: &Caller) -> std::result::Result<Arc<JoinedZone>, rpc::RpcError> {
+        let joined = self.find_zone(caller.zone)?;
         match is_revoked(&joined, caller.member).map_err(|error| refused(&error))? {
-            true => Err(rpc::Refusal::Denied("this member is being removed from the zone".into())),
+            true => Err(rpc::RpcError::Denied("this member is being removed from the zone".into())),
             false => Ok(joined),
         }
     }
 
-    fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> rpc::Refusal {
+    fn not_leader(joined: &JoinedZone, refusal: &raft::Refusal) -> rpc::RpcError {
         match refusal {
             raft::Refusal::NotLeader(leader) => {
                 let membership = joined.zone().group().status().membership;
                 let about = leader.and_then(|leader| membership.members.get(&leader).cloned());
                 let addresses = about.map(|about| about.addresses).unwrap_or_default();
-                rpc::Refusal::NotLeader { leader: *leader, addresses }
+                rpc::RpcError::NotLeader { leader: *leader, addresses }
             }
-            raft::Refusal::Unclear(text) => rpc::Refusal::Unavailable(text.clone()),
+            raft::Refusal::Unclear(text) => rpc::RpcError::Unavailable(text.clone()),
         }
     }
 }
 
-impl Guard for ZoneNode {
+impl PeerAuthorizer for ZoneNode {
     fn admission(&self, caller: &Caller) -> Admission {
         // The zone may be about to be opened.
         let Some(joined) = self.zone(caller.zone) else { return Admission::Unknown };
-        let (mut is_told_of, mut is_vouched) = (false, false);
-        let admitted = joined.admissions().admits(joined.zone().replica(), caller, || {
+        let (mut was_member, mut has_proof) = (false, false);
+        let admitted = joined.auth_cache().admits(joined.zone().replica(), caller, || {
             let (mut known, mut any) = (false, false);
             joined.zone().read(&mut |state| {
                 let own = member_key(joined.member());
                 any = (joined.is_witness() || state.zone_info()?.is_some())
                     && read::<MemberRecord>(state, &own)?.is_some();
                 known = is_member(state, caller.member, &caller.certificate, &caller.key)?;
-                is_told_of = is_known(state, caller.member)?;
-                is_vouched = Secrets::of(state)?.admit(caller);
+                was_member = is_known(state, caller.member)?;
+                has_proof = Secrets::of(state)?.admit(caller);
                 Ok(())
             })?;
             // Until this node has received the zone's state, it trusts the CA, which signs only for members.
             Ok(known || !any)
         });
-        match admitted || !is_told_of && is_vouched && joined.listens_to_unknown(caller.member) {
+        match admitted || !was_member && has_proof && joined.accepts_unknown_peer(caller.member) {
             true => Admission::Member,
-            false if is_told_of => Admission::Revoked,
+            false if was_member => Admission::Revoked,
             false => Admission::Unknown,
         }
     }
 }
 
 impl Peer for ZoneNode {
-    fn vote(&self, caller: Caller, request: rpc::VoteRequest) -> Answer<'_, rpc::VoteReply> {
+    fn vote(&self, caller: Caller, request: rpc::VoteRequest) -> RpcFuture<'_, rpc::VoteReply> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             joined.zone().group().on_vote(request).await.map_err(|error| refused(&error))
         })
     }
 
-    fn transfer_leader(&self, caller: Caller, request: rpc::TransferLeader) -> Answer<'_, ()> {
+    fn transfer_leader(&self, caller: Caller, request: rpc::TransferLeader) -> RpcFuture<'_, ()> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             if joined.is_witness() && request.to == joined.member() {
-                return Err(rpc::Refusal::Denied("a witness cannot be the leader".into()));
+                return Err(rpc::RpcError::Denied("a witness cannot be the leader".into()));
             }
             match joined.zone().group().on_transfer_leader(request).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(rpc::Refusal::Unavailable("this member cannot become leader now".into())),
+                Ok(false) => Err(rpc::RpcError::Unavailable("this member cannot become leader now".into())),
                 Err(error) => Err(refused(&error)),
             }
         })
@@ -122,13 +122,13 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         appends: BoxStream<rpc::Append>,
-    ) -> Answer<'_, BoxStream<std::result::Result<rpc::AppendReply, rpc::Refusal>>> {
+    ) -> RpcFuture<'_, BoxStream<std::result::Result<rpc::AppendReply, rpc::RpcError>>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             let last = Arc::new(parking_lot::Mutex::new(std::collections::VecDeque::new()));
-            let noted = last.clone();
+            let queue = last.clone();
             let appends = appends.inspect(move |append| {
-                noted.lock().push_back(append.entries.last().map(|entry| entry.position).or(append.previous));
+                queue.lock().push_back(append.entries.last().map(|entry| entry.position).or(append.previous));
             });
             let replies = joined.zone().group().on_replicate(appends.boxed());
             let replies = replies.map(move |reply| {
@@ -149,15 +149,15 @@ impl Peer for ZoneNode {
         caller: Caller,
         head: SnapshotHead,
         mut chunks: BoxStream<std::result::Result<Bytes, String>>,
-    ) -> Answer<'_, Vote> {
+    ) -> RpcFuture<'_, Vote> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             // A witness's state lacks the files.
-            if joined.is_another_witness(caller.member) {
-                return Err(rpc::Refusal::Denied("a witness cannot send a Raft snapshot".into()));
+            if joined.is_witness_member(caller.member) {
+                return Err(rpc::RpcError::Denied("a witness cannot send a Raft snapshot".into()));
             }
             let mark =
-                AppliedState::decode(&head.membership).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
+                AppliedState::decode(&head.membership).map_err(|error| rpc::RpcError::Invalid(error.to_string()))?;
             let work = |work: &mut dyn FnMut() -> Result<()>| {
                 tokio::task::block_in_place(work).map_err(|error| refused(&error))
             };
@@ -169,7 +169,7 @@ impl Peer for ZoneNode {
             let mut incoming = incoming.ok_or_else(|| refused(&Error::Invalid))?;
             let mut frames = Frames::default();
             while let Some(chunk) = chunks.next().await {
-                frames.feed(&chunk.map_err(rpc::Refusal::Invalid)?);
+                frames.feed(&chunk.map_err(rpc::RpcError::Invalid)?);
                 work(&mut || {
                     while let Some(piece) = frames.next()? {
                         incoming.take(&piece)?;
@@ -178,38 +178,38 @@ impl Peer for ZoneNode {
                 })?;
             }
             if !frames.is_empty() {
-                return Err(rpc::Refusal::Invalid("the Raft snapshot is truncated".into()));
+                return Err(rpc::RpcError::Invalid("the Raft snapshot is truncated".into()));
             }
             let staged = tokio::task::block_in_place(|| incoming.finish()).map_err(|error| refused(&error))?;
             joined.zone().group().on_snapshot(head.vote, mark, staged).await.map_err(|error| refused(&error))
         })
     }
 
-    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> Answer<'_, Vec<Ino>> {
+    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> RpcFuture<'_, Vec<Ino>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             let Some(applied) = as_of else { return Ok(self.parts.listeners.held(joined.index(), &inodes)) };
             tokio::task::block_in_place(|| orphans::in_use(&joined, inodes, applied)).map_err(|error| refused(&error))
         })
     }
 
-    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> Answer<'_, ()> {
+    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> RpcFuture<'_, ()> {
         Box::pin(async move {
-            let joined = self.asked_by(&caller)?;
+            let joined = self.zone_for_caller(&caller)?;
             if joined.is_witness() {
-                return Err(rpc::Refusal::Denied("a witness stores no content".into()));
+                return Err(rpc::RpcError::Denied("a witness stores no content".into()));
             }
             tokio::task::block_in_place(|| {
                 let mut blobs = parts.iter().map(|part| part.blob).chain(durable.iter().copied());
                 let mut record = None;
-                let looked = joined.zone().read(&mut |state| {
+                let result = joined.zone().read(&mut |state| {
                     record = read::<MemberRecord>(state, &member_key(caller.member))?;
                     Ok(())
                 });
-                looked.map_err(|error| refused(&error))?;
+                result.map_err(|error| refused(&error))?;
                 // A member may write only its own blobs. A new member's record may not have arrived yet.
                 if record.is_some_and(|record| blobs.any(|blob| blob.origin().0 != record.writer)) {
-                    return Err(rpc::Refusal::Denied("a member may replicate only its own content".into()));
+                    return Err(rpc::RpcError::Denied("a member may replicate only its own content".into()));
                 }
                 let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
                 let kept = self.parts.content.check_space(bytes);
@@ -219,9 +219,9 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> Answer<'_, Vec<Ranges>> {
+    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> RpcFuture<'_, Vec<Ranges>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             tokio::task::block_in_place(|| {
                 let kept = blobs.iter().map(|blob| self.mirror.ranges(joined.index(), *blob));
                 kept.collect::<Result<Vec<_>>>().map_err(|error| refused(&error))
@@ -229,47 +229,50 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn health(&self, caller: Caller) -> Answer<'_, Option<rpc::PeerHealth>> {
+    fn health(&self, caller: Caller) -> RpcFuture<'_, Option<rpc::PeerHealth>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             tokio::task::block_in_place(|| self.own_health(&joined)).map(Some).map_err(|error| refused(&error))
         })
     }
 
-    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>> {
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> RpcFuture<'_, Option<ProcessId>> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             if offer.vote.candidate != caller.member {
-                return Err(rpc::Refusal::Denied("only the leader may quiesce the zone".into()));
+                return Err(rpc::RpcError::Denied("only the leader may quiesce the zone".into()));
             }
             Ok(joined.zone().group().on_rest(&offer).then_some(self.process))
         })
     }
 
-    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> Answer<'_, bool> {
+    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> RpcFuture<'_, bool> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
-            let goes_on = self.greeted.goes_on(&joined, caller.member, &openings).map_err(|error| refused(&error))?;
-            if goes_on && caller.member != joined.member() && !addresses.is_empty() {
-                joined.found_at(caller.member, addresses);
+            let joined = self.find_zone(caller.zone)?;
+            let is_continuation = self
+                .peer_incarnations
+                .is_continuation(&joined, caller.member, &openings)
+                .map_err(|error| refused(&error))?;
+            if is_continuation && caller.member != joined.member() && !addresses.is_empty() {
+                joined.override_addresses(caller.member, addresses);
             }
-            Ok(goes_on)
+            Ok(is_continuation)
         })
     }
 
-    fn alive(&self, _caller: Caller, alive: rpc::Alive) -> Answer<'_, Vec<ZoneId>> {
-        Box::pin(async move { Ok(self.heard(&alive)) })
+    fn alive(&self, _caller: Caller, alive: rpc::Alive) -> RpcFuture<'_, Vec<ZoneId>> {
+        Box::pin(async move { Ok(self.on_heartbeat(&alive)) })
     }
 
-    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> Answer<'_, Position> {
+    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> RpcFuture<'_, Position> {
         Box::pin(async move {
-            let joined = self.asked_by(&caller)?;
+            let joined = self.zone_for_caller(&caller)?;
             let mut last = Position::default();
             for proposal in proposals {
                 let batch =
-                    raft::Batch::decode(&proposal.bytes).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
+                    raft::Batch::decode(&proposal.bytes).map_err(|error| rpc::RpcError::Invalid(error.to_string()))?;
                 if batch.member != caller.member {
-                    return Err(rpc::Refusal::Denied("a member may propose only in its own name".into()));
+                    return Err(rpc::RpcError::Denied("a member may propose only in its own name".into()));
                 }
                 let proposed = joined.zone().group().propose(proposal.bytes).await;
                 last = proposed.map_err(|refusal| Self::not_leader(&joined, &refusal))?;
@@ -278,29 +281,29 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn read_index(&self, caller: Caller) -> Answer<'_, u64> {
+    fn read_index(&self, caller: Caller) -> RpcFuture<'_, u64> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             let index = joined.zone().group().read_index().await;
             index.map_err(|refusal| Self::not_leader(&joined, &refusal))
         })
     }
 
-    fn pledge(&self, caller: Caller) -> Answer<'_, (u64, bool)> {
+    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             let pledge = joined.zone().group().pledge(caller.member).await;
             pledge.map_err(|refusal| Self::not_leader(&joined, &refusal))
         })
     }
 
-    fn renew_locks(&self, caller: Caller, session: u64) -> Answer<'_, ()> {
+    fn renew_locks(&self, caller: Caller, session: u64) -> RpcFuture<'_, ()> {
         Box::pin(async move {
-            let joined = self.asked(caller.zone)?;
+            let joined = self.find_zone(caller.zone)?;
             let session = LockSession { member: caller.member.0, number: session };
-            match joined.leases().hear(session).await {
+            match joined.lock_manager().record_renewal(session).await {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(rpc::Refusal::Denied("the lock session has expired".into())),
+                Ok(false) => Err(rpc::RpcError::Denied("the lock session has expired".into())),
                 Err(refusal) => Err(Self::not_leader(&joined, &refusal)),
             }
         })
@@ -310,19 +313,19 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         range: BlobRange,
-    ) -> Answer<'_, BoxStream<std::result::Result<Bytes, rpc::Refusal>>> {
+    ) -> RpcFuture<'_, BoxStream<std::result::Result<Bytes, rpc::RpcError>>> {
         Box::pin(async move {
-            let joined = self.asked_by(&caller)?;
+            let joined = self.zone_for_caller(&caller)?;
             let (index, end) = (joined.index(), range.offset.saturating_add(range.len));
             // Serve only content that belongs to this zone.
             let known = find_blob(&**joined.zone(), range.blob).map_err(|error| refused(&error))?;
-            let Some(hidden) = known.and_then(|_| joined.disclosed().hidden(range.blob, &(range.offset..end))) else {
-                return Err(rpc::Refusal::NotFound("the zone has no such blob".into()));
+            let Some(hidden) = known.and_then(|_| joined.grants().hidden(range.blob, &(range.offset..end))) else {
+                return Err(rpc::RpcError::NotFound("the zone has no such blob".into()));
             };
             let (content, mirror, hidden) = (self.parts.content.clone(), self.mirror.clone(), Arc::new(hidden));
             let is_own = range.blob.origin().0 == self.parts.writer;
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
-                return Err(rpc::Refusal::NotFound("the data is only in the object store".into()));
+                return Err(rpc::RpcError::NotFound("the data is only in the object store".into()));
             }
             let chunks = stream::unfold(Some(range.offset), move |at| {
                 let (content, mirror, hidden) = (content.clone(), mirror.clone(), hidden.clone());
@@ -350,23 +353,23 @@ impl Peer for ZoneNode {
                 }
             });
             let pieces = |bytes: Bytes| {
-                let starts = (0..bytes.len()).step_by(PIECE);
-                stream::iter(starts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + PIECE)))))
+                let starts = (0..bytes.len()).step_by(STREAM_PIECE);
+                stream::iter(starts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + STREAM_PIECE)))))
             };
             Ok(Box::pin(chunks.map_ok(pieces).try_flatten()) as BoxStream<_>)
         })
     }
 
-    fn join(&self, zone: ZoneId, request: JoinRequest) -> Answer<'_, Joined> {
+    fn join(&self, zone: ZoneId, request: JoinRequest) -> RpcFuture<'_, Joined> {
         Box::pin(async move {
-            let joined = self.asked(zone)?;
-            tokio::task::block_in_place(|| self.let_in(&joined, &request))
+            let joined = self.find_zone(zone)?;
+            tokio::task::block_in_place(|| self.admit_member(&joined, &request))
         })
     }
 
-    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> Answer<'_, Invite> {
+    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> RpcFuture<'_, Invite> {
         Box::pin(async move {
-            let joined = self.asked_by(&caller)?;
+            let joined = self.zone_for_caller(&caller)?;
             tokio::task::block_in_place(|| match child {
                 None => ZoneNode::invite(self, &joined, ttl).map_err(|error| refused(&error)),
                 Some(child) => self.invite_to_child(&joined, child, ttl),
@@ -374,9 +377,9 @@ impl Peer for ZoneNode {
         })
     }
 
-    fn query(&self, caller: Caller, at_least: u64, query: rpc::Query) -> Answer<'_, rpc::QueryAnswer> {
+    fn query(&self, caller: Caller, at_least: u64, query: rpc::Query) -> RpcFuture<'_, rpc::QueryAnswer> {
         Box::pin(async move {
-            let joined = self.asked_by(&caller)?;
+            let joined = self.zone_for_caller(&caller)?;
             tokio::task::block_in_place(|| joined.query(at_least, &query))
         })
     }
@@ -385,16 +388,16 @@ impl Peer for ZoneNode {
         &self,
         caller: Caller,
         from: Option<u64>,
-    ) -> Answer<'_, BoxStream<std::result::Result<rpc::WatchEvent, rpc::Refusal>>> {
+    ) -> RpcFuture<'_, BoxStream<std::result::Result<rpc::WatchEvent, rpc::RpcError>>> {
         Box::pin(async move {
-            let events = self.asked_by(&caller)?.watch(from)?;
+            let events = self.zone_for_caller(&caller)?.watch(from)?;
             Ok(Box::pin(events.map(Ok)) as BoxStream<_>)
         })
     }
 
-    fn resolve(&self, zone: ZoneId, _components: Vec<Vec<u8>>) -> Answer<'_, Resolved> {
+    fn resolve(&self, zone: ZoneId, _components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved> {
         Box::pin(async move {
-            let joined = self.asked(zone)?;
+            let joined = self.find_zone(zone)?;
             let ca = Fingerprint::of(joined.identity().ca());
             Ok(Resolved::Here(ZoneAddress { zone, addresses: self.addresses(), ca }))
         })
@@ -404,8 +407,8 @@ impl Peer for ZoneNode {
 impl ZoneNode {
     /// Redeems an invitation token, issues a certificate, and records the new member for the leader to add to the Raft
     /// group.
-    fn let_in(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, rpc::Refusal> {
-        let denied = |why: &str| rpc::Refusal::Denied(why.to_owned());
+    fn admit_member(&self, joined: &JoinedZone, request: &JoinRequest) -> std::result::Result<Joined, rpc::RpcError> {
+        let denied = |why: &str| rpc::RpcError::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
         let zone = joined.zone();
         zone.be_current(Interest::Anything).map_err(failed)?;
@@ -435,7 +438,7 @@ impl ZoneNode {
                 ));
             }
             // The learner is left over from an earlier join of the same node that did not complete.
-            ask_to_remove(joined, id, Parting::Removed).map_err(failed)?;
+            request_removal(joined, id, Departure::Removed).map_err(failed)?;
             membership = zone.group().status().membership;
         }
         if is_for_witness && !request.member.witness {
@@ -458,11 +461,11 @@ impl ZoneNode {
             )));
         }
         let ca = ca.ok_or_else(|| refused(&Error::NotFound))?;
-        let ca = ZoneCa::from_pem(&ca).map_err(|error| rpc::Refusal::Unavailable(error.to_string()))?;
+        let ca = ZoneCa::from_pem(&ca).map_err(|error| rpc::RpcError::Unavailable(error.to_string()))?;
         let id = MemberId(u64::from_be_bytes(super::random().map_err(failed)?));
         let secrets = Secrets::here(zone.replica()).map_err(failed)?;
-        let certificate = ca.sign_vouched(&request.csr, id, |key| secrets.vouch(id, key), &*self.parts.clock);
-        let certificate = certificate.map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
+        let certificate = ca.sign_with_proofs(&request.csr, id, |key| secrets.prove(id, key), &*self.parts.clock);
+        let certificate = certificate.map_err(|error| rpc::RpcError::Invalid(error.to_string()))?;
         // The compare-and-swap makes the token single-use, even for concurrent joins.
         let used = Command::CompareSys { key, expect: Some(invite.to_vec()), value: None };
         zone.propose(&used).map_err(|error| match error {
@@ -477,11 +480,11 @@ impl ZoneNode {
             writer: request.member.writer,
             name: request.member.name.clone(),
         };
-        let shown =
-            pki::PeerCertificate::parse(&certificate).map_err(|error| rpc::Refusal::Invalid(error.to_string()))?;
+        let parsed =
+            pki::PeerCertificate::parse(&certificate).map_err(|error| rpc::RpcError::Invalid(error.to_string()))?;
         let settings = [
             (version_key(id), model::encode(&request.commands).map_err(failed)?),
-            (pin_key(id), model::encode(&shown.key.0).map_err(failed)?),
+            (pin_key(id), model::encode(&parsed.key.0).map_err(failed)?),
             (member_key(id), model::encode(&record).map_err(failed)?),
             (format!("{JOINING}{id}"), model::encode(&request.member).map_err(failed)?),
         ];

@@ -12,60 +12,60 @@ use super::ZoneNode;
 use super::joined::JoinedZone;
 use crate::cluster::pki::ZoneId;
 use crate::cluster::raft::{MemberId, ProcessId, QuiesceOffer, Vote};
-use crate::cluster::rpc::{Alive, CallError, MAX_RESTING};
+use crate::cluster::rpc::{Alive, CallError, MAX_QUIESCENT_ZONES};
 
 /// Interval of the check for idle groups.
-const LOOK: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(100);
 /// Interval of that check while the node has no zones.
-const NONE: Duration = Duration::from_secs(1);
+const EMPTY_TICK: Duration = Duration::from_secs(1);
 /// Interval between coalesced heartbeats.
-const PULSE: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one heartbeat attempt.
-const TELL: Duration = Duration::from_millis(400);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of zones' connections that a heartbeat tries in turn.
-const WAYS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// Timeout of a follower's reply to an offer to quiesce.
-const ASK: Duration = Duration::from_secs(1);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups that start to quiesce in one tick.
-const ASKING: usize = 16;
+const MAX_OFFERS: usize = 16;
 /// How often a zone's background tasks run while it is quiescent.
-const CALM: Duration = Duration::from_secs(10);
+const QUIESCENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One follower of a quiescent group led by this node: the zone, the follower and this node's vote.
-type Led = (Arc<JoinedZone>, MemberId, Vote);
+type Follower = (Arc<JoinedZone>, MemberId, Vote);
 
 /// Runs until the node is dropped.
 pub async fn run(node: Weak<ZoneNode>) {
-    let (mut told, mut pause) = (Instant::now(), NONE);
+    let (mut last_sent, mut pause) = (Instant::now(), EMPTY_TICK);
     loop {
         tokio::time::sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
         let (zones, now) = (node.zones(), Instant::now());
-        pause = if zones.is_empty() { NONE } else { LOOK };
+        pause = if zones.is_empty() { EMPTY_TICK } else { TICK };
         zones.iter().for_each(|joined| joined.zone().group().rest().check(now));
         let due = |joined: &&Arc<JoinedZone>| joined.zone().group().rest().is_due(now);
         let may = |joined: &&Arc<JoinedZone>| joined.zone().group().may_rest().is_some();
-        for joined in zones.iter().filter(due).filter(may).take(ASKING) {
-            tokio::spawn(settle(joined.clone(), node.process));
+        for joined in zones.iter().filter(due).filter(may).take(MAX_OFFERS) {
+            tokio::spawn(quiesce(joined.clone(), node.process));
         }
-        if now.saturating_duration_since(told) >= PULSE {
-            told = now;
+        if now.saturating_duration_since(last_sent) >= HEARTBEAT_INTERVAL {
+            last_sent = now;
             for (peer, led) in by_process(&zones) {
-                tokio::spawn(tell(node.process, peer, led));
+                tokio::spawn(send_heartbeats(node.process, peer, led));
             }
         }
     }
 }
 
-/// Waits while a zone is quiescent, for at most [`CALM`].
-pub async fn rested(zone: &Weak<JoinedZone>) {
+/// Waits while a zone is quiescent, for at most [`QUIESCENT_INTERVAL`].
+pub async fn wait_while_quiescent(zone: &Weak<JoinedZone>) {
     let Some(rest) = zone.upgrade().map(|joined| joined.zone().group().rest().clone()) else { return };
     // A timeout is a normal outcome.
-    let _ = tokio::time::timeout(CALM, rest.awake()).await;
+    let _ = tokio::time::timeout(QUIESCENT_INTERVAL, rest.awake()).await;
 }
 
 /// Quiesces a group if all its reachable members agree.
-async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
+async fn quiesce(joined: Arc<JoinedZone>, process: ProcessId) {
     let group = joined.zone().group();
     let Some((vote, last)) = group.may_rest() else { return };
     if !group.rest().agree(Instant::now()) {
@@ -74,30 +74,30 @@ async fn settle(joined: Arc<JoinedZone>, process: ProcessId) {
     let (me, membership) = (joined.member(), group.status().membership);
     let offer = QuiesceOffer { vote, last, process };
     let others = membership.members.iter().filter(|(id, _)| **id != me);
-    let asked = others.map(|(id, about)| {
+    let requests = others.map(|(id, about)| {
         let client = joined.links().client(*id, about);
         async move {
             match client {
-                Ok(client) => (*id, client.rest(&offer, ASK).await),
+                Ok(client) => (*id, client.rest(&offer, OFFER_TIMEOUT).await),
                 Err(error) => (*id, Err(CallError::Unreachable(error.to_string()))),
             }
         }
     });
     // An unreachable member requests votes when it returns, which wakes the group.
-    let answers = join_all(asked).await.into_iter().filter_map(|(id, answer)| match answer {
+    let replies = join_all(requests).await.into_iter().filter_map(|(id, reply)| match reply {
         Ok(process) => Some(process.map(|process| (id, process))),
         Err(CallError::Unreachable(_) | CallError::TimedOut) => None,
         Err(CallError::Refused(_) | CallError::Protocol(_)) => Some(None),
     });
-    let answers: Option<Vec<_>> = answers.collect();
-    if group.rest().agreed((me, vote), membership, answers, Instant::now()) {
+    let replies: Option<Vec<_>> = replies.collect();
+    if group.rest().agreed((me, vote), membership, replies, Instant::now()) {
         tracing::debug!("zone {} is quiescent", joined.name());
     }
 }
 
 /// Groups the followers of the quiescent groups that this node leads by their process.
-fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Led>> {
-    let mut led: HashMap<ProcessId, Vec<Led>> = HashMap::new();
+fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Follower>> {
+    let mut led: HashMap<ProcessId, Vec<Follower>> = HashMap::new();
     for joined in zones {
         if let Some((vote, followers)) = joined.zone().group().vouches() {
             for (member, process) in followers {
@@ -109,15 +109,15 @@ fn by_process(zones: &[Arc<JoinedZone>]) -> HashMap<ProcessId, Vec<Led>> {
 }
 
 /// Sends the coalesced heartbeat to one peer.
-async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
-    for some in led.chunks(MAX_RESTING) {
-        let zones = some.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
-        let Some(awake) = tell_some(&Alive { process, zones }, some).await else {
+async fn send_heartbeats(process: ProcessId, peer: ProcessId, led: Vec<Follower>) {
+    for batch in led.chunks(MAX_QUIESCENT_ZONES) {
+        let zones = batch.iter().map(|(joined, _, vote)| (joined.id(), vote.term)).collect();
+        let Some(awake) = send_heartbeat(&Alive { process, zones }, batch).await else {
             tracing::debug!("cannot send a heartbeat to node {peer:?}");
             return;
         };
         let now = Instant::now();
-        for (joined, member, vote) in some {
+        for (joined, member, vote) in batch {
             let rest = joined.zone().group().rest();
             match awake.contains(&joined.id()) {
                 true => rest.stir(now),
@@ -128,12 +128,12 @@ async fn tell(process: ProcessId, peer: ProcessId, led: Vec<Led>) {
 }
 
 /// Sends one heartbeat over the connection of any of the zones.
-async fn tell_some(alive: &Alive, led: &[Led]) -> Option<Vec<ZoneId>> {
-    for (joined, member, _) in led.iter().take(WAYS) {
+async fn send_heartbeat(alive: &Alive, led: &[Follower]) -> Option<Vec<ZoneId>> {
+    for (joined, member, _) in led.iter().take(MAX_ATTEMPTS) {
         let membership = joined.zone().group().status().membership;
         let client = membership.members.get(member).map(|about| joined.links().client(*member, about));
         if let Some(Ok(client)) = client
-            && let Ok(awake) = client.alive(alive, TELL).await
+            && let Ok(awake) = client.alive(alive, HEARTBEAT_TIMEOUT).await
         {
             return Some(awake);
         }
@@ -143,13 +143,13 @@ async fn tell_some(alive: &Alive, led: &[Led]) -> Option<Vec<ZoneId>> {
 
 impl ZoneNode {
     /// Handles a coalesced heartbeat. Returns the zones in it that are not quiescent here under that leader.
-    pub(crate) fn heard(&self, alive: &Alive) -> Vec<ZoneId> {
+    pub(crate) fn on_heartbeat(&self, alive: &Alive) -> Vec<ZoneId> {
         let now = Instant::now();
         let known: HashMap<ZoneId, Arc<JoinedZone>> =
             self.zones().into_iter().map(|joined| (joined.id(), joined)).collect();
-        let rests = |(zone, term): &&(ZoneId, u64)| {
+        let is_quiescent = |(zone, term): &&(ZoneId, u64)| {
             known.get(zone).is_some_and(|joined| joined.zone().group().rest().heard(alive.process, *term, now))
         };
-        alive.zones.iter().filter(|told| !rests(told)).map(|(zone, _)| *zone).collect()
+        alive.zones.iter().filter(|zone| !is_quiescent(zone)).map(|(zone, _)| *zone).collect()
     }
 }

@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::change_feed::{Hub, Overheard};
+use super::change_feed::{ChangeFeed, FeedListener};
 use super::change_paths::NameCache;
 use super::probe::{Probe, Probes};
 use super::zone_dirs::ZoneFiles;
 use super::{Listeners, ZoneNode, orphans};
 use crate::cluster::locks;
-use crate::cluster::locks::{LeaseParts, Leases};
+use crate::cluster::locks::{LockSessionDeps, LockSessionManager};
 use crate::cluster::membership::records::REPLICAS_KEY;
 use crate::cluster::membership::{address_update, reconciler, removal_detection, versions};
-use crate::cluster::pki::auth_cache::Admissions;
+use crate::cluster::pki::auth_cache::PeerAuthCache;
 use crate::cluster::pki::{NodeIdentity, NodeKey, ZoneId, renewal};
 use crate::cluster::raft::{
     Consensus, Group, GroupLog, GroupStatus, LogStore, Member, MemberId, RaftParts, RaftZone, Replica, Role,
 };
-use crate::cluster::replication::MirrorStore;
-use crate::cluster::replication::grants::Disclosed;
-use crate::cluster::replication::replicator::{CopyParts, ZoneCopies, encode_replicas};
+use crate::cluster::replication::ReplicaStore;
+use crate::cluster::replication::grants::BlobGrants;
+use crate::cluster::replication::replicator::{Replicator, ReplicatorDeps, encode_replicas};
 use crate::cluster::replication::{locators, replica_repair};
 use crate::cluster::rpc::links::ClientLinks;
 
@@ -41,13 +41,13 @@ pub struct JoinedZone {
     zone: Arc<RaftZone>,
     log: Arc<GroupLog>,
     links: Arc<ClientLinks>,
-    copies: Arc<ZoneCopies>,
-    disclosed: Arc<Disclosed>,
-    admissions: Admissions,
-    leases: Arc<Leases>,
-    openings: Vec<u64>,
-    hub: Arc<Hub>,
-    mirror: Arc<MirrorStore>,
+    copies: Arc<Replicator>,
+    grants: Arc<BlobGrants>,
+    auth_cache: PeerAuthCache,
+    lock_manager: Arc<LockSessionManager>,
+    incarnations: Vec<u64>,
+    feed: Arc<ChangeFeed>,
+    mirror: Arc<ReplicaStore>,
     runtime: Handle,
     listeners: Arc<dyn Listeners>,
     writer: u32,
@@ -60,7 +60,7 @@ pub struct JoinedZone {
 
 /// The extent of a member's write delegation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Alone {
+pub enum Delegation {
     /// The delegation covers the whole zone.
     InAll,
     /// The delegation covers some directories and files.
@@ -81,7 +81,7 @@ pub struct MemberStatus {
     /// Its Raft match index. Known only on the leader.
     pub matched: Option<u64>,
     /// The write delegation that it holds, if any.
-    pub alone: Option<Alone>,
+    pub alone: Option<Delegation>,
     /// The result of a recent [`ZoneNode::probe_members`]. `None` for this node, or without a recent probe.
     pub probe: Option<Probe>,
     /// Log entries that it has yet to apply, according to that probe.
@@ -144,25 +144,25 @@ impl JoinedZone {
         let (metastore, metastores) = parts.metastores.open(index)?;
         parts.log.activate()?;
         let session = node.session()?;
-        let hub = Hub::new();
-        let listener = Arc::new(Overheard { listener: parts.listeners.listener(index), hub: hub.clone() });
+        let feed = ChangeFeed::new();
+        let listener = Arc::new(FeedListener { listener: parts.listeners.listener(index), feed: feed.clone() });
         let replica = Replica::open(record.member, session, metastore, metastores, listener, parts.replica.clone())?;
         let is_witness = record.about.witness;
         let replica = Arc::new(if is_witness { replica.of_witness() } else { replica });
-        hub.begin(replica.applied());
+        feed.begin(replica.applied());
         if replica.mark().applied < log.state().purged {
             return Err(Error::Corrupt(format!(
                 "the metastore of zone {} (meta/zone-{index}-*.redb) is missing, or older than the log",
                 record.name
             )));
         }
-        let identity = renewal::at_opening(node, index, files, &key, &replica).map_err(bad)?;
+        let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone()));
-        let openings = node.folder.open_anew(index, u64::from_be_bytes(super::random()?))?;
+        let incarnations = node.folder.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.mark().membership;
-        let told = (&*openings, &*node.addresses());
-        node.greeted.greet(&links, &membership, (record.member, &record.about), told).await?;
-        let disclosed = Arc::new(Disclosed::open(&node.folder.of(index), parts.writer, parts.content.blobs_made())?);
+        let greeting = (&*incarnations, &*node.addresses());
+        node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await?;
+        let grants = Arc::new(BlobGrants::open(&node.folder.of(index), parts.writer, parts.content.blobs_made())?);
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),
@@ -171,19 +171,19 @@ impl JoinedZone {
         )
         .await?;
         let group: Arc<dyn Consensus> = Arc::new(group);
-        let copies = CopyParts {
+        let copies = ReplicatorDeps {
             replica: replica.clone(),
             group: group.clone(),
             links: links.clone(),
             content: parts.content.clone(),
-            disclosed: disclosed.clone(),
+            grants: grants.clone(),
             patience: parts.zone.patience.clone(),
         };
-        let copies = Arc::new(ZoneCopies::start(copies, node.handle.clone()));
+        let copies = Arc::new(Replicator::start(copies, node.handle.clone()));
         if membership.members.contains_key(&record.member) {
             copies.shortfall().assume(copies.target());
         }
-        let leases = Arc::new(Leases::new(LeaseParts {
+        let lock_manager = Arc::new(LockSessionManager::new(LockSessionDeps {
             replica: replica.clone(),
             group: group.clone(),
             links: links.clone(),
@@ -200,7 +200,7 @@ impl JoinedZone {
             folder: Some(node.folder.of(index)),
         };
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
-        zone.hold_locks_by(leases.clone());
+        zone.hold_locks_by(lock_manager.clone());
         Ok(JoinedZone {
             index,
             id: record.zone(),
@@ -211,11 +211,11 @@ impl JoinedZone {
             log,
             links,
             copies,
-            disclosed,
-            admissions: Admissions::default(),
-            leases,
-            openings,
-            hub,
+            grants,
+            auth_cache: PeerAuthCache::default(),
+            lock_manager,
+            incarnations,
+            feed,
             mirror: node.mirror.clone(),
             runtime: node.handle.clone(),
             listeners: parts.listeners.clone(),
@@ -228,7 +228,7 @@ impl JoinedZone {
     }
 
     /// Starts the zone's background tasks.
-    pub(crate) fn look_after(self: &Arc<JoinedZone>, node: &ZoneNode) {
+    pub(crate) fn start_tasks(self: &Arc<JoinedZone>, node: &ZoneNode) {
         self.tasks.lock().extend([
             self.runtime.spawn(reconciler::run(Arc::downgrade(self))),
             self.runtime.spawn(renewal::run(Arc::downgrade(self), renewal::Renewal::new(node))),
@@ -240,65 +240,65 @@ impl JoinedZone {
             // A witness has no files, locks or content to maintain.
             return;
         }
-        let recopier = replica_repair::run(
+        let repair = replica_repair::run(
             Arc::downgrade(self),
             node.mirror.clone(),
             node.parts.content.clone(),
             node.parts.writer,
         );
-        let leases = locks::run(Arc::downgrade(self));
+        let lock_manager = locks::run(Arc::downgrade(self));
         let orphans = orphans::run(Arc::downgrade(self));
         self.tasks.lock().extend([
-            self.runtime.spawn(recopier),
+            self.runtime.spawn(repair),
             self.runtime.spawn(locators::run(Arc::downgrade(self), node.parts.content.clone(), node.parts.writer)),
-            self.runtime.spawn(leases),
+            self.runtime.spawn(lock_manager),
             self.runtime.spawn(orphans),
         ]);
     }
 
     /// Returns the feed of recent changes.
-    pub(crate) fn hub(&self) -> &Arc<Hub> {
-        &self.hub
+    pub(crate) fn feed(&self) -> &Arc<ChangeFeed> {
+        &self.feed
     }
 
     /// Returns the content replicator.
-    pub(crate) fn copies(&self) -> &Arc<ZoneCopies> {
+    pub(crate) fn copies(&self) -> &Arc<Replicator> {
         &self.copies
     }
 
     /// Returns the blob ranges that this node has granted to the zone.
-    pub(crate) fn disclosed(&self) -> &Arc<Disclosed> {
-        &self.disclosed
+    pub(crate) fn grants(&self) -> &Arc<BlobGrants> {
+        &self.grants
     }
 
-    /// Lets the members read the content that the zone imported from `around`, its parent.
-    pub fn disclose_filled(&self, around: &dyn Zone) -> Result<()> {
-        self.disclosed.note_filled(&*self.zone, around)
+    /// Lets the members read the content that the zone imported from `parent`, its parent.
+    pub fn grant_imported(&self, parent: &dyn Zone) -> Result<()> {
+        self.grants.grant_imported(&*self.zone, parent)
     }
 
     /// Returns this node's incarnation history, oldest first.
-    pub(crate) fn openings(&self) -> &[u64] {
-        &self.openings
+    pub(crate) fn incarnations(&self) -> &[u64] {
+        &self.incarnations
     }
 
     /// Returns the cache of authorised peers.
-    pub(crate) fn admissions(&self) -> &Admissions {
-        &self.admissions
+    pub(crate) fn auth_cache(&self) -> &PeerAuthCache {
+        &self.auth_cache
     }
 
     /// Returns the lock session manager.
-    pub(crate) fn leases(&self) -> &Arc<Leases> {
-        &self.leases
+    pub(crate) fn lock_manager(&self) -> &Arc<LockSessionManager> {
+        &self.lock_manager
     }
 
     /// Runs a future on the node's runtime. Must not be called from an async task.
-    pub(crate) fn block_on<T>(&self, answer: impl Future<Output = T>) -> T {
-        self.runtime.block_on(answer)
+    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
     }
 
     /// Returns the replica count: how many nodes must hold each byte of content.
     pub fn replicas(&self) -> u32 {
-        u32::try_from(self.copies.wanted()).unwrap_or(u32::MAX)
+        u32::try_from(self.copies.replica_count()).unwrap_or(u32::MAX)
     }
 
     /// Sets the replica count. It also applies to existing content.
@@ -333,7 +333,7 @@ impl JoinedZone {
     }
 
     /// Returns whether the member `id` is a witness.
-    pub(crate) fn is_another_witness(&self, id: MemberId) -> bool {
+    pub(crate) fn is_witness_member(&self, id: MemberId) -> bool {
         self.zone.group().status().membership.members.get(&id).is_some_and(|about| about.witness)
     }
 
@@ -395,7 +395,7 @@ impl JoinedZone {
             votes: group.membership.voters.iter().any(|voters| voters.contains(id)),
             leads: group.leader == Some(*id),
             matched: group.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| at.map(|at| at.index)),
-            alone: held.by(*id).map(|held| if held.cover.everything { Alone::InAll } else { Alone::InPart }),
+            alone: held.by(*id).map(|held| if held.cover.everything { Delegation::InAll } else { Delegation::InPart }),
             probe: round.members.get(id).cloned(),
             unapplied: unapplied(id),
         });
@@ -423,8 +423,8 @@ impl JoinedZone {
 
     /// Stops the background tasks and closes the zone.
     pub(crate) fn close(&self) -> Result<()> {
-        self.leases.end();
-        self.hub.close();
+        self.lock_manager.end();
+        self.feed.close();
         self.tasks.lock().drain(..).for_each(|task| task.abort());
         self.zone.close()
     }

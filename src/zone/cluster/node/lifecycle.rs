@@ -12,11 +12,11 @@ use super::zone_dirs::ZoneFiles;
 use crate::cluster::membership::records::ENDED_KEY;
 
 /// How long to wait for all members to acknowledge that a zone is destroyed.
-const OTHERS: Duration = Duration::from_secs(10);
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval of that wait.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The volume's root zone, which shares the WAL.
-const VOLUME: ZoneIndex = ZoneIndex(0);
+const ROOT_ZONE: ZoneIndex = ZoneIndex(0);
 
 impl ZoneNode {
     /// Deletes this node's copy of a zone, without informing the other members.
@@ -26,8 +26,8 @@ impl ZoneNode {
     }
 
     /// Deletes this node's copy of a zone that failed to open.
-    pub fn forget_closed(&self, index: ZoneIndex) -> Result<()> {
-        let mut closed = self.closed.write();
+    pub fn forget_failed(&self, index: ZoneIndex) -> Result<()> {
+        let mut closed = self.failed.write();
         if !closed.iter().any(|zone| zone.index == Some(index)) {
             return Err(Error::NotFound);
         }
@@ -38,7 +38,7 @@ impl ZoneNode {
     }
 
     fn forget_files(&self, index: ZoneIndex) -> Result<()> {
-        self.folder.set_aside(index)?;
+        self.folder.mark_deleted(index)?;
         self.clear(index)
     }
 
@@ -55,12 +55,12 @@ impl ZoneNode {
     ///
     /// A deleted zone's records stay in the WAL until their segments are reused, and the WAL retains all records of a
     /// zone that is never opened.
-    pub(crate) fn forget_gone(&self, listed: &[(ZoneIndex, Result<ZoneFiles>)]) -> Result<()> {
-        for index in self.folder.aside()? {
+    pub(crate) fn clean_up_deleted(&self, listed: &[(ZoneIndex, Result<ZoneFiles>)]) -> Result<()> {
+        for index in self.folder.list_deleted()? {
             self.clear(index)?;
         }
-        let is_there = |index: &ZoneIndex| *index == VOLUME || listed.iter().any(|(known, _)| known == index);
-        for index in self.parts.log.zones().into_iter().filter(|index| !is_there(index)) {
+        let exists = |index: &ZoneIndex| *index == ROOT_ZONE || listed.iter().any(|(known, _)| known == index);
+        for index in self.parts.log.zones().into_iter().filter(|index| !exists(index)) {
             // If only the zone's directory is missing, the user may still restore it.
             if !self.parts.metastores.exists(index)? {
                 self.parts.log.forget(index)?;
@@ -89,13 +89,13 @@ impl ZoneNode {
     /// Waits for all members to acknowledge the zone's destruction, and returns the names of those that have not.
     /// Deleting the zone earlier could leave the others without the quorum that they need to learn of it.
     pub fn wait_for_end(&self, joined: &JoinedZone) -> Vec<String> {
-        let until = Instant::now() + OTHERS;
+        let until = Instant::now() + ACK_TIMEOUT;
         loop {
             let left = joined.unaware_of_end();
             if left.is_empty() || Instant::now() >= until {
                 return left;
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

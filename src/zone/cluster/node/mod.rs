@@ -33,35 +33,35 @@ use crate::cluster::raft::{
     Flusher, GroupConfig, GroupLog, Listener, Member, MemberId, Metastores, ProcessId, RaftZoneConfig, ReplicaConfig,
     Role, WITNESS_VERSION, version_key,
 };
-use crate::cluster::replication::MirrorStore;
-use crate::cluster::rpc::{JoinClient, Limits, Server, ServerParts, Timing, Zones};
+use crate::cluster::replication::ReplicaStore;
+use crate::cluster::rpc::{JoinClient, Limits, ServedZones, Server, ServerParts, Timing};
 use crate::wal::Wal;
 
 use crate::cluster::membership::records::{
     CA_KEY, InviteRecord, MemberRecord, NAME_KEY, invite_key, member_key, pin_key, witness_invite_key,
 };
 use crate::cluster::membership::{incarnation, reconciler, removal_checks};
-use zone_dirs::{ZoneFolder, ZoneRecord};
+use zone_dirs::{ZoneDirs, ZoneRecord};
 
 pub use crate::cluster::rpc::{NamedChange, WatchEvent};
 pub use change_paths::PathChange;
-pub use failed::ClosedZone;
-pub use joined::{Alone, JoinedZone, MemberStatus, ZoneReport};
+pub use failed::FailedZone;
+pub use joined::{Delegation, JoinedZone, MemberStatus, ZoneReport};
 pub use probe::Probe;
 pub use stored::{StoredZone, stored_zones};
 pub use zone_dirs::ZoneFiles;
 
 /// Bounds on the runtime's worker threads, of which there is one per two CPUs. Tasks are short and mostly sequential,
 /// so extra threads would only add wake-ups. Slow work leaves the workers through `block_in_place`.
-const THREADS: std::ops::RangeInclusive<usize> = 1..=4;
+const WORKER_THREADS: std::ops::RangeInclusive<usize> = 1..=4;
 /// How long a new member may take to catch up and become a voter.
-const CATCH_UP: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// A leaving node that has had no contact with a quorum for this long first checks whether it was already removed.
-const SILENT: Duration = Duration::from_secs(3);
+const NO_QUORUM_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of inodes in one `Held` request.
-const MOST_ASKED: usize = 65_536;
+const MAX_HELD_INODES: usize = 65_536;
 /// Timeout of a join request and of other administrative RPCs.
-pub(crate) const JOIN: Duration = Duration::from_secs(30);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Manages the metastore of each replicated zone.
 pub trait ZoneMetastores: Send + Sync {
@@ -146,19 +146,19 @@ pub struct ZoneNode {
     pub(crate) parts: NodeParts,
     /// Identifies this process to other nodes.
     process: ProcessId,
-    pub(crate) folder: ZoneFolder,
+    pub(crate) folder: ZoneDirs,
     flusher: Arc<Flusher>,
-    pub(crate) mirror: Arc<MirrorStore>,
+    pub(crate) mirror: Arc<ReplicaStore>,
     zones: RwLock<BTreeMap<ZoneIndex, Arc<JoinedZone>>>,
-    closed: RwLock<Vec<ClosedZone>>,
-    pub(crate) served: Arc<Zones>,
+    failed: RwLock<Vec<FailedZone>>,
+    pub(crate) served: Arc<ServedZones>,
     server: Mutex<Option<Server>>,
     /// The addresses advertised to other nodes.
     addresses: Arc<RwLock<Vec<String>>>,
     /// Number of zones opened by this process.
     opened: AtomicU32,
     /// The latest incarnation ids reported by other members.
-    greeted: incarnation::Greeted,
+    peer_incarnations: incarnation::PeerIncarnations,
     /// Zones with a join in progress.
     joining: Mutex<BTreeSet<[u8; 16]>>,
     // Declared last, so that its threads outlive the other fields.
@@ -171,15 +171,16 @@ impl ZoneNode {
     pub fn new(parts: NodeParts) -> Result<Arc<ZoneNode>> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads((processors / 2).clamp(*THREADS.start(), *THREADS.end()))
+            .worker_threads((processors / 2).clamp(*WORKER_THREADS.start(), *WORKER_THREADS.end()))
             .thread_name("nexus-zones")
             .enable_all()
             .build()
             .map_err(|error| Error::from_io("start the zone runtime", &error))?;
         let flusher = Flusher::start(parts.log.clone())?;
-        let folder = ZoneFolder::new(parts.folder.clone());
-        let indexes: Vec<_> = folder.list()?.into_iter().map(|(index, _)| index).chain(folder.aside()?).collect();
-        let mirror = Arc::new(MirrorStore::open(parts.disk.clone(), parts.mirror.clone(), &indexes)?);
+        let folder = ZoneDirs::new(parts.folder.clone());
+        let indexes: Vec<_> =
+            folder.list()?.into_iter().map(|(index, _)| index).chain(folder.list_deleted()?).collect();
+        let mirror = Arc::new(ReplicaStore::open(parts.disk.clone(), parts.mirror.clone(), &indexes)?);
         let handle = runtime.handle().clone();
         let node = Arc::new(ZoneNode {
             process: ProcessId(random()?),
@@ -188,12 +189,12 @@ impl ZoneNode {
             mirror,
             parts,
             zones: RwLock::default(),
-            closed: RwLock::default(),
+            failed: RwLock::default(),
             served: Arc::default(),
             server: Mutex::new(None),
             addresses: Arc::default(),
             opened: AtomicU32::new(0),
-            greeted: Default::default(),
+            peer_incarnations: Default::default(),
             joining: Mutex::default(),
             runtime: Mutex::new(Some(runtime)),
             handle,
@@ -205,19 +206,19 @@ impl ZoneNode {
     /// Opens all of this node's zones. Those that fail to open are listed by [`ZoneNode::failed_zones`].
     pub fn open(&self) -> Vec<Arc<JoinedZone>> {
         let listed = self.folder.list().unwrap_or_else(|error| {
-            self.closed.write().push(ClosedZone::unlisted(&error));
+            self.failed.write().push(FailedZone::unlisted(&error));
             Vec::new()
         });
-        if self.closed.read().is_empty()
-            && let Err(error) = self.forget_gone(&listed)
+        if self.failed.read().is_empty()
+            && let Err(error) = self.clean_up_deleted(&listed)
         {
             tracing::warn!("cannot clean up zones that this node has left: {error}");
         }
         for (index, files) in listed {
             if let Err(error) = files.and_then(|files| self.start(index, &files)) {
-                let closed = ClosedZone::new(&self.folder, index, &error);
+                let closed = FailedZone::new(&self.folder, index, &error);
                 tracing::error!("zone {} can't be opened: {}", closed.title(), closed.why);
-                self.closed.write().push(closed);
+                self.failed.write().push(closed);
             }
         }
         self.zones()
@@ -226,17 +227,17 @@ impl ZoneNode {
     /// Returns the zones whose import was interrupted, each with the id of its parent zone.
     pub fn unfinished(&self) -> Vec<(Arc<JoinedZone>, [u8; 16])> {
         let zones = self.zones().into_iter();
-        zones.filter_map(|joined| self.folder.making(joined.index()).map(|outer| (joined, outer))).collect()
+        zones.filter_map(|joined| self.folder.import_parent(joined.index()).map(|outer| (joined, outer))).collect()
     }
 
     /// Records that an imported zone has replaced its directory in the parent zone.
-    pub fn made(&self, joined: &JoinedZone) -> Result<()> {
-        self.folder.made(joined.index())
+    pub fn finish_import(&self, joined: &JoinedZone) -> Result<()> {
+        self.folder.finish_import(joined.index())
     }
 
     /// Returns the zones that failed to open.
-    pub fn closed(&self) -> Vec<ClosedZone> {
-        self.closed.read().clone()
+    pub fn failed_zones(&self) -> Vec<FailedZone> {
+        self.failed.read().clone()
     }
 
     /// Starts the RPC server on `address` and returns the bound address. Other nodes are given `advertised`, or the
@@ -306,7 +307,7 @@ impl ZoneNode {
             return Err(bad_identity(&error));
         }
         self.zones.write().insert(index, joined.clone());
-        joined.look_after(self);
+        joined.start_tasks(self);
         Ok(joined)
     }
 
@@ -322,7 +323,7 @@ impl ZoneNode {
     }
 
     /// Creates a zone with this node as its only member.
-    pub fn found(&self, name: &str, root: NewRoot) -> Result<Arc<JoinedZone>> {
+    pub fn create_zone(&self, name: &str, root: NewRoot) -> Result<Arc<JoinedZone>> {
         if self.listening().is_none() {
             return Err(Error::Unavailable("cannot create a zone: this node is not listening for other nodes".into()));
         }
@@ -333,12 +334,12 @@ impl ZoneNode {
         let zone = ZoneId(random()?);
         let member = MemberId(u64::from_be_bytes(random()?));
         let clock = &*self.parts.clock;
-        let made = || {
+        let issue = || {
             let (ca, key) = (ZoneCa::create(zone, clock)?, NodeKey::create()?);
             let certificate = ca.sign(&key.csr()?, member, clock)?;
             Ok((ca, key, certificate))
         };
-        let (ca, key, certificate) = made().map_err(|error| bad_identity(&error))?;
+        let (ca, key, certificate) = issue().map_err(|error| bad_identity(&error))?;
         let about = self.about();
         let record = ZoneRecord { id: zone.0, name: name.to_owned(), member, about: about.clone() };
         let files =
@@ -432,17 +433,17 @@ impl ZoneNode {
         let clock = self.parts.clock.clone();
         let key = NodeKey::create().map_err(|error| bad_identity(&error))?;
         let client = JoinClient::invited(invite, clock, self.handle.clone(), Timing::default());
-        let (answer, _) = self
+        let (reply, _) = self
             .handle
-            .block_on(client.join(invite, &key, about.clone(), JOIN))
+            .block_on(client.join(invite, &key, about.clone(), ADMIN_TIMEOUT))
             .map_err(|error| Error::Unavailable(format!("cannot join the zone: {error}")))?;
-        let record = ZoneRecord { id: invite.zone.0, name: answer.zone_name, member: answer.member, about };
-        let (certificate, ca) = (answer.certificate.to_vec(), answer.ca.to_vec());
+        let record = ZoneRecord { id: invite.zone.0, name: reply.zone_name, member: reply.member, about };
+        let (certificate, ca) = (reply.certificate.to_vec(), reply.ca.to_vec());
         let files = ZoneFiles { record, ca, certificate, key: key.to_pem() };
         let index = self.folder.next_index()?;
         self.folder.add(index, &files, None)?;
         let joined = self.start(index, &files)?;
-        let (began, until) = (Instant::now(), Instant::now() + CATCH_UP);
+        let (began, until) = (Instant::now(), Instant::now() + CATCH_UP_TIMEOUT);
         while !joined.has_vote() {
             if began.elapsed() >= self.parts.reached_within && joined.zone().group().status().leader.is_none() {
                 self.forget(&joined)?;
@@ -468,9 +469,9 @@ impl ZoneNode {
         let members = joined.zone().group().status().membership.members;
         members.iter().filter(|(id, _)| **id != joined.member()).find_map(|(id, about)| {
             let client = joined.links().client(*id, about).ok()?;
-            let held = inodes.chunks(MOST_ASKED).any(|inodes| {
-                let asked = self.handle.block_on(client.held(inodes, None, JOIN));
-                asked.is_ok_and(|held| !held.is_empty())
+            let held = inodes.chunks(MAX_HELD_INODES).any(|inodes| {
+                let reply = self.handle.block_on(client.held(inodes, None, ADMIN_TIMEOUT));
+                reply.is_ok_and(|held| !held.is_empty())
             });
             held.then(|| about.name.clone())
         })
@@ -478,26 +479,26 @@ impl ZoneNode {
 
     /// Removes a member from a zone. This revokes its certificate and all outstanding invitations.
     pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
-        removal_checks::leaves_files(joined, member)?;
-        joined.block_on(removal_checks::leaves_majority(joined, member))?;
+        removal_checks::check_data_member_remains(joined, member)?;
+        joined.block_on(removal_checks::check_quorum_remains(joined, member))?;
         reconciler::remove(joined, member)
     }
 
     /// Leaves a zone and deletes this node's copy of it. The other members continue.
     pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
         let status = joined.zone().group().status();
-        let is_silent = status.quorum_silent.is_some_and(|silent| silent > SILENT);
-        if joined.is_removed() || is_silent && joined.is_turned_away() {
+        let is_silent = status.quorum_silent.is_some_and(|silent| silent > NO_QUORUM_THRESHOLD);
+        if joined.is_removed() || is_silent && joined.confirm_removed() {
             return self.forget(joined);
         }
         if status.membership.members.len() > 1 {
-            removal_checks::leaves_files(joined, joined.member())?;
-            joined.block_on(removal_checks::leaves_majority(joined, joined.member()))?;
-            removal_checks::leaves_copies(joined, &self.mirror)?;
+            removal_checks::check_data_member_remains(joined, joined.member())?;
+            joined.block_on(removal_checks::check_quorum_remains(joined, joined.member()))?;
+            removal_checks::check_no_last_copy(joined, &self.mirror)?;
             if status.role == Role::Leader {
-                self.hand_on(joined)?;
+                self.transfer_leadership(joined)?;
             }
-            reconciler::ask_to_remove(joined, joined.member(), reconciler::Parting::Leaving)?;
+            reconciler::request_removal(joined, joined.member(), reconciler::Departure::Leaving)?;
         }
         self.forget(joined)
     }
@@ -511,14 +512,14 @@ impl ZoneNode {
     /// Fails all operations that are waiting for other members. Called at the start of shutdown.
     pub fn stop_waiting(&self) {
         self.zones().iter().for_each(|joined| {
-            joined.leases().end();
+            joined.lock_manager().end();
             joined.zone().stop_waiting();
         });
     }
 
     /// Hands over leadership, closes all zones and stops the RPC server.
     pub fn close(&self) -> Result<()> {
-        self.hand_on_all();
+        self.transfer_all_leadership();
         let mut first = Ok(());
         for joined in self.zones() {
             let closed = joined.close();

@@ -2,7 +2,7 @@
 //!
 //! The leader polls all members. An unlinked file gains no new references, so once every member has reported it unused,
 //! any leader can free it at any later time. A member that does not respond is assumed to use all orphans until it has
-//! been silent for [`SILENCE`].
+//! been silent for [`SESSION_TIMEOUT`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -14,21 +14,21 @@ use nexus_kernel::{Command, Error, Ino, Result, Zone};
 
 use super::heartbeat;
 use super::joined::JoinedZone;
-use crate::cluster::locks::SILENCE;
+use crate::cluster::locks::SESSION_TIMEOUT;
 use crate::cluster::raft::{MemberId, Role};
 
 /// Interval of the check for new orphans.
 const TICK: Duration = Duration::from_millis(100);
 /// Initial and maximum delay of the exponential backoff for orphans that are in use.
-const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 /// How long a member may take to respond.
-const ANSWER: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much of that time it may spend catching up with the log.
-const BEHIND: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of that time it may spend waiting for its file operations in flight.
-const SETTLE: Duration = Duration::from_secs(1);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of orphans in one request.
-const MOST_ASKED: usize = 65_536;
+const MAX_POLLED: usize = 65_536;
 /// Maximum number of inodes that one command frees.
 const BATCH: usize = 64;
 /// Maximum number of extents that one command frees.
@@ -37,11 +37,11 @@ const EXTENT_BUDGET: u32 = 4096;
 /// Returns those of `inodes` that programs on this node use, after waiting for `applied` entries to be applied. Must
 /// not be called from an async task.
 pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Result<Vec<Ino>> {
-    if applied > 0 && !joined.zone().replica().wait_applied(applied - 1, BEHIND) {
+    if applied > 0 && !joined.zone().replica().wait_applied(applied - 1, CATCH_UP_TIMEOUT) {
         return Err(Error::Unavailable("this member is behind".into()));
     }
     // If the answer is not known in time, report all of them as used.
-    let used = joined.listeners().in_use(joined.index(), &inodes, SETTLE).unwrap_or(inodes);
+    let used = joined.listeners().in_use(joined.index(), &inodes, IN_FLIGHT_TIMEOUT).unwrap_or(inodes);
     // Flush the write-behind buffer: it may hold a new link to one of them that the others have not seen.
     joined.zone().flush()?;
     Ok(used)
@@ -49,7 +49,7 @@ pub fn in_use(joined: &JoinedZone, inodes: Vec<Ino>, applied: u64) -> Result<Vec
 
 /// The leader's knowledge of a zone's orphans.
 #[derive(Default)]
-struct Watch {
+struct Tracker {
     /// The term in which it was gathered.
     term: u64,
     /// The applied index at the last scan.
@@ -62,7 +62,7 @@ struct Watch {
     silent: HashMap<MemberId, Instant>,
 }
 
-impl Watch {
+impl Tracker {
     /// Returns the orphans to ask about now.
     fn due(&mut self, all: &[Ino], now: Instant) -> Vec<Ino> {
         self.used.retain(|ino| all.binary_search(ino).is_ok());
@@ -72,92 +72,92 @@ impl Watch {
         }
         let again = self.next.is_some_and(|(at, _)| now >= at);
         let mut due: Vec<Ino> = all.iter().filter(|ino| again || !self.used.contains(ino)).copied().collect();
-        due.truncate(MOST_ASKED);
+        due.truncate(MAX_POLLED);
         due
     }
 
     /// Records the members' replies, with `None` for no reply. Returns the orphans that can be freed, and whether that
     /// relies on a member's timeout.
-    fn heard(
+    fn record_replies(
         &mut self,
-        asked: &[Ino],
-        answers: Vec<(MemberId, Option<Vec<Ino>>)>,
+        polled: &[Ino],
+        replies: Vec<(MemberId, Option<Vec<Ino>>)>,
         sent: Instant,
         now: Instant,
     ) -> (Vec<Ino>, bool) {
-        let (mut used, mut by_silence) = (BTreeSet::new(), false);
-        self.silent.retain(|member, _| answers.iter().any(|(id, _)| id == member));
-        for (member, answer) in answers {
-            match answer {
+        let (mut used, mut by_timeout) = (BTreeSet::new(), false);
+        self.silent.retain(|member, _| replies.iter().any(|(id, _)| id == member));
+        for (member, reply) in replies {
+            match reply {
                 Some(found) => {
                     self.silent.remove(&member);
                     used.extend(found);
                 }
-                None if now >= *self.silent.entry(member).or_insert(sent) + SILENCE => by_silence = true,
-                None => used.extend(asked),
+                None if now >= *self.silent.entry(member).or_insert(sent) + SESSION_TIMEOUT => by_timeout = true,
+                None => used.extend(polled),
             }
         }
-        let free: Vec<Ino> = asked.iter().filter(|ino| !used.contains(ino)).copied().collect();
+        let free: Vec<Ino> = polled.iter().filter(|ino| !used.contains(ino)).copied().collect();
         self.used.retain(|ino| free.binary_search(ino).is_err());
         let known = self.used.len();
-        self.used.extend(asked.iter().filter(|ino| used.contains(ino)));
+        self.used.extend(polled.iter().filter(|ino| used.contains(ino)));
         let is_new = self.used.len() > known;
         self.next = match self.next {
             _ if self.used.is_empty() => None,
             Some((at, _)) if !is_new && now < at => self.next,
             Some((_, pause)) if !is_new => {
-                let pause = (2 * pause).min(ASK_AGAIN.1);
+                let pause = (2 * pause).min(POLL_BACKOFF.1);
                 Some((now + pause, pause))
             }
-            _ => Some((now + ASK_AGAIN.0, ASK_AGAIN.0)),
+            _ => Some((now + POLL_BACKOFF.0, POLL_BACKOFF.0)),
         };
-        (free, by_silence)
+        (free, by_timeout)
     }
 }
 
 /// Reclaims orphans until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>) {
-    let mut watch = Watch::default();
+    let mut tracker = Tracker::default();
     loop {
         tokio::time::sleep(TICK).await;
-        if watch.used.is_empty() {
-            heartbeat::rested(&zone).await;
+        if tracker.used.is_empty() {
+            heartbeat::wait_while_quiescent(&zone).await;
         }
         let Some(joined) = zone.upgrade() else { return };
         let status = joined.zone().group().status();
-        if status.role != Role::Leader || status.term != watch.term {
-            watch = Watch { term: status.term, ..Watch::default() };
+        if status.role != Role::Leader || status.term != tracker.term {
+            tracker = Tracker { term: status.term, ..Tracker::default() };
         }
         let applied = joined.zone().replica().applied();
-        let is_due = watch.next.is_some_and(|(at, _)| Instant::now() >= at);
-        if status.role != Role::Leader || watch.seen == Some(applied) && !is_due {
+        let is_due = tracker.next.is_some_and(|(at, _)| Instant::now() >= at);
+        if status.role != Role::Leader || tracker.seen == Some(applied) && !is_due {
             continue;
         }
-        match free(&joined, &mut watch, applied).await {
-            Ok(()) => watch.seen = Some(applied),
+        match free(&joined, &mut tracker, applied).await {
+            Ok(()) => tracker.seen = Some(applied),
             Err(error) => {
                 tracing::warn!("cannot free unlinked files in zone {} yet: {error}", joined.name());
-                tokio::time::sleep(ASK_AGAIN.1).await;
+                tokio::time::sleep(POLL_BACKOFF.1).await;
             }
         }
     }
 }
 
 /// Polls the members about the orphans that are due, and frees the unused ones.
-async fn free(joined: &Arc<JoinedZone>, watch: &mut Watch, applied: u64) -> Result<()> {
+async fn free(joined: &Arc<JoinedZone>, tracker: &mut Tracker, applied: u64) -> Result<()> {
     let zone = joined.zone().clone();
     let all = blocking(move || scan::orphans(&*zone, Ino(1), usize::MAX)).await?;
     let sent = Instant::now();
-    let asked = watch.due(&all, sent);
-    if asked.is_empty() {
+    let polled = tracker.due(&all, sent);
+    if polled.is_empty() {
         return Ok(());
     }
-    let answers = ask(joined, &asked, applied).await;
-    let (free, by_silence) = watch.heard(&asked, answers, sent, Instant::now());
+    let replies = poll_members(joined, &polled, applied).await;
+    let (free, by_timeout) = tracker.record_replies(&polled, replies, sent, Instant::now());
     if free.is_empty() {
         return Ok(());
     }
-    if by_silence {
+    if by_timeout {
         // Confirm leadership: if this node is partitioned away, the silent member may be alive for the others.
         joined.zone().group().read_index().await.map_err(|_| Error::Unavailable("no longer the leader".into()))?;
         tracing::info!(
@@ -182,21 +182,21 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
 }
 
 /// Asks every data member, including this node, which of `inodes` it uses.
-async fn ask(joined: &Arc<JoinedZone>, inodes: &[Ino], applied: u64) -> Vec<(MemberId, Option<Vec<Ino>>)> {
+async fn poll_members(joined: &Arc<JoinedZone>, inodes: &[Ino], applied: u64) -> Vec<(MemberId, Option<Vec<Ino>>)> {
     let members = joined.zone().group().status().membership.members;
     let users = members.iter().filter(|(_, about)| !about.witness);
-    let asked = users.map(|(id, about)| async move {
+    let polled = users.map(|(id, about)| async move {
         if *id == joined.member() {
             let (joined, inodes) = (joined.clone(), inodes.to_vec());
             return (*id, blocking(move || in_use(&joined, inodes, applied)).await.ok());
         }
-        let answer = match joined.links().client(*id, about) {
-            Ok(client) => client.held(inodes, Some(applied), ANSWER).await.ok(),
+        let reply = match joined.links().client(*id, about) {
+            Ok(client) => client.held(inodes, Some(applied), REPLY_TIMEOUT).await.ok(),
             Err(_) => None,
         };
-        (*id, answer)
+        (*id, reply)
     });
-    join_all(asked).await
+    join_all(polled).await
 }
 
 #[cfg(test)]
@@ -215,53 +215,68 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_uses_is_free_and_the_rest_is_asked_for_ever_less_often() {
-        let (began, mut watch) = (Instant::now(), Watch::default());
+    fn unused_orphans_are_freed_and_used_ones_polled_with_backoff() {
+        let (began, mut tracker) = (Instant::now(), Tracker::default());
         let all = inos(&[5, 6, 7]);
-        assert_eq!(watch.due(&all, began), all);
-        let says = |a: &[u64], b: &[u64]| vec![(A, Some(inos(a))), (B, Some(inos(b)))];
-        assert_eq!(watch.heard(&all, says(&[5], &[7]), began, began), (inos(&[6]), false));
+        assert_eq!(tracker.due(&all, began), all);
+        let both_reply = |a: &[u64], b: &[u64]| vec![(A, Some(inos(a))), (B, Some(inos(b)))];
+        assert_eq!(tracker.record_replies(&all, both_reply(&[5], &[7]), began, began), (inos(&[6]), false));
         let left = inos(&[5, 7]);
-        assert_eq!(watch.due(&left, after(began, 100)), []);
+        assert_eq!(tracker.due(&left, after(began, 100)), []);
         // A new orphan is polled at once, and does not delay the others.
-        assert_eq!(watch.due(&inos(&[5, 7, 8]), after(began, 100)), inos(&[8]));
-        assert_eq!(watch.heard(&inos(&[8]), says(&[], &[]), began, after(began, 100)), (inos(&[8]), false));
-        assert_eq!(watch.due(&left, after(began, 200)), left);
-        assert_eq!(watch.heard(&left, says(&[5], &[7]), began, after(began, 200)), (vec![], false));
-        assert_eq!(watch.due(&left, after(began, 500)), []);
+        assert_eq!(tracker.due(&inos(&[5, 7, 8]), after(began, 100)), inos(&[8]));
+        assert_eq!(
+            tracker.record_replies(&inos(&[8]), both_reply(&[], &[]), began, after(began, 100)),
+            (inos(&[8]), false)
+        );
+        assert_eq!(tracker.due(&left, after(began, 200)), left);
+        assert_eq!(tracker.record_replies(&left, both_reply(&[5], &[7]), began, after(began, 200)), (vec![], false));
+        assert_eq!(tracker.due(&left, after(began, 500)), []);
         let mut at = after(began, 600);
         for _ in 0..10 {
-            assert_eq!(watch.due(&left, at), left);
-            assert_eq!(watch.heard(&left, says(&[5], &[7]), at, at), (vec![], false));
-            at += ASK_AGAIN.1;
+            assert_eq!(tracker.due(&left, at), left);
+            assert_eq!(tracker.record_replies(&left, both_reply(&[5], &[7]), at, at), (vec![], false));
+            at += POLL_BACKOFF.1;
         }
-        assert_eq!(watch.due(&left, at), left);
-        assert_eq!(watch.heard(&left, says(&[], &[]), at, at), (left, false));
-        assert!(watch.used.is_empty() && watch.next.is_none());
+        assert_eq!(tracker.due(&left, at), left);
+        assert_eq!(tracker.record_replies(&left, both_reply(&[], &[]), at, at), (left, false));
+        assert!(tracker.used.is_empty() && tracker.next.is_none());
     }
 
     #[test]
-    fn who_does_not_answer_uses_all_until_it_was_silent_for_long() {
-        let (began, mut watch) = (Instant::now(), Watch::default());
+    fn a_silent_member_pins_all_orphans_until_it_times_out() {
+        let (began, mut tracker) = (Instant::now(), Tracker::default());
         let all = inos(&[5, 6]);
         let silent = |a: &[u64]| vec![(A, Some(inos(a))), (B, None)];
-        assert_eq!(watch.heard(&all, silent(&[]), began, after(began, 3000)), (vec![], false));
-        assert_eq!(watch.heard(&all, silent(&[]), after(began, 14_000), after(began, 14_999)), (vec![], false));
+        assert_eq!(tracker.record_replies(&all, silent(&[]), began, after(began, 3000)), (vec![], false));
+        assert_eq!(
+            tracker.record_replies(&all, silent(&[]), after(began, 14_000), after(began, 14_999)),
+            (vec![], false)
+        );
         // A single reply resets the member's timeout.
-        let word = vec![(A, Some(vec![])), (B, Some(inos(&[5])))];
-        assert_eq!(watch.heard(&all, word, began, after(began, 14_999)), (inos(&[6]), false));
+        let one_reply = vec![(A, Some(vec![])), (B, Some(inos(&[5])))];
+        assert_eq!(tracker.record_replies(&all, one_reply, began, after(began, 14_999)), (inos(&[6]), false));
         let all = inos(&[5]);
-        assert_eq!(watch.heard(&all, silent(&[]), after(began, 15_000), after(began, 16_000)), (vec![], false));
-        assert_eq!(watch.heard(&all, silent(&[5]), after(began, 30_000), after(began, 30_000)), (vec![], true));
-        assert_eq!(watch.heard(&all, silent(&[]), after(began, 30_000), after(began, 30_000)), (all, true));
+        assert_eq!(
+            tracker.record_replies(&all, silent(&[]), after(began, 15_000), after(began, 16_000)),
+            (vec![], false)
+        );
+        assert_eq!(
+            tracker.record_replies(&all, silent(&[5]), after(began, 30_000), after(began, 30_000)),
+            (vec![], true)
+        );
+        assert_eq!(tracker.record_replies(&all, silent(&[]), after(began, 30_000), after(began, 30_000)), (all, true));
         // A removed member is not waited for.
-        assert_eq!(watch.heard(&inos(&[9]), vec![(A, Some(vec![]))], began, began), (inos(&[9]), false));
-        assert!(watch.silent.is_empty());
+        assert_eq!(tracker.record_replies(&inos(&[9]), vec![(A, Some(vec![]))], began, began), (inos(&[9]), false));
+        assert!(tracker.silent.is_empty());
         // Silence before a gap in the polling does not count.
         let all = inos(&[10]);
-        assert_eq!(watch.heard(&all, silent(&[]), began, began), (vec![], false));
-        assert_eq!(watch.heard(&all, silent(&[]), began, after(began, 15_000)), (all.clone(), true));
-        assert_eq!(watch.due(&all, after(began, 60_000)), all);
-        assert_eq!(watch.heard(&all, silent(&[]), after(began, 60_000), after(began, 61_000)), (vec![], false));
+        assert_eq!(tracker.record_replies(&all, silent(&[]), began, began), (vec![], false));
+        assert_eq!(tracker.record_replies(&all, silent(&[]), began, after(began, 15_000)), (all.clone(), true));
+        assert_eq!(tracker.due(&all, after(began, 60_000)), all);
+        assert_eq!(
+            tracker.record_replies(&all, silent(&[]), after(began, 60_000), after(began, 61_000)),
+            (vec![], false)
+        );
     }
 }

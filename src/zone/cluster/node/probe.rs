@@ -89,7 +89,7 @@ async fn probe(joined: &JoinedZone, id: MemberId, about: &Member) -> Probe {
     // error from an earlier attempt.
     for _ in 0..2 {
         if matches!(result, Err(CallError::Unreachable(_))) {
-            client.end_pause();
+            client.reset_backoff();
             result = client.health(deadline.saturating_duration_since(Instant::now())).await;
         }
     }

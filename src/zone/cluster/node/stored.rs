@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nexus_kernel::{Error, MetaRead, Metastore, Result, ZoneIndex};
 
-use super::zone_dirs::{ZoneFiles, ZoneFolder};
+use super::zone_dirs::{ZoneDirs, ZoneFiles};
 use crate::cluster::raft::{Flusher, GroupLog, Metastores, NoopListener, Replica, ReplicaConfig};
 use crate::wal::Wal;
 
@@ -15,9 +15,9 @@ pub struct StoredZone {
 }
 
 /// Refuses to replace the metastore.
-struct Fixed;
+struct NoReplacement;
 
-impl Metastores for Fixed {
+impl Metastores for NoReplacement {
     fn stage(&self) -> Result<Arc<dyn Metastore>> {
         Err(Error::ReadOnly)
     }
@@ -29,7 +29,7 @@ impl Metastores for Fixed {
 
 /// Lists the zones under `folder`: each one's index, its display name, and its files or the error from reading them.
 pub fn stored_zones(folder: &Path) -> Result<Vec<(ZoneIndex, String, Result<ZoneFiles>)>> {
-    let folder = ZoneFolder::new(folder.to_owned());
+    let folder = ZoneDirs::new(folder.to_owned());
     let titled = |(index, files): (ZoneIndex, Result<ZoneFiles>)| {
         let (id, name) = folder.hints(index);
         let title = name.or_else(|| id.map(|id| id.to_string())).unwrap_or_else(|| format!("number {index}"));
@@ -49,7 +49,7 @@ impl StoredZone {
         // The memtable cannot be flushed, so it must be unbounded.
         let config = ReplicaConfig { memtable_bytes: u64::MAX / 4, cache_bytes: 1 << 20 };
         let replica =
-            Replica::open(files.record.member, 0, metastore, Arc::new(Fixed), Arc::new(NoopListener), config)?;
+            Replica::open(files.record.member, 0, metastore, Arc::new(NoReplacement), Arc::new(NoopListener), config)?;
         let replica = if files.record.about.witness { replica.of_witness() } else { replica };
         let flusher = Flusher::start(log)?;
         let group = GroupLog::open(flusher.clone(), index);

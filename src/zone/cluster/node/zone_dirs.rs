@@ -13,24 +13,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::pki::{PeerCertificate, ZoneId};
 use crate::cluster::raft::{Member, MemberId};
-use crate::cluster::rpc::MAX_OPENINGS;
+use crate::cluster::rpc::MAX_INCARNATIONS;
 
 const RECORD: &str = "zone";
 const CA: &str = "ca.der";
 const CERTIFICATE: &str = "node.der";
 const KEY: &str = "node.key";
 /// Exists while a directory is being imported into the zone. Holds the parent zone's id.
-const MAKING: &str = "making";
+const IMPORTING: &str = "making";
 /// Exists while the zone is in the trash. Holds the Unix time at which it was moved there.
 const TRASHED: &str = "trashed";
 /// The incarnation history: one big-endian `u64` for each time the zone was opened, oldest first.
-const OPENINGS: &str = "openings";
-/// The blob grants; see [`BlobGrants`](crate::cluster::replication::BlobGrants).
-pub(crate) const DISCLOSED: &str = "disclosed";
+const INCARNATIONS: &str = "openings";
+/// The blob grants; see [`BlobGrants`](crate::cluster::replication::grants::BlobGrants).
+pub(crate) const GRANTS: &str = "disclosed";
 /// The highest zone index ever allocated. This file is next to the zone directories.
-const LAST: &str = "last";
+const LAST_INDEX: &str = "last";
 /// Suffix of the directory of a zone that is being deleted.
-const GONE: &str = ".gone";
+const DELETED_SUFFIX: &str = ".gone";
 
 /// This node's membership in one zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,16 +67,16 @@ impl ZoneRecord {
 
 /// The `zones` directory, which has one subdirectory per zone.
 #[derive(Clone)]
-pub struct ZoneFolder(PathBuf);
+pub struct ZoneDirs(PathBuf);
 
 fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::from_io(format_args!("{what} {}", path.display()), &error)
 }
 
-impl ZoneFolder {
+impl ZoneDirs {
     /// Uses `path`, which is created when first needed.
-    pub fn new(path: PathBuf) -> ZoneFolder {
-        ZoneFolder(path)
+    pub fn new(path: PathBuf) -> ZoneDirs {
+        ZoneDirs(path)
     }
 
     /// Returns the path of a zone's directory.
@@ -138,7 +138,7 @@ impl ZoneFolder {
     /// Allocates an index that this node has never used.
     pub fn next_index(&self) -> Result<ZoneIndex> {
         fs::create_dir_all(&self.0).map_err(failed("create", &self.0))?;
-        let path = self.0.join(LAST);
+        let path = self.0.join(LAST_INDEX);
         let last = match fs::read_to_string(&path) {
             Ok(text) => {
                 text.trim().parse().map_err(|_| Error::Corrupt(format!("{} is not a number", path.display())))?
@@ -150,13 +150,13 @@ impl ZoneFolder {
         if next == u16::MAX {
             return Err(Error::NoSpace);
         }
-        replace(&self.0, LAST, format!("{next}\n").as_bytes())?;
+        replace(&self.0, LAST_INDEX, format!("{next}\n").as_bytes())?;
         Ok(ZoneIndex(next))
     }
 
-    /// Creates a zone's directory. If `making` names a parent zone, the zone counts as being imported until
-    /// [`ZoneFolder::made`] is called.
-    pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, making: Option<[u8; 16]>) -> Result<()> {
+    /// Creates a zone's directory. If `import_parent` names a parent zone, the zone counts as being imported until
+    /// [`ZoneDirs::finish_import`] is called.
+    pub fn add(&self, index: ZoneIndex, files: &ZoneFiles, import_parent: Option<[u8; 16]>) -> Result<()> {
         let (dir, new) = (self.0.join(index.to_string()), self.0.join(format!("{index}.new")));
         let _ = fs::remove_dir_all(&new);
         fs::create_dir_all(&new).map_err(failed("create", &new))?;
@@ -164,9 +164,9 @@ impl ZoneFolder {
         write(&new.join(CA), &files.ca)?;
         write(&new.join(CERTIFICATE), &files.certificate)?;
         write(&new.join(KEY), files.key.as_bytes())?;
-        write(&new.join(DISCLOSED), &[])?;
-        if let Some(outer) = making {
-            write(&new.join(MAKING), &outer)?;
+        write(&new.join(GRANTS), &[])?;
+        if let Some(outer) = import_parent {
+            write(&new.join(IMPORTING), &outer)?;
         }
         sync_dir(&new)?;
         fs::rename(&new, &dir).map_err(failed("create", &dir))?;
@@ -179,28 +179,28 @@ impl ZoneFolder {
     }
 
     /// Appends an incarnation id to the zone's history, and returns the retained history.
-    pub fn open_anew(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
+    pub fn add_incarnation(&self, index: ZoneIndex, number: u64) -> Result<Vec<u64>> {
         let dir = self.0.join(index.to_string());
-        let path = dir.join(OPENINGS);
-        let kept = match fs::read(&path) {
+        let path = dir.join(INCARNATIONS);
+        let stored = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             other => other.map_err(failed("read", &path))?,
         };
-        let numbers = kept.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        let numbers = stored.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         let mut numbers: Vec<u64> = numbers.chain([number]).collect();
-        numbers.drain(..numbers.len().saturating_sub(MAX_OPENINGS));
-        replace(&dir, OPENINGS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
+        numbers.drain(..numbers.len().saturating_sub(MAX_INCARNATIONS));
+        replace(&dir, INCARNATIONS, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>())?;
         Ok(numbers)
     }
 
     /// Returns the parent zone's id if the zone's import has not finished.
-    pub fn making(&self, index: ZoneIndex) -> Option<[u8; 16]> {
-        fs::read(self.0.join(index.to_string()).join(MAKING)).ok().and_then(|bytes| bytes.try_into().ok())
+    pub fn import_parent(&self, index: ZoneIndex) -> Option<[u8; 16]> {
+        fs::read(self.0.join(index.to_string()).join(IMPORTING)).ok().and_then(|bytes| bytes.try_into().ok())
     }
 
     /// Records that the zone's import has finished.
-    pub fn made(&self, index: ZoneIndex) -> Result<()> {
-        let path = self.0.join(index.to_string()).join(MAKING);
+    pub fn finish_import(&self, index: ZoneIndex) -> Result<()> {
+        let path = self.0.join(index.to_string()).join(IMPORTING);
         fs::remove_file(&path).map_err(failed("remove", &path))
     }
 
@@ -228,19 +228,19 @@ impl ZoneFolder {
         text.trim().parse().ok()
     }
 
-    fn gone(&self, index: ZoneIndex) -> PathBuf {
-        self.0.join(format!("{index}{GONE}"))
+    fn deleted_path(&self, index: ZoneIndex) -> PathBuf {
+        self.0.join(format!("{index}{DELETED_SUFFIX}"))
     }
 
-    /// Irrevocably marks a zone for deletion. Call [`ZoneFolder::clear`] once its other data is deleted.
-    pub fn set_aside(&self, index: ZoneIndex) -> Result<()> {
+    /// Irrevocably marks a zone for deletion. Call [`ZoneDirs::clear`] once its other data is deleted.
+    pub fn mark_deleted(&self, index: ZoneIndex) -> Result<()> {
         let dir = self.0.join(index.to_string());
-        fs::rename(&dir, self.gone(index)).map_err(failed("remove", &dir))?;
+        fs::rename(&dir, self.deleted_path(index)).map_err(failed("remove", &dir))?;
         sync_dir(&self.0)
     }
 
     /// Lists the zones that are marked for deletion.
-    pub fn aside(&self) -> Result<Vec<ZoneIndex>> {
+    pub fn list_deleted(&self) -> Result<Vec<ZoneIndex>> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other.map_err(failed("read", &self.0))?,
@@ -248,7 +248,7 @@ impl ZoneFolder {
         let mut found = Vec::new();
         for entry in entries {
             let name = entry.map_err(failed("read", &self.0))?.file_name();
-            let index = name.to_str().and_then(|name| name.strip_suffix(GONE)?.parse().ok());
+            let index = name.to_str().and_then(|name| name.strip_suffix(DELETED_SUFFIX)?.parse().ok());
             found.extend(index.map(ZoneIndex));
         }
         Ok(found)
@@ -256,8 +256,8 @@ impl ZoneFolder {
 
     /// Deletes the directory of a zone that is marked for deletion.
     pub fn clear(&self, index: ZoneIndex) -> Result<()> {
-        let gone = self.gone(index);
-        fs::remove_dir_all(&gone).map_err(failed("remove", &gone))
+        let deleted_path = self.deleted_path(index);
+        fs::remove_dir_all(&deleted_path).map_err(failed("remove", &deleted_path))
     }
 }
 

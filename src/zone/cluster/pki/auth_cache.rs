@@ -9,7 +9,7 @@ use crate::cluster::raft::Replica;
 use crate::cluster::rpc::Caller;
 
 /// Maximum number of cached callers.
-const MOST: usize = 64;
+const CAPACITY: usize = 64;
 
 #[derive(Default)]
 struct Known {
@@ -20,11 +20,11 @@ struct Known {
 
 /// Callers that were verified to be members.
 #[derive(Default)]
-pub struct Admissions(Mutex<Known>);
+pub struct PeerAuthCache(Mutex<Known>);
 
-impl Admissions {
-    /// Returns whether `caller` is a member. On a cache miss, `look` checks the replica's state.
-    pub fn admits(&self, replica: &Replica, caller: &Caller, look: impl FnOnce() -> Result<bool>) -> bool {
+impl PeerAuthCache {
+    /// Returns whether `caller` is a member. On a cache miss, `lookup` checks the replica's state.
+    pub fn admits(&self, replica: &Replica, caller: &Caller, lookup: impl FnOnce() -> Result<bool>) -> bool {
         // The count is incremented after each change, so a lookup made after this read is at least as new.
         let records = replica.records();
         {
@@ -36,9 +36,9 @@ impl Admissions {
                 return true;
             }
         }
-        let admitted = look().unwrap_or(false);
+        let admitted = lookup().unwrap_or(false);
         let mut known = self.0.lock();
-        if admitted && known.records == records && known.members.len() < MOST {
+        if admitted && known.records == records && known.members.len() < CAPACITY {
             known.members.push(*caller);
         }
         admitted
@@ -56,9 +56,9 @@ mod tests {
     use crate::cluster::pki::{Fingerprint, ZoneId};
     use crate::cluster::raft::{Batch, Entry, MemberId, Metastores, NoopListener, Payload, Position, ReplicaConfig};
 
-    struct Nowhere;
+    struct InMemoryStaging;
 
-    impl Metastores for Nowhere {
+    impl Metastores for InMemoryStaging {
         fn stage(&self) -> Result<Arc<dyn Metastore>> {
             Ok(Arc::new(MemoryMetastore::new()))
         }
@@ -76,9 +76,9 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_looked_for_again_once_records_have_changed() {
+    fn a_sys_record_change_invalidates_the_cache() {
         let config = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 };
-        let (store, places) = (Arc::new(MemoryMetastore::new()), Arc::new(Nowhere));
+        let (store, places) = (Arc::new(MemoryMetastore::new()), Arc::new(InMemoryStaging));
         let replica = Replica::open(MemberId(1), 1, store, places, Arc::new(NoopListener), config).unwrap();
         let now = Timestamp { sec: 1, nsec: 0 };
         apply(&replica, 0, &Command::Format { id: [1; 16], hash_seed: 1, mode: 0o755, uid: 0, gid: 0, now });
@@ -89,15 +89,15 @@ mod tests {
             key: Fingerprint([4; 32]),
             vouchers: Default::default(),
         };
-        let admissions = Admissions::default();
-        assert!(!admissions.admits(&replica, &caller, || Ok(false)));
-        assert!(admissions.admits(&replica, &caller, || Ok(true)), "rejections are not cached");
-        assert!(admissions.admits(&replica, &caller, || Ok(false)), "served from the cache");
+        let auth_cache = PeerAuthCache::default();
+        assert!(!auth_cache.admits(&replica, &caller, || Ok(false)));
+        assert!(auth_cache.admits(&replica, &caller, || Ok(true)), "rejections are not cached");
+        assert!(auth_cache.admits(&replica, &caller, || Ok(false)), "served from the cache");
         let other = Caller { key: Fingerprint([5; 32]), ..caller };
-        assert!(!admissions.admits(&replica, &other, || Ok(false)), "an entry covers one certificate and key");
+        assert!(!auth_cache.admits(&replica, &other, || Ok(false)), "an entry covers one certificate and key");
         apply(&replica, 1, &Command::ReserveInos { count: 1 });
-        assert!(admissions.admits(&replica, &caller, || Ok(false)));
+        assert!(auth_cache.admits(&replica, &caller, || Ok(false)));
         apply(&replica, 2, &Command::SetSys { key: "member/2".into(), value: None });
-        assert!(!admissions.admits(&replica, &caller, || Ok(false)), "the member may have been removed");
+        assert!(!auth_cache.admits(&replica, &caller, || Ok(false)), "the member may have been removed");
     }
 }

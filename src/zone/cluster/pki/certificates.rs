@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKey
 use time::{Duration, OffsetDateTime};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509CertificationRequest};
 
-use super::identity::{Fingerprint, Vouchers, ZoneId, parse_dns_name};
+use super::identity::{Fingerprint, MembershipProofs, ZoneId, parse_dns_name};
 use super::tls;
 use crate::cluster::raft::MemberId;
 
@@ -75,7 +75,7 @@ pub struct PeerCertificate {
     /// SHA-256 of its public key.
     pub key: Fingerprint,
     /// The membership proofs added by its signer.
-    pub vouchers: Vouchers,
+    pub vouchers: MembershipProofs,
     /// The first second of validity, since the Unix epoch.
     pub not_before_s: i64,
     /// The last second of validity, since the Unix epoch.
@@ -94,12 +94,12 @@ pub struct NodeIdentity {
 impl ZoneCa {
     /// Creates the CA of a new zone. Fails only if the random number generator fails or the clock is out of range.
     pub fn create(zone: ZoneId, clock: &dyn Clock) -> Result<ZoneCa, PkiError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519).map_err(make)?;
+        let key = KeyPair::generate_for(&PKCS_ED25519).map_err(creation_failed)?;
         let mut params = params(&zone.dns_name(), clock, CA_VALIDITY)?;
         // The CA may sign members only, never another CA.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(make)?.der().clone();
+        let certificate = params.self_signed(&key).map_err(creation_failed)?.der().clone();
         Ok(ZoneCa { zone, certificate, issuer: Issuer::new(params, key) })
     }
 
@@ -143,29 +143,29 @@ impl ZoneCa {
     /// Only the request's public key is used. It must be Ed25519 and must have signed the request. The caller is
     /// responsible for authorising the requester.
     pub fn sign(&self, csr: &[u8], member: MemberId, clock: &dyn Clock) -> Result<Vec<u8>, PkiError> {
-        self.sign_vouched(csr, member, |_| Vouchers::default(), clock)
+        self.sign_with_proofs(csr, member, |_| MembershipProofs::default(), clock)
     }
 
-    /// Issues a certificate like [`ZoneCa::sign`], with membership proofs in the subject's organizational unit. `vouch`
+    /// Issues a certificate like [`ZoneCa::sign`], with membership proofs in the subject's organizational unit. `prove`
     /// computes them from the fingerprint of the request's key.
-    pub fn sign_vouched(
+    pub fn sign_with_proofs(
         &self,
         csr: &[u8],
         member: MemberId,
-        vouch: impl FnOnce(&Fingerprint) -> Vouchers,
+        prove: impl FnOnce(&Fingerprint) -> MembershipProofs,
         clock: &dyn Clock,
     ) -> Result<Vec<u8>, PkiError> {
         let request = parse_csr(csr)?;
         let mut params = params(&self.zone.member_dns_name(member), clock, node_validity())?;
-        let vouchers = vouch(&Fingerprint::of(request.public_key.der_bytes()));
-        if vouchers != Vouchers::default() {
+        let vouchers = prove(&Fingerprint::of(request.public_key.der_bytes()));
+        if vouchers != MembershipProofs::default() {
             params.distinguished_name.push(DnType::OrganizationalUnitName, vouchers.to_string());
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let signed = params.signed_by(&request.public_key, &self.issuer).map_err(make)?;
+        let signed = params.signed_by(&request.public_key, &self.issuer).map_err(creation_failed)?;
         Ok(signed.der().to_vec())
     }
 }
@@ -179,7 +179,7 @@ impl fmt::Debug for ZoneCa {
 impl NodeKey {
     /// Generates a key.
     pub fn create() -> Result<NodeKey, PkiError> {
-        KeyPair::generate_for(&PKCS_ED25519).map(NodeKey).map_err(make)
+        KeyPair::generate_for(&PKCS_ED25519).map(NodeKey).map_err(creation_failed)
     }
 
     /// Returns the key as PEM, for a file that only this node can read.
@@ -201,7 +201,7 @@ impl NodeKey {
     pub fn csr(&self) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        Ok(params.serialize_request(&self.0).map_err(make)?.der().to_vec())
+        Ok(params.serialize_request(&self.0).map_err(creation_failed)?.der().to_vec())
     }
 
     /// Combines this key with its certificate for use in TLS. The certificate must be for this key, signed by `ca`, and
@@ -267,7 +267,7 @@ impl PeerCertificate {
                 member,
                 fingerprint: Fingerprint::of(der),
                 key: Fingerprint::of(parsed.public_key().subject_public_key.data.as_ref()),
-                vouchers: Vouchers::parse(unit.unwrap_or_default()),
+                vouchers: MembershipProofs::parse(unit.unwrap_or_default()),
                 not_before_s: parsed.validity().not_before.timestamp(),
                 not_after_s: parsed.validity().not_after.timestamp(),
             }),
@@ -375,7 +375,7 @@ fn node_validity() -> Duration {
 
 /// Returns the parameters common to CA and member certificates.
 fn params(name: &str, clock: &dyn Clock, validity: Duration) -> Result<CertificateParams, PkiError> {
-    let now = OffsetDateTime::from_unix_timestamp(clock.now().sec).map_err(make)?;
+    let now = OffsetDateTime::from_unix_timestamp(clock.now().sec).map_err(creation_failed)?;
     let end = |time: Option<OffsetDateTime>| time.ok_or_else(|| PkiError::Make("the clock is out of range".into()));
     let mut serial = [0; 16];
     SystemRandom::new().fill(&mut serial).map_err(|_| PkiError::Make("no random numbers".into()))?;
@@ -385,7 +385,7 @@ fn params(name: &str, clock: &dyn Clock, validity: Duration) -> Result<Certifica
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.subject_alt_names = vec![SanType::DnsName(name.try_into().map_err(make)?)];
+    params.subject_alt_names = vec![SanType::DnsName(name.try_into().map_err(creation_failed)?)];
     Ok(params)
 }
 
@@ -414,7 +414,7 @@ fn certificate_pem(der: &[u8]) -> String {
     out
 }
 
-fn make(error: impl fmt::Display) -> PkiError {
+fn creation_failed(error: impl fmt::Display) -> PkiError {
     PkiError::Make(error.to_string())
 }
 
@@ -431,7 +431,7 @@ mod tests {
     const YEAR_S: i64 = 365 * DAY_S;
 
     #[test]
-    fn a_ca_signs_what_its_members_show_each_other() {
+    fn certificates_are_issued_verified_and_renewed() {
         let clock = TestClock::new();
         let zone = ZoneId([3; 16]);
         let ca = ZoneCa::create(zone, &*clock).unwrap();
@@ -443,7 +443,7 @@ mod tests {
         let der = again.sign(&key.csr().unwrap(), MemberId(7), &*clock).unwrap();
         let identity = key.identity(&der, ca.certificate(), &*clock).unwrap();
         let expected = PeerCertificate {
-            vouchers: Vouchers::default(),
+            vouchers: MembershipProofs::default(),
             zone,
             member: MemberId(7),
             fingerprint: Fingerprint::of(&der),
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_ca_signed_or_another_key_has_is_refused() {
+    fn a_wrong_ca_or_key_is_rejected() {
         let clock = TestClock::new();
         let ca = ZoneCa::create(ZoneId([1; 16]), &*clock).unwrap();
         let twin = ZoneCa::create(ZoneId([1; 16]), &*clock).unwrap();
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_request_only_a_proven_ed25519_key_is_taken() {
+    fn only_the_verified_ed25519_key_of_a_request_is_used() {
         let clock = TestClock::new();
         let ca = ZoneCa::create(ZoneId([1; 16]), &*clock).unwrap();
         // The request claims to be another member, and a CA.

@@ -84,14 +84,14 @@ impl fmt::Display for Fingerprint {
 
 /// Parses exactly `N` bytes of hexadecimal digits. Only lower case is accepted, so that each value has one spelling.
 fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
-    let wrong = ParseIdError { expected: N * 2 };
+    let invalid = ParseIdError { expected: N * 2 };
     let nibble = |digit: u8| match digit {
         b'0'..=b'9' => Ok(digit - b'0'),
         b'a'..=b'f' => Ok(digit - b'a' + 10),
-        _ => Err(wrong),
+        _ => Err(invalid),
     };
     if text.len() != N * 2 {
-        return Err(wrong);
+        return Err(invalid);
     }
     let mut out = [0; N];
     for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
@@ -105,33 +105,33 @@ fn parse_hex<const N: usize>(text: &str) -> Result<[u8; N], ParseIdError> {
 /// MACs in a certificate which prove that its signer knew zone secrets that removed members do not. Zero marks an
 /// unused slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-pub struct Vouchers([u64; Vouchers::MOST]);
+pub struct MembershipProofs([u64; MembershipProofs::MAX]);
 
-impl Vouchers {
+impl MembershipProofs {
     /// Maximum number of proofs in a certificate.
-    pub const MOST: usize = 16;
+    pub const MAX: usize = 16;
 
     /// Returns whether the set contains this proof.
-    pub fn has(&self, voucher: u64) -> bool {
-        voucher != 0 && self.0.contains(&voucher)
+    pub fn has(&self, proof: u64) -> bool {
+        proof != 0 && self.0.contains(&proof)
     }
 
     /// Parses the output of `Display`, skipping words that are not numbers.
-    pub(crate) fn parse(text: &str) -> Vouchers {
+    pub(crate) fn parse(text: &str) -> MembershipProofs {
         text.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok()).collect()
     }
 }
 
-impl FromIterator<u64> for Vouchers {
-    fn from_iter<I: IntoIterator<Item = u64>>(vouchers: I) -> Vouchers {
-        let mut vouchers = vouchers.into_iter();
-        Vouchers(std::array::from_fn(|_| vouchers.next().unwrap_or(0)))
+impl FromIterator<u64> for MembershipProofs {
+    fn from_iter<I: IntoIterator<Item = u64>>(proofs: I) -> MembershipProofs {
+        let mut proofs = proofs.into_iter();
+        MembershipProofs(std::array::from_fn(|_| proofs.next().unwrap_or(0)))
     }
 }
 
-impl fmt::Display for Vouchers {
+impl fmt::Display for MembershipProofs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().filter(|voucher| **voucher != 0).try_for_each(|voucher| write!(f, "{voucher:x} "))
+        self.0.iter().filter(|proof| **proof != 0).try_for_each(|proof| write!(f, "{proof:x} "))
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_and_others_are_none() {
+    fn dns_names_round_trip_and_invalid_ones_are_rejected() {
         let (zone, member) = (ZoneId([0xab; 16]), MemberId(0x1234));
         assert_eq!(ZoneId::parse(&zone.to_string()), Ok(zone));
         assert_eq!(parse_dns_name(&zone.dns_name()), Some((zone, None)));
@@ -148,8 +148,8 @@ mod tests {
         assert_eq!(name, format!("0000000000001234.{}.zone.nexus", "ab".repeat(16)));
         assert_eq!(parse_dns_name(&name), Some((zone, Some(member))));
         assert!(name.len() <= 64, "fits a common name");
-        for wrong in ["", ".zone.nexus", "zone.nexus", "example.org", &name.to_uppercase(), &format!("a.{name}")] {
-            assert_eq!(parse_dns_name(wrong), None, "{wrong}");
+        for invalid in ["", ".zone.nexus", "zone.nexus", "example.org", &name.to_uppercase(), &format!("a.{name}")] {
+            assert_eq!(parse_dns_name(invalid), None, "{invalid}");
         }
         assert_eq!(ZoneId::parse(&"g".repeat(32)), Err(ParseIdError { expected: 32 }));
         assert_eq!(ZoneId::parse("é"), Err(ParseIdError { expected: 32 }));

@@ -13,7 +13,7 @@ const SCHEME: &str = "nexus://";
 const PATH: &str = "/join/";
 const VERSION: u8 = 1;
 /// Size of the payload before the zone's name: version, zone id, CA fingerprint, token, expiry and name length.
-const FIXED: usize = 1 + 16 + 32 + 32 + 8 + 1;
+const FIXED_LEN: usize = 1 + 16 + 32 + 32 + 8 + 1;
 /// Maximum length of an invitation's text, in bytes.
 pub(crate) const MAX_TEXT: usize = 4 << 10;
 /// Maximum number of addresses of a node or in an invitation.
@@ -179,7 +179,7 @@ impl Invite {
             Err(_) => {
                 let before = encoded.get(..whole).unwrap_or_default();
                 let before = URL_SAFE_NO_PAD.decode(before).map_err(|_| InviteError::Mistyped)?;
-                return Err(if wanted(&before).is_none_or(|wanted| before.len() < wanted) {
+                return Err(if declared_len(&before).is_none_or(|declared_len| before.len() < declared_len) {
                     InviteError::Cut
                 } else {
                     InviteError::Mistyped
@@ -190,11 +190,11 @@ impl Invite {
             Some(&VERSION) | None => {}
             Some(version) => return Err(InviteError::Version(*version)),
         }
-        if wanted(&payload).is_none_or(|wanted| payload.len() < wanted) {
+        if declared_len(&payload).is_none_or(|declared_len| payload.len() < declared_len) {
             return Err(InviteError::Cut);
         }
-        let (signed, sum) = payload.split_last_chunk::<4>().ok_or(InviteError::Cut)?;
-        if wanted(&payload) != Some(payload.len()) || checksum(addresses, signed) != u32::from_be_bytes(*sum) {
+        let (signed, crc) = payload.split_last_chunk::<4>().ok_or(InviteError::Cut)?;
+        if declared_len(&payload) != Some(payload.len()) || checksum(addresses, signed) != u32::from_be_bytes(*crc) {
             return Err(InviteError::Mistyped);
         }
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
@@ -233,8 +233,8 @@ fn is_paste_artifact(c: char) -> bool {
 }
 
 /// Returns the total length that a payload declares.
-fn wanted(payload: &[u8]) -> Option<usize> {
-    payload.get(FIXED - 1).map(|name| FIXED + usize::from(*name) + 4)
+fn declared_len(payload: &[u8]) -> Option<usize> {
+    payload.get(FIXED_LEN - 1).map(|name| FIXED_LEN + usize::from(*name) + 4)
 }
 
 fn take<const N: usize>(reader: &mut &[u8]) -> Result<[u8; N], InviteError> {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_comes_back_until_it_expires() {
+    fn an_invitation_round_trips_until_it_expires() {
         let text = invite().to_text().unwrap();
         assert!(text.starts_with("nexus://node-1.example.org:7420,[fd00::1]:7420/join/"), "{text}");
         assert_eq!(Invite::parse(&format!(" {text}\n"), at(999)), Ok(invite()));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_one_is_cut_and_a_changed_one_mistyped() {
+    fn truncation_and_corruption_are_told_apart() {
         let text = invite().to_text().unwrap();
         for cut in 1..text.len() {
             assert_eq!(Invite::parse(&text[..cut], at(0)), Err(InviteError::Cut), "{}", &text[..cut]);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_read_is_written() {
+    fn invalid_fields_are_not_formatted() {
         let with = |change: fn(&mut Invite)| {
             let mut invite = invite();
             change(&mut invite);

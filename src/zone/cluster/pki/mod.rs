@@ -11,5 +11,5 @@ pub(crate) mod testing;
 pub(crate) mod tls;
 
 pub use certificates::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
-pub use identity::{Fingerprint, ParseIdError, Vouchers, ZoneId};
+pub use identity::{Fingerprint, MembershipProofs, ParseIdError, ZoneId};
 pub use invite::{Invite, InviteError, MAX_ADDRESSES, Token, TokenHash, check_address, check_name};

@@ -11,7 +11,7 @@ use nexus_kernel::model;
 use nexus_kernel::{Command, MetaRead, Result};
 use ring::hmac;
 
-use super::{Fingerprint, Vouchers};
+use super::{Fingerprint, MembershipProofs};
 use crate::cluster::membership::records::read;
 use crate::cluster::raft::{MemberId, Replica};
 use crate::cluster::rpc::Caller;
@@ -39,23 +39,23 @@ impl Secrets {
     /// Returns the command that adds a new secret. Propose it only once the removed member no longer receives the log.
     pub fn renewed(mut self) -> Result<Command> {
         self.0.insert(0, crate::cluster::node::random()?);
-        self.0.truncate(Vouchers::MOST);
+        self.0.truncate(MembershipProofs::MAX);
         Ok(Command::SetSys { key: SECRETS_KEY.to_owned(), value: Some(model::encode(&self.0)?.to_vec()) })
     }
 
     /// Computes the proofs for a new certificate.
-    pub fn vouch(&self, member: MemberId, key: &Fingerprint) -> Vouchers {
-        self.0.iter().map(|secret| voucher(secret, member, key)).collect()
+    pub fn prove(&self, member: MemberId, key: &Fingerprint) -> MembershipProofs {
+        self.0.iter().map(|secret| proof(secret, member, key)).collect()
     }
 
     /// Returns whether the caller's certificate was signed by a node that was still a member after the last known
     /// removal.
     pub fn admit(&self, caller: &Caller) -> bool {
-        self.0.first().is_none_or(|secret| caller.vouchers.has(voucher(secret, caller.member, &caller.key)))
+        self.0.first().is_none_or(|secret| caller.vouchers.has(proof(secret, caller.member, &caller.key)))
     }
 }
 
-fn voucher(secret: &[u8], member: MemberId, key: &Fingerprint) -> u64 {
+fn proof(secret: &[u8], member: MemberId, key: &Fingerprint) -> u64 {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &[&member.0.to_be_bytes()[..], &key.0].concat());
     tag.as_ref().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
 }

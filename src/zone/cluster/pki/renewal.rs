@@ -16,19 +16,19 @@ use super::{NodeIdentity, NodeKey, PeerCertificate, PkiError, ZoneCa};
 use crate::cluster::membership::records::{CA_KEY, is_pinned, pin_key, read};
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::ZoneNode;
-use crate::cluster::node::zone_dirs::{ZoneFiles, ZoneFolder};
+use crate::cluster::node::zone_dirs::{ZoneDirs, ZoneFiles};
 use crate::cluster::raft::Replica;
-use crate::cluster::rpc::Zones;
+use crate::cluster::rpc::ServedZones;
 
 /// Maximum and minimum interval between checks of a certificate.
-const LOOK: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(1));
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(1));
 /// Number of checks over a certificate's lifetime, within those bounds.
-const LOOKS: i64 = 20;
+const CHECKS_PER_LIFETIME: i64 = 20;
 
 /// The dependencies of the renewal task.
 pub struct Renewal {
-    folder: ZoneFolder,
-    served: Arc<Zones>,
+    folder: ZoneDirs,
+    served: Arc<ServedZones>,
     clock: Arc<dyn Clock>,
 }
 
@@ -41,7 +41,7 @@ impl Renewal {
 }
 
 /// Loads this node's identity for a zone that is being opened, renewing the certificate if it is due.
-pub fn at_opening(
+pub fn load_identity(
     node: &ZoneNode,
     index: ZoneIndex,
     files: &ZoneFiles,
@@ -49,11 +49,11 @@ pub fn at_opening(
     replica: &Replica,
 ) -> std::result::Result<NodeIdentity, PkiError> {
     let clock = &*node.parts.clock;
-    let kept = key.identity(&files.certificate, &files.ca, clock);
-    let shown = PeerCertificate::parse(&files.certificate)?;
-    let is_ours = shown.member == files.record.member && shown.zone == files.record.zone();
-    if !is_ours || shown.key != key.fingerprint() || !shown.is_due(clock.now()) {
-        return kept;
+    let existing = key.identity(&files.certificate, &files.ca, clock);
+    let parsed = PeerCertificate::parse(&files.certificate)?;
+    let is_ours = parsed.member == files.record.member && parsed.zone == files.record.zone();
+    if !is_ours || parsed.key != key.fingerprint() || !parsed.is_due(clock.now()) {
+        return existing;
     }
     let renewed = sign(replica, files, key, clock).and_then(|signed| {
         let Some((identity, der)) = signed else { return Ok(None) };
@@ -63,10 +63,10 @@ pub fn at_opening(
     });
     match renewed {
         Ok(Some(identity)) => Ok(identity),
-        Ok(None) => kept,
+        Ok(None) => existing,
         Err(error) => {
             tracing::warn!("cannot renew the certificate for zone {}: {error}", files.record.name);
-            kept
+            existing
         }
     }
 }
@@ -86,27 +86,28 @@ fn sign(
     })?;
     let Some(ca) = ca.filter(|_| pinned) else { return Ok(None) };
     let (member, secrets) = (files.record.member, Secrets::here(replica)?);
-    let made = || {
-        let der = ZoneCa::from_pem(&ca)?.sign_vouched(&key.csr()?, member, |key| secrets.vouch(member, key), clock)?;
+    let issue = || {
+        let der =
+            ZoneCa::from_pem(&ca)?.sign_with_proofs(&key.csr()?, member, |key| secrets.prove(member, key), clock)?;
         Ok((key.identity(&der, &files.ca, clock)?, der))
     };
-    made().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))
+    issue().map(Some).map_err(|error: PkiError| Error::Io(error.to_string()))
 }
 
 /// Renews the certificate whenever it is due, until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>, with: Renewal) {
-    let with = Arc::new(with);
-    let mut pause = LOOK.1;
+pub async fn run(zone: Weak<JoinedZone>, renewal: Renewal) {
+    let renewal = Arc::new(renewal);
+    let mut pause = CHECK_INTERVAL.1;
     loop {
         tokio::time::sleep(pause).await;
         let Some(joined) = zone.upgrade() else { return };
-        let lifetime = u64::try_from(joined.identity().certificate().lifetime_s() / LOOKS).unwrap_or(0);
-        pause = Duration::from_secs(lifetime).clamp(LOOK.1, LOOK.0);
-        if !joined.identity().certificate().is_due(with.clock.now()) {
+        let lifetime = u64::try_from(joined.identity().certificate().lifetime_s() / CHECKS_PER_LIFETIME).unwrap_or(0);
+        pause = Duration::from_secs(lifetime).clamp(CHECK_INTERVAL.1, CHECK_INTERVAL.0);
+        if !joined.identity().certificate().is_due(renewal.clock.now()) {
             continue;
         }
-        let (name, with) = (joined.name().to_owned(), with.clone());
-        let renewed = tokio::task::spawn_blocking(move || with.renew(&joined)).await;
+        let (name, renewal) = (joined.name().to_owned(), renewal.clone());
+        let renewed = tokio::task::spawn_blocking(move || renewal.renew(&joined)).await;
         match renewed.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
             Ok(()) => tracing::info!("renewed the certificate for zone {name}"),
             Err(error) => tracing::warn!("cannot renew the certificate for zone {name} yet: {error}"),

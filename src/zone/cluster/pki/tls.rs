@@ -54,7 +54,7 @@ pub(crate) fn client(identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> Result<
 
 /// Builds the client configuration for a non-member. It presents no certificate, and trusts any member certified by the
 /// CA with the fingerprint `ca`.
-pub(crate) fn stranger(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) -> Result<ClientConfig, Error> {
+pub(crate) fn anonymous(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) -> Result<ClientConfig, Error> {
     let provider = provider();
     let config = ClientConfig::builder_with_details(Arc::clone(&provider), Time::of(clock))
         .with_protocol_versions(&[&version::TLS13])?
@@ -68,10 +68,10 @@ pub(crate) fn stranger(zone: ZoneId, ca: Fingerprint, clock: &Arc<dyn Clock>) ->
 pub(crate) fn verify_member(
     der: &CertificateDer<'_>,
     ca: &CertificateDer<'static>,
-    says: &PeerCertificate,
+    parsed: &PeerCertificate,
     clock: &dyn Clock,
 ) -> Result<(), Error> {
-    let name = server_name(&says.zone.member_dns_name(says.member))?;
+    let name = server_name(&parsed.zone.member_dns_name(parsed.member))?;
     verifier(ca, &provider())?.verify_server_cert(der, &[], &name, &[], unix_time(clock)).map(|_| ())
 }
 
@@ -146,12 +146,12 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, Error> {
         let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let ca = intermediates.iter().find(|der| Fingerprint::of(der) == self.ca).ok_or(unknown)?;
-        let says =
+        let parsed =
             PeerCertificate::parse(end_entity).map_err(|_| Error::InvalidCertificate(CertificateError::BadEncoding))?;
-        if says.zone != self.zone {
+        if parsed.zone != self.zone {
             return Err(Error::InvalidCertificate(CertificateError::NotValidForName));
         }
-        let name = server_name(&says.zone.member_dns_name(says.member))?;
+        let name = server_name(&parsed.zone.member_dns_name(parsed.member))?;
         verifier(&ca.clone().into_owned(), &self.provider)?.verify_server_cert(end_entity, &[], &name, &[], now)
     }
 

@@ -14,36 +14,36 @@ use crate::cluster::node::JoinedZone;
 use crate::cluster::node::heartbeat;
 
 /// Minimum interval between scans of a changing zone.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval is at least this multiple of the last scan's duration.
-const REST: u32 = 100;
+const INTERVAL_FACTOR: u32 = 100;
 /// Maximum number of records that one pass writes or removes.
-const AT_ONCE: usize = 4096;
+const MAX_COMMANDS: usize = 4096;
 
 /// Maintains the records until the zone is closed.
 pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer: u32) {
-    let (mut seen, mut pause) = (None, PAUSE);
+    let (mut seen, mut pause) = (None, MIN_INTERVAL);
     loop {
         tokio::time::sleep(pause).await;
         let Some(joined) = zone.upgrade() else { return };
         let applied = Some(joined.zone().replica().applied());
         if applied == seen {
             drop(joined);
-            heartbeat::rested(&zone).await;
+            heartbeat::wait_while_quiescent(&zone).await;
             continue;
         }
         let content = content.clone();
         let pass = tokio::task::spawn_blocking(move || -> Result<Duration> {
             let began = Instant::now();
             let due = due(&joined, &*content, writer)?;
-            let looked = began.elapsed();
+            let scan_time = began.elapsed();
             due.iter().try_for_each(|command| joined.zone().propose(command).map(drop))?;
-            Ok(looked)
+            Ok(scan_time)
         });
         // No retry is needed on failure: the applied index moves when the zone accepts changes again.
         seen = applied;
         match pass.await {
-            Ok(Ok(looked)) => pause = PAUSE.max(looked * REST),
+            Ok(Ok(scan_time)) => pause = MIN_INTERVAL.max(scan_time * INTERVAL_FACTOR),
             Ok(Err(error)) => tracing::debug!("cannot publish blob locations yet: {error}"),
             Err(_) => return,
         }
@@ -54,13 +54,13 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
 fn due(joined: &JoinedZone, content: &dyn ContentStore, writer: u32) -> Result<Vec<Command>> {
     let zone: &dyn Zone = &**joined.zone();
     // Read in this order, because a blob is created before its record.
-    let (told, blobs) = (receipts(zone)?, zone_blobs(zone)?);
+    let (published, blobs) = (receipts(zone)?, zone_blobs(zone)?);
     let leads = joined.zone().group().status().leader == Some(joined.member());
-    let stale = told.iter().filter(|blob| leads && !blobs.contains_key(blob));
+    let stale = published.iter().filter(|blob| leads && !blobs.contains_key(blob));
     let stale = stale.map(|blob| Ok(Command::SetSys { key: Receipt::key(*blob), value: None }));
-    let untold = blobs.keys().filter(|blob| blob.origin().0 == writer && !told.contains(blob));
-    let fresh = untold.filter_map(|blob| Some((*blob, content.receipt(*blob)?))).map(|(blob, receipt)| {
+    let unpublished = blobs.keys().filter(|blob| blob.origin().0 == writer && !published.contains(blob));
+    let fresh = unpublished.filter_map(|blob| Some((*blob, content.receipt(*blob)?))).map(|(blob, receipt)| {
         Ok(Command::SetSys { key: Receipt::key(blob), value: Some(model::encode(&receipt)?.to_vec()) })
     });
-    fresh.chain(stale).take(AT_ONCE).collect()
+    fresh.chain(stale).take(MAX_COMMANDS).collect()
 }

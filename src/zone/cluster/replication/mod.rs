@@ -1,7 +1,7 @@
 //! Replication of file content, which does not go through the Raft log.
 //!
 //! A writer copies new data to other members (`replicator`) before it proposes the metadata. They keep it in their
-//! [`MirrorStore`], and `replica_repair` makes up for missing copies. Readers fetch what they lack through
+//! [`ReplicaStore`], and `replica_repair` makes up for missing copies. Readers fetch what they lack through
 //! [`SharedContent`].
 
 pub(crate) mod grants;
@@ -14,5 +14,5 @@ mod shortfall;
 mod sources;
 mod transfer_window;
 
-pub use replica_store::{MirrorStore, Part, Ranges};
+pub use replica_store::{Part, Ranges, ReplicaStore};
 pub use shared_content::SharedContent;

@@ -12,44 +12,44 @@ use nexus_kernel::model::{BlobState, keys};
 use nexus_kernel::scan::{blob_extents, find_blob, zone_blobs};
 use nexus_kernel::{BlobId, Command, ContentStore, Error, Interest, Result, Table, Zone, ZoneIndex};
 
-use super::replica_store::{MirrorStore, Ranges};
-use super::replicator::ZoneCopies;
+use super::replica_store::{Ranges, ReplicaStore};
+use super::replicator::Replicator;
 use crate::cluster::node::JoinedZone;
 use crate::cluster::node::heartbeat;
 use crate::cluster::raft::{Role, Span};
 
 /// Polling interval.
-const PAUSE: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 /// Delay of a pass after a write with too few copies. The delay after an incomplete pass doubles from this to `RETRY`.
-const SETTLE: Duration = Duration::from_secs(2);
+const REPAIR_DELAY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(20);
 /// Interval between passes while nothing is under-replicated.
-const CALM: Duration = Duration::from_secs(3600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval between sweeps for dropped blobs.
-const SWEEP: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Grace period for a copy of a blob that the zone does not know yet. Longer than a proposal can be in flight.
-const UNKNOWN: Duration = Duration::from_secs(600);
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Number of blobs in one `KeptContent` request.
-const BLOBS: usize = 8;
+const BLOBS_PER_REQUEST: usize = 8;
 /// Maximum number of extents examined per blob.
-const EXTENTS: usize = 1 << 18;
+const MAX_EXTENTS: usize = 1 << 18;
 /// Timeout of a `KeptContent` request.
-const QUESTION: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes sent per step.
-const STEP: u64 = 4 << 20;
+const STEP_BYTES: u64 = 4 << 20;
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<dyn ContentStore>, writer: u32) {
+pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<ReplicaStore>, content: Arc<dyn ContentStore>, writer: u32) {
     let began = Instant::now();
     let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
     let Some((shortfall, mut seen)) = start else { return };
-    let (mut due, mut sweep, mut retry) = (began + SETTLE, began + SWEEP, SETTLE);
+    let (mut due, mut sweep, mut retry) = (began + REPAIR_DELAY, began + SWEEP_INTERVAL, REPAIR_DELAY);
     loop {
         let pause = async {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(TICK).await;
             // A pending pass does not wait for an idle zone to wake.
             if due > Instant::now() + RETRY {
-                heartbeat::rested(&zone).await;
+                heartbeat::wait_while_quiescent(&zone).await;
             }
         };
         tokio::select! {
@@ -59,15 +59,15 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
         let Some(joined) = zone.upgrade() else { return };
         let (now, target) = (Instant::now(), joined.copies().target());
         if seen != target {
-            (seen, due, retry) = (target.clone(), now, SETTLE);
+            (seen, due, retry) = (target.clone(), now, REPAIR_DELAY);
         }
-        if joined.copies().take_behind() {
-            due = due.min(now + SETTLE);
+        if joined.copies().take_repair_needed() {
+            due = due.min(now + REPAIR_DELAY);
         }
         if now >= due {
             let (at, pass) = (joined.clone(), shortfall.begin_pass());
-            let looked = tokio::task::spawn_blocking(move || Ok((inherit(&at)?, complete(&at, writer)?))).await;
-            let is_done = match looked.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
+            let result = tokio::task::spawn_blocking(move || Ok((adopt_abandoned(&at)?, repair(&at, writer)?))).await;
+            let is_done = match result.unwrap_or_else(|error| Err(Error::Io(error.to_string()))) {
                 Ok((inherited, left)) => {
                     shortfall.finish_pass(pass, target, left, inherited);
                     inherited + left == 0
@@ -77,16 +77,16 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
                     false
                 }
             };
-            due = Instant::now() + if is_done { CALM } else { retry };
-            retry = if is_done { SETTLE } else { RETRY.min(2 * retry) };
+            due = Instant::now() + if is_done { IDLE_INTERVAL } else { retry };
+            retry = if is_done { REPAIR_DELAY } else { RETRY.min(2 * retry) };
         }
         if now >= sweep {
-            sweep = now + SWEEP;
+            sweep = now + SWEEP_INTERVAL;
             let (at, mirror, content) = (joined.clone(), mirror.clone(), content.clone());
             let swept = tokio::task::spawn_blocking(move || {
                 let is_unknown = |blob| matches!(find_blob(&**at.zone(), blob), Ok(None));
-                at.disclosed().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
-                drop_forgotten(&**at.zone(), at.index(), &mirror, began)
+                at.grants().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
+                delete_obsolete(&**at.zone(), at.index(), &mirror, began)
             });
             let swept = swept.await;
             if let Ok(Err(error)) = swept {
@@ -101,7 +101,7 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<MirrorStore>, content: Arc<
 ///
 /// No other node maintains these blobs. A later pass can succeed where this one fails, once a member with a copy
 /// returns.
-fn inherit(joined: &JoinedZone) -> Result<u64> {
+fn adopt_abandoned(joined: &JoinedZone) -> Result<u64> {
     let (zone, status) = (joined.zone(), joined.zone().group().status());
     if zone.replica().state().fetch(Table::Sys, &keys::sys(FILLING_KEY))?.is_some() {
         return Ok(0);
@@ -130,10 +130,10 @@ fn inherit(joined: &JoinedZone) -> Result<u64> {
 
 /// Sends the missing parts of this node's content to the members that should hold them. Returns the bytes that are
 /// still under-replicated.
-pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
-    let copies: &ZoneCopies = joined.copies();
+pub fn repair(joined: &JoinedZone, writer: u32) -> Result<u64> {
+    let copies: &Replicator = joined.copies();
     let keepers = copies.keepers();
-    let needed = copies.wanted().saturating_sub(1);
+    let needed = copies.replica_count().saturating_sub(1);
     if needed == 0 {
         return Ok(0);
     }
@@ -143,12 +143,12 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
         .filter(|(id, blob)| id.origin().0 == writer && blob.live > 0)
         .map(|(id, _)| id)
         .collect();
-    let mut lacking = 0;
-    for blobs in own.chunks(BLOBS) {
+    let mut under_replicated = 0;
+    for blobs in own.chunks(BLOBS_PER_REQUEST) {
         let mut kept = Vec::new();
         for (id, member) in &keepers {
             let client = copies.client(*id, member)?;
-            match joined.block_on(client.kept_content(blobs, QUESTION)) {
+            match joined.block_on(client.kept_content(blobs, REQUEST_TIMEOUT)) {
                 Ok(ranges) => kept.push((client, ranges)),
                 Err(error) => tracing::debug!("cannot list the content replicas on member {id}: {error}"),
             }
@@ -174,11 +174,11 @@ pub fn complete(joined: &JoinedZone, writer: u32) -> Result<u64> {
                 }
             }
             if done < needed {
-                lacking += live.bytes();
+                under_replicated += live.bytes();
             }
         }
     }
-    Ok(lacking)
+    Ok(under_replicated)
 }
 
 fn is_live(zone: &dyn Zone, blob: BlobId) -> Result<bool> {
@@ -187,7 +187,7 @@ fn is_live(zone: &dyn Zone, blob: BlobId) -> Result<bool> {
 
 fn send(
     joined: &JoinedZone,
-    copies: &ZoneCopies,
+    copies: &Replicator,
     client: &crate::cluster::rpc::PeerClient,
     blob: BlobId,
     gaps: &[(u64, u64)],
@@ -195,7 +195,7 @@ fn send(
     for (start, end) in gaps {
         let mut at = *start;
         while at < *end {
-            let len = STEP.min(end - at);
+            let len = STEP_BYTES.min(end - at);
             joined.block_on(copies.send(client, &[Span { blob, offset: at, len }]))?;
             at += len;
         }
@@ -206,7 +206,7 @@ fn send(
 /// Returns the ranges of a blob that the zone's files refer to and that the zone may read.
 pub fn live(zone: &dyn Zone, blob: BlobId) -> Result<Ranges> {
     let mut live = Ranges::default();
-    for extent in blob_extents(zone, blob, EXTENTS)?.0 {
+    for extent in blob_extents(zone, blob, MAX_EXTENTS)?.0 {
         if zone.is_entitled(blob, extent.blob_offset, extent.len) {
             live.add(extent.blob_offset, extent.blob_offset + extent.len);
         }
@@ -219,8 +219,8 @@ fn missing(live: &Ranges, kept: &Ranges) -> Vec<(u64, u64)> {
 }
 
 /// Deletes the copies of blobs that the zone does not know, once their grace period is over.
-pub fn drop_forgotten(zone: &dyn Zone, index: ZoneIndex, mirror: &MirrorStore, began: Instant) -> Result<u64> {
-    let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= UNKNOWN;
+pub fn delete_obsolete(zone: &dyn Zone, index: ZoneIndex, mirror: &ReplicaStore, began: Instant) -> Result<u64> {
+    let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= GRACE_PERIOD;
     let candidates: Vec<_> = mirror.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
     if candidates.is_empty() {
         return Ok(0);

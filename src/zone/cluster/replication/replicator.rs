@@ -17,49 +17,49 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::grants::Disclosed;
+use super::grants::BlobGrants;
 use super::replica_store::Part;
 use super::shortfall::{Shortfall, Target};
-use super::transfer_window::Pace;
+use super::transfer_window::TransferWindow;
 use crate::cluster::membership::records::{DEFAULT_REPLICAS, REPLICAS_KEY, read};
 use crate::cluster::raft::{Consensus, Copies, Copying, Member, MemberId, QuorumTimeout, Replica, Span};
 use crate::cluster::rpc::PeerClient;
 use crate::cluster::rpc::links::ClientLinks;
 
 /// Maximum size of a batch of concurrent writes.
-const TOGETHER: u64 = 4 << 20;
+const MAX_BATCH_BYTES: u64 = 4 << 20;
 /// Bounds on the size of one message. Small messages let the sender, the network and the receiver's disk work in
 /// parallel.
-const MESSAGE: RangeInclusive<u64> = 16 << 10..=1 << 20;
+const MESSAGE_BYTES: RangeInclusive<u64> = 16 << 10..=1 << 20;
 /// Maximum number of messages of a batch in flight to one member.
-const AHEAD: usize = 4;
+const MESSAGES_IN_FLIGHT: usize = 4;
 /// Maximum number of batches in flight.
-const IN_FLIGHT: usize = 4;
+const BATCHES_IN_FLIGHT: usize = 4;
 /// How long a small write waits for the batch in flight, so that more writes share the next message and its fsync.
-const GATHERING: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// Writes below this size count as small.
-const FEW: u64 = 256 << 10;
+const SMALL_WRITE: u64 = 256 << 10;
 /// Capacity of the request queue. Writers block when it is full.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Timeout of a message in the first round, after which other members are tried.
-const FIRST: Duration = Duration::from_secs(2);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a message in later rounds.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member that failed is tried last.
-const AWAY: Duration = Duration::from_secs(10);
+const FAILURE_PENALTY: Duration = Duration::from_secs(10);
 /// Timeout of the first round if this node and the witnesses form a quorum by themselves.
-const FIRST_BESIDE_WITNESS: Duration = Duration::from_millis(1500);
+const FIRST_TIMEOUT_WITH_WITNESS: Duration = Duration::from_millis(1500);
 /// How long the other data members then have to answer a liveness check.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval of liveness checks while all other data members are presumed down.
-const PROBE: Duration = Duration::from_secs(1);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a copy could not be made.
 enum Failure {
     /// The data cannot be read on this node.
-    Here(Error),
+    Local(Error),
     /// The peer failed or did not respond.
-    There(String),
+    Remote(String),
 }
 
 struct Request {
@@ -68,14 +68,14 @@ struct Request {
 }
 
 /// Replicates this node's writes in one zone.
-pub struct ZoneCopies {
+pub struct Replicator {
     sender: mpsc::Sender<Request>,
     runtime: Handle,
     shared: Arc<Shared>,
 }
 
-/// The dependencies of a [`ZoneCopies`].
-pub struct CopyParts {
+/// The dependencies of a [`Replicator`].
+pub struct ReplicatorDeps {
     /// The zone's local state machine.
     pub replica: Arc<Replica>,
     /// The zone's Raft group.
@@ -85,45 +85,45 @@ pub struct CopyParts {
     /// The source of the data.
     pub content: Arc<dyn ContentStore>,
     /// The blob ranges that the zone may read.
-    pub disclosed: Arc<Disclosed>,
+    pub grants: Arc<BlobGrants>,
     /// How long a writer waits for a member to accept a copy.
     pub patience: Arc<QuorumTimeout>,
 }
 
 struct Shared {
-    parts: CopyParts,
-    places: Arc<Semaphore>,
+    parts: ReplicatorDeps,
+    batch_slots: Arc<Semaphore>,
     /// The current message size for each member.
-    paces: Mutex<HashMap<MemberId, Arc<Pace>>>,
-    away: Mutex<HashMap<MemberId, Instant>>,
+    windows: Mutex<HashMap<MemberId, Arc<TransferWindow>>>,
+    failed_at: Mutex<HashMap<MemberId, Instant>>,
     /// No other data member is reachable, so new writes exist on this node only.
-    alone: AtomicBool,
+    unreplicated: AtomicBool,
     /// A write got too few copies since this flag was last cleared.
-    behind: AtomicBool,
+    repair_needed: AtomicBool,
     shortfall: Arc<Shortfall>,
 }
 
-impl ZoneCopies {
+impl Replicator {
     /// Starts the replication task of a zone.
-    pub fn start(parts: CopyParts, runtime: Handle) -> ZoneCopies {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+    pub fn start(parts: ReplicatorDeps, runtime: Handle) -> Replicator {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let shared = Arc::new(Shared {
             parts,
-            places: Arc::new(Semaphore::new(IN_FLIGHT)),
-            paces: Mutex::default(),
-            away: Mutex::default(),
-            alone: AtomicBool::new(false),
-            behind: AtomicBool::new(true),
+            batch_slots: Arc::new(Semaphore::new(BATCHES_IN_FLIGHT)),
+            windows: Mutex::default(),
+            failed_at: Mutex::default(),
+            unreplicated: AtomicBool::new(false),
+            repair_needed: AtomicBool::new(true),
             shortfall: Arc::default(),
         });
         // The task ends when the last sender is dropped.
         runtime.spawn(run(shared.clone(), receiver));
-        ZoneCopies { sender, runtime, shared }
+        Replicator { sender, runtime, shared }
     }
 
     /// Returns the zone's replica count, which includes the writer.
-    pub fn wanted(&self) -> usize {
-        self.shared.wanted()
+    pub fn replica_count(&self) -> usize {
+        self.shared.replica_count()
     }
 
     /// Returns the members that can hold copies, in order of preference.
@@ -132,14 +132,14 @@ impl ZoneCopies {
     }
 
     /// Returns whether a write got too few copies since the last call.
-    pub fn take_behind(&self) -> bool {
-        self.shared.behind.swap(false, Ordering::AcqRel)
+    pub fn take_repair_needed(&self) -> bool {
+        self.shared.repair_needed.swap(false, Ordering::AcqRel)
     }
 
     /// Where copies can go now, and how many are required.
     pub fn target(&self) -> Target {
         let keepers = self.keepers().into_iter().map(|(id, _)| id).collect();
-        Target { keepers, copies: self.wanted().saturating_sub(1) }
+        Target { keepers, copies: self.replica_count().saturating_sub(1) }
     }
 
     /// The count of bytes that have too few copies.
@@ -154,19 +154,19 @@ impl ZoneCopies {
 
     /// Stores `spans` durably on one member.
     pub async fn send(&self, client: &PeerClient, spans: &[Span]) -> Result<()> {
-        self.shared.send(client, spans, AGAIN).await.map_err(|failure| match failure {
-            Failure::Here(error) => error,
-            Failure::There(text) => Error::Unavailable(text),
+        self.shared.send(client, spans, RETRY_TIMEOUT).await.map_err(|failure| match failure {
+            Failure::Local(error) => error,
+            Failure::Remote(text) => Error::Unavailable(text),
         })
     }
 }
 
-impl Copies for ZoneCopies {
+impl Copies for Replicator {
     fn begin(&self, spans: Vec<Span>) -> Copying {
-        if let Err(error) = self.shared.parts.disclosed.note(&spans) {
+        if let Err(error) = self.shared.parts.grants.note(&spans) {
             return Box::new(|| Err(error));
         }
-        if self.shared.wanted() < 2 || self.shared.keepers().is_empty() {
+        if self.shared.replica_count() < 2 || self.shared.keepers().is_empty() {
             return Box::new(|| Ok(()));
         }
         let (done, copied) = oneshot::channel();
@@ -180,7 +180,7 @@ impl Copies for ZoneCopies {
     }
 
     fn is_disclosed(&self, span: &Span) -> bool {
-        self.shared.parts.disclosed.has(span)
+        self.shared.parts.grants.has(span)
     }
 }
 
@@ -195,14 +195,14 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
             },
         };
         // Further requests queue up during this wait and join the batch.
-        let turn = match bytes(&first.spans) < FEW {
-            true => tokio::time::timeout(GATHERING, turns.clone().acquire_owned()).await.ok(),
+        let turn = match bytes(&first.spans) < SMALL_WRITE {
+            true => tokio::time::timeout(BATCH_DELAY, turns.clone().acquire_owned()).await.ok(),
             false => None,
         };
-        let Ok(place) = shared.places.clone().acquire_owned().await else { return };
+        let Ok(slot) = shared.batch_slots.clone().acquire_owned().await else { return };
         let (mut spans, mut waiting) = (first.spans, vec![first.done]);
         while let Ok(more) = queue.try_recv() {
-            if bytes(&spans) + bytes(&more.spans) > TOGETHER {
+            if bytes(&spans) + bytes(&more.spans) > MAX_BATCH_BYTES {
                 next = Some(more);
                 break;
             }
@@ -212,7 +212,7 @@ async fn run(shared: Arc<Shared>, mut queue: mpsc::Receiver<Request>) {
         let shared = shared.clone();
         tokio::spawn(async move {
             let copied = shared.copy(&spans).await;
-            drop((turn, place));
+            drop((turn, slot));
             for done in waiting {
                 // The writer may have stopped waiting.
                 let _ = done.send(copied.clone());
@@ -226,16 +226,16 @@ fn bytes(spans: &[Span]) -> u64 {
 }
 
 impl Shared {
-    fn wanted(&self) -> usize {
-        let mut wanted = None;
-        let looked = self.parts.replica.state().read(&mut |state| {
-            wanted = read::<u32>(state, REPLICAS_KEY)?;
+    fn replica_count(&self) -> usize {
+        let mut replica_count = None;
+        let result = self.parts.replica.state().read(&mut |state| {
+            replica_count = read::<u32>(state, REPLICAS_KEY)?;
             Ok(())
         });
-        if let Err(error) = looked {
+        if let Err(error) = result {
             tracing::warn!("cannot read the zone's replica count: {error}");
         }
-        wanted.unwrap_or(DEFAULT_REPLICAS) as usize
+        replica_count.unwrap_or(DEFAULT_REPLICAS) as usize
     }
 
     fn keepers(&self) -> Vec<(MemberId, Member)> {
@@ -244,10 +244,11 @@ impl Shared {
         let others =
             membership.members.into_iter().filter(|(id, about)| *id != me && votes.contains(id) && !about.witness);
         let mut others: Vec<(MemberId, Member)> = others.collect();
-        let away = self.away.lock();
+        let failed_at = self.failed_at.lock();
         // A stable order keeps the copies of one blob on the same members.
-        others
-            .sort_by_key(|(id, _)| (away.get(id).is_some_and(|since| since.elapsed() < AWAY), id.0.wrapping_sub(me.0)));
+        others.sort_by_key(|(id, _)| {
+            (failed_at.get(id).is_some_and(|since| since.elapsed() < FAILURE_PENALTY), id.0.wrapping_sub(me.0))
+        });
         others
     }
 
@@ -263,29 +264,34 @@ impl Shared {
 
     /// Sends `spans` to a member as pipelined messages. The last one is sent once all others are acknowledged, and
     /// makes them durable.
-    async fn send(&self, client: &PeerClient, spans: &[Span], limit: Duration) -> std::result::Result<(), Failure> {
+    async fn send(&self, client: &PeerClient, spans: &[Span], timeout: Duration) -> std::result::Result<(), Failure> {
         let blobs: BTreeSet<BlobId> = spans.iter().map(|span| span.blob).collect();
-        let pace = self.paces.lock().entry(client.member()).or_insert_with(|| Arc::new(Pace::within(MESSAGE))).clone();
-        let (pace, mut running) = (&*pace, FuturesUnordered::new());
+        let window = self
+            .windows
+            .lock()
+            .entry(client.member())
+            .or_insert_with(|| Arc::new(TransferWindow::within(MESSAGE_BYTES)))
+            .clone();
+        let (window, mut running) = (&*window, FuturesUnordered::new());
         let mut left: VecDeque<Span> = spans.iter().copied().collect();
         while !left.is_empty() {
-            let message = next_message(&mut left, pace.get());
-            let parts = self.read(&message).map_err(Failure::Here)?;
-            let (beside, durable) = match left.front() {
-                Some(_) => (AHEAD - 1, Vec::new()),
+            let message = next_message(&mut left, window.get());
+            let parts = self.read(&message).map_err(Failure::Local)?;
+            let (max_pending, durable) = match left.front() {
+                Some(_) => (MESSAGES_IN_FLIGHT - 1, Vec::new()),
                 None => (0, blobs.iter().copied().collect()),
             };
-            while running.len() > beside {
+            while running.len() > max_pending {
                 running.try_next().await?;
             }
             running.push(async move {
                 let began = Instant::now();
-                let kept = client.keep_content(parts, &durable, limit).await;
+                let kept = client.keep_content(parts, &durable, timeout).await;
                 // An immediate failure says nothing about the link's bandwidth.
-                if kept.is_ok() || began.elapsed() >= SIGN_OF_LIFE {
-                    pace.took(bytes(&message), began.elapsed());
+                if kept.is_ok() || began.elapsed() >= LIVENESS_TIMEOUT {
+                    window.record(bytes(&message), began.elapsed());
                 }
-                kept.map_err(|error| Failure::There(error.to_string()))
+                kept.map_err(|error| Failure::Remote(error.to_string()))
             });
         }
         while running.try_next().await?.is_some() {}
@@ -298,29 +304,29 @@ impl Shared {
     /// node and the witnesses form a quorum and no other data member is alive.
     async fn copy(self: &Arc<Self>, spans: &[Span]) -> Result<()> {
         let until = Instant::now() + self.parts.patience.get();
-        let may_be_alone = self.may_be_alone();
-        if may_be_alone && self.alone.load(Ordering::Acquire) {
-            self.note_too_few(spans);
+        let has_quorum_without_data_peers = self.has_quorum_without_data_peers();
+        if has_quorum_without_data_peers && self.unreplicated.load(Ordering::Acquire) {
+            self.record_shortfall(spans);
             return Ok(());
         }
-        let mut limit =
-            if may_be_alone { FIRST_BESIDE_WITNESS } else { FIRST } + Duration::from_millis(bytes(spans) / 5_000);
+        let mut timeout = if has_quorum_without_data_peers { FIRST_TIMEOUT_WITH_WITNESS } else { FIRST_TIMEOUT }
+            + Duration::from_millis(bytes(spans) / 5_000);
         loop {
-            let (keepers, wanted) = (self.keepers(), self.wanted());
-            let needed = wanted.saturating_sub(1).min(keepers.len());
+            let (keepers, replica_count) = (self.keepers(), self.replica_count());
+            let needed = replica_count.saturating_sub(1).min(keepers.len());
             if needed == 0 {
                 return Ok(());
             }
-            let (kept, failure) = self.round(&keepers, needed, spans, limit).await?;
+            let (kept, failure) = self.round(&keepers, needed, spans, timeout).await?;
             if kept > 0 {
                 if kept < needed {
-                    self.note_too_few(spans);
+                    self.record_shortfall(spans);
                 }
                 return Ok(());
             }
-            if may_be_alone && !self.any_lives(&keepers).await {
-                self.note_too_few(spans);
-                self.go_on_alone();
+            if has_quorum_without_data_peers && !self.any_alive(&keepers).await {
+                self.record_shortfall(spans);
+                self.continue_unreplicated();
                 return Ok(());
             }
             if Instant::now() >= until {
@@ -329,19 +335,19 @@ impl Shared {
                     "cannot replicate the write to any other member of the zone ({why})"
                 )));
             }
-            limit = AGAIN;
+            timeout = RETRY_TIMEOUT;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Records that these bytes got fewer copies than required, and schedules a repair pass.
-    fn note_too_few(&self, spans: &[Span]) {
+    fn record_shortfall(&self, spans: &[Span]) {
         self.shortfall.add(bytes(spans));
-        self.behind.store(true, Ordering::Release);
+        self.repair_needed.store(true, Ordering::Release);
     }
 
     /// Returns whether this node and the witnesses form a quorum without any other data member.
-    fn may_be_alone(&self) -> bool {
+    fn has_quorum_without_data_peers(&self) -> bool {
         let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
         let stays = |id: &MemberId| *id == me || membership.members.get(id).is_some_and(|about| about.witness);
         let is_majority = |voters: &BTreeSet<MemberId>| 2 * voters.iter().filter(|id| stays(id)).count() > voters.len();
@@ -349,30 +355,30 @@ impl Shared {
     }
 
     /// Returns whether any of these members responds.
-    async fn any_lives(&self, keepers: &[(MemberId, Member)]) -> bool {
-        let until = Instant::now() + SIGN_OF_LIFE;
-        let asked: FuturesUnordered<_> =
-            keepers.iter().map(|(id, member)| self.parts.links.lives(*id, member, until)).collect();
-        asked.any(|lives| async move { lives }).await
+    async fn any_alive(&self, keepers: &[(MemberId, Member)]) -> bool {
+        let until = Instant::now() + LIVENESS_TIMEOUT;
+        let checks: FuturesUnordered<_> =
+            keepers.iter().map(|(id, member)| self.parts.links.is_alive(*id, member, until)).collect();
+        checks.any(|is_alive| async move { is_alive }).await
     }
 
     /// Stops waiting for copies until another data member is reachable again.
-    fn go_on_alone(self: &Arc<Self>) {
-        if self.alone.swap(true, Ordering::AcqRel) {
+    fn continue_unreplicated(self: &Arc<Self>) {
+        if self.unreplicated.swap(true, Ordering::AcqRel) {
             return;
         }
         tracing::warn!("no other data member is reachable: new writes are not replicated until one returns");
         let shared = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(PROBE).await;
+                tokio::time::sleep(LIVENESS_INTERVAL).await;
                 let Some(shared) = shared.upgrade() else { return };
                 let keepers = shared.keepers();
-                if shared.any_lives(&keepers).await || !shared.may_be_alone() {
-                    shared.away.lock().clear();
-                    shared.alone.store(false, Ordering::Release);
+                if shared.any_alive(&keepers).await || !shared.has_quorum_without_data_peers() {
+                    shared.failed_at.lock().clear();
+                    shared.unreplicated.store(false, Ordering::Release);
                     // Have the repair task copy what was written in the meantime.
-                    shared.behind.store(true, Ordering::Release);
+                    shared.repair_needed.store(true, Ordering::Release);
                     return;
                 }
             }
@@ -385,26 +391,31 @@ impl Shared {
         keepers: &[(MemberId, Member)],
         needed: usize,
         spans: &[Span],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(usize, Option<String>)> {
         let mut left = keepers.iter();
         let mut running: FuturesUnordered<_> =
-            left.by_ref().take(needed).map(|(id, member)| self.keep(*id, member, spans, limit)).collect();
+            left.by_ref().take(needed).map(|(id, member)| self.copy_to(*id, member, spans, timeout)).collect();
         let (mut kept, mut failure) = (0, None);
         while kept < needed {
             match running.next().await {
                 Some((id, Ok(()))) => {
-                    self.away.lock().remove(&id);
+                    self.failed_at.lock().remove(&id);
                     kept += 1;
                 }
-                Some((_, Err(Failure::Here(error)))) => return Err(error),
-                Some((id, Err(Failure::There(text)))) => {
-                    if self.away.lock().insert(id, Instant::now()).is_none_or(|since| since.elapsed() > AWAY) {
+                Some((_, Err(Failure::Local(error)))) => return Err(error),
+                Some((id, Err(Failure::Remote(text)))) => {
+                    if self
+                        .failed_at
+                        .lock()
+                        .insert(id, Instant::now())
+                        .is_none_or(|since| since.elapsed() > FAILURE_PENALTY)
+                    {
                         tracing::warn!("cannot replicate content to member {id}: {text}");
                     }
                     failure = Some(text);
                     if let Some((id, member)) = left.next() {
-                        running.push(self.keep(*id, member, spans, limit));
+                        running.push(self.copy_to(*id, member, spans, timeout));
                     }
                 }
                 None => break,
@@ -413,38 +424,38 @@ impl Shared {
         Ok((kept, failure))
     }
 
-    async fn keep(
+    async fn copy_to(
         &self,
         id: MemberId,
         member: &Member,
         spans: &[Span],
-        limit: Duration,
+        timeout: Duration,
     ) -> (MemberId, std::result::Result<(), Failure>) {
         let client = match self.parts.links.client(id, member) {
             Ok(client) => client,
-            Err(error) => return (id, Err(Failure::There(error.to_string()))),
+            Err(error) => return (id, Err(Failure::Remote(error.to_string()))),
         };
-        let sent = self.send(&client, spans, limit).await;
+        let sent = self.send(&client, spans, timeout).await;
         let named = |failure| match failure {
-            Failure::There(text) => Failure::There(format!("{}: {text}", member.name)),
-            here => here,
+            Failure::Remote(text) => Failure::Remote(format!("{}: {text}", member.name)),
+            local => local,
         };
         (id, sent.map_err(named))
     }
 }
 
-/// Takes up to `room` bytes from the front of `left` for the next message.
-fn next_message(left: &mut VecDeque<Span>, mut room: u64) -> Vec<Span> {
+/// Takes up to `budget` bytes from the front of `left` for the next message.
+fn next_message(left: &mut VecDeque<Span>, mut budget: u64) -> Vec<Span> {
     let mut message = Vec::new();
-    while room > 0
+    while budget > 0
         && let Some(span) = left.pop_front()
     {
-        let len = span.len.min(room);
+        let len = span.len.min(budget);
         message.push(Span { len, ..span });
         if len < span.len {
             left.push_front(Span { offset: span.offset + len, len: span.len - len, ..span });
         }
-        room -= len;
+        budget -= len;
     }
     message
 }

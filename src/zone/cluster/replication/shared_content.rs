@@ -17,65 +17,65 @@ use nexus_kernel::model::{Piece, Placement, Receipt};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
-use super::replica_store::{MirrorStore, Part, Ranges};
-use super::sources::{Absences, Sources};
-use super::transfer_window::Pace;
+use super::replica_store::{Part, Ranges, ReplicaStore};
+use super::sources::{RecentFailures, Sources};
+use super::transfer_window::TransferWindow;
 use crate::cluster::node::ZoneNode;
 
 /// Size and alignment of a fetch.
 const CHUNK: u64 = Receipt::CHUNK;
 /// Capacity of the chunk cache. The oldest chunk is evicted first.
-const KEPT: usize = 64;
+const CACHED_CHUNKS: usize = 64;
 /// Maximum number of chunks prefetched for a sequential reader of one blob.
-const AHEAD: u64 = 8;
+const BLOB_PREFETCH_CHUNKS: u64 = 8;
 /// Maximum number of chunks prefetched for a sequential reader of a file, which may span blobs.
-const WANTED: u64 = 40;
+const FILE_PREFETCH_CHUNKS: u64 = 40;
 /// How long a prefetched chunk that nobody has read counts against the prefetch window.
-const DUE: Duration = Duration::from_secs(2);
-/// If chunks arrive within this time, [`AHEAD`] of them saturate the link, and more would only sit in buffers.
-const NEAR: Duration = Duration::from_millis(25);
+const PREFETCH_EXPIRY: Duration = Duration::from_secs(2);
+/// If chunks arrive within this time, [`BLOB_PREFETCH_CHUNKS`] of them saturate the link, and more would only sit in buffers.
+const LOW_LATENCY: Duration = Duration::from_millis(25);
 
 /// A method that reads the local copy of another member's blob.
-type ReadMirror = fn(&MirrorStore, BlobId, u64, &mut [u8]) -> Result<bool>;
+type ReadReplica = fn(&ReplicaStore, BlobId, u64, &mut [u8]) -> Result<bool>;
 
 /// Wraps the local content store and adds read access to the blobs of other members.
 pub struct SharedContent {
     local: Arc<dyn ContentStore>,
     writer: u32,
     node: OnceLock<Weak<ZoneNode>>,
-    kept: Mutex<Kept>,
-    absences: Arc<Absences>,
+    cache: Mutex<ChunkCache>,
+    failures: Arc<RecentFailures>,
     /// The prefetch window, in bytes.
-    pace: Arc<Pace>,
-    /// When a chunk last arrived within [`NEAR`].
-    near: Arc<Mutex<Option<Instant>>>,
+    window: Arc<TransferWindow>,
+    /// When a chunk last arrived within [`LOW_LATENCY`].
+    last_fast_fetch: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A blob and the offset of a chunk in it.
-type Place = (BlobId, u64);
+type ChunkKey = (BlobId, u64);
 /// A cached or in-flight chunk. It is shorter than [`CHUNK`] if the blob ended within it at the time of the fetch.
 type Chunk = Shared<BoxFuture<'static, Option<Bytes>>>;
 
 #[derive(Default)]
-struct Kept {
-    chunks: HashMap<Place, Chunk>,
-    order: VecDeque<Place>,
+struct ChunkCache {
+    chunks: HashMap<ChunkKey, Chunk>,
+    order: VecDeque<ChunkKey>,
     /// Prefetched chunks that have not been read yet, with the time of the request.
-    unread: HashMap<Place, Instant>,
+    unread: HashMap<ChunkKey, Instant>,
 }
 
-impl Kept {
+impl ChunkCache {
     /// Returns a chunk that is in flight, or is cached with at least `needed` bytes.
-    fn get(&self, place: Place, needed: usize) -> Option<Chunk> {
+    fn get(&self, key: ChunkKey, needed: usize) -> Option<Chunk> {
         let has_enough = |done: &Option<Bytes>| done.as_ref().is_some_and(|bytes| bytes.len() >= needed);
-        self.chunks.get(&place).filter(|chunk| chunk.peek().is_none_or(has_enough)).cloned()
+        self.chunks.get(&key).filter(|chunk| chunk.peek().is_none_or(has_enough)).cloned()
     }
 
-    fn put(&mut self, place: Place, chunk: Chunk) {
-        if self.chunks.insert(place, chunk).is_none() {
-            self.order.push_back(place);
+    fn put(&mut self, key: ChunkKey, chunk: Chunk) {
+        if self.chunks.insert(key, chunk).is_none() {
+            self.order.push_back(key);
         }
-        while self.order.len() > KEPT {
+        while self.order.len() > CACHED_CHUNKS {
             let Some(oldest) = self.order.pop_front() else { return };
             self.chunks.remove(&oldest);
         }
@@ -88,21 +88,23 @@ impl Kept {
         let first = piece.blob_offset - piece.blob_offset % CHUNK;
         (first..end).step_by(CHUNK as usize).for_each(|start| drop(self.chunks.remove(&(piece.blob, start))));
         if self.order.len() > self.chunks.len() {
-            self.order.retain(|place| self.chunks.contains_key(place));
+            self.order.retain(|key| self.chunks.contains_key(key));
         }
     }
 
     /// Returns the prefetched bytes that are in flight or waiting for a reader.
     fn unread_bytes(&mut self) -> u64 {
-        let is_due = |chunk: &Chunk, since: &Instant| since.elapsed() < DUE || chunk.clone().now_or_never().is_none();
-        self.unread.retain(|place, since| self.chunks.get(place).is_some_and(|chunk| is_due(chunk, since)));
+        let is_due = |chunk: &Chunk, since: &Instant| {
+            since.elapsed() < PREFETCH_EXPIRY || chunk.clone().now_or_never().is_none()
+        };
+        self.unread.retain(|key, since| self.chunks.get(key).is_some_and(|chunk| is_due(chunk, since)));
         self.unread.len() as u64 * CHUNK
     }
 
     /// Returns the chunks to prefetch after this one: as many as are cached directly before it.
-    fn ahead(&self, (blob, start): Place) -> Vec<Place> {
+    fn prefetch(&self, (blob, start): ChunkKey) -> Vec<ChunkKey> {
         let is_here = |at: &u64| self.chunks.contains_key(&(blob, *at));
-        let before = (1..=AHEAD).map_while(|n| start.checked_sub(n * CHUNK)).take_while(is_here).count();
+        let before = (1..=BLOB_PREFETCH_CHUNKS).map_while(|n| start.checked_sub(n * CHUNK)).take_while(is_here).count();
         (1..=before as u64).map(|n| start + n * CHUNK).filter(|at| !is_here(at)).map(|at| (blob, at)).collect()
     }
 }
@@ -114,10 +116,10 @@ impl SharedContent {
             local,
             writer,
             node: OnceLock::new(),
-            kept: Mutex::default(),
-            absences: Arc::default(),
-            near: Arc::default(),
-            pace: Arc::new(Pace::within(CHUNK / 2..=WANTED * CHUNK)),
+            cache: Mutex::default(),
+            failures: Arc::default(),
+            last_fast_fetch: Arc::default(),
+            window: Arc::new(TransferWindow::within(CHUNK / 2..=FILE_PREFETCH_CHUNKS * CHUNK)),
         })
     }
 
@@ -158,7 +160,7 @@ impl SharedContent {
             return here;
         };
         let copy = self.node.get().and_then(Weak::upgrade).and_then(|node| {
-            let sources = Sources::of(&node, blob, self.absences.clone()).ok()?;
+            let sources = Sources::of(&node, blob, self.failures.clone()).ok()?;
             node.handle.block_on(sources.copy(&(offset..offset + buf.len() as u64)))
         });
         buf.copy_from_slice(&copy.ok_or(error)?);
@@ -167,7 +169,7 @@ impl SharedContent {
 
     /// Reads another member's blob, trying the local copy first through `own`. The blob id names one of the writer's
     /// stores, so this node's stores are not consulted.
-    fn fetch(&self, own: ReadMirror, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+    fn fetch(&self, own: ReadReplica, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
         match own(&node.mirror, blob, offset, buf) {
             Ok(true) => return Ok(()),
@@ -188,76 +190,77 @@ impl SharedContent {
     async fn part(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> Result<Bytes> {
         let start = range.start - range.start % CHUNK;
         let (skip, needed) = ((range.start - start) as usize, (range.end - start) as usize);
-        let chunk = self.coming(node, (blob, start), needed)?;
-        self.kept.lock().unread.remove(&(blob, start));
-        let ahead = self.kept.lock().ahead((blob, start));
-        for place in ahead.into_iter().filter(|(_, at)| at - start <= self.pace.get()) {
+        let chunk = self.get_or_fetch(node, (blob, start), needed)?;
+        self.cache.lock().unread.remove(&(blob, start));
+        let prefetch = self.cache.lock().prefetch((blob, start));
+        for key in prefetch.into_iter().filter(|(_, at)| at - start <= self.window.get()) {
             // A prefetch error is reported by the read that needs the chunk.
-            if self.coming(node, place, 0).is_err() {
+            if self.get_or_fetch(node, key, 0).is_err() {
                 break;
             }
         }
         let mut bytes = chunk.await;
         if bytes.as_ref().is_some_and(|bytes| bytes.len() < needed) {
             // The blob has grown since the chunk was fetched.
-            bytes = self.coming(node, (blob, start), needed)?.await;
+            bytes = self.get_or_fetch(node, (blob, start), needed)?.await;
         }
         if let Some(bytes) = bytes.filter(|bytes| bytes.len() >= needed) {
             return Ok(bytes.slice(skip..needed));
         }
-        let any = node.handle.spawn(Sources::of(node, blob, self.absences.clone())?.any(range));
+        let any = node.handle.spawn(Sources::of(node, blob, self.failures.clone())?.any(range));
         any.await.unwrap_or_else(|error| Err(Error::Io(error.to_string())))
     }
 
     /// Prefetches a range of another member's blob. Returns `false` if the prefetch window is full.
-    fn want_others(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> bool {
-        let is_near = self.near.lock().is_some_and(|at| at.elapsed() < DUE);
-        let most = self.pace.get().min(if is_near { AHEAD } else { WANTED } * CHUNK);
-        for place in (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(|number| (blob, number * CHUNK)) {
-            if self.kept.lock().chunks.contains_key(&place) {
+    fn prefetch_remote(&self, node: &ZoneNode, blob: BlobId, range: Range<u64>) -> bool {
+        let is_low_latency = self.last_fast_fetch.lock().is_some_and(|at| at.elapsed() < PREFETCH_EXPIRY);
+        let max_bytes =
+            self.window.get().min(if is_low_latency { BLOB_PREFETCH_CHUNKS } else { FILE_PREFETCH_CHUNKS } * CHUNK);
+        for key in (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(|number| (blob, number * CHUNK)) {
+            if self.cache.lock().chunks.contains_key(&key) {
                 continue;
             }
-            if self.kept.lock().unread_bytes() + CHUNK > most {
+            if self.cache.lock().unread_bytes() + CHUNK > max_bytes {
                 return false;
             }
             // A prefetch error is reported by the read that needs the chunk.
-            if self.coming(node, place, 0).is_ok() {
-                self.kept.lock().unread.insert(place, Instant::now());
+            if self.get_or_fetch(node, key, 0).is_ok() {
+                self.cache.lock().unread.insert(key, Instant::now());
             }
         }
         true
     }
 
     /// Returns the cached or in-flight chunk, or starts to fetch it.
-    fn coming(&self, node: &ZoneNode, place: Place, needed: usize) -> Result<Chunk> {
-        if let Some(chunk) = self.kept.lock().get(place, needed) {
+    fn get_or_fetch(&self, node: &ZoneNode, key: ChunkKey, needed: usize) -> Result<Chunk> {
+        if let Some(chunk) = self.cache.lock().get(key, needed) {
             return Ok(chunk);
         }
-        let sources = Sources::of(node, place.0, self.absences.clone())?;
-        if needed == 0 && sources.ends_before(place.1) {
+        let sources = Sources::of(node, key.0, self.failures.clone())?;
+        if needed == 0 && sources.ends_before(key.1) {
             // An empty chunk would evict a useful one.
             return Err(Error::NotFound);
         }
-        let mut kept = self.kept.lock();
-        if let Some(chunk) = kept.get(place, needed) {
+        let mut cache = self.cache.lock();
+        if let Some(chunk) = cache.get(key, needed) {
             return Ok(chunk);
         }
-        let (pace, near) = (self.pace.clone(), self.near.clone());
+        let (window, last_fast_fetch) = (self.window.clone(), self.last_fast_fetch.clone());
         // Above the per-blob prefetch depth, the window grows only with the bytes that were really in flight.
-        let ahead = pace.get().min(kept.unread_bytes().max(AHEAD * CHUNK / 2));
+        let prefetch = window.get().min(cache.unread_bytes().max(BLOB_PREFETCH_CHUNKS * CHUNK / 2));
         let fetched = node.handle.spawn(async move {
             let began = Instant::now();
-            let chunk = sources.chunk(place.1, needed as u64).await;
+            let chunk = sources.chunk(key.1, needed as u64).await;
             if chunk.as_ref().is_some_and(|bytes| bytes.len() as u64 == CHUNK) {
-                pace.took(ahead, began.elapsed());
-                if began.elapsed() < NEAR {
-                    *near.lock() = Some(Instant::now());
+                window.record(prefetch, began.elapsed());
+                if began.elapsed() < LOW_LATENCY {
+                    *last_fast_fetch.lock() = Some(Instant::now());
                 }
             }
             chunk
         });
         let chunk = fetched.map(|done| done.ok().flatten()).boxed().shared();
-        kept.put(place, chunk.clone());
+        cache.put(key, chunk.clone());
         Ok(chunk)
     }
 }
@@ -285,9 +288,9 @@ impl ContentSync for SharedContent {
 
     fn published(&self, piece: Option<&Piece>) {
         match piece {
-            None => *self.kept.lock() = Kept::default(),
+            None => *self.cache.lock() = ChunkCache::default(),
             Some(piece) if piece.blob.origin().0 == self.writer => {}
-            Some(piece) => self.kept.lock().forget(piece),
+            Some(piece) => self.cache.lock().forget(piece),
         }
     }
 
@@ -311,14 +314,14 @@ impl ContentStore for SharedContent {
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         match blob.origin().0 == self.writer {
             true => self.or_copy(self.local.read(blob, offset, buf), blob, offset, buf),
-            false => self.fetch(MirrorStore::read, blob, offset, buf),
+            false => self.fetch(ReplicaStore::read, blob, offset, buf),
         }
     }
 
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         match blob.origin().0 == self.writer {
             true => self.or_copy(self.local.read_to_copy(blob, offset, buf), blob, offset, buf),
-            false => self.fetch(MirrorStore::read_to_copy, blob, offset, buf),
+            false => self.fetch(ReplicaStore::read_to_copy, blob, offset, buf),
         }
     }
 
@@ -348,7 +351,9 @@ impl ContentStore for SharedContent {
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
         match blob.origin().0 == self.writer {
             true => self.local.want(blob, range),
-            false => self.node.get().and_then(Weak::upgrade).is_none_or(|node| self.want_others(&node, blob, range)),
+            false => {
+                self.node.get().and_then(Weak::upgrade).is_none_or(|node| self.prefetch_remote(&node, blob, range))
+            }
         }
     }
 
@@ -382,26 +387,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_fetched_ahead_of_who_reads_in_order() {
+    fn sequential_reads_trigger_prefetch() {
         let at = |n: u64| (BlobId(7), n * CHUNK);
-        let mut kept = Kept::default();
-        let put = |kept: &mut Kept, n, len: usize| {
+        let mut cache = ChunkCache::default();
+        let put = |cache: &mut ChunkCache, n, len: usize| {
             let chunk = futures_util::future::ready(Some(Bytes::from(vec![0; len]))).boxed().shared();
             assert!(chunk.clone().now_or_never().is_some());
-            kept.put(at(n), chunk);
+            cache.put(at(n), chunk);
         };
-        put(&mut kept, 5, 10);
-        assert_eq!(kept.ahead(at(5)), []);
-        put(&mut kept, 6, 10);
-        assert_eq!(kept.ahead(at(6)), [at(7)]);
-        put(&mut kept, 8, 10);
-        assert_eq!(kept.ahead(at(6)), [at(7)]);
-        (7..100).for_each(|n| put(&mut kept, n, 10));
-        assert_eq!(kept.ahead(at(99)), (100..108).map(at).collect::<Vec<_>>());
-        assert_eq!((kept.chunks.len(), kept.order.len()), (KEPT, KEPT));
-        kept.forget(&Piece { blob: BlobId(7), blob_offset: 98 * CHUNK - 1, len: 2, crc: 0 });
-        assert!([97, 98].iter().all(|n| kept.get(at(*n), 0).is_none()) && kept.get(at(96), 10).is_some());
+        put(&mut cache, 5, 10);
+        assert_eq!(cache.prefetch(at(5)), []);
+        put(&mut cache, 6, 10);
+        assert_eq!(cache.prefetch(at(6)), [at(7)]);
+        put(&mut cache, 8, 10);
+        assert_eq!(cache.prefetch(at(6)), [at(7)]);
+        (7..100).for_each(|n| put(&mut cache, n, 10));
+        assert_eq!(cache.prefetch(at(99)), (100..108).map(at).collect::<Vec<_>>());
+        assert_eq!((cache.chunks.len(), cache.order.len()), (CACHED_CHUNKS, CACHED_CHUNKS));
+        cache.forget(&Piece { blob: BlobId(7), blob_offset: 98 * CHUNK - 1, len: 2, crc: 0 });
+        assert!([97, 98].iter().all(|n| cache.get(at(*n), 0).is_none()) && cache.get(at(96), 10).is_some());
         // A chunk that is too short is fetched again, since the blob has grown.
-        assert!(kept.get(at(99), 10).is_some() && kept.get(at(99), 11).is_none() && kept.get(at(5), 0).is_none());
+        assert!(cache.get(at(99), 10).is_some() && cache.get(at(99), 11).is_none() && cache.get(at(5), 0).is_none());
     }
 }

@@ -12,20 +12,20 @@ use nexus_kernel::scan::find_blob;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
-use super::replica_store::{MirrorStore, Ranges};
+use super::replica_store::{Ranges, ReplicaStore};
 use crate::cluster::membership::records::read;
 use crate::cluster::node::ZoneNode;
-use crate::cluster::rpc::{BlobRange, CallError, PeerClient, Refusal};
+use crate::cluster::rpc::{BlobRange, CallError, PeerClient, RpcError};
 
 /// Timeout for a chunk from a store, or for one message from a member, before the next source is tried. The connection
 /// to a dead member fails much sooner.
-const LIMIT: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the writer as the last resort. Longer than the writer's timeout for its own store.
-const LAST: Duration = Duration::from_secs(45);
+const LAST_RESORT_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a member is skipped after a failure.
-const AWAY: Duration = Duration::from_secs(5);
+const MEMBER_PENALTY: Duration = Duration::from_secs(5);
 /// How long a store is skipped after a failure.
-const STORE_AWAY: Duration = Duration::from_secs(60);
+const STORE_PENALTY: Duration = Duration::from_secs(60);
 
 /// A member or its object store, identified by the member's writer id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -36,7 +36,7 @@ enum Holder {
 
 /// Sources that failed recently, with the time until which each is skipped.
 #[derive(Default)]
-pub struct Absences(Mutex<HashMap<Holder, Instant>>);
+pub struct RecentFailures(Mutex<HashMap<Holder, Instant>>);
 
 /// All places that may hold a blob.
 pub struct Sources {
@@ -48,10 +48,10 @@ pub struct Sources {
     writers: Vec<Peer>,
     others: Vec<Peer>,
     /// The local replica store, and the zones for which it may hold part of the blob.
-    mirror: (Arc<MirrorStore>, Vec<ZoneIndex>),
+    mirror: (Arc<ReplicaStore>, Vec<ZoneIndex>),
     /// The blob's bucket and locator, if this node has access to the same bucket.
     store: Option<(Arc<dyn ObjectStore>, Receipt)>,
-    absences: Arc<Absences>,
+    failures: Arc<RecentFailures>,
 }
 
 struct Peer {
@@ -62,9 +62,9 @@ struct Peer {
 
 impl Sources {
     /// Finds the sources of `blob` in the zones of `node`.
-    pub fn of(node: &ZoneNode, blob: BlobId, absences: Arc<Absences>) -> Result<Sources> {
+    pub fn of(node: &ZoneNode, blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
         let (writers, others, mirror) = (Vec::new(), Vec::new(), (node.mirror.clone(), Vec::new()));
-        let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, absences };
+        let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, failures };
         for joined in node.zones() {
             let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
             all.len = all.len.max(known.len);
@@ -92,9 +92,9 @@ impl Sources {
     /// time. Members are tried before the store, because reading their disks costs no store request.
     pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
         let range = start..start + self.len.saturating_sub(start).min(Receipt::CHUNK).max(needed);
-        let has_store = self.store.is_some() && self.is_there(self.store_holder());
-        for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_there(peer.holder)) {
-            if let Ok(bytes) = self.ask(peer, &range, has_store, LIMIT).await {
+        let has_store = self.store.is_some() && self.is_usable(self.store_holder());
+        for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_usable(peer.holder)) {
+            if let Ok(bytes) = self.fetch_from(peer, &range, has_store, FETCH_TIMEOUT).await {
                 return Some(bytes);
             }
         }
@@ -102,13 +102,13 @@ impl Sources {
             return None;
         }
         let late = |_| Err(Error::Unavailable("timed out".into()));
-        let stored = tokio::time::timeout(LIMIT, self.stored(&range)).await.unwrap_or_else(late);
+        let stored = tokio::time::timeout(FETCH_TIMEOUT, self.stored(&range)).await.unwrap_or_else(late);
         if let Err(error) = &stored
             && *error != Error::NotFound
-            && self.is_there(self.store_holder())
+            && self.is_usable(self.store_holder())
         {
             tracing::warn!("cannot read blob {:016x} from its store; falling back to its writer: {error}", self.blob.0);
-            self.absences.0.lock().insert(self.store_holder(), Instant::now() + STORE_AWAY);
+            self.failures.0.lock().insert(self.store_holder(), Instant::now() + STORE_PENALTY);
         }
         stored.ok()
     }
@@ -116,21 +116,21 @@ impl Sources {
     /// Fetches exactly `range` from other members' copies, which may not cover the whole chunk.
     pub async fn copy(&self, range: &Range<u64>) -> Option<Bytes> {
         let mut others: Vec<&Peer> = self.others.iter().collect();
-        others.sort_by_key(|peer| !self.is_there(peer.holder));
+        others.sort_by_key(|peer| !self.is_usable(peer.holder));
         let mut answering = Vec::new();
         for peer in others {
-            match self.ask(peer, range, true, LIMIT).await {
+            match self.fetch_from(peer, range, true, FETCH_TIMEOUT).await {
                 Ok(bytes) => return Some(bytes),
                 Err(Error::NotFound) => answering.push(peer),
                 Err(_) => {}
             }
         }
-        self.pieced(range, &answering).await
+        self.assemble(range, &answering).await
     }
 
     /// Assembles `range` from partial copies. They arise when the writer switches to another member while its usual
     /// target is down.
-    async fn pieced(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
+    async fn assemble(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
         let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
         let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
         let (mirror, zones) = &self.mirror;
@@ -142,10 +142,10 @@ impl Sources {
             }
         }
         for peer in peers {
-            let kept = peer.client.kept_content(&[self.blob], LIMIT).await.unwrap_or_default();
+            let kept = peer.client.kept_content(&[self.blob], FETCH_TIMEOUT).await.unwrap_or_default();
             for part in kept.first().map(|kept| common(kept, &had, range)).unwrap_or_default() {
-                let Ok(came) = self.ask(peer, &(part.0..part.1), true, LIMIT).await else { break };
-                bytes.get_mut(place(part))?.copy_from_slice(&came);
+                let Ok(received) = self.fetch_from(peer, &(part.0..part.1), true, FETCH_TIMEOUT).await else { break };
+                bytes.get_mut(place(part))?.copy_from_slice(&received);
                 had.add(part.0, part.1);
             }
         }
@@ -157,12 +157,12 @@ impl Sources {
         if let Some(bytes) = self.copy(&range).await {
             return Ok(bytes);
         }
-        let writers = self.writers.iter().map(|peer| self.insist(peer, &range).boxed());
-        let mut asked: futures_util::stream::FuturesUnordered<_> = writers.collect();
-        asked.push(self.stored(&range).boxed());
+        let writers = self.writers.iter().map(|peer| self.fetch_from_writer(peer, &range).boxed());
+        let mut fetches: futures_util::stream::FuturesUnordered<_> = writers.collect();
+        fetches.push(self.stored(&range).boxed());
         let mut failed = Error::NotFound;
-        while let Some(answer) = asked.next().await {
-            match answer {
+        while let Some(result) = fetches.next().await {
+            match result {
                 Ok(bytes) => return Ok(bytes),
                 Err(Error::NotFound) => {}
                 Err(error) => failed = error,
@@ -186,18 +186,18 @@ impl Sources {
     }
 
     /// Fetches from the writer, bypassing the reconnect backoff.
-    async fn insist(&self, writer: &Peer, range: &Range<u64>) -> Result<Bytes> {
-        writer.client.end_pause();
-        self.ask(writer, range, false, LAST).await
+    async fn fetch_from_writer(&self, writer: &Peer, range: &Range<u64>) -> Result<Bytes> {
+        writer.client.reset_backoff();
+        self.fetch_from(writer, range, false, LAST_RESORT_TIMEOUT).await
     }
 
-    async fn ask(&self, peer: &Peer, range: &Range<u64>, at_hand: bool, limit: Duration) -> Result<Bytes> {
+    async fn fetch_from(&self, peer: &Peer, range: &Range<u64>, at_hand: bool, timeout: Duration) -> Result<Bytes> {
         let range = BlobRange { blob: self.blob, offset: range.start, len: range.end - range.start, at_hand };
-        match receive(&peer.client, range, limit).await {
+        match receive(&peer.client, range, timeout).await {
             Ok(bytes) => Ok(bytes),
-            Err(CallError::Refused(Refusal::NotFound(_))) => Err(Error::NotFound),
+            Err(CallError::Refused(RpcError::NotFound(_))) => Err(Error::NotFound),
             Err(error) => {
-                self.absences.0.lock().insert(peer.holder, Instant::now() + AWAY);
+                self.failures.0.lock().insert(peer.holder, Instant::now() + MEMBER_PENALTY);
                 let (blob, name) = (self.blob.0, &peer.name);
                 Err(Error::Io(format!("cannot fetch blob {blob:016x} from {name}, which has the only copy: {error}")))
             }
@@ -208,8 +208,8 @@ impl Sources {
         Holder::Store(self.blob.origin().0)
     }
 
-    fn is_there(&self, holder: Holder) -> bool {
-        self.absences.0.lock().get(&holder).is_none_or(|until| Instant::now() >= *until)
+    fn is_usable(&self, holder: Holder) -> bool {
+        self.failures.0.lock().get(&holder).is_none_or(|until| Instant::now() >= *until)
     }
 }
 
@@ -219,8 +219,8 @@ fn common(kept: &Ranges, had: &Ranges, range: &Range<u64>) -> Vec<(u64, u64)> {
 }
 
 /// Fetches all of `range` from one member.
-async fn receive(client: &PeerClient, range: BlobRange, limit: Duration) -> std::result::Result<Bytes, CallError> {
-    let mut pieces = client.fetch_blob(range, limit).await?;
+async fn receive(client: &PeerClient, range: BlobRange, timeout: Duration) -> std::result::Result<Bytes, CallError> {
+    let mut pieces = client.fetch_blob(range, timeout).await?;
     let mut bytes = BytesMut::with_capacity(range.len as usize);
     while let Some(piece) = pieces.next().await {
         bytes.extend_from_slice(&piece?);

@@ -11,15 +11,15 @@ use std::time::Duration;
 const TARGET: Duration = Duration::from_millis(500);
 
 /// A byte limit that adapts to the duration of calls.
-pub struct Pace {
+pub struct TransferWindow {
     bounds: RangeInclusive<u64>,
     amount: AtomicU64,
 }
 
-impl Pace {
+impl TransferWindow {
     /// Starts at the lower bound.
-    pub fn within(bounds: RangeInclusive<u64>) -> Pace {
-        Pace { amount: AtomicU64::new(*bounds.start()), bounds }
+    pub fn within(bounds: RangeInclusive<u64>) -> TransferWindow {
+        TransferWindow { amount: AtomicU64::new(*bounds.start()), bounds }
     }
 
     /// Returns the current limit.
@@ -28,7 +28,7 @@ impl Pace {
     }
 
     /// Records the duration of a call made with `amount` bytes in flight.
-    pub fn took(&self, amount: u64, time: Duration) {
+    pub fn record(&self, amount: u64, time: Duration) {
         let fitting = (amount as f64 * TARGET.div_duration_f64(time).min(2.0)) as u64;
         let fitting = fitting.clamp(*self.bounds.start(), *self.bounds.end());
         // A fast call never lowers the limit, even if it was small.
@@ -44,15 +44,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_follows_the_line_within_its_bounds() {
-        let pace = Pace::within(10..=1000);
-        let settled = |each_second: f64| {
-            (0..10).for_each(|_| pace.took(pace.get(), Duration::from_secs_f64(pace.get() as f64 / each_second)));
-            pace.get()
+    fn the_window_tracks_bandwidth_within_its_bounds() {
+        let window = TransferWindow::within(10..=1000);
+        let settled = |bytes_per_second: f64| {
+            (0..10).for_each(|_| {
+                window.record(window.get(), Duration::from_secs_f64(window.get() as f64 / bytes_per_second))
+            });
+            window.get()
         };
         assert_eq!(settled(1e12), 1000);
-        pace.took(1, Duration::from_millis(1));
-        assert_eq!(pace.get(), 1000);
+        window.record(1, Duration::from_millis(1));
+        assert_eq!(window.get(), 1000);
         assert!((199..=200).contains(&settled(400.0)));
         assert_eq!(settled(1.0), 10);
         assert!((199..=200).contains(&settled(400.0)));

@@ -18,7 +18,7 @@ use tonic::{Code, Response, Status, Streaming};
 use super::connect::{Connector, Target, Timing, explain};
 use super::convert::{Malformed, Step};
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, BoxStream, PeerHealth, Proposal, Query, QueryAnswer, Refusal, SnapshotHead,
+    Alive, Append, AppendReply, BlobRange, BoxStream, PeerHealth, Proposal, Query, QueryAnswer, RpcError, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, WatchEvent,
 };
 use super::service::{MAX_LARGE, MAX_SMALL, split};
@@ -34,7 +34,7 @@ use crate::cluster::replication::{Part, Ranges};
 pub enum CallError {
     /// The peer returned an error.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] RpcError),
     /// The connection failed or broke, so the outcome of the call is unknown. During its reconnect backoff a client
     /// returns this error immediately.
     #[error("cannot reach the peer: {0}")]
@@ -66,11 +66,11 @@ impl From<Status> for CallError {
             return CallError::Unreachable(explain(error));
         }
         match status.code() {
-            Code::Unavailable | Code::ResourceExhausted => Refusal::Unavailable(text).into(),
-            Code::PermissionDenied | Code::Unauthenticated => Refusal::Denied(text).into(),
-            Code::NotFound => Refusal::NotFound(text).into(),
+            Code::Unavailable | Code::ResourceExhausted => RpcError::Unavailable(text).into(),
+            Code::PermissionDenied | Code::Unauthenticated => RpcError::Denied(text).into(),
+            Code::NotFound => RpcError::NotFound(text).into(),
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
-                Refusal::Invalid(text).into()
+                RpcError::Invalid(text).into()
             }
             Code::DeadlineExceeded => CallError::TimedOut,
             Code::Cancelled | Code::Aborted => CallError::Unreachable(text),
@@ -125,8 +125,8 @@ impl PeerClient {
     }
 
     /// Lets the next call connect immediately, despite recent failures. For callers that have no other peer to try.
-    pub fn end_pause(&self) {
-        self.target.end_pause();
+    pub fn reset_backoff(&self) {
+        self.target.reset_backoff();
     }
 
     /// Sets the addresses for future connections.
@@ -145,45 +145,45 @@ impl PeerClient {
     }
 
     /// Sends a Raft vote or pre-vote request.
-    pub async fn vote(&self, request: VoteRequest, limit: Duration) -> Result<VoteReply, CallError> {
-        Ok(convert::vote_reply(self.step(Step::Vote(request), limit).await?)?)
+    pub async fn vote(&self, request: VoteRequest, timeout: Duration) -> Result<VoteReply, CallError> {
+        Ok(convert::vote_reply(self.step(Step::Vote(request), timeout).await?)?)
     }
 
     /// Notifies the member of a leadership transfer.
-    pub async fn transfer_leader(&self, request: TransferLeader, limit: Duration) -> Result<(), CallError> {
-        self.step(Step::Transfer(request), limit).await.map(drop)
+    pub async fn transfer_leader(&self, request: TransferLeader, timeout: Duration) -> Result<(), CallError> {
+        self.step(Step::Transfer(request), timeout).await.map(drop)
     }
 
-    async fn step(&self, step: Step, limit: Duration) -> Result<proto::StepReply, CallError> {
-        within(limit, self.transport.clone().step_message(convert::to_step(self.zone, step))).await
+    async fn step(&self, step: Step, timeout: Duration) -> Result<proto::StepReply, CallError> {
+        with_timeout(timeout, self.transport.clone().step_message(convert::to_step(self.zone, step))).await
     }
 
-    /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `limit` applies only to opening it.
+    /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `timeout` applies only to opening it.
     ///
     /// When `appends` ends, the replies end after the last outstanding one. Dropping the replies drops `appends`. An
     /// append that cannot be encoded ends the stream with [`CallError::Protocol`].
     pub async fn replicate(
         &self,
         appends: impl Stream<Item = Append> + Send + 'static,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<BoxStream<Result<AppendReply, CallError>>, CallError> {
         let zone = self.zone;
         let failure = Arc::new(parking_lot::Mutex::new(None));
-        let requests = Encoded { zone, appends: Box::pin(appends), failure: Arc::clone(&failure) };
-        let replies = within(limit, self.transport.clone().replicate_entries(requests)).await?;
+        let requests = EncodedAppends { zone, appends: Box::pin(appends), failure: Arc::clone(&failure) };
+        let replies = with_timeout(timeout, self.transport.clone().replicate_entries(requests)).await?;
         let replies = replies_of(replies, |reply| Ok(convert::append_reply(reply)?));
         let end = stream::once(async move { failure.lock().take() });
         let end = end.filter_map(|failure| std::future::ready(failure.map(|error| Err(error.into()))));
         Ok(Box::pin(replies.chain(end)))
     }
 
-    /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `limit` covers the whole transfer. The
+    /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `timeout` covers the whole transfer. The
     /// peer rejects the snapshot if `bytes` ends early.
     pub async fn install_snapshot(
         &self,
         head: SnapshotHead,
         bytes: impl Stream<Item = Bytes> + Send + 'static,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vote, CallError> {
         use proto::snapshot_part::Part;
         let part = |part| proto::SnapshotPart { part: Some(part) };
@@ -191,33 +191,33 @@ impl PeerClient {
         let chunks = bytes.flat_map(|piece| stream::iter(split(piece)));
         let chunks = chunks.map(move |bytes| part(Part::Chunk(convert::to_chunk(bytes))));
         let parts = stream::once(std::future::ready(head)).chain(chunks);
-        let reply = within(limit, self.transport.clone().install_snapshot(parts)).await?;
+        let reply = with_timeout(timeout, self.transport.clone().install_snapshot(parts)).await?;
         Ok(convert::vote(reply.vote)?)
     }
 
     /// Returns those of `inodes` (at most 65,536) that the member has open. With `as_of`, returns those that its
     /// programs use in any way once it has applied all entries before that index.
-    pub async fn held(&self, inodes: &[Ino], as_of: Option<u64>, limit: Duration) -> Result<Vec<Ino>, CallError> {
+    pub async fn held(&self, inodes: &[Ino], as_of: Option<u64>, timeout: Duration) -> Result<Vec<Ino>, CallError> {
         let (header, inodes) = (convert::to_header(self.zone), convert::to_inodes(inodes));
         let request = proto::HeldRequest { header, inodes, as_of };
-        Ok(convert::inodes(within(limit, self.transport.clone().held(request)).await?.inodes)?)
+        Ok(convert::inodes(with_timeout(timeout, self.transport.clone().held(request)).await?.inodes)?)
     }
 
     /// Stores up to 15 MiB of this node's blobs on the member, and makes everything sent so far for the blobs in
     /// `durable` durable.
-    pub async fn keep_content(&self, parts: Vec<Part>, durable: &[BlobId], limit: Duration) -> Result<(), CallError> {
+    pub async fn keep_content(&self, parts: Vec<Part>, durable: &[BlobId], timeout: Duration) -> Result<(), CallError> {
         let request = convert::to_content(self.zone, parts, durable)?;
-        within(limit, self.transport.clone().keep_content(request)).await.map(drop)
+        with_timeout(timeout, self.transport.clone().keep_content(request)).await.map(drop)
     }
 
     /// Returns the ranges that the member durably holds of each of `blobs` (at most 4,096).
-    pub async fn kept_content(&self, blobs: &[BlobId], limit: Duration) -> Result<Vec<Ranges>, CallError> {
+    pub async fn kept_content(&self, blobs: &[BlobId], timeout: Duration) -> Result<Vec<Ranges>, CallError> {
         let request = proto::KeptContentRequest {
             header: convert::to_header(self.zone),
             blobs: blobs.iter().map(|blob| blob.0).collect(),
             want_health: false,
         };
-        let reply = within(limit, self.transport.clone().kept_content(request)).await?;
+        let reply = with_timeout(timeout, self.transport.clone().kept_content(request)).await?;
         let kept = convert::kept(reply.blobs)?;
         match kept.len() == blobs.len() {
             true => Ok(kept),
@@ -226,10 +226,10 @@ impl PeerClient {
     }
 
     /// The member's own report of its health. `None` from builds that answer but do not report it.
-    pub async fn health(&self, limit: Duration) -> Result<Option<PeerHealth>, CallError> {
+    pub async fn health(&self, timeout: Duration) -> Result<Option<PeerHealth>, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::KeptContentRequest { header, blobs: Vec::new(), want_health: true };
-        let reply = within(limit, self.transport.clone().kept_content(request)).await?;
+        let reply = with_timeout(timeout, self.transport.clone().kept_content(request)).await?;
         Ok(reply.health.map(|proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }| PeerHealth {
             applied,
             disk_full,
@@ -239,80 +239,80 @@ impl PeerClient {
     }
 
     /// Asks the member to quiesce the zone. Returns its process id if it agrees.
-    pub async fn rest(&self, offer: &QuiesceOffer, limit: Duration) -> Result<Option<ProcessId>, CallError> {
+    pub async fn rest(&self, offer: &QuiesceOffer, timeout: Duration) -> Result<Option<ProcessId>, CallError> {
         let request = convert::to_rest(self.zone, offer);
-        Ok(convert::rest_reply(&within(limit, self.transport.clone().rest(request)).await?)?)
+        Ok(convert::rest_reply(&with_timeout(timeout, self.transport.clone().rest(request)).await?)?)
     }
 
     /// Sends this node's incarnation history and current addresses. Returns `false` if the member recognises the data
     /// directory as a clone or an older state.
-    pub async fn greet(&self, openings: &[u64], addresses: &[String], limit: Duration) -> Result<bool, CallError> {
+    pub async fn greet(&self, openings: &[u64], addresses: &[String], timeout: Duration) -> Result<bool, CallError> {
         let header = convert::to_header(self.zone);
         let request = proto::GreetRequest { header, openings: openings.to_vec(), addresses: addresses.to_vec() };
-        Ok(within(limit, self.transport.clone().greet(request)).await?.goes_on)
+        Ok(with_timeout(timeout, self.transport.clone().greet(request)).await?.goes_on)
     }
 
     /// Sends a coalesced heartbeat. Returns the zones in it that are not quiescent on the member.
-    pub async fn alive(&self, alive: &Alive, limit: Duration) -> Result<Vec<ZoneId>, CallError> {
+    pub async fn alive(&self, alive: &Alive, timeout: Duration) -> Result<Vec<ZoneId>, CallError> {
         let request = convert::to_alive(self.zone, alive);
-        Ok(convert::zones(&within(limit, self.transport.clone().alive(request)).await?.awake)?)
+        Ok(convert::zones(&with_timeout(timeout, self.transport.clone().alive(request)).await?.awake)?)
     }
 
     /// Appends a batch of up to 15 MiB to the Raft log atomically, and returns the position of its entry.
-    pub async fn propose(&self, proposals: Vec<Proposal>, limit: Duration) -> Result<Position, CallError> {
+    pub async fn propose(&self, proposals: Vec<Proposal>, timeout: Duration) -> Result<Position, CallError> {
         use proto::propose_reply::Outcome;
         let request = convert::to_proposals(self.zone, proposals)?;
-        match within(limit, self.api.clone().propose(request)).await?.outcome {
+        match with_timeout(timeout, self.api.clone().propose(request)).await?.outcome {
             Some(Outcome::Position(at)) => Ok(Position { term: at.term, index: at.index }),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
-            None => Err(empty()),
+            None => Err(empty_reply()),
         }
     }
 
     /// Requests a Raft read index. A read made after applying it sees every change acknowledged before the call.
-    pub async fn read_index(&self, limit: Duration) -> Result<u64, CallError> {
-        Ok(self.index(false, limit).await?.0)
+    pub async fn read_index(&self, timeout: Duration) -> Result<u64, CallError> {
+        Ok(self.index(false, timeout).await?.0)
     }
 
     /// Requests a read index and a read lease. Returns the index, and whether the leader granted the lease.
-    pub async fn pledge(&self, limit: Duration) -> Result<(u64, bool), CallError> {
-        self.index(true, limit).await
+    pub async fn pledge(&self, timeout: Duration) -> Result<(u64, bool), CallError> {
+        self.index(true, timeout).await
     }
 
-    async fn index(&self, pledge: bool, limit: Duration) -> Result<(u64, bool), CallError> {
+    async fn index(&self, pledge: bool, timeout: Duration) -> Result<(u64, bool), CallError> {
         use proto::read_index_reply::Outcome;
         let request = proto::ReadIndexRequest { header: convert::to_header(self.zone), pledge };
-        let reply = within(limit, self.api.clone().read_index(request)).await?;
+        let reply = with_timeout(timeout, self.api.clone().read_index(request)).await?;
         match reply.outcome {
             Some(Outcome::Index(index)) => Ok((index, reply.pledged)),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
-            None => Err(empty()),
+            None => Err(empty_reply()),
         }
     }
 
     /// Renews this node's lock session with the leader.
-    pub async fn renew_locks(&self, session: u64, limit: Duration) -> Result<(), CallError> {
+    pub async fn renew_locks(&self, session: u64, timeout: Duration) -> Result<(), CallError> {
         use proto::renew_locks_reply::Outcome;
         let request = proto::RenewLocksRequest { header: convert::to_header(self.zone), session };
-        match within(limit, self.api.clone().renew_locks(request)).await?.outcome {
+        match with_timeout(timeout, self.api.clone().renew_locks(request)).await?.outcome {
             Some(Outcome::Done(proto::Done {})) => Ok(()),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
-            None => Err(empty()),
+            None => Err(empty_reply()),
         }
     }
 
     /// Streams a range of a blob in checksummed pieces of at most 1 MiB. The stream is shorter if the blob ends early,
-    /// and never longer. `limit` applies to each piece.
+    /// and never longer. `timeout` applies to each piece.
     pub async fn fetch_blob(
         &self,
         range: BlobRange,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
         let request = convert::to_blob_range(self.zone, range);
-        let chunks = within(limit, self.api.clone().fetch_blob(request)).await?;
+        let chunks = with_timeout(timeout, self.api.clone().fetch_blob(request)).await?;
         Ok(Box::pin(stream::unfold(Some((chunks, range.len)), move |state| async move {
             let (mut chunks, left) = state?;
-            let next = match tokio::time::timeout(limit, chunks.message()).await {
+            let next = match tokio::time::timeout(timeout, chunks.message()).await {
                 Err(_) => Err(CallError::TimedOut),
                 Ok(Err(status)) => Err(status.into()),
                 Ok(Ok(None)) => return None,
@@ -330,48 +330,48 @@ impl PeerClient {
     }
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
-    pub async fn query(&self, at_least: u64, query: Query, limit: Duration) -> Result<QueryAnswer, CallError> {
+    pub async fn query(&self, at_least: u64, query: Query, timeout: Duration) -> Result<QueryAnswer, CallError> {
         let request = convert_watch::to_query(self.zone, at_least, query);
-        Ok(convert_watch::answer(within(limit, self.api.clone().query(request)).await?)?)
+        Ok(convert_watch::answer(with_timeout(timeout, self.api.clone().query(request)).await?)?)
     }
 
-    /// Streams the changes from the index `from`, or from now. `limit` applies only to opening the stream.
+    /// Streams the changes from the index `from`, or from now. `timeout` applies only to opening the stream.
     ///
     /// The first event carries only the starting index. A slow reader misses changes and gets an event that says so.
     pub async fn watch(
         &self,
         from: Option<u64>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<BoxStream<Result<WatchEvent, CallError>>, CallError> {
         let request = proto::WatchRequest { header: convert::to_header(self.zone), from };
-        let events = within(limit, self.api.clone().watch(request)).await?;
+        let events = with_timeout(timeout, self.api.clone().watch(request)).await?;
         Ok(Box::pin(replies_of(events, |event| Ok(convert_watch::event(event)?))))
     }
 
     /// Requests an invitation to this zone or to its child zone `child`. `ttl` is sent in whole seconds, up to
     /// `u32::MAX`.
-    pub async fn invite(&self, child: Option<ZoneId>, ttl: Duration, limit: Duration) -> Result<Invite, CallError> {
+    pub async fn invite(&self, child: Option<ZoneId>, ttl: Duration, timeout: Duration) -> Result<Invite, CallError> {
         use proto::invite_reply::Outcome;
         let ttl_s = u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX);
         let request =
             proto::InviteRequest { header: convert::to_header(self.zone), ttl_s, child: convert::to_child(child) };
-        match within(limit, self.api.clone().invite_zone(request)).await?.outcome {
+        match with_timeout(timeout, self.api.clone().invite_zone(request)).await?.outcome {
             Some(Outcome::Invite(text)) => Ok(convert::invite(&text)?),
             Some(Outcome::Refusal(refusal)) => Err(convert::refusal(refusal)?.into()),
-            None => Err(empty()),
+            None => Err(empty_reply()),
         }
     }
 }
 
 /// Encodes a stream of appends, and ends at the first that cannot be encoded. This is a named type because the compiler
 /// cannot prove the equivalent closure `Send`.
-struct Encoded {
+struct EncodedAppends {
     zone: ZoneId,
     appends: BoxStream<Append>,
     failure: Arc<parking_lot::Mutex<Option<convert::Malformed>>>,
 }
 
-impl Stream for Encoded {
+impl Stream for EncodedAppends {
     type Item = proto::AppendRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<proto::AppendRequest>> {
@@ -385,16 +385,16 @@ impl Stream for Encoded {
 }
 
 /// Returns the error for a reply without an outcome.
-pub(super) fn empty() -> CallError {
+pub(super) fn empty_reply() -> CallError {
     CallError::Protocol("the reply is empty".into())
 }
 
 /// Runs a call with a timeout.
-pub(super) async fn within<T>(
-    limit: Duration,
+pub(super) async fn with_timeout<T>(
+    timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, CallError> {
-    match tokio::time::timeout(limit, call).await {
+    match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.into()),
         Err(_) => Err(CallError::TimedOut),

@@ -21,19 +21,19 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::cork::Corked;
-use super::idle_timeout::Line;
+use super::idle_timeout::IdleTimeoutStream;
 use crate::cluster::pki::tls;
 
 /// How long to wait for an address to refuse a connection.
-const KNOCK: Duration = Duration::from_millis(200);
-/// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`Line`] times out sooner.
-const PING: Duration = Duration::from_secs(20);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
+/// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`IdleTimeoutStream`] times out sooner.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum HTTP/2 frame size. With the default of 16 KiB, each frame costs a system call at both ends.
-pub(super) const FRAME: u32 = 256 << 10;
+pub(super) const MAX_FRAME_SIZE: u32 = 256 << 10;
 /// HTTP/2 flow-control window of one call. It must hold several content messages, or the two ends take turns waiting.
 pub(super) const CALL_WINDOW: u32 = 4 << 20;
 /// HTTP/2 flow-control window of a connection.
-pub(super) const WINDOW: u32 = 8 << 20;
+pub(super) const CONNECTION_WINDOW: u32 = 8 << 20;
 /// Maximum number of concurrent calls of one client.
 const MAX_CALLS: usize = 256;
 
@@ -92,7 +92,7 @@ impl Target {
         }
     }
 
-    pub(super) fn end_pause(&self) {
+    pub(super) fn reset_backoff(&self) {
         let mut state = self.state.lock();
         (state.connected, state.not_before) = (None, None);
     }
@@ -100,7 +100,7 @@ impl Target {
     pub(super) async fn is_gone(&self) -> bool {
         let addresses = self.state.lock().addresses.clone();
         let refused = addresses.iter().map(|address| async move {
-            let tried = tokio::time::timeout(KNOCK, TcpStream::connect(address)).await;
+            let tried = tokio::time::timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await;
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
         });
         !addresses.is_empty() && join_all(refused).await.into_iter().all(|refused| refused)
@@ -129,19 +129,19 @@ impl Connector {
         // The URI is a placeholder: the connector has the real addresses.
         Endpoint::from_static("http://zone.nexus")
             .http2_keep_alive_interval(self.timing.keepalive)
-            .keep_alive_timeout(PING)
+            .keep_alive_timeout(PING_TIMEOUT)
             // Connections of idle zones send nothing.
             .keep_alive_while_idle(false)
             .concurrency_limit(MAX_CALLS)
             .buffer_size(MAX_CALLS)
             .initial_stream_window_size(CALL_WINDOW)
-            .initial_connection_window_size(WINDOW)
-            .max_frame_size(FRAME)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_frame_size(MAX_FRAME_SIZE)
             .http2_max_header_list_size(16 << 10)
             .connect_with_connector_lazy(self)
     }
 
-    async fn connect(self) -> io::Result<TokioIo<Corked<TlsStream<Line>>>> {
+    async fn connect(self) -> io::Result<TokioIo<Corked<TlsStream<IdleTimeoutStream>>>> {
         let (addresses, config) = {
             let mut state = self.target.state.lock();
             let now = Instant::now();
@@ -178,18 +178,18 @@ impl Connector {
     }
 
     fn failed(&self, state: &mut State) {
-        let most = self.timing.backoff.saturating_mul(1 << state.failures.min(16)).min(self.timing.max_backoff);
+        let max_delay = self.timing.backoff.saturating_mul(1 << state.failures.min(16)).min(self.timing.max_backoff);
         // Jitter: between half and all of the delay.
         let random = RandomState::new().hash_one(state.failures) % 1024;
-        let pause = most / 2 + (most / 2).mul_f64(random as f64 / 1024.0);
+        let pause = max_delay / 2 + (max_delay / 2).mul_f64(random as f64 / 1024.0);
         state.failures = state.failures.saturating_add(1);
         state.not_before = Some(Instant::now() + pause);
     }
 
-    async fn attempt(&self, address: &str, config: &Arc<ClientConfig>) -> io::Result<TlsStream<Line>> {
-        let line = Line::new(TcpStream::connect(address).await?, self.timing)?;
+    async fn attempt(&self, address: &str, config: &Arc<ClientConfig>) -> io::Result<TlsStream<IdleTimeoutStream>> {
+        let stream = IdleTimeoutStream::new(TcpStream::connect(address).await?, self.timing)?;
         let name = tls::server_name(&self.target.name).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(config)).connect(name, line).await
+        TlsConnector::from(Arc::clone(config)).connect(name, stream).await
     }
 }
 
@@ -211,7 +211,7 @@ pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Corked<TlsStream<Line>>>;
+    type Response = TokioIo<Corked<TlsStream<IdleTimeoutStream>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

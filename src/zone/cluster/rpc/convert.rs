@@ -10,7 +10,7 @@ use nexus_kernel::{BlobId, Ino, Name};
 use nexus_proto as proto;
 
 use super::peer::{
-    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Proposal, Refusal, Resolved, SnapshotHead,
+    Alive, Append, AppendReply, BlobRange, JoinRequest, Joined, Proposal, Resolved, RpcError, SnapshotHead,
     TransferLeader, VoteReply, VoteRequest, ZoneAddress,
 };
 use crate::cluster::pki::certificates::MAX_DER;
@@ -30,7 +30,7 @@ const MAX_MEMBERSHIP: usize = 1 << 20;
 /// Maximum number of entries in an append, or of proposals in a batch.
 const MAX_ITEMS: usize = 65_536;
 /// Maximum length of an incarnation history.
-pub const MAX_OPENINGS: usize = 512;
+pub const MAX_INCARNATIONS: usize = 512;
 /// Maximum number of inodes in a message.
 pub const MAX_INODES: usize = 65_536;
 /// Maximum number of directory entries or extents in a reply.
@@ -38,7 +38,7 @@ pub const MAX_ENTRIES: usize = 1024;
 /// Maximum number of blobs in a message.
 pub const MAX_BLOBS: usize = 4096;
 /// Maximum number of zones in a coalesced heartbeat.
-pub const MAX_RESTING: usize = 4096;
+pub const MAX_QUIESCENT_ZONES: usize = 4096;
 /// Maximum number of path components.
 const MAX_COMPONENTS: usize = 4096;
 /// Maximum length of an error message, in bytes.
@@ -60,16 +60,16 @@ pub(super) enum Step {
     Transfer(TransferLeader),
 }
 
-fn wrong<T>(what: impl Into<String>) -> Result<T> {
+fn invalid<T>(what: impl Into<String>) -> Result<T> {
     Err(Malformed(what.into()))
 }
 
-fn need<T>(field: Option<T>, what: &str) -> Result<T> {
+fn required<T>(field: Option<T>, what: &str) -> Result<T> {
     field.ok_or_else(|| Malformed(format!("{what} is missing")))
 }
 
-fn limit(len: usize, most: usize, what: &str) -> Result<()> {
-    if len > most { wrong(format!("too many {what}: {len} (the limit is {most})")) } else { Ok(()) }
+fn limit(len: usize, max: usize, what: &str) -> Result<()> {
+    if len > max { invalid(format!("too many {what}: {len} (the limit is {max})")) } else { Ok(()) }
 }
 
 fn fixed<const N: usize>(bytes: &[u8], what: &str) -> Result<[u8; N]> {
@@ -91,7 +91,7 @@ pub(super) fn to_vote(vote: Vote) -> Option<proto::Vote> {
 }
 
 pub(super) fn vote(vote: Option<proto::Vote>) -> Result<Vote> {
-    let vote = need(vote, "the vote")?;
+    let vote = required(vote, "the vote")?;
     Ok(Vote { term: vote.term, candidate: MemberId(vote.candidate), committed: vote.committed })
 }
 
@@ -123,7 +123,7 @@ pub(super) fn to_step(zone: ZoneId, step: Step) -> proto::StepRequest {
 
 pub(super) fn step(request: proto::StepRequest) -> Result<Step> {
     use proto::step_request::Step as Wire;
-    Ok(match need(request.step, "the step")? {
+    Ok(match required(request.step, "the step")? {
         Wire::Vote(step) => {
             let (pre, transfer) = (step.is_pre_vote, step.is_transfer);
             Step::Vote(VoteRequest { vote: vote(step.vote)?, last: position(step.last), pre, transfer })
@@ -146,7 +146,7 @@ pub(super) fn to_rest(zone: ZoneId, offer: &QuiesceOffer) -> proto::RestRequest 
 
 pub(super) fn rest(request: proto::RestRequest) -> Result<QuiesceOffer> {
     let process = ProcessId(fixed(&request.process, "the process")?);
-    let last = need(position(request.last), "the last entry")?;
+    let last = required(position(request.last), "the last entry")?;
     Ok(QuiesceOffer { vote: vote(request.vote)?, last, process })
 }
 
@@ -164,7 +164,7 @@ pub(super) fn to_alive(zone: ZoneId, alive: &Alive) -> proto::AliveRequest {
 }
 
 pub(super) fn alive(request: proto::AliveRequest) -> Result<Alive> {
-    limit(request.zones.len(), MAX_RESTING, "zones")?;
+    limit(request.zones.len(), MAX_QUIESCENT_ZONES, "zones")?;
     let process = ProcessId(fixed(&request.process, "the process")?);
     let zones = request.zones.into_iter().map(|resting| Ok((zone(&resting.zone)?, resting.term)));
     Ok(Alive { process, zones: zones.collect::<Result<_>>()? })
@@ -175,7 +175,7 @@ pub(super) fn to_zone(zone: ZoneId) -> Bytes {
 }
 
 pub(super) fn zones(zones: &[Bytes]) -> Result<Vec<ZoneId>> {
-    limit(zones.len(), MAX_RESTING, "zones")?;
+    limit(zones.len(), MAX_QUIESCENT_ZONES, "zones")?;
     zones.iter().map(|bytes| zone(bytes)).collect()
 }
 
@@ -214,10 +214,10 @@ pub(super) fn append(request: proto::AppendRequest) -> Result<Append> {
             Some(before) => before.index.checked_add(1),
         };
         if Some(entry.position.index) != expected || before.is_some_and(|before| entry.position.term < before.term) {
-            return wrong(format!("the entry at {} does not follow the one before it", entry.position));
+            return invalid(format!("the entry at {} does not follow the one before it", entry.position));
         }
         if entry.position.term > vote.term {
-            return wrong(format!("the entry at {} has a later term than the leader", entry.position));
+            return invalid(format!("the entry at {} has a later term than the leader", entry.position));
         }
         before = Some(entry.position);
         entries.push(entry);
@@ -240,7 +240,7 @@ pub(super) fn to_append_reply(reply: AppendReply) -> proto::AppendReply {
 
 pub(super) fn append_reply(reply: proto::AppendReply) -> Result<AppendReply> {
     use proto::append_reply::Outcome;
-    Ok(match need(reply.outcome, "the outcome")? {
+    Ok(match required(reply.outcome, "the outcome")? {
         Outcome::Success(_) => AppendReply::Success,
         Outcome::Partial(partial) => AppendReply::Partial(position(partial.position)),
         Outcome::Conflict(_) => AppendReply::Conflict,
@@ -278,7 +278,7 @@ pub(super) fn chunk(chunk: proto::Chunk) -> Result<Bytes> {
     limit(chunk.bytes.len(), MAX_CHUNK, "bytes of a chunk")?;
     match crc32c::crc32c(&chunk.bytes) == chunk.crc32c {
         true => Ok(chunk.bytes),
-        false => wrong("checksum mismatch in a chunk"),
+        false => invalid("checksum mismatch in a chunk"),
     }
 }
 
@@ -298,9 +298,9 @@ pub(super) fn content(request: proto::KeepContentRequest) -> Result<(Vec<Part>, 
     let bytes = request.parts.iter().map(|part| part.bytes.len()).sum();
     check_content(request.parts.len(), bytes, request.durable.len())?;
     let part = |part: proto::ContentPart| match part.offset.checked_add(part.bytes.len() as u64) {
-        None => wrong("the content's range overflows"),
-        Some(_) if part.bytes.is_empty() => wrong("empty content"),
-        Some(_) if crc32c::crc32c(&part.bytes) != part.crc32c => wrong("checksum mismatch in content"),
+        None => invalid("the content's range overflows"),
+        Some(_) if part.bytes.is_empty() => invalid("empty content"),
+        Some(_) if crc32c::crc32c(&part.bytes) != part.crc32c => invalid("checksum mismatch in content"),
         Some(_) => Ok(Part { blob: BlobId(part.blob), offset: part.offset, bytes: part.bytes }),
     };
     let parts = request.parts.into_iter().map(part).collect::<Result<_>>()?;
@@ -330,7 +330,7 @@ pub(super) fn kept(blobs: Vec<proto::KeptBlob>) -> Result<Vec<Ranges>> {
         for bounds in kept.bounds.chunks(2) {
             match bounds {
                 [start, end] if start < end => ranges.add(*start, *end),
-                _ => return wrong("invalid list of ranges"),
+                _ => return invalid("invalid list of ranges"),
             }
         }
         Ok(ranges)
@@ -343,14 +343,14 @@ pub(super) fn to_inodes(inodes: &[Ino]) -> Vec<u64> {
 }
 
 pub(super) fn openings(openings: Vec<u64>) -> Result<Vec<u64>> {
-    limit(openings.len(), MAX_OPENINGS, "incarnation ids")?;
-    if openings.is_empty() { wrong("the incarnation history is empty") } else { Ok(openings) }
+    limit(openings.len(), MAX_INCARNATIONS, "incarnation ids")?;
+    if openings.is_empty() { invalid("the incarnation history is empty") } else { Ok(openings) }
 }
 
 pub(super) fn inodes(inodes: Vec<u64>) -> Result<Vec<Ino>> {
     limit(inodes.len(), MAX_INODES, "inodes")?;
     match inodes.iter().find(|ino| **ino == 0 || **ino > Ino::MAX.0) {
-        Some(ino) => wrong(format!("invalid inode number {ino}")),
+        Some(ino) => invalid(format!("invalid inode number {ino}")),
         None => Ok(inodes.into_iter().map(Ino).collect()),
     }
 }
@@ -368,7 +368,7 @@ pub(super) fn to_proposals(zone: ZoneId, proposals: Vec<Proposal>) -> Result<pro
 pub(super) fn proposals(request: proto::ProposeRequest) -> Result<Vec<Proposal>> {
     check_batch(request.proposals.len(), request.proposals.iter().map(|proposal| proposal.bytes.len()).sum())?;
     let proposal = |proposal: proto::Proposal| match proposal.bytes.is_empty() {
-        true => wrong("a proposal is empty"),
+        true => invalid("a proposal is empty"),
         false => {
             Ok(Proposal { bytes: proposal.bytes, deadline: Duration::from_millis(u64::from(proposal.deadline_ms)) })
         }
@@ -378,33 +378,33 @@ pub(super) fn proposals(request: proto::ProposeRequest) -> Result<Vec<Proposal>>
 
 fn check_batch(items: usize, bytes: usize) -> Result<()> {
     if items == 0 {
-        return wrong("the batch is empty");
+        return invalid("the batch is empty");
     }
     limit(items, MAX_ITEMS, "proposals")?;
     limit(bytes, MAX_BATCH, "bytes of proposals")
 }
 
-pub(super) fn to_refusal(refusal: Refusal) -> std::result::Result<proto::Refusal, Refusal> {
+pub(super) fn to_refusal(refusal: RpcError) -> std::result::Result<proto::Refusal, RpcError> {
     use proto::refusal::Reason;
     let reason = match refusal {
-        Refusal::NotLeader { leader, addresses } => {
+        RpcError::NotLeader { leader, addresses } => {
             Reason::NotLeader(proto::NotLeader { leader: leader.map(|leader| leader.0), addresses })
         }
-        Refusal::Unavailable(text) => Reason::Unavailable(text),
+        RpcError::Unavailable(text) => Reason::Unavailable(text),
         other => return Err(other),
     };
     Ok(proto::Refusal { reason: Some(reason) })
 }
 
-pub(super) fn refusal(refusal: proto::Refusal) -> Result<Refusal> {
+pub(super) fn refusal(refusal: proto::Refusal) -> Result<RpcError> {
     use proto::refusal::Reason;
-    Ok(match need(refusal.reason, "the reason")? {
+    Ok(match required(refusal.reason, "the reason")? {
         Reason::NotLeader(not) => {
-            Refusal::NotLeader { leader: not.leader.map(MemberId), addresses: addresses(not.addresses)? }
+            RpcError::NotLeader { leader: not.leader.map(MemberId), addresses: addresses(not.addresses)? }
         }
         Reason::Unavailable(text) => {
             limit(text.len(), MAX_TEXT, "bytes of a reason")?;
-            Refusal::Unavailable(text)
+            RpcError::Unavailable(text)
         }
     })
 }
@@ -418,11 +418,11 @@ pub(super) fn blob_range(request: &proto::FetchBlobRequest) -> Result<BlobRange>
     let range =
         BlobRange { blob: BlobId(request.blob), offset: request.offset, len: request.len, at_hand: request.at_hand };
     if !range.blob.is_some() {
-        return wrong("the blob is missing");
+        return invalid("the blob is missing");
     }
     match range.offset.checked_add(range.len) {
         Some(_) => Ok(range),
-        None => wrong("the range overflows"),
+        None => invalid("the range overflows"),
     }
 }
 
@@ -443,17 +443,17 @@ pub(super) fn to_join(zone: ZoneId, request: JoinRequest) -> proto::JoinRequest 
 
 pub(super) fn join(request: proto::JoinRequest) -> Result<JoinRequest> {
     limit(request.csr.len(), MAX_DER, "bytes of a signing request")?;
-    let member = need(request.member, "the member")?;
-    let listens = addresses(member.addresses)?;
-    if listens.is_empty() {
-        return wrong("the member has no address");
+    let member = required(request.member, "the member")?;
+    let member_addresses = addresses(member.addresses)?;
+    if member_addresses.is_empty() {
+        return invalid("the member has no address");
     }
     Ok(JoinRequest {
         token: Token(fixed(&request.token, "the token")?),
         csr: request.csr,
         member: Member {
             name: name(member.name, "the member's name")?,
-            addresses: listens,
+            addresses: member_addresses,
             writer: member.writer,
             witness: member.witness,
         },
@@ -491,7 +491,7 @@ pub(super) fn joined(joined: proto::Joined) -> Result<Joined> {
 
 pub(super) fn ttl(request: &proto::InviteRequest) -> Result<Duration> {
     match request.ttl_s {
-        0 => wrong("the invitation's lifetime is zero"),
+        0 => invalid("the invitation's lifetime is zero"),
         seconds => Ok(Duration::from_secs(u64::from(seconds))),
     }
 }
@@ -512,7 +512,7 @@ pub(super) fn components(components: Vec<Bytes>) -> Result<Vec<Vec<u8>>> {
     limit(components.len(), MAX_COMPONENTS, "path components")?;
     let component = |bytes: Bytes| match Name::new(&bytes) {
         Ok(name) => Ok(name.as_bytes().to_vec()),
-        Err(error) => wrong(format!("invalid path component: {error}")),
+        Err(error) => invalid(format!("invalid path component: {error}")),
     };
     components.into_iter().map(component).collect()
 }
@@ -534,8 +534,8 @@ pub(super) fn to_resolved(resolved: Resolved) -> proto::ResolveReply {
     proto::ResolveReply { outcome: Some(outcome) }
 }
 
-/// Validates the reply to a request with `asked` path components.
-pub(super) fn resolved(reply: proto::ResolveReply, asked: usize) -> Result<Resolved> {
+/// Validates the reply to a request with `requested` path components.
+pub(super) fn resolved(reply: proto::ResolveReply, requested: usize) -> Result<Resolved> {
     use proto::resolve_reply::Outcome;
     let address = |address: proto::ZoneAddress| {
         Ok(ZoneAddress {
@@ -544,13 +544,13 @@ pub(super) fn resolved(reply: proto::ResolveReply, asked: usize) -> Result<Resol
             ca: Fingerprint(fixed(&address.ca_fingerprint, "the CA's fingerprint")?),
         })
     };
-    Ok(match need(reply.outcome, "the outcome")? {
+    Ok(match required(reply.outcome, "the outcome")? {
         Outcome::Here(zone) => Resolved::Here(address(zone)?),
         Outcome::Mount(mount) => match usize::try_from(mount.depth) {
-            Ok(depth) if (1..=asked).contains(&depth) => {
-                Resolved::Mount { depth, zone: address(need(mount.zone, "the mounted zone")?)? }
+            Ok(depth) if (1..=requested).contains(&depth) => {
+                Resolved::Mount { depth, zone: address(required(mount.zone, "the mounted zone")?)? }
             }
-            _ => return wrong(format!("a mount point at depth {} of {asked}", mount.depth)),
+            _ => return invalid(format!("a mount point at depth {} of {requested}", mount.depth)),
         },
     })
 }
@@ -558,7 +558,7 @@ pub(super) fn resolved(reply: proto::ResolveReply, asked: usize) -> Result<Resol
 pub(super) fn addresses(addresses: Vec<String>) -> Result<Vec<String>> {
     limit(addresses.len(), MAX_ADDRESSES, "addresses")?;
     match addresses.iter().find(|address| !check_address(address)) {
-        Some(_) => wrong("an address is not HOST:PORT"),
+        Some(_) => invalid("an address is not HOST:PORT"),
         None => Ok(addresses),
     }
 }
@@ -566,6 +566,6 @@ pub(super) fn addresses(addresses: Vec<String>) -> Result<Vec<String>> {
 fn name(name: String, what: &str) -> Result<String> {
     match check_name(&name) {
         true => Ok(name),
-        false => wrong(format!("{what} is empty, too long, or has control characters")),
+        false => invalid(format!("{what} is empty, too long, or has control characters")),
     }
 }

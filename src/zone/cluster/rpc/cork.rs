@@ -10,26 +10,26 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of buffered bytes: the size of one TLS record.
-const HELD: usize = 16 << 10;
+const MAX_BUFFERED: usize = 16 << 10;
 
 /// Buffers small writes until the other runnable tasks have had a turn. It uses no timer.
 pub(super) struct Corked<S> {
     stream: S,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
     /// Whether a flush has yielded since the last write.
     has_yielded: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
     pub(super) fn new(stream: S) -> Self {
-        Corked { stream, held: Vec::new(), has_yielded: false }
+        Corked { stream, buffer: Vec::new(), has_yielded: false }
     }
 
     fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
+        while !self.buffer.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(self.held.drain(..written)),
+                written => drop(self.buffer.drain(..written)),
             }
         }
         Poll::Ready(Ok(()))
@@ -53,11 +53,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        if self.held.len() + len > HELD {
+        if self.buffer.len() + len > MAX_BUFFERED {
             ready!(self.poll_release(context))?;
             return Pin::new(&mut self.stream).poll_write_vectored(context, parts);
         }
-        parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
         self.has_yielded = false;
         Poll::Ready(Ok(len))
     }
@@ -67,7 +67,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.held.is_empty() && !std::mem::replace(&mut self.has_yielded, true) {
+        if !self.buffer.is_empty() && !std::mem::replace(&mut self.has_yielded, true) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_flush_lets_others_add_to_it_once() {
+    async fn flush_yields_once_to_coalesce_writes() {
         let mut corked = Corked::new(Vec::new());
         for part in ["head", "body"] {
             corked.write_all(part.as_bytes()).await.unwrap();
@@ -100,19 +100,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_arrives_in_order_through_a_narrow_line() {
+    async fn data_arrives_in_order_under_backpressure() {
         let (near, mut far) = tokio::io::duplex(100);
-        let parts: Vec<Vec<u8>> = [1, HELD - 1, 1, 3 * HELD, 7].iter().zip(0..).map(|(len, n)| vec![n; *len]).collect();
+        let parts: Vec<Vec<u8>> =
+            [1, MAX_BUFFERED - 1, 1, 3 * MAX_BUFFERED, 7].iter().zip(0..).map(|(len, n)| vec![n; *len]).collect();
         let sending = async {
             let mut corked = Corked::new(near);
             for part in &parts {
                 corked.write_all(part).await.unwrap();
-                assert!(corked.held.len() <= HELD);
+                assert!(corked.buffer.len() <= MAX_BUFFERED);
             }
             corked.shutdown().await.unwrap();
         };
-        let mut came = Vec::new();
-        tokio::join!(sending, far.read_to_end(&mut came)).1.unwrap();
-        assert!(came == parts.concat());
+        let mut received = Vec::new();
+        tokio::join!(sending, far.read_to_end(&mut received)).1.unwrap();
+        assert!(received == parts.concat());
     }
 }

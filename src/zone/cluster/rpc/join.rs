@@ -11,10 +11,10 @@ use nexus_proto::zone_api_service_client::ZoneApiServiceClient;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
-use super::client::{CallError, empty, within};
+use super::client::{CallError, empty_reply, with_timeout};
 use super::connect::{Connector, Target, Timing};
 use super::convert;
-use super::peer::{JoinRequest, Joined, Refusal, Resolved, ZoneAddress};
+use super::peer::{JoinRequest, Joined, Resolved, RpcError, ZoneAddress};
 use super::service::MAX_SMALL;
 use crate::cluster::pki::certificates::{NodeIdentity, NodeKey, PkiError};
 use crate::cluster::pki::identity::Fingerprint;
@@ -48,7 +48,7 @@ impl JoinClient {
     /// Joins the zone by sending the invitation's token and a signing request for `key`.
     ///
     /// Verifies that the returned certificate is for that key and zone, and is signed by the pinned CA. Follows a few
-    /// redirects to the leader; `limit` applies to each attempt.
+    /// redirects to the leader; `timeout` applies to each attempt.
     ///
     /// After [`CallError::TimedOut`] or [`CallError::Unreachable`], the token may have been consumed.
     pub async fn join(
@@ -56,7 +56,7 @@ impl JoinClient {
         invite: &Invite,
         key: &NodeKey,
         member: Member,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(Joined, NodeIdentity), CallError> {
         use proto::join_reply::Outcome;
         let csr = Bytes::from(key.csr().map_err(protocol)?);
@@ -65,47 +65,47 @@ impl JoinClient {
         for _ in 0..MAX_HOPS {
             let mut api = self.api(addresses)?;
             let message = convert::to_join(self.zone.zone, request.clone());
-            match within(limit, api.join_zone(message)).await?.outcome {
+            match with_timeout(timeout, api.join_zone(message)).await?.outcome {
                 Some(Outcome::Joined(joined)) => return self.check(convert::joined(joined)?, key),
                 Some(Outcome::Refusal(refusal)) => match convert::refusal(refusal)? {
-                    Refusal::NotLeader { addresses: leader, .. } if !leader.is_empty() => addresses = leader,
+                    RpcError::NotLeader { addresses: leader, .. } if !leader.is_empty() => addresses = leader,
                     refusal => return Err(refusal.into()),
                 },
-                None => return Err(empty()),
+                None => return Err(empty_reply()),
             }
         }
-        Err(Refusal::Unavailable("too many redirects; the zone may have no leader".into()).into())
+        Err(RpcError::Unavailable("too many redirects; the zone may have no leader".into()).into())
     }
 
     /// Resolves a path up to the first mount point. The components must be valid file names.
-    pub async fn resolve(&self, components: Vec<Vec<u8>>, limit: Duration) -> Result<Resolved, CallError> {
-        let asked = components.len();
+    pub async fn resolve(&self, components: Vec<Vec<u8>>, timeout: Duration) -> Result<Resolved, CallError> {
+        let requested = components.len();
         let components = components.into_iter().map(Bytes::from).collect();
         let request = proto::ResolveRequest { header: convert::to_header(self.zone.zone), components };
-        let reply = within(limit, self.api(self.zone.addresses.clone())?.resolve(request)).await?;
-        Ok(convert::resolved(reply, asked)?)
+        let reply = with_timeout(timeout, self.api(self.zone.addresses.clone())?.resolve(request)).await?;
+        Ok(convert::resolved(reply, requested)?)
     }
 
     fn api(&self, addresses: Vec<String>) -> Result<ZoneApiServiceClient<Channel>, CallError> {
-        let config = tls::stranger(self.zone.zone, self.zone.ca, &self.clock).map_err(protocol)?;
+        let config = tls::anonymous(self.zone.zone, self.zone.ca, &self.clock).map_err(protocol)?;
         let target = Target::new(self.zone.zone.dns_name(), addresses, config);
         let channel = Connector::new(Arc::new(target), self.timing).channel(&self.handle);
         Ok(ZoneApiServiceClient::new(channel).max_decoding_message_size(MAX_SMALL))
     }
 
     fn check(&self, joined: Joined, key: &NodeKey) -> Result<(Joined, NodeIdentity), CallError> {
-        let wrong = |text: &str| Err(CallError::Protocol(format!("invalid join reply: {text}")));
+        let invalid = |text: &str| Err(CallError::Protocol(format!("invalid join reply: {text}")));
         if joined.zone != self.zone.zone {
-            return wrong("it is for another zone");
+            return invalid("it is for another zone");
         }
         if Fingerprint::of(&joined.ca) != self.zone.ca {
-            return wrong("its CA does not match the invitation");
+            return invalid("its CA does not match the invitation");
         }
         let identity: Result<_, PkiError> = key.identity(&joined.certificate, &joined.ca, &*self.clock);
         let identity = identity.map_err(protocol)?;
         match (identity.certificate().zone, identity.certificate().member) == (joined.zone, joined.member) {
             true => Ok((joined, identity)),
-            false => wrong("its certificate is for another member"),
+            false => invalid("its certificate is for another member"),
         }
     }
 }

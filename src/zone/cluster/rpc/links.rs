@@ -23,13 +23,13 @@ use crate::cluster::raft::{
 use crate::cluster::rpc;
 
 /// Timeout of a small request.
-const QUESTION: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal, which waits for a quorum. The proposal is retried afterwards.
-const PROPOSAL: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval of a liveness check.
-const LOOK: Duration = Duration::from_millis(100);
+const LIVENESS_RETRY: Duration = Duration::from_millis(100);
 /// Timeout of a Raft snapshot transfer.
-const SNAPSHOT: Duration = Duration::from_secs(6 * 60 * 60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The RPC clients for a zone's members, created on first use.
 pub struct ClientLinks {
@@ -38,11 +38,11 @@ pub struct ClientLinks {
     runtime: Handle,
     /// Each client with the addresses that it currently uses.
     clients: Mutex<HashMap<MemberId, (Vec<String>, PeerClient)>>,
-    moved: Mutex<HashMap<MemberId, Moved>>,
+    overrides: Mutex<HashMap<MemberId, AddressOverride>>,
 }
 
 /// A member's new addresses, which are not in the membership yet.
-struct Moved {
+struct AddressOverride {
     /// The addresses in the membership at the time. The override ends when they change.
     known: Vec<String>,
     now: Vec<String>,
@@ -56,26 +56,26 @@ impl ClientLinks {
             clock,
             runtime,
             clients: Mutex::default(),
-            moved: Mutex::default(),
+            overrides: Mutex::default(),
         }
     }
 
     /// Returns the addresses to try for a member, in order.
     fn addresses<'a>(&self, id: MemberId, member: &'a Member) -> Cow<'a, [String]> {
-        match self.moved.lock().get(&id) {
-            Some(moved) if moved.known == member.addresses => {
-                let known = moved.known.iter().filter(|address| !moved.now.contains(address));
-                Cow::Owned(moved.now.iter().chain(known).cloned().collect())
+        match self.overrides.lock().get(&id) {
+            Some(overrides) if overrides.known == member.addresses => {
+                let known = overrides.known.iter().filter(|address| !overrides.now.contains(address));
+                Cow::Owned(overrides.now.iter().chain(known).cloned().collect())
             }
             _ => Cow::Borrowed(&member.addresses),
         }
     }
 
     /// Tries the addresses `now` first for a member, until its addresses in the membership change.
-    pub fn found_at(&self, id: MemberId, member: &Member, now: Vec<String>) {
+    pub fn override_addresses(&self, id: MemberId, member: &Member, now: Vec<String>) {
         match now == member.addresses {
-            true => drop(self.moved.lock().remove(&id)),
-            false => drop(self.moved.lock().insert(id, Moved { known: member.addresses.clone(), now })),
+            true => drop(self.overrides.lock().remove(&id)),
+            false => drop(self.overrides.lock().insert(id, AddressOverride { known: member.addresses.clone(), now })),
         }
         self.follow(&BTreeMap::from([(id, member.clone())]));
     }
@@ -125,13 +125,15 @@ impl ClientLinks {
     }
 
     /// Returns whether a member responds before `until`.
-    pub async fn lives(&self, id: MemberId, member: &Member, until: Instant) -> bool {
+    pub async fn is_alive(&self, id: MemberId, member: &Member, until: Instant) -> bool {
         let Ok(client) = self.client(id, member) else { return false };
         loop {
             let left = until.saturating_duration_since(Instant::now());
             match client.kept_content(&[], left).await {
                 // The connection may only need to be re-established.
-                Err(CallError::Unreachable(_)) if Instant::now() + LOOK < until => tokio::time::sleep(LOOK).await,
+                Err(CallError::Unreachable(_)) if Instant::now() + LIVENESS_RETRY < until => {
+                    tokio::time::sleep(LIVENESS_RETRY).await
+                }
                 answer => return !matches!(answer, Err(CallError::Unreachable(_) | CallError::TimedOut)),
             }
         }
@@ -139,11 +141,11 @@ impl ClientLinks {
 
     /// Asks a member whether it has revoked this node. Returns `None` if it does not respond or does not know. Must not
     /// be called from an async task.
-    pub fn turns_away(&self, id: MemberId, member: &Member) -> Option<bool> {
+    pub fn has_revoked_us(&self, id: MemberId, member: &Member) -> Option<bool> {
         let client = self.client(id, member).ok()?;
-        match self.runtime.block_on(client.read_index(QUESTION)) {
-            Err(CallError::Refused(rpc::Refusal::Denied(_))) => Some(true),
-            Err(CallError::Refused(rpc::Refusal::NotFound(_))) => None,
+        match self.runtime.block_on(client.read_index(REQUEST_TIMEOUT)) {
+            Err(CallError::Refused(rpc::RpcError::Denied(_))) => Some(true),
+            Err(CallError::Refused(rpc::RpcError::NotFound(_))) => None,
             Ok(_) | Err(CallError::Refused(_)) => Some(false),
             Err(_) => None,
         }
@@ -172,7 +174,7 @@ fn failed(error: CallError) -> Error {
 
 fn refusal(error: CallError) -> Refusal {
     match error {
-        CallError::Refused(rpc::Refusal::NotLeader { leader, .. }) => Refusal::NotLeader(leader),
+        CallError::Refused(rpc::RpcError::NotLeader { leader, .. }) => Refusal::NotLeader(leader),
         other => Refusal::Unclear(other.to_string()),
     }
 }
@@ -191,13 +193,13 @@ impl Link for ClientLink {
 
     fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
         let client = self.0.clone();
-        async move { client?.vote(request, QUESTION).await.map_err(failed) }.boxed()
+        async move { client?.vote(request, REQUEST_TIMEOUT).await.map_err(failed) }.boxed()
     }
 
     fn transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>> {
         let client = self.0.clone();
         async move {
-            match client?.transfer_leader(request, QUESTION).await {
+            match client?.transfer_leader(request, REQUEST_TIMEOUT).await {
                 Ok(()) => Ok(true),
                 Err(CallError::Refused(_)) => Ok(false),
                 Err(error) => Err(failed(error)),
@@ -213,14 +215,14 @@ impl Link for ClientLink {
         let client = self.0.clone();
         // Replies carry no positions, so remember those of each append.
         let sent: Arc<Mutex<VecDeque<Sent>>> = Arc::default();
-        let noted = sent.clone();
+        let queue = sent.clone();
         let appends = appends.inspect(move |append| {
             let last = append.entries.last().map(|entry| entry.position).or(append.previous);
-            noted.lock().push_back((append.previous, last));
+            queue.lock().push_back((append.previous, last));
         });
         let appends: BoxStream<'static, Append> = appends.boxed();
         async move {
-            let replies = client?.replicate(appends, QUESTION).await.map_err(failed)?;
+            let replies = client?.replicate(appends, REQUEST_TIMEOUT).await.map_err(failed)?;
             let replies = replies.map(move |reply| {
                 let reply = reply.map_err(failed)?;
                 let (previous, last) =
@@ -262,7 +264,7 @@ impl Link for ClientLink {
                     piece.inspect_err(|error| tracing::error!("cannot read the Raft snapshot: {error}")).ok()??;
                 Some((frame(&piece), Some(outgoing)))
             });
-            client.install_snapshot(head, pieces, SNAPSHOT).await.map_err(failed)
+            client.install_snapshot(head, pieces, SNAPSHOT_TIMEOUT).await.map_err(failed)
         }
         .boxed()
     }
@@ -271,8 +273,8 @@ impl Link for ClientLink {
         let client = self.0.clone();
         async move {
             let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
-            let proposal = Proposal { bytes: batch, deadline: PROPOSAL };
-            client.propose(vec![proposal], PROPOSAL).await.map_err(refusal)
+            let proposal = Proposal { bytes: batch, deadline: PROPOSAL_TIMEOUT };
+            client.propose(vec![proposal], PROPOSAL_TIMEOUT).await.map_err(refusal)
         }
         .boxed()
     }
@@ -281,7 +283,7 @@ impl Link for ClientLink {
         let client = self.0.clone();
         async move {
             let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
-            client.pledge(QUESTION).await.map_err(refusal)
+            client.pledge(REQUEST_TIMEOUT).await.map_err(refusal)
         }
         .boxed()
     }
@@ -290,7 +292,7 @@ impl Link for ClientLink {
         let client = self.0.clone();
         async move {
             let client = client.map_err(|error| Refusal::Unclear(error.to_string()))?;
-            client.read_index(QUESTION).await.map_err(refusal)
+            client.read_index(REQUEST_TIMEOUT).await.map_err(refusal)
         }
         .boxed()
     }
@@ -318,7 +320,7 @@ pub struct Frames(BytesMut);
 
 impl Frames {
     /// Maximum size of a piece.
-    const MOST: usize = 64 << 20;
+    const MAX_PIECE: usize = 64 << 20;
 
     /// Appends received bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
@@ -329,7 +331,7 @@ impl Frames {
     pub fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(head) = self.0.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_be_bytes(*head) as usize;
-        if len > Self::MOST {
+        if len > Self::MAX_PIECE {
             return Err(Error::Corrupt(format!("a Raft snapshot frame of {len} bytes is too large")));
         }
         if self.0.len() < 4 + len {

@@ -19,12 +19,14 @@ mod tests;
 
 pub use client::{CallError, PeerClient};
 pub use connect::Timing;
-pub use convert::{MAX_BATCH, MAX_CHUNK, MAX_ENTRIES, MAX_INODES, MAX_OPENINGS, MAX_RESTING, PROTOCOL_VERSION};
+pub use convert::{
+    MAX_BATCH, MAX_CHUNK, MAX_ENTRIES, MAX_INCARNATIONS, MAX_INODES, MAX_QUIESCENT_ZONES, PROTOCOL_VERSION,
+};
 pub use join::JoinClient;
 pub use peer::{
-    Admission, Alive, Answer, Append, AppendReply, BlobRange, BoxStream, Caller, Guard, JoinRequest, Joined,
-    NamedChange, Peer, PeerHealth, Proposal, Query, QueryAnswer, Refusal, Resolved, SnapshotHead, TransferLeader,
-    VoteReply, VoteRequest, WatchEvent, ZoneAddress,
+    Admission, Alive, Append, AppendReply, BlobRange, BoxStream, Caller, JoinRequest, Joined, NamedChange, Peer,
+    PeerAuthorizer, PeerHealth, Proposal, Query, QueryAnswer, Resolved, RpcError, RpcFuture, SnapshotHead,
+    TransferLeader, VoteReply, VoteRequest, WatchEvent, ZoneAddress,
 };
 pub use refusals::{Reason, Refusals};
-pub use server::{Limits, Server, ServerParts, Zones};
+pub use server::{Limits, ServedZones, Server, ServerParts};

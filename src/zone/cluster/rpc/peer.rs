@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use nexus_kernel::{BlobId, Ino};
 
-use crate::cluster::pki::identity::{Fingerprint, Vouchers, ZoneId};
+use crate::cluster::pki::identity::{Fingerprint, MembershipProofs, ZoneId};
 use crate::cluster::pki::invite::{Invite, Token};
 pub use crate::cluster::raft::{Append, TransferLeader, VoteReply, VoteRequest};
 use crate::cluster::raft::{Member, MemberId, Position, ProcessId, QuiesceOffer, Vote};
@@ -19,11 +19,11 @@ use crate::cluster::replication::{Part, Ranges};
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
 /// The future returned by an RPC handler. It is dropped at any await point if the caller cancels.
-pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, Refusal>> + Send + 'a>>;
+pub type RpcFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, RpcError>> + Send + 'a>>;
 
 /// An error returned by an RPC handler.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum RpcError {
     /// The request must go to the leader. Only the leader-only calls (propose, read index, renew locks, join, invite)
     /// transmit this variant; the others turn it into `Unavailable`.
     #[error("this member is not the zone's leader")]
@@ -59,7 +59,7 @@ pub struct Caller {
     /// SHA-256 of the public key in it.
     pub key: Fingerprint,
     /// The membership proofs in its certificate.
-    pub vouchers: Vouchers,
+    pub vouchers: MembershipProofs,
 }
 
 /// The reply to one [`Append`].
@@ -221,7 +221,7 @@ pub enum Resolved {
 pub struct Alive {
     /// The sending process.
     pub process: ProcessId,
-    /// At most [`MAX_RESTING`](super::MAX_RESTING) zones, each with the sender's term as leader.
+    /// At most [`MAX_QUIESCENT_ZONES`](super::MAX_QUIESCENT_ZONES) zones, each with the sender's term as leader.
     pub zones: Vec<(ZoneId, u64)>,
 }
 
@@ -253,7 +253,7 @@ pub enum Admission {
 ///
 /// It is called for every request and every stream message, so it must be fast: a table lookup, without disk or network
 /// I/O.
-pub trait Guard: Send + Sync + 'static {
+pub trait PeerAuthorizer: Send + Sync + 'static {
     /// Returns the caller's current status in its zone.
     fn admission(&self, caller: &Caller) -> Admission;
 }
@@ -264,10 +264,10 @@ pub trait Guard: Send + Sync + 'static {
 /// except for the messages of one stream. The returned futures and streams may be dropped at any point.
 pub trait Peer: Send + Sync + 'static {
     /// Handles a Raft vote or pre-vote request.
-    fn vote(&self, caller: Caller, request: VoteRequest) -> Answer<'_, VoteReply>;
+    fn vote(&self, caller: Caller, request: VoteRequest) -> RpcFuture<'_, VoteReply>;
 
     /// Handles a leadership transfer to this or another member.
-    fn transfer_leader(&self, caller: Caller, request: TransferLeader) -> Answer<'_, ()>;
+    fn transfer_leader(&self, caller: Caller, request: TransferLeader) -> RpcFuture<'_, ()>;
 
     /// Handles an AppendEntries stream, with one reply per append, in order. The input ends when the leader closes it
     /// or the connection breaks. An error ends the stream.
@@ -275,7 +275,7 @@ pub trait Peer: Send + Sync + 'static {
         &self,
         caller: Caller,
         appends: BoxStream<Append>,
-    ) -> Answer<'_, BoxStream<Result<AppendReply, Refusal>>>;
+    ) -> RpcFuture<'_, BoxStream<Result<AppendReply, RpcError>>>;
 
     /// Installs a Raft snapshot and returns this member's current vote.
     ///
@@ -286,70 +286,70 @@ pub trait Peer: Send + Sync + 'static {
         caller: Caller,
         head: SnapshotHead,
         chunks: BoxStream<Result<Bytes, String>>,
-    ) -> Answer<'_, Vote>;
+    ) -> RpcFuture<'_, Vote>;
 
     /// Returns those of `inodes` (at most 65,536) that are open on this node. With `as_of`, returns those that programs
     /// use in any way once all entries before that index are applied.
-    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> Answer<'_, Vec<Ino>>;
+    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> RpcFuture<'_, Vec<Ino>>;
 
     /// Stores copies of the caller's content, and makes everything stored so far for the blobs in `durable` durable.
-    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> Answer<'_, ()>;
+    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> RpcFuture<'_, ()>;
 
     /// Returns the ranges that this node durably holds of each of `blobs` (at most 4,096).
-    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> Answer<'_, Vec<Ranges>>;
+    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> RpcFuture<'_, Vec<Ranges>>;
 
     /// This member's health in the caller's zone, if it reports any.
-    fn health(&self, _caller: Caller) -> Answer<'_, Option<PeerHealth>> {
+    fn health(&self, _caller: Caller) -> RpcFuture<'_, Option<PeerHealth>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Handles the leader's offer to quiesce the zone. Returns this process's id if the member is idle and has stopped
     /// expecting heartbeats.
-    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>>;
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> RpcFuture<'_, Option<ProcessId>>;
 
     /// Checks the caller's incarnation history, and returns whether it contains the latest id that this node knows for
     /// the caller.
     ///
-    /// `openings` has at most [`MAX_OPENINGS`](super::MAX_OPENINGS) ids, oldest first. `addresses` are the caller's
+    /// `openings` has at most [`MAX_INCARNATIONS`](super::MAX_INCARNATIONS) ids, oldest first. `addresses` are the caller's
     /// current addresses, or empty.
-    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> Answer<'_, bool>;
+    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> RpcFuture<'_, bool>;
 
     /// Handles a coalesced heartbeat, and returns the zones in it that are not quiescent here.
     ///
     /// The caller is authenticated for one zone only. For each listed zone, the implementation must check that the
     /// process is that zone's leader.
-    fn alive(&self, caller: Caller, alive: Alive) -> Answer<'_, Vec<ZoneId>>;
+    fn alive(&self, caller: Caller, alive: Alive) -> RpcFuture<'_, Vec<ZoneId>>;
 
     /// Appends a batch to the Raft log as one entry, and returns its position.
-    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> Answer<'_, Position>;
+    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> RpcFuture<'_, Position>;
 
     /// Returns a Raft read index. A read made after applying it sees every change acknowledged before the call.
-    fn read_index(&self, caller: Caller) -> Answer<'_, u64>;
+    fn read_index(&self, caller: Caller) -> RpcFuture<'_, u64>;
 
     /// Returns a read index, and whether the caller is granted a read lease. During the lease the leader commits
     /// nothing without the caller.
-    fn pledge(&self, caller: Caller) -> Answer<'_, (u64, bool)>;
+    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)>;
 
     /// Renews the caller's lock session. Fails with `Denied` if the session has ended.
-    fn renew_locks(&self, caller: Caller, session: u64) -> Answer<'_, ()>;
+    fn renew_locks(&self, caller: Caller, session: u64) -> RpcFuture<'_, ()>;
 
     /// Streams a range of a blob in pieces of any size. The stream is shorter if the blob ends early.
-    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> Answer<'_, BoxStream<Result<Bytes, Refusal>>>;
+    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>>;
 
     /// Admits the holder of an invitation token as a member. The caller is unauthenticated.
-    fn join(&self, zone: ZoneId, request: JoinRequest) -> Answer<'_, Joined>;
+    fn join(&self, zone: ZoneId, request: JoinRequest) -> RpcFuture<'_, Joined>;
 
     /// Creates an invitation, valid for `ttl` in whole seconds, to the caller's zone or to its open child zone `child`.
-    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> Answer<'_, Invite>;
+    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> RpcFuture<'_, Invite>;
 
     /// Runs a linearizable metadata query that also sees all entries before the index `at_least`.
-    fn query(&self, caller: Caller, at_least: u64, query: Query) -> Answer<'_, QueryAnswer>;
+    fn query(&self, caller: Caller, at_least: u64, query: Query) -> RpcFuture<'_, QueryAnswer>;
 
     /// Streams the changes from the index `from`, or from now. A slow reader exerts no backpressure: it misses changes
     /// and gets an event that says so.
-    fn watch(&self, caller: Caller, from: Option<u64>) -> Answer<'_, BoxStream<Result<WatchEvent, Refusal>>>;
+    fn watch(&self, caller: Caller, from: Option<u64>) -> RpcFuture<'_, BoxStream<Result<WatchEvent, RpcError>>>;
 
     /// Resolves a path of at most 4,096 valid components from the zone's root. The caller may be unauthenticated, so
     /// the reply must reveal only what the next step needs.
-    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> Answer<'_, Resolved>;
+    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved>;
 }

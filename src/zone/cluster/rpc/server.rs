@@ -24,9 +24,9 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 
-use super::connect::{CALL_WINDOW, FRAME, WINDOW};
+use super::connect::{CALL_WINDOW, CONNECTION_WINDOW, MAX_FRAME_SIZE};
 use super::cork::Corked;
-use super::peer::{Caller, Guard, Peer};
+use super::peer::{Caller, Peer, PeerAuthorizer};
 use super::refusals::{Reason, Refusals};
 use super::service::Service;
 use crate::cluster::pki::certificates::{NodeIdentity, PeerCertificate, PkiError};
@@ -80,13 +80,13 @@ impl Default for Limits {
 }
 
 /// The fraction of a certificate's remaining lifetime for which its connection stays open.
-const LIFE_PART: f64 = 5.0 / 6.0;
+const LIFETIME_FRACTION: f64 = 5.0 / 6.0;
 /// Bounds on the lifetime of a member's connection.
-const LIFE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
+const LIFETIME_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
 
 /// The zones that a node serves, each with its TLS identity. It can be changed while the server runs.
 #[derive(Default)]
-pub struct Zones(RwLock<HashMap<ZoneId, ZoneTls>>);
+pub struct ServedZones(RwLock<HashMap<ZoneId, ZoneTls>>);
 
 #[derive(Clone)]
 struct ZoneTls {
@@ -94,7 +94,7 @@ struct ZoneTls {
     config: Arc<ServerConfig>,
 }
 
-impl Zones {
+impl ServedZones {
     /// Starts to serve a zone, or replaces its certificate for new connections. Fails if `identity` cannot be used for
     /// TLS.
     pub fn put(&self, identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> std::result::Result<(), PkiError> {
@@ -127,9 +127,9 @@ pub struct ServerParts {
     /// Handles the requests.
     pub peer: Arc<dyn Peer>,
     /// Decides which certificates belong to members.
-    pub guard: Arc<dyn Guard>,
+    pub guard: Arc<dyn PeerAuthorizer>,
     /// The zones to serve.
-    pub zones: Arc<Zones>,
+    pub zones: Arc<ServedZones>,
     /// The clock against which certificates are checked.
     pub clock: Arc<dyn Clock>,
     /// Limits and timeouts.
@@ -213,8 +213,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut stopped: watch::
         let (tcp, remote) = tokio::select! {
             _ = stopped.changed() => break,
             Some(_) = tasks.join_next() => continue,
-            taken = listener.accept() => match taken {
-                Ok(taken) => taken,
+            accepted = listener.accept() => match accepted {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");
                     // Most likely out of file descriptors: wait for some to be closed.
@@ -246,31 +246,31 @@ async fn run(
     _permit: OwnedSemaphorePermit,
 ) {
     let limits = shared.parts.limits.clone();
-    let shaken = tokio::select! {
+    let handshake_result = tokio::select! {
         _ = stopped.changed() => return,
-        shaken = tokio::time::timeout(limits.handshake, handshake(tcp, remote, &shared)) => shaken,
+        handshake_result = tokio::time::timeout(limits.handshake, handshake(tcp, remote, &shared)) => handshake_result,
     };
-    let (stream, connection) = match shaken {
+    let (stream, connection) = match handshake_result {
         Ok(Ok(done)) => done,
         Ok(Err((reason, text))) => return shared.refusals.note(reason, remote, text),
         Err(_) => return shared.refusals.note(Reason::Handshake, remote, "timed out"),
     };
-    let is_stranger = connection.caller.is_none();
-    let _place = match is_stranger.then(|| strangers.try_acquire_owned()).transpose() {
-        Ok(place) => place,
+    let is_anonymous = connection.caller.is_none();
+    let _slot = match is_anonymous.then(|| strangers.try_acquire_owned()).transpose() {
+        Ok(slot) => slot,
         Err(_) => return shared.refusals.note(Reason::TooManyConnections, remote, "too many have no certificate"),
     };
-    let life = connection.caller.as_ref().map_or(limits.stranger_life, |(_, not_after_s)| {
-        member_life(not_after_s.saturating_sub(shared.parts.clock.now().sec))
+    let lifetime = connection.caller.as_ref().map_or(limits.stranger_life, |(_, not_after_s)| {
+        member_connection_lifetime(not_after_s.saturating_sub(shared.parts.clock.now().sec))
     });
     let connection = Arc::new(connection);
     let service = service_fn(move |request| answer(Arc::clone(&connection), request));
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
-        .max_concurrent_streams(if is_stranger { limits.stranger_streams } else { limits.streams })
-        .initial_stream_window_size(if is_stranger { 64 << 10 } else { CALL_WINDOW })
-        .initial_connection_window_size(if is_stranger { 128 << 10 } else { WINDOW })
-        .max_frame_size(if is_stranger { None } else { Some(FRAME) })
+        .max_concurrent_streams(if is_anonymous { limits.stranger_streams } else { limits.streams })
+        .initial_stream_window_size(if is_anonymous { 64 << 10 } else { CALL_WINDOW })
+        .initial_connection_window_size(if is_anonymous { 128 << 10 } else { CONNECTION_WINDOW })
+        .max_frame_size(if is_anonymous { None } else { Some(MAX_FRAME_SIZE) })
         .max_header_list_size(16 << 10)
         .max_send_buf_size(1 << 20)
         .keep_alive_interval(limits.keepalive)
@@ -280,7 +280,7 @@ async fn run(
     // Connection errors are ignored here, because the affected requests report them.
     tokio::select! {
         _ended = serving.as_mut() => return,
-        () = tokio::time::sleep(life) => if is_stranger { return },
+        () = tokio::time::sleep(lifetime) => if is_anonymous { return },
         _ = stopped.changed() => {}
     }
     serving.as_mut().graceful_shutdown();
@@ -289,8 +289,10 @@ async fn run(
 
 /// Returns the lifetime of a connection whose certificate expires in `left_s` seconds. The member has renewed the
 /// certificate by then and reconnects, so no request runs into the expiry.
-fn member_life(left_s: i64) -> Duration {
-    Duration::from_secs(u64::try_from(left_s).unwrap_or(0)).mul_f64(LIFE_PART).clamp(LIFE.0, LIFE.1)
+fn member_connection_lifetime(left_s: i64) -> Duration {
+    Duration::from_secs(u64::try_from(left_s).unwrap_or(0))
+        .mul_f64(LIFETIME_FRACTION)
+        .clamp(LIFETIME_BOUNDS.0, LIFETIME_BOUNDS.1)
 }
 
 /// Runs the TLS handshake for the zone that the client names, and identifies the client.

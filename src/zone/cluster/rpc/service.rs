@@ -17,7 +17,7 @@ use tonic::codegen::Service as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::convert::{MAX_CHUNK, Malformed, PROTOCOL_VERSION, Step};
-use super::peer::{Admission, Answer, Append, BoxStream, Caller, PeerHealth, Refusal, SnapshotHead};
+use super::peer::{Admission, Append, BoxStream, Caller, PeerHealth, RpcError, RpcFuture, SnapshotHead};
 use super::refusals::Reason;
 use super::server::Connection;
 use super::{convert, convert_watch};
@@ -26,15 +26,15 @@ use crate::cluster::pki::identity::ZoneId;
 const TRANSPORT: &str = "/nexus.zone.v1.ZoneTransportService/";
 const API: &str = "/nexus.zone.v1.ZoneApiService/";
 /// The methods that anonymous clients may call.
-const OPEN: [&str; 2] = ["JoinZone", "Resolve"];
+const ANONYMOUS_METHODS: [&str; 2] = ["JoinZone", "Resolve"];
 /// The methods whose requests may carry a 15 MiB batch.
-const LARGE: [&str; 3] = ["ReplicateEntries", "Propose", "KeepContent"];
-/// Maximum message size of the [`LARGE`] methods, in bytes.
+const LARGE_METHODS: [&str; 3] = ["ReplicateEntries", "Propose", "KeepContent"];
+/// Maximum message size of the [`LARGE_METHODS`] methods, in bytes.
 pub(super) const MAX_LARGE: usize = 16 << 20;
 /// Maximum message size of the other methods, in bytes. It fits a chunk or a membership.
 pub(super) const MAX_SMALL: usize = 2 * MAX_CHUNK;
 /// Maximum message size for anonymous clients, in bytes. It fits a 4,096-byte path or a signing request.
-const MAX_STRANGER: usize = 64 << 10;
+const MAX_ANONYMOUS: usize = 64 << 10;
 /// Maximum length of an error message, in bytes.
 const MAX_TEXT: usize = 1024;
 
@@ -77,7 +77,7 @@ impl Connection {
     }
 
     /// Counts an error from tonic's decoder, and returns the status to reply with.
-    fn undecoded(&self, status: &Status) -> Status {
+    fn decode_error(&self, status: &Status) -> Status {
         match status.code() {
             Code::OutOfRange => self.refuse(Reason::TooLarge, status.message()),
             Code::Internal => self.refuse(Reason::Malformed, status.message()),
@@ -105,11 +105,11 @@ impl Connection {
     /// Verifies the request's header, and that the caller is still a member.
     fn member(&self, header: Option<&proto::Header>) -> Result<Caller, Status> {
         self.check(header)?;
-        self.current()
+        self.authorize()
     }
 
     /// Returns the caller, if it is still a member.
-    fn current(&self) -> Result<Caller, Status> {
+    fn authorize(&self) -> Result<Caller, Status> {
         let Some((caller, not_after_s)) = &self.caller else {
             return Err(self.refuse(Reason::NoCertificate, "this call is for members only"));
         };
@@ -124,36 +124,36 @@ impl Connection {
     }
 
     /// Runs a handler with the server's timeout.
-    async fn within<T>(&self, answer: Answer<'_, T>) -> Result<Result<T, Refusal>, Status> {
+    async fn with_timeout<T>(&self, answer: RpcFuture<'_, T>) -> Result<Result<T, RpcError>, Status> {
         let limit = self.shared.parts.limits.answer;
-        tokio::time::timeout(limit, answer).await.map_err(|_| self.late(limit))
+        tokio::time::timeout(limit, answer).await.map_err(|_| self.timed_out(limit))
     }
 
     /// Runs a handler whose reply has no field for errors, so that they become a gRPC status.
-    async fn plain<T>(&self, answer: Answer<'_, T>) -> Result<T, Status> {
-        self.within(answer).await?.map_err(status)
+    async fn run_handler<T>(&self, answer: RpcFuture<'_, T>) -> Result<T, Status> {
+        self.with_timeout(answer).await?.map_err(status)
     }
 
-    fn late(&self, limit: Duration) -> Status {
+    fn timed_out(&self, limit: Duration) -> Status {
         self.refuse(Reason::Timeout, &format!("after {} s", limit.as_secs_f32()))
     }
 }
 
 /// Converts a handler's error to a gRPC status.
-fn status(refusal: Refusal) -> Status {
+fn status(refusal: RpcError) -> Status {
     let mut text = match &refusal {
-        Refusal::NotLeader { .. } => refusal.to_string(),
-        Refusal::Unavailable(text) | Refusal::Denied(text) | Refusal::NotFound(text) | Refusal::Invalid(text) => {
+        RpcError::NotLeader { .. } => refusal.to_string(),
+        RpcError::Unavailable(text) | RpcError::Denied(text) | RpcError::NotFound(text) | RpcError::Invalid(text) => {
             text.clone()
         }
     };
     let end = (0..=MAX_TEXT.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));
     match refusal {
-        Refusal::NotLeader { .. } | Refusal::Unavailable(_) => Status::unavailable(text),
-        Refusal::Denied(_) => Status::permission_denied(text),
-        Refusal::NotFound(_) => Status::not_found(text),
-        Refusal::Invalid(_) => Status::invalid_argument(text),
+        RpcError::NotLeader { .. } | RpcError::Unavailable(_) => Status::unavailable(text),
+        RpcError::Denied(_) => Status::permission_denied(text),
+        RpcError::NotFound(_) => Status::not_found(text),
+        RpcError::Invalid(_) => Status::invalid_argument(text),
     }
 }
 
@@ -168,33 +168,33 @@ impl Service {
         let path = request.uri().path();
         let method = path.rsplit('/').next().unwrap_or_default();
         let (transport, api) = (path.starts_with(TRANSPORT), path.starts_with(API));
-        let stranger = connection.caller.is_none();
-        if !(api && OPEN.contains(&method))
-            && let Err(refused) = connection.current()
+        let anonymous = connection.caller.is_none();
+        if !(api && ANONYMOUS_METHODS.contains(&method))
+            && let Err(refused) = connection.authorize()
         {
             return refused.into_http();
         }
-        let most = match (stranger, LARGE.contains(&method)) {
-            (true, _) => MAX_STRANGER,
+        let max_size = match (anonymous, LARGE_METHODS.contains(&method)) {
+            (true, _) => MAX_ANONYMOUS,
             (false, true) => MAX_LARGE,
             (false, false) => MAX_SMALL,
         };
-        let answered = if transport {
-            ZoneTransportServiceServer::new(self).max_decoding_message_size(most).call(request).await
+        let result = if transport {
+            ZoneTransportServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else if api {
-            ZoneApiServiceServer::new(self).max_decoding_message_size(most).call(request).await
+            ZoneApiServiceServer::new(self).max_decoding_message_size(max_size).call(request).await
         } else {
             return Status::unimplemented("no such service").into_http();
         };
-        let Ok(response) = answered;
+        let Ok(response) = result;
         // Decoding errors never reach a method, so count them here.
         if let Some(refused) = response.extensions().get::<Status>() {
             match refused.code() {
                 Code::OutOfRange if !refused.message().starts_with(Reason::TooLarge.as_str()) => {
-                    connection.undecoded(refused);
+                    connection.decode_error(refused);
                 }
                 Code::Internal => {
-                    connection.undecoded(refused);
+                    connection.decode_error(refused);
                 }
                 _ => {}
             }
@@ -213,11 +213,11 @@ impl ZoneTransportService for Service {
         let peer = &self.0.shared.parts.peer;
         match convert::step(request).map_err(|error| self.0.malformed(error))? {
             Step::Vote(vote) => {
-                let reply = self.0.plain(peer.vote(caller, vote)).await?;
+                let reply = self.0.run_handler(peer.vote(caller, vote)).await?;
                 Ok(Response::new(convert::to_vote_reply(reply)))
             }
             Step::Transfer(transfer) => {
-                self.0.plain(peer.transfer_leader(caller, transfer)).await?;
+                self.0.run_handler(peer.transfer_leader(caller, transfer)).await?;
                 Ok(Response::new(proto::StepReply::default()))
             }
         }
@@ -227,10 +227,10 @@ impl ZoneTransportService for Service {
         &self,
         request: Request<Streaming<proto::AppendRequest>>,
     ) -> Reply<Self::ReplicateEntriesStream> {
-        let caller = self.0.current()?;
+        let caller = self.0.authorize()?;
         let failure = Arc::new(Mutex::new(None));
         let appends = appends(Arc::clone(&self.0), request.into_inner(), Arc::clone(&failure));
-        let replies = self.0.plain(self.0.shared.parts.peer.replicate(caller, appends)).await?;
+        let replies = self.0.run_handler(self.0.shared.parts.peer.replicate(caller, appends)).await?;
         let replies = replies.map(|reply| reply.map(convert::to_append_reply).map_err(status));
         // Report an invalid append after the replies to the valid ones before it.
         let end = stream::once(async move { failure.lock().take() });
@@ -242,8 +242,8 @@ impl ZoneTransportService for Service {
         use proto::snapshot_part::Part;
         let mut parts = request.into_inner();
         let limit = self.0.shared.parts.limits.answer;
-        let first = tokio::time::timeout(limit, parts.message()).await.map_err(|_| self.0.late(limit))?;
-        let first = first.map_err(|error| self.0.undecoded(&error))?;
+        let first = tokio::time::timeout(limit, parts.message()).await.map_err(|_| self.0.timed_out(limit))?;
+        let first = first.map_err(|error| self.0.decode_error(&error))?;
         let head = match first.and_then(|first| first.part) {
             Some(Part::Head(head)) => head,
             _ => return Err(self.0.refuse(Reason::Malformed, "a snapshot must begin with its head")),
@@ -260,7 +260,7 @@ impl ZoneTransportService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let inodes = convert::inodes(request.inodes).map_err(|error| self.0.malformed(error))?;
-        let held = self.0.plain(self.0.shared.parts.peer.held(caller, inodes, request.as_of)).await?;
+        let held = self.0.run_handler(self.0.shared.parts.peer.held(caller, inodes, request.as_of)).await?;
         Ok(Response::new(proto::HeldReply { inodes: convert::to_inodes(&held) }))
     }
 
@@ -268,7 +268,7 @@ impl ZoneTransportService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let (parts, durable) = convert::content(request).map_err(|error| self.0.malformed(error))?;
-        self.0.plain(self.0.shared.parts.peer.keep_content(caller, parts, durable)).await?;
+        self.0.run_handler(self.0.shared.parts.peer.keep_content(caller, parts, durable)).await?;
         Ok(Response::new(proto::Done {}))
     }
 
@@ -276,9 +276,9 @@ impl ZoneTransportService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let blobs = convert::blobs(&request.blobs).map_err(|error| self.0.malformed(error))?;
-        let kept = self.0.plain(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
+        let kept = self.0.run_handler(self.0.shared.parts.peer.kept_content(caller, blobs)).await?;
         let health =
-            if request.want_health { self.0.plain(self.0.shared.parts.peer.health(caller)).await? } else { None };
+            if request.want_health { self.0.run_handler(self.0.shared.parts.peer.health(caller)).await? } else { None };
         let health = health.map(|PeerHealth { applied, disk_full, stopped, under_replicated_bytes }| {
             proto::MemberHealth { applied, disk_full, stopped, under_replicated_bytes }
         });
@@ -289,8 +289,8 @@ impl ZoneTransportService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let offer = convert::rest(request).map_err(|error| self.0.malformed(error))?;
-        let rests = self.0.plain(self.0.shared.parts.peer.rest(caller, offer)).await?;
-        let process = rests.map_or_else(Bytes::new, |process| Bytes::copy_from_slice(&process.0));
+        let quiesced = self.0.run_handler(self.0.shared.parts.peer.rest(caller, offer)).await?;
+        let process = quiesced.map_or_else(Bytes::new, |process| Bytes::copy_from_slice(&process.0));
         Ok(Response::new(proto::RestReply { process }))
     }
 
@@ -299,7 +299,7 @@ impl ZoneTransportService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let openings = convert::openings(request.openings).map_err(|error| self.0.malformed(error))?;
         let addresses = convert::addresses(request.addresses).map_err(|error| self.0.malformed(error))?;
-        let goes_on = self.0.plain(self.0.shared.parts.peer.greet(caller, openings, addresses)).await?;
+        let goes_on = self.0.run_handler(self.0.shared.parts.peer.greet(caller, openings, addresses)).await?;
         Ok(Response::new(proto::GreetReply { goes_on }))
     }
 
@@ -307,7 +307,7 @@ impl ZoneTransportService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let alive = convert::alive(request).map_err(|error| self.0.malformed(error))?;
-        let awake = self.0.plain(self.0.shared.parts.peer.alive(caller, alive)).await?;
+        let awake = self.0.run_handler(self.0.shared.parts.peer.alive(caller, alive)).await?;
         Ok(Response::new(proto::AliveReply { awake: awake.into_iter().map(convert::to_zone).collect() }))
     }
 }
@@ -324,7 +324,7 @@ fn appends(
             Ok(Some(request)) => connection
                 .member(request.header.as_ref())
                 .and_then(|_| convert::append(request).map_err(|error| connection.malformed(error))),
-            Err(error) => Err(connection.undecoded(&error)),
+            Err(error) => Err(connection.decode_error(&error)),
         };
         match next {
             Ok(append) => Some((append, (connection, requests, failure))),
@@ -363,15 +363,15 @@ async fn next_chunk(
 ) -> Result<Option<Bytes>, Status> {
     use proto::snapshot_part::Part;
     let limit = connection.shared.parts.limits.answer;
-    let next = tokio::time::timeout(limit, parts.message()).await.map_err(|_| connection.late(limit))?;
+    let next = tokio::time::timeout(limit, parts.message()).await.map_err(|_| connection.timed_out(limit))?;
     let malformed = |text: &str| Err(connection.refuse(Reason::Malformed, text));
-    let bytes = match next.map_err(|error| connection.undecoded(&error))?.map(|part| part.part) {
+    let bytes = match next.map_err(|error| connection.decode_error(&error))?.map(|part| part.part) {
         None if left == 0 => return Ok(None),
         None => return malformed(&format!("the snapshot is truncated: {left} bytes are missing")),
         Some(Some(Part::Chunk(chunk))) => convert::chunk(chunk).map_err(|error| connection.malformed(error))?,
         Some(_) => return malformed("expected a snapshot chunk"),
     };
-    connection.current()?;
+    connection.authorize()?;
     match u64::try_from(bytes.len()) {
         Ok(len) if (1..=left).contains(&len) => Ok(Some(bytes)),
         _ => malformed("a chunk is empty or exceeds the snapshot's size"),
@@ -388,7 +388,7 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let proposals = convert::proposals(request).map_err(|error| self.0.malformed(error))?;
-        let outcome = match self.0.within(self.0.shared.parts.peer.propose(caller, proposals)).await? {
+        let outcome = match self.0.with_timeout(self.0.shared.parts.peer.propose(caller, proposals)).await? {
             Ok(at) => Outcome::Position(proto::Position { term: at.term, index: at.index }),
             Err(refused) => Outcome::Refusal(convert::to_refusal(refused).map_err(status)?),
         };
@@ -401,8 +401,8 @@ impl ZoneApiService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let peer = &self.0.shared.parts.peer;
         let answer = match request.pledge {
-            true => self.0.within(peer.pledge(caller)).await?,
-            false => self.0.within(peer.read_index(caller)).await?.map(|index| (index, false)),
+            true => self.0.with_timeout(peer.pledge(caller)).await?,
+            false => self.0.with_timeout(peer.read_index(caller)).await?.map(|index| (index, false)),
         };
         let (outcome, pledged) = match answer {
             Ok((index, pledged)) => (Outcome::Index(index), pledged),
@@ -415,7 +415,7 @@ impl ZoneApiService for Service {
         use proto::renew_locks_reply::Outcome;
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
-        let outcome = match self.0.within(self.0.shared.parts.peer.renew_locks(caller, request.session)).await? {
+        let outcome = match self.0.with_timeout(self.0.shared.parts.peer.renew_locks(caller, request.session)).await? {
             Ok(()) => Outcome::Done(proto::Done {}),
             Err(refused) => Outcome::Refusal(convert::to_refusal(refused).map_err(status)?),
         };
@@ -426,10 +426,10 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let range = convert::blob_range(&request).map_err(|error| self.0.malformed(error))?;
-        let pieces = self.0.plain(self.0.shared.parts.peer.fetch_blob(caller, range)).await?;
+        let pieces = self.0.run_handler(self.0.shared.parts.peer.fetch_blob(caller, range)).await?;
         let connection = Arc::clone(&self.0);
         let chunks = pieces.flat_map(move |piece| {
-            let parts = match connection.current().and_then(|_| piece.map_err(status)) {
+            let parts = match connection.authorize().and_then(|_| piece.map_err(status)) {
                 Ok(piece) => split(piece).map(|part| Ok(convert::to_chunk(part))).collect(),
                 Err(refused) => vec![Err(refused)],
             };
@@ -443,7 +443,7 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let zone = self.0.check(request.header.as_ref())?;
         let join = convert::join(request).map_err(|error| self.0.malformed(error))?;
-        let outcome = match self.0.within(self.0.shared.parts.peer.join(zone, join)).await? {
+        let outcome = match self.0.with_timeout(self.0.shared.parts.peer.join(zone, join)).await? {
             Ok(joined) => Outcome::Joined(convert::to_joined(joined)),
             Err(refused) => Outcome::Refusal(convert::to_refusal(refused).map_err(status)?),
         };
@@ -456,9 +456,9 @@ impl ZoneApiService for Service {
         let caller = self.0.member(request.header.as_ref())?;
         let ttl = convert::ttl(&request).map_err(|error| self.0.malformed(error))?;
         let child = convert::child(&request).map_err(|error| self.0.malformed(error))?;
-        let outcome = match self.0.within(self.0.shared.parts.peer.invite(caller, child, ttl)).await? {
+        let outcome = match self.0.with_timeout(self.0.shared.parts.peer.invite(caller, child, ttl)).await? {
             Ok(invite) => {
-                Outcome::Invite(invite.to_text().map_err(|error| status(Refusal::Invalid(error.to_string())))?)
+                Outcome::Invite(invite.to_text().map_err(|error| status(RpcError::Invalid(error.to_string())))?)
             }
             Err(refused) => Outcome::Refusal(convert::to_refusal(refused).map_err(status)?),
         };
@@ -469,7 +469,7 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let zone = self.0.check(request.header.as_ref())?;
         let components = convert::components(request.components).map_err(|error| self.0.malformed(error))?;
-        let resolved = self.0.plain(self.0.shared.parts.peer.resolve(zone, components)).await?;
+        let resolved = self.0.run_handler(self.0.shared.parts.peer.resolve(zone, components)).await?;
         Ok(Response::new(convert::to_resolved(resolved)))
     }
 
@@ -477,17 +477,17 @@ impl ZoneApiService for Service {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
         let (at_least, query) = convert_watch::query(request).map_err(|error| self.0.malformed(error))?;
-        let answer = self.0.plain(self.0.shared.parts.peer.query(caller, at_least, query)).await?;
+        let answer = self.0.run_handler(self.0.shared.parts.peer.query(caller, at_least, query)).await?;
         Ok(Response::new(convert_watch::to_answer(answer)))
     }
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Reply<Self::WatchStream> {
         let request = request.into_inner();
         let caller = self.0.member(request.header.as_ref())?;
-        let events = self.0.plain(self.0.shared.parts.peer.watch(caller, request.from)).await?;
+        let events = self.0.run_handler(self.0.shared.parts.peer.watch(caller, request.from)).await?;
         let connection = Arc::clone(&self.0);
         let events = events.map(move |event| {
-            connection.current()?;
+            connection.authorize()?;
             event.map(convert_watch::to_event).map_err(status)
         });
         Ok(Response::new(Box::pin(events)))

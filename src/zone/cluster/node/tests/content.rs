@@ -10,9 +10,9 @@ use crate::cluster::replication::Part;
 use crate::cluster::replication::SharedContent;
 
 /// A store that holds all blobs of one writer, filled with one byte. If the flag is set, they fail their checksums.
-struct Full(u32, u8, bool);
+struct FilledStore(u32, u8, bool);
 
-impl ContentSync for Full {
+impl ContentSync for FilledStore {
     fn sync(&self) -> Result<()> {
         Ok(())
     }
@@ -22,7 +22,7 @@ impl ContentSync for Full {
     }
 }
 
-impl ContentStore for Full {
+impl ContentStore for FilledStore {
     fn write(&self, hint: WriteHint, _data: &[u8]) -> Result<Staged> {
         let store = Some(hint.store).filter(|store| self.has_store(*store)).ok_or(Error::NoStore)?;
         Ok(Staged { pieces: Default::default(), store, pin: Box::new(()) })
@@ -67,12 +67,12 @@ fn refer(joined: &JoinedZone, blob: BlobId) {
 }
 
 #[test]
-fn what_is_damaged_at_its_writer_comes_from_a_copy() {
-    let content = |writer| -> Arc<dyn ContentStore> { Arc::new(Full(writer, 7, writer == 1)) };
+fn content_damaged_at_its_writer_is_read_from_a_copy() {
+    let content = |writer| -> Arc<dyn ContentStore> { Arc::new(FilledStore(writer, 7, writer == 1)) };
     let machines = [1, 2, 3].map(|writer| Machine { content: content(writer), ..Machine::new(writer) });
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
     let blob = BlobId::new(1, 9);
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     refer(&a, blob);
     let [b, _] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());
     let part = Part { blob, offset: 0, bytes: vec![9; 100].into() };
@@ -89,17 +89,17 @@ fn what_is_damaged_at_its_writer_comes_from_a_copy() {
 
 /// Starts `N` members of one zone, each with its own content. The first one creates the zone.
 fn members<const N: usize>() -> ([Machine; N], [Arc<ZoneNode>; N], [Arc<JoinedZone>; N]) {
-    let machine = |writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) };
+    let machine = |writer| Machine { content: Arc::new(FilledStore(writer, 7, false)), ..Machine::new(writer) };
     let machines = std::array::from_fn(|n| machine(n as u32 + 1));
     let nodes = machines.each_ref().map(Machine::started);
-    let first = nodes[0].found("project", ROOT).unwrap();
+    let first = nodes[0].create_zone("project", ROOT).unwrap();
     let join = |n: usize| nodes[n].join(&nodes[0].invite(&first, Duration::from_secs(60)).unwrap()).unwrap();
     let joined = std::array::from_fn(|n| if n == 0 { first.clone() } else { join(n) });
     (machines, nodes, joined)
 }
 
 #[test]
-fn copies_that_members_have_a_part_of_each_are_read_as_one() {
+fn partial_copies_are_combined() {
     let (machines, nodes, joined) = members::<4>();
     let blob = BlobId::new(4, 9);
     refer(&joined[3], blob);
@@ -118,7 +118,7 @@ fn copies_that_members_have_a_part_of_each_are_read_as_one() {
 }
 
 #[test]
-fn who_may_have_the_last_copy_does_not_leave() {
+fn a_member_with_the_last_copy_cannot_leave() {
     let (_machines, nodes, joined) = members::<4>();
     let blob = BlobId::new(4, 9);
     refer(&joined[3], blob);
@@ -131,7 +131,7 @@ fn who_may_have_the_last_copy_does_not_leave() {
 }
 
 #[test]
-fn a_member_gets_nothing_by_making_a_file_of_what_is_not_the_zones() {
+fn a_forged_extent_does_not_expose_ungranted_blobs() {
     let (machines, nodes, joined) = members::<2>();
     let blob = BlobId::new(1, 9);
     refer(&joined[1], blob);
@@ -145,21 +145,21 @@ fn a_member_gets_nothing_by_making_a_file_of_what_is_not_the_zones() {
 
 #[test]
 fn a_file_placed_in_a_store_of_another_member_can_be_written() {
-    let content = SharedContent::new(Arc::new(Full(1, 7, false)), 1);
+    let content = SharedContent::new(Arc::new(FilledStore(1, 7, false)), 1);
     let hint = |audience| WriteHint { ino: Ino(2), offset: 0, size: 0, store: StoreId(3), audience };
     assert_eq!(content.write(hint(Audience::Zone([1; 16])), b"x").map(|staged| staged.store), Ok(StoreId(0)));
     assert_eq!(content.write(hint(Audience::Private), b"x").map(|staged| staged.store), Err(Error::NoStore));
 }
 
 #[test]
-fn what_one_zone_has_done_with_is_fetched_by_another() {
+fn a_blob_dropped_by_one_zone_is_fetched_through_another() {
     let machines =
-        [1, 2, 3].map(|writer| Machine { content: Arc::new(Full(writer, 7, false)), ..Machine::new(writer) });
+        [1, 2, 3].map(|writer| Machine { content: Arc::new(FilledStore(writer, 7, false)), ..Machine::new(writer) });
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
     let blob = BlobId::new(1, 9);
     let mut zones = Vec::new();
     for name in ["outer", "inner"] {
-        let a = nodes[0].found(name, ROOT).unwrap();
+        let a = nodes[0].create_zone(name, ROOT).unwrap();
         refer(&a, blob);
         let others =
             [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());

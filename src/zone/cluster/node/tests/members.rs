@@ -2,20 +2,20 @@
 
 use super::*;
 use crate::cluster::pki::proofs::Secrets;
-use crate::cluster::pki::{Fingerprint, Vouchers};
-use crate::cluster::rpc::{Admission, Caller, Guard};
+use crate::cluster::pki::{Fingerprint, MembershipProofs};
+use crate::cluster::rpc::{Admission, Caller, PeerAuthorizer};
 
 const TTL: Duration = Duration::from_secs(60);
 
 #[test]
-fn who_is_reached_by_nobody_does_not_join_and_holds_up_nobody() {
+fn an_unreachable_node_fails_to_join_without_blocking_the_zone() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let nodes: Vec<_> = machines.iter().map(Machine::node).collect();
     let any = "127.0.0.1:0".parse().unwrap();
     nodes[0].listen(any, Vec::new()).unwrap();
     nodes[1].listen(any, vec!["127.0.0.1:1".into()]).unwrap();
     nodes[2].listen(any, Vec::new()).unwrap();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let invite = || nodes[0].invite(&a, TTL).unwrap();
     let refused = nodes[1].join(&invite());
     assert!(matches!(&refused, Err(Error::Unavailable(why)) if why.contains("127.0.0.1:1")), "{:?}", refused.err());
@@ -34,16 +34,16 @@ fn who_is_reached_by_nobody_does_not_join_and_holds_up_nobody() {
     let b = nodes[1].zones().remove(0);
     assert!(has(&**b.zone(), "by one alone"));
     assert_eq!(a.report().unwrap().members.len(), 3);
-    agree(&[&a, &b, &c]);
+    wait_until_converged(&[&a, &b, &c]);
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
 #[test]
-fn invitations_are_void_also_if_who_is_removed_had_no_vote() {
+fn removing_a_learner_revokes_invitations() {
     let machines = [1, 2, 3].map(Machine::new);
     let nodes = [machines[0].started(), machines[1].node(), machines[2].started()];
     nodes[1].listen("127.0.0.1:0".parse().unwrap(), vec!["127.0.0.1:1".into()]).unwrap();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [first, spare] = [(); 2].map(|()| nodes[0].invite(&a, TTL).unwrap());
     assert!(nodes[1].join(&first).is_err());
     let learner = a.zone().group().status().membership.members.into_keys().find(|id| *id != a.member()).unwrap();
@@ -57,7 +57,7 @@ fn invitations_are_void_also_if_who_is_removed_had_no_vote() {
 fn a_member_is_found_at_its_new_address() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let mut nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let mut joined: Vec<_> =
         [1, 2].map(|n| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap()).into_iter().collect();
     joined.insert(0, a);
@@ -80,15 +80,15 @@ fn a_member_is_found_at_its_new_address() {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    agree(&joined.iter().collect::<Vec<_>>());
+    wait_until_converged(&joined.iter().collect::<Vec<_>>());
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
 #[test]
-fn members_that_have_all_moved_are_told_of_one_another() {
+fn locate_reconnects_members_that_have_all_moved() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
     let [member_a, member_b] = [a.member(), b.member()];
     nodes[2].close().unwrap();
@@ -111,7 +111,7 @@ fn members_that_have_all_moved_are_told_of_one_another() {
     nodes[0].locate(&joined[0], member_b, &at(1)).unwrap();
     create(&**joined[1].zone(), "by all").unwrap();
     assert!(has(&**joined[1].zone(), "without c") && has(&**joined[2].zone(), "by all"));
-    agree(&joined.iter().collect::<Vec<_>>());
+    wait_until_converged(&joined.iter().collect::<Vec<_>>());
     // A wrong address fails even though the right one is known.
     assert!(nodes[0].locate(&joined[0], member_b, "127.0.0.1:1").is_err());
     nodes.iter().for_each(|node| node.close().unwrap());
@@ -119,10 +119,10 @@ fn members_that_have_all_moved_are_told_of_one_another() {
 
 /// The returning node knows none of the live members, and they have no quorum without it.
 #[test]
-fn who_was_away_while_others_were_replaced_goes_on_with_those_who_are_there() {
+fn a_returning_member_accepts_members_that_joined_meanwhile() {
     let machines = [1, 2, 3, 4].map(Machine::new);
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let join = |n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap();
     let (_, replaced) = (join(1), join(2));
     let address = nodes[1].listening().unwrap();
@@ -136,17 +136,17 @@ fn who_was_away_while_others_were_replaced_goes_on_with_those_who_are_there() {
     back.listen(address, Vec::new()).unwrap();
     let b = back.open().remove(0);
     create(&**c.zone(), "after").unwrap();
-    agree(&[&b, &c]);
+    wait_until_converged(&[&b, &c]);
     assert!(has(&**b.zone(), "before") && has(&**b.zone(), "after"));
     assert!(!b.is_removed() && !c.is_removed());
     [&back, &nodes[3]].iter().for_each(|node| node.close().unwrap());
 }
 
 #[test]
-fn nobody_goes_without_whom_there_is_no_majority() {
+fn a_removal_that_would_lose_the_quorum_is_refused() {
     let machines = [1, 2, 3].map(Machine::new);
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
     nodes[2].close().unwrap();
     for refused in [nodes[1].leave(&b), nodes[0].remove_member(&a, b.member())] {
@@ -161,10 +161,10 @@ fn nobody_goes_without_whom_there_is_no_majority() {
 }
 
 #[test]
-fn who_was_removed_gets_back_in_neither_by_an_invitation_nor_by_the_key_of_the_ca() {
+fn a_removed_member_cannot_return_with_an_invitation_or_the_ca_key() {
     let machines = [1, 2, 3, 4].map(Machine::new);
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let [b, c] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap());
     let spare = nodes[2].invite(&c, TTL).unwrap();
     nodes[0].remove_member(&a, c.member()).unwrap();
@@ -172,7 +172,7 @@ fn who_was_removed_gets_back_in_neither_by_an_invitation_nor_by_the_key_of_the_c
     assert!(refused.contains("invitation"), "{refused}");
 
     let (member, key) = (MemberId(77), Fingerprint([4; 32]));
-    let vouched_by = |joined: &JoinedZone| Secrets::here(joined.zone().replica()).unwrap().vouch(member, &key);
+    let proofs_from = |joined: &JoinedZone| Secrets::here(joined.zone().replica()).unwrap().prove(member, &key);
     let wait_until = |what: &str, holds: &dyn Fn() -> bool| {
         let until = Instant::now() + Duration::from_secs(20);
         while !holds() {
@@ -180,8 +180,8 @@ fn who_was_removed_gets_back_in_neither_by_an_invitation_nor_by_the_key_of_the_c
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    wait_until("the zone has a new secret", &|| vouched_by(&b) != Vouchers::default());
-    let (genuine, forged, zone) = (vouched_by(&b), vouched_by(&c), b.id());
+    wait_until("the zone has a new secret", &|| proofs_from(&b) != MembershipProofs::default());
+    let (genuine, forged, zone) = (proofs_from(&b), proofs_from(&c), b.id());
     drop((a, b, c));
     nodes.iter().rev().for_each(|node| node.close().unwrap());
     // A member without a leader accepts unknown peers.

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::node::*;
 use crate::cluster::raft::{Listener, Metastores, NoopListener, QuiescenceConfig, QuorumTimeout};
+use crate::cluster::rpc::Query;
 use crate::{Wal, WalConfig};
 
 mod content;
@@ -53,9 +54,9 @@ impl ZoneMetastores for InMemory {
     }
 }
 
-struct Nobody;
+struct NoopListeners;
 
-impl Listeners for Nobody {
+impl Listeners for NoopListeners {
     fn listener(&self, _index: ZoneIndex) -> Arc<dyn Listener> {
         Arc::new(NoopListener)
     }
@@ -112,7 +113,7 @@ impl Machine {
             writer: self.writer,
             name: format!("node {}", self.writer),
             metastores: self.metastores.clone(),
-            listeners: Arc::new(Nobody),
+            listeners: Arc::new(NoopListeners),
             clock,
             replica: ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 20 },
             zone: RaftZoneConfig {
@@ -159,7 +160,7 @@ fn has(zone: &dyn Zone, name: &str) -> bool {
     zone.lookup(Ino::ROOT, Name::new(name.as_bytes()).unwrap()).unwrap().is_some()
 }
 
-fn agree(zones: &[&Arc<JoinedZone>]) {
+fn wait_until_converged(zones: &[&Arc<JoinedZone>]) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         let digests: Vec<_> = zones.iter().map(|joined| joined.zone().digest().unwrap()).collect();
@@ -175,7 +176,7 @@ fn agree(zones: &[&Arc<JoinedZone>]) {
 fn nodes_join_by_invitation_and_have_the_same_files() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     create(&**a.zone(), "from a").unwrap();
     let invite = nodes[0].invite(&a, Duration::from_secs(600)).unwrap();
     let b = nodes[1].join(&invite).unwrap();
@@ -188,7 +189,7 @@ fn nodes_join_by_invitation_and_have_the_same_files() {
     let c = nodes[2].join(&invite).unwrap();
     create(&**c.zone(), "from c").unwrap();
     assert!(has(&**a.zone(), "from c") && has(&**b.zone(), "from c"));
-    agree(&[&a, &b, &c]);
+    wait_until_converged(&[&a, &b, &c]);
     let report = c.report().unwrap();
     assert_eq!((report.members.len(), report.has_quorum, report.name.as_str()), (3, true, "project"));
     // Remove one member permanently.
@@ -199,11 +200,11 @@ fn nodes_join_by_invitation_and_have_the_same_files() {
 }
 
 #[test]
-fn a_member_that_was_away_catches_up_and_a_leader_that_stops_is_replaced() {
+fn a_stopped_leader_is_replaced_and_catches_up_after_restart() {
     let machines = [Machine::new(1), Machine::new(2), Machine::new(3)];
     let mut nodes: Vec<_> = machines.iter().map(Machine::started).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| node.listening().unwrap()).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let joined: Vec<_> =
         [1, 2].map(|n| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap()).into();
     create(&**a.zone(), "before").unwrap();
@@ -221,35 +222,35 @@ fn a_member_that_was_away_catches_up_and_a_leader_that_stops_is_replaced() {
     let a = nodes[0].open().remove(0);
     assert!(has(&**a.zone(), "before") && has(&**a.zone(), "file 49"));
     create(&**a.zone(), "back").unwrap();
-    agree(&[&a, &joined[0], &joined[1]]);
+    wait_until_converged(&[&a, &joined[0], &joined[1]]);
     nodes.iter().for_each(|node| node.close().unwrap());
 }
 
 #[test]
-fn a_member_answers_queries_as_of_all_that_was_acknowledged() {
+fn queries_see_all_acknowledged_changes() {
     let machines = [Machine::new(1), Machine::new(2)];
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let b = nodes[1].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap();
     let members = b.zone().group().status().membership.members;
     let client = b.links().client(a.member(), &members[&a.member()]).unwrap();
-    let ask = |query: crate::cluster::rpc::Query| b.block_on(client.query(0, query, Duration::from_secs(20))).unwrap();
+    let ask = |query: Query| b.block_on(client.query(0, query, Duration::from_secs(20))).unwrap();
     let mut seen = 0;
     for n in 0..30 {
         let name = format!("file {n}");
         create(&**b.zone(), &name).unwrap();
-        let found = ask(crate::cluster::rpc::Query::Lookup(Ino::ROOT, name.clone().into_bytes()));
+        let found = ask(Query::Lookup(Ino::ROOT, name.clone().into_bytes()));
         assert_eq!(found.records.len(), 2, "{name} is not seen");
         let ino = u64::from_be_bytes(found.records[0][..].try_into().unwrap());
-        assert_eq!(ask(crate::cluster::rpc::Query::Inode(Ino(ino))).records, found.records[1..]);
+        assert_eq!(ask(Query::Inode(Ino(ino))).records, found.records[1..]);
         assert!(found.index > seen);
         seen = found.index;
     }
-    assert!(ask(crate::cluster::rpc::Query::Lookup(Ino::ROOT, b"none".to_vec())).records.is_empty());
+    assert!(ask(Query::Lookup(Ino::ROOT, b"none".to_vec())).records.is_empty());
     // Paging returns each name once.
     let (mut after, mut names) = (0, std::collections::BTreeSet::new());
     loop {
-        let page = ask(crate::cluster::rpc::Query::ReadDir(Ino::ROOT, after, 7)).records;
+        let page = ask(Query::ReadDir(Ino::ROOT, after, 7)).records;
         let Some(last) = page.last() else { break };
         after = u64::from_be_bytes(last[..8].try_into().unwrap());
         for record in &page {
@@ -259,7 +260,7 @@ fn a_member_answers_queries_as_of_all_that_was_acknowledged() {
         }
     }
     assert_eq!(names.len(), 30);
-    assert!(ask(crate::cluster::rpc::Query::Extents(Ino::ROOT, 0, 9)).records.is_empty());
+    assert!(ask(Query::Extents(Ino::ROOT, 0, 9)).records.is_empty());
     // Both the local and a remote feed report the changes after the query's index.
     create(&**a.zone(), "told").unwrap();
     for by in [None, Some(a.member())] {
@@ -271,10 +272,10 @@ fn a_member_answers_queries_as_of_all_that_was_acknowledged() {
 }
 
 #[test]
-fn a_copied_data_folder_is_refused() {
+fn a_copied_data_directory_is_refused() {
     let machines = [Machine::new(1), Machine::new(1)];
     let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
-    let a = nodes[0].found("project", ROOT).unwrap();
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
     let invite = nodes[0].invite(&a, Duration::from_secs(60)).unwrap();
     let refused = nodes[1].join(&invite);
     assert!(matches!(&refused, Err(Error::Unavailable(why)) if why.contains("copied")), "{:?}", refused.err());
@@ -293,11 +294,11 @@ impl Clock for Later {
 }
 
 #[test]
-fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
+fn a_failed_zone_is_reported_and_opens_after_repair() {
     let machine = Machine::new(1);
     let node = machine.started();
     for name in ["first", "second"] {
-        let joined = node.found(name, ROOT).unwrap();
+        let joined = node.create_zone(name, ROOT).unwrap();
         create(&**joined.zone(), name).unwrap();
     }
     let ids: Vec<_> = node.zones().iter().map(|joined| joined.id()).collect();
@@ -320,7 +321,7 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
     swap();
     let node = machine.node();
     assert!(node.open().is_empty());
-    let closed = node.closed();
+    let closed = node.failed_zones();
     assert_eq!(closed.iter().filter_map(|zone| zone.id).collect::<Vec<_>>(), ids);
     for zone in &closed {
         assert!(zone.why.contains("certificate") && zone.why.contains("clock"), "{zone:?}");
@@ -335,7 +336,7 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
     let node = machine.node();
     let opened: Vec<_> = node.open().iter().map(|joined| joined.name().to_owned()).collect();
     assert_eq!(opened, ["second"]);
-    let closed = node.closed();
+    let closed = node.failed_zones();
     assert_eq!((closed.len(), closed[0].id, closed[0].name.clone()), (1, Some(ids[0]), None));
     assert!(closed[0].why.contains("is missing"), "{closed:?}");
     node.close().unwrap();
@@ -343,7 +344,7 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
     std::fs::write(&record, bytes).unwrap();
     let node = machine.started();
     let zones = node.open();
-    assert!(node.closed().is_empty());
+    assert!(node.failed_zones().is_empty());
     assert!(has(&**zones[0].zone(), "first") && has(&**zones[1].zone(), "second"));
     node.close().unwrap();
 }
@@ -352,7 +353,7 @@ fn a_zone_that_cannot_be_opened_is_told_of_and_is_there_again_once_it_can() {
 fn a_zone_whose_log_is_ahead_of_an_empty_metastore_is_not_opened() {
     let machine = Machine::new(1);
     let node = machine.started();
-    let joined = node.found("project", ROOT).unwrap();
+    let joined = node.create_zone("project", ROOT).unwrap();
     create(&**joined.zone(), "file").unwrap();
     joined.zone().checkpoint().unwrap();
     let until = Instant::now() + Duration::from_secs(20);
@@ -368,18 +369,18 @@ fn a_zone_whose_log_is_ahead_of_an_empty_metastore_is_not_opened() {
     machine.metastores.remove(index).unwrap();
     let node = machine.node();
     assert!(node.open().is_empty());
-    assert!(node.closed()[0].why.contains("missing, or older than the log"), "{:?}", node.closed());
+    assert!(node.failed_zones()[0].why.contains("missing, or older than the log"), "{:?}", node.failed_zones());
     node.close().unwrap();
 }
 
 #[test]
-fn of_a_zone_that_was_left_nothing_is_kept_after_the_next_start() {
+fn a_left_zone_is_fully_deleted_by_the_next_start() {
     let machine = Machine::new(1);
     let node = machine.started();
-    let [left, cut_short, stays] = ["left", "cut short", "stays"].map(|name| node.found(name, ROOT).unwrap());
+    let [left, cut_short, stays] = ["left", "cut short", "stays"].map(|name| node.create_zone(name, ROOT).unwrap());
     node.leave(&left).unwrap();
     // Interrupt the second zone's deletion just after its first step.
-    node.folder.set_aside(cut_short.index()).unwrap();
+    node.folder.mark_deleted(cut_short.index()).unwrap();
     node.close().unwrap();
     let indexes = [&left, &cut_short, &stays].map(|joined| joined.index());
     drop((node, left, cut_short, stays));
@@ -389,7 +390,7 @@ fn of_a_zone_that_was_left_nothing_is_kept_after_the_next_start() {
         assert_eq!(zones.iter().map(|joined| joined.index()).collect::<Vec<_>>(), indexes[2..]);
         assert_eq!(node.parts.log.zones(), indexes[2..], "the WAL retains records of a deleted zone");
         assert_eq!(indexes.map(|index| machine.metastores.exists(index).unwrap()), [false, false, true]);
-        assert_eq!(node.folder.aside().unwrap(), []);
+        assert_eq!(node.folder.list_deleted().unwrap(), []);
         node.close().unwrap();
     }
 }

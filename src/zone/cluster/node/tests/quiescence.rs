@@ -2,17 +2,17 @@
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let until = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < until, "not within {TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn rests(joined: &Arc<JoinedZone>) -> bool {
+fn is_quiescent(joined: &Arc<JoinedZone>) -> bool {
     joined.zone().group().rest().is_resting()
 }
 
@@ -34,7 +34,7 @@ impl Three {
         }
         let nodes: Vec<_> = machines.iter().map(Machine::started).collect();
         for place in 0..3 {
-            let zone = nodes[place].found(&format!("zone {place}"), ROOT).unwrap();
+            let zone = nodes[place].create_zone(&format!("zone {place}"), ROOT).unwrap();
             for step in 1..3 {
                 let invite = nodes[place].invite(&zone, Duration::from_secs(60)).unwrap();
                 nodes[(place + step) % 3].join(&invite).unwrap();
@@ -57,21 +57,21 @@ impl Three {
     }
 }
 
-fn await_rest(three: &Three) {
+fn await_quiescence(three: &Three) {
     let all: Vec<_> = three.nodes.iter().flat_map(|node| node.zones()).collect();
-    wait_until("all zones are quiescent", || all.iter().all(rests));
+    wait_until("all zones are quiescent", || all.iter().all(is_quiescent));
 }
 
 #[test]
-fn idle_zones_rest_and_stay_so_until_something_happens() {
+fn idle_zones_stay_quiescent_until_a_write() {
     let three = Three::new();
-    await_rest(&three);
+    await_quiescence(&three);
     let zones = three.first();
     let terms: Vec<u64> = zones.iter().map(|joined| joined.zone().group().status().term).collect();
     // Wait longer than the election timeout.
     let until = Instant::now() + Duration::from_secs(4);
     while Instant::now() < until {
-        assert!(zones.iter().all(rests), "an idle zone woke up");
+        assert!(zones.iter().all(is_quiescent), "an idle zone woke up");
         let reports: Vec<_> = zones.iter().map(|joined| joined.report().unwrap()).collect();
         assert!(reports.iter().all(|report| report.has_quorum && report.group.resting), "{reports:?}");
         std::thread::sleep(Duration::from_millis(50));
@@ -82,8 +82,8 @@ fn idle_zones_rest_and_stay_so_until_something_happens() {
         let took = began.elapsed();
         assert!(took < Duration::from_secs(1), "{took:?} to wake for a change by {place}");
         assert!(zones.iter().all(|other| has(&**other.zone(), &format!("by {place}"))));
-        agree(&zones.iter().collect::<Vec<_>>());
-        await_rest(&three);
+        wait_until_converged(&zones.iter().collect::<Vec<_>>());
+        await_quiescence(&three);
     }
     let after: Vec<u64> = zones.iter().map(|joined| joined.zone().group().status().term).collect();
     assert_eq!(terms, after, "an election took place");
@@ -91,9 +91,9 @@ fn idle_zones_rest_and_stay_so_until_something_happens() {
 }
 
 #[test]
-fn a_leader_that_dies_while_its_zones_rest_is_replaced() {
+fn the_dead_leader_of_a_quiescent_zone_is_replaced() {
     let mut three = Three::new();
-    await_rest(&three);
+    await_quiescence(&three);
     let zones = three.first();
     let leader = zones.iter().position(leads).unwrap();
     let address = three.nodes[leader].listening().unwrap();
@@ -106,31 +106,31 @@ fn a_leader_that_dies_while_its_zones_rest_is_replaced() {
     assert!(took < Duration::from_secs(5), "{took:?}");
     // A zone does not quiesce while a member lags.
     std::thread::sleep(Duration::from_secs(1));
-    assert!(!others.iter().any(|joined| rests(joined)));
+    assert!(!others.iter().any(|joined| is_quiescent(joined)));
     three.nodes[leader] = three.machines[leader].node();
     three.nodes[leader].listen(address, Vec::new()).unwrap();
     three.nodes[leader].open();
     let back = three.named(leader, "zone 0");
     assert!(has(&**back.zone(), "without it"));
     create(&**back.zone(), "back").unwrap();
-    await_rest(&three);
-    agree(&three.first().iter().collect::<Vec<_>>());
+    await_quiescence(&three);
+    wait_until_converged(&three.first().iter().collect::<Vec<_>>());
     three.close();
 }
 
 #[test]
-fn members_come_and_go_while_a_zone_rests() {
+fn a_quiescent_zone_accepts_leadership_and_membership_changes() {
     let three = Three::new();
-    await_rest(&three);
+    await_quiescence(&three);
     let zones = three.first();
     let leader = zones.iter().position(leads).unwrap();
     let (to, gone) = ((leader + 1) % 3, (leader + 2) % 3);
     three.nodes[leader].transfer(&zones[leader], zones[to].member()).unwrap();
     wait_until("leadership has moved", || leads(&zones[to]));
-    await_rest(&three);
+    await_quiescence(&three);
     three.nodes[leader].remove_member(&zones[leader], zones[gone].member()).unwrap();
     assert_eq!(zones[to].report().unwrap().members.len(), 2);
     create(&**zones[leader].zone(), "of two").unwrap();
-    wait_until("both members are quiescent", || rests(&zones[leader]) && rests(&zones[to]));
+    wait_until("both members are quiescent", || is_quiescent(&zones[leader]) && is_quiescent(&zones[to]));
     three.close();
 }

@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use crate::ranges::Ranges;
 
 const MAGIC: [u8; 4] = *b"NXM1";
-const HEAD: usize = 32;
+const HEADER_SIZE: usize = 32;
 /// Buffer size for checksum verification.
-const STEP: usize = 256 << 10;
+const VERIFY_BUFFER: usize = 256 << 10;
 /// Writeback starts immediately for records above this size, so that it overlaps with receiving the next.
-const MUCH: u64 = 256 << 10;
+const WRITEBACK_THRESHOLD: u64 = 256 << 10;
 
 /// A record's header.
-struct Head {
+struct Header {
     /// The data's offset in the blob.
     offset: u64,
     len: u32,
@@ -30,9 +30,9 @@ struct Head {
     durable: u64,
 }
 
-impl Head {
-    fn encode(&self) -> [u8; HEAD] {
-        let mut bytes = [0; HEAD];
+impl Header {
+    fn encode(&self) -> [u8; HEADER_SIZE] {
+        let mut bytes = [0; HEADER_SIZE];
         let fields = [
             &MAGIC[..],
             &self.offset.to_le_bytes(),
@@ -48,7 +48,7 @@ impl Head {
         bytes
     }
 
-    fn decode(bytes: &[u8; HEAD]) -> Option<Head> {
+    fn decode(bytes: &[u8; HEADER_SIZE]) -> Option<Header> {
         let (fields, crc) = bytes.split_last_chunk::<4>()?;
         if u32::from_le_bytes(*crc) != crc32c::crc32c(fields) {
             return None;
@@ -58,7 +58,7 @@ impl Head {
         let (len, rest) = rest.split_first_chunk::<4>()?;
         let (crc, rest) = rest.split_first_chunk::<4>()?;
         let (durable, _) = rest.split_first_chunk::<8>()?;
-        Some(Head {
+        Some(Header {
             offset: u64::from_le_bytes(*offset),
             len: u32::from_le_bytes(*len),
             crc: u32::from_le_bytes(*crc),
@@ -68,7 +68,7 @@ impl Head {
 }
 
 /// The local copy of one blob.
-pub struct MirrorFile {
+pub struct ReplicaFile {
     file: Arc<dyn DiskFile>,
     state: Mutex<State>,
 }
@@ -142,29 +142,30 @@ impl State {
     }
 }
 
-impl MirrorFile {
+impl ReplicaFile {
     /// Recovers a copy from `file`, truncating any torn tail.
-    pub fn open(blob: BlobId, file: Arc<dyn DiskFile>) -> Result<MirrorFile> {
+    pub fn open(blob: BlobId, file: Arc<dyn DiskFile>) -> Result<ReplicaFile> {
         let len = file.len()?;
         let mut records = Vec::new();
         let (mut at, mut durable) = (0, 0);
-        let mut bytes = [0; HEAD];
-        while at + HEAD as u64 <= len {
+        let mut bytes = [0; HEADER_SIZE];
+        while at + HEADER_SIZE as u64 <= len {
             file.read_at(&mut bytes, at)?;
-            let Some(head) = Head::decode(&bytes) else { break };
-            let end = at + HEAD as u64 + u64::from(head.len);
-            if end > len || head.offset.checked_add(u64::from(head.len)).is_none() {
+            let Some(header) = Header::decode(&bytes) else { break };
+            let end = at + HEADER_SIZE as u64 + u64::from(header.len);
+            if end > len || header.offset.checked_add(u64::from(header.len)).is_none() {
                 break;
             }
-            durable = durable.max(head.durable);
-            records.push((at, head));
+            durable = durable.max(header.durable);
+            records.push((at, header));
             at = end;
         }
         let mut state = State { durable, ..State::default() };
-        for (at, head) in &records {
-            let record = Record { at: at + HEAD as u64, offset: head.offset, len: head.len, crc: head.crc };
-            let end = record.at + u64::from(head.len);
-            if end > durable && !is_whole(&*file, record)? {
+        for (at, header) in &records {
+            let record =
+                Record { at: at + HEADER_SIZE as u64, offset: header.offset, len: header.len, crc: header.crc };
+            let end = record.at + u64::from(header.len);
+            if end > durable && !is_intact(&*file, record)? {
                 break;
             }
             state.note(record);
@@ -181,10 +182,10 @@ impl MirrorFile {
             file.set_len(state.end)?;
         }
         state.durable = durable.min(state.end);
-        Ok(MirrorFile { file, state: Mutex::new(state) })
+        Ok(ReplicaFile { file, state: Mutex::new(state) })
     }
 
-    /// Appends data of the blob. It is durable after [`MirrorFile::sync`].
+    /// Appends data of the blob. It is durable after [`ReplicaFile::sync`].
     pub fn put(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let len = u32::try_from(bytes.len()).map_err(|_| Error::Invalid)?;
         let to = offset.checked_add(u64::from(len)).ok_or(Error::Invalid)?;
@@ -192,14 +193,14 @@ impl MirrorFile {
         if state.missing(offset, to).is_empty() {
             return Ok(());
         }
-        let head = Head { offset, len, crc: crc32c::crc32c(bytes), durable: state.durable };
-        let record = [&head.encode()[..], bytes].concat();
+        let header = Header { offset, len, crc: crc32c::crc32c(bytes), durable: state.durable };
+        let record = [&header.encode()[..], bytes].concat();
         self.file.write_at(&record, state.end)?;
-        if record.len() as u64 > MUCH {
+        if record.len() as u64 > WRITEBACK_THRESHOLD {
             self.file.start_writeback(state.end, record.len() as u64)?;
         }
-        let at = state.end + HEAD as u64;
-        state.note(Record { at, offset, len, crc: head.crc });
+        let at = state.end + HEADER_SIZE as u64;
+        state.note(Record { at, offset, len, crc: header.crc });
         state.end = at + u64::from(len);
         Ok(())
     }
@@ -252,7 +253,7 @@ impl MirrorFile {
             };
             let mut damaged = None;
             for record in records {
-                if !is_whole(&*self.file, record)? {
+                if !is_intact(&*self.file, record)? {
                     damaged = Some(record);
                     break;
                 }
@@ -276,8 +277,8 @@ impl MirrorFile {
     }
 }
 
-fn is_whole(file: &dyn DiskFile, record: Record) -> Result<bool> {
-    let mut buf = vec![0; STEP.min(record.len as usize)];
+fn is_intact(file: &dyn DiskFile, record: Record) -> Result<bool> {
+    let mut buf = vec![0; VERIFY_BUFFER.min(record.len as usize)];
     let (mut at, mut left, mut crc) = (record.at, record.len as usize, 0);
     while left > 0 {
         let step = left.min(buf.len());

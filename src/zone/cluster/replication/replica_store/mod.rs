@@ -9,4 +9,4 @@ mod store;
 mod tests;
 
 pub use crate::ranges::Ranges;
-pub use store::{MirrorStore, Part};
+pub use store::{Part, ReplicaStore};

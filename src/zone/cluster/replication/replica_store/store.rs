@@ -11,13 +11,13 @@ use nexus_kernel::{BlobId, Error, Result, ZoneIndex};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::file::MirrorFile;
+use super::file::ReplicaFile;
 use crate::ranges::Ranges;
 
 /// Maximum number of idle files that are kept open.
-const MOST_OPEN: usize = 128;
+const MAX_OPEN_FILES: usize = 128;
 /// Maximum number of in-memory index entries of those files.
-const MOST_RANGES: usize = 1 << 18;
+const MAX_INDEX_ENTRIES: usize = 1 << 18;
 
 /// A range of a blob with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,9 +33,9 @@ pub struct Part {
 type Key = (ZoneIndex, BlobId);
 
 /// This node's copies of other members' content.
-pub struct MirrorStore {
+pub struct ReplicaStore {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    root: PathBuf,
     state: Mutex<State>,
 }
 
@@ -43,7 +43,7 @@ pub struct MirrorStore {
 struct State {
     /// The zones that have a copy of each blob. Keyed by blob, because a read does not name a zone.
     known: BTreeMap<BlobId, SmallVec<[ZoneIndex; 1]>>,
-    open: HashMap<Key, Arc<MirrorFile>>,
+    open: HashMap<Key, Arc<ReplicaFile>>,
     /// The open files, least recently used first.
     order: VecDeque<Key>,
     /// When this process last wrote to each copy.
@@ -52,12 +52,12 @@ struct State {
     new_names: BTreeSet<ZoneIndex>,
 }
 
-impl MirrorStore {
-    /// Loads the copies of `zones` from `folder`, which is created on the first write.
-    pub fn open(disk: Arc<dyn Disk>, folder: PathBuf, zones: &[ZoneIndex]) -> Result<MirrorStore> {
+impl ReplicaStore {
+    /// Loads the copies of `zones` from `root`, which is created on the first write.
+    pub fn open(disk: Arc<dyn Disk>, root: PathBuf, zones: &[ZoneIndex]) -> Result<ReplicaStore> {
         let mut state = State::default();
         for zone in zones {
-            let names = match disk.list(&folder.join(zone.to_string())) {
+            let names = match disk.list(&root.join(zone.to_string())) {
                 Err(Error::NotFound) => continue,
                 other => other?,
             };
@@ -69,11 +69,11 @@ impl MirrorStore {
                 }
             }
         }
-        Ok(MirrorStore { disk, folder, state: Mutex::new(state) })
+        Ok(ReplicaStore { disk, root, state: Mutex::new(state) })
     }
 
     fn dir(&self, zone: ZoneIndex) -> PathBuf {
-        self.folder.join(zone.to_string())
+        self.root.join(zone.to_string())
     }
 
     fn path(&self, (zone, blob): Key) -> PathBuf {
@@ -108,7 +108,7 @@ impl MirrorStore {
         self.find(blob, |file| file.read(offset, buf))
     }
 
-    /// Reads like [`MirrorStore::read`], but verifies the checksums first. For callers that make another copy.
+    /// Reads like [`ReplicaStore::read`], but verifies the checksums first. For callers that make another copy.
     pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<bool> {
         self.find(blob, |file| Ok(file.check(blob, offset, buf.len() as u64)? && file.read(offset, buf)?))
     }
@@ -122,7 +122,7 @@ impl MirrorStore {
     }
 
     /// Calls `read` on each zone's copy of `blob` until it returns `true`.
-    fn find(&self, blob: BlobId, mut read: impl FnMut(&MirrorFile) -> Result<bool>) -> Result<bool> {
+    fn find(&self, blob: BlobId, mut read: impl FnMut(&ReplicaFile) -> Result<bool>) -> Result<bool> {
         let zones = self.state.lock().known.get(&blob).cloned().unwrap_or_default();
         for zone in zones {
             match self.file((zone, blob), false) {
@@ -161,15 +161,15 @@ impl MirrorStore {
         self.remove_one(&mut self.state.lock(), (zone, blob))
     }
 
-    /// Deletes the copy of a blob unless it was written to after [`MirrorStore::blobs`] returned `touched`. Returns
+    /// Deletes the copy of a blob unless it was written to after [`ReplicaStore::blobs`] returned `touched`. Returns
     /// whether it was deleted.
     pub fn remove_untouched(&self, zone: ZoneIndex, blob: BlobId, touched: Option<Instant>) -> Result<bool> {
         let mut state = self.state.lock();
-        let is_as_told = state.touched.get(&(zone, blob)).copied() == touched;
-        if is_as_told {
+        let is_unchanged = state.touched.get(&(zone, blob)).copied() == touched;
+        if is_unchanged {
             self.remove_one(&mut state, (zone, blob))?;
         }
-        Ok(is_as_told)
+        Ok(is_unchanged)
     }
 
     fn remove_one(&self, state: &mut State, key: Key) -> Result<()> {
@@ -188,10 +188,10 @@ impl MirrorStore {
         Ok(())
     }
 
-    /// Opens a copy's file, creating it if `make` is set.
-    fn file(&self, key: Key, make: bool) -> Result<Arc<MirrorFile>> {
+    /// Opens a copy's file, creating it if `create` is set.
+    fn file(&self, key: Key, create: bool) -> Result<Arc<ReplicaFile>> {
         let mut state = self.state.lock();
-        if make {
+        if create {
             state.touched.insert(key, Instant::now());
         }
         if let Some(file) = state.open.get(&key).cloned() {
@@ -201,12 +201,12 @@ impl MirrorStore {
         }
         let is_known = state.known.get(&key.1).is_some_and(|zones| zones.contains(&key.0));
         let path = self.path(key);
-        let file = match (is_known, make) {
+        let file = match (is_known, create) {
             (true, _) => self.disk.open(&path)?,
             (false, false) => return Err(Error::NotFound),
-            (false, true) => self.make(&path)?,
+            (false, true) => self.create(&path)?,
         };
-        let file = Arc::new(MirrorFile::open(key.1, file)?);
+        let file = Arc::new(ReplicaFile::open(key.1, file)?);
         if !is_known {
             state.new_names.insert(key.0);
             state.known.entry(key.1).or_default().push(key.0);
@@ -217,7 +217,7 @@ impl MirrorStore {
         Ok(file)
     }
 
-    fn make(&self, path: &Path) -> Result<Arc<dyn nexus_kernel::disk::DiskFile>> {
+    fn create(&self, path: &Path) -> Result<Arc<dyn nexus_kernel::disk::DiskFile>> {
         if let Some(dir) = path.parent() {
             self.disk.create_dir_all(dir)?;
         }
@@ -243,7 +243,7 @@ impl State {
     fn shrink(&mut self) {
         let mut ranges: usize = self.open.values().map(|file| file.size().1).sum();
         let mut at = 0;
-        while self.open.len() > MOST_OPEN || ranges > MOST_RANGES && self.open.len() > 1 {
+        while self.open.len() > MAX_OPEN_FILES || ranges > MAX_INDEX_ENTRIES && self.open.len() > 1 {
             let Some(key) = self.order.get(at).copied() else { return };
             match self.open.get(&key) {
                 Some(file) if Arc::strong_count(file) > 1 => at += 1,

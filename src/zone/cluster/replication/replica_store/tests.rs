@@ -11,8 +11,8 @@ use crate::cluster::replication::*;
 
 const ZONE: ZoneIndex = ZoneIndex(3);
 
-fn open(disk: &SimDisk) -> MirrorStore {
-    MirrorStore::open(Arc::new(disk.clone()), PathBuf::from("/mirror"), &[ZONE]).unwrap()
+fn open(disk: &SimDisk) -> ReplicaStore {
+    ReplicaStore::open(Arc::new(disk.clone()), PathBuf::from("/mirror"), &[ZONE]).unwrap()
 }
 
 /// Returns deterministic content for a range of a blob.
@@ -25,7 +25,7 @@ fn part(blob: BlobId, offset: u64, len: u64) -> Part {
 }
 
 #[test]
-fn what_was_put_is_read_and_nothing_else() {
+fn only_stored_ranges_are_readable() {
     let store = open(&SimDisk::new());
     let blob = BlobId(7);
     store.put(ZONE, &[part(blob, 100, 50), part(blob, 150, 10), part(blob, 90, 30)], &[blob]).unwrap();
@@ -42,7 +42,7 @@ fn what_was_put_is_read_and_nothing_else() {
 }
 
 #[test]
-fn copies_are_removed_alone_and_with_their_zone() {
+fn copies_are_removed_by_blob_and_by_zone() {
     let disk = SimDisk::new();
     let store = open(&disk);
     let blobs = [BlobId(1), BlobId(2)];
@@ -57,20 +57,20 @@ fn copies_are_removed_alone_and_with_their_zone() {
 }
 
 #[test]
-fn a_copy_that_grows_meanwhile_is_not_removed_as_forgotten() {
+fn a_copy_written_since_it_was_listed_is_not_removed() {
     let store = open(&SimDisk::new());
     let blob = BlobId(1);
     store.put(ZONE, &[part(blob, 0, 10)], &[blob]).unwrap();
-    let told = store.blobs(ZONE);
+    let listed = store.blobs(ZONE);
     store.put(ZONE, &[part(blob, 10, 10)], &[blob]).unwrap();
-    assert!(!store.remove_untouched(ZONE, blob, told[0].1).unwrap());
+    assert!(!store.remove_untouched(ZONE, blob, listed[0].1).unwrap());
     assert!(store.read(blob, 0, &mut [0; 20]).unwrap());
     assert!(store.remove_untouched(ZONE, blob, store.blobs(ZONE)[0].1).unwrap());
     assert_eq!(store.blobs(ZONE), []);
 }
 
 #[test]
-fn more_files_than_stay_open_are_all_read() {
+fn evicted_files_are_reopened() {
     let store = open(&SimDisk::new());
     for id in 0..300 {
         store.put(ZONE, &[part(BlobId(id), id, 20)], &[BlobId(id)]).unwrap();
@@ -117,11 +117,11 @@ fn power_cuts_lose_nothing_that_was_durable() {
             let store = open(&disk);
             for (id, durable) in durable.iter().enumerate() {
                 let blob = BlobId(id as u64);
-                let there = store.ranges(ZONE, blob).unwrap();
+                let present = store.ranges(ZONE, blob).unwrap();
                 for (start, end) in durable.iter() {
-                    assert!(there.missing(start, end).is_empty(), "seed {seed}: blob {id} lost {start}..{end}");
+                    assert!(present.missing(start, end).is_empty(), "seed {seed}: blob {id} lost {start}..{end}");
                 }
-                for (start, end) in there.iter() {
+                for (start, end) in present.iter() {
                     let mut buf = vec![0; (end - start) as usize];
                     assert!(store.read(blob, start, &mut buf).unwrap());
                     assert_eq!(buf, content(blob, start, end - start), "seed {seed}: blob {id} has wrong bytes");
@@ -132,7 +132,7 @@ fn power_cuts_lose_nothing_that_was_durable() {
 }
 
 #[test]
-fn what_is_damaged_is_copied_by_nobody_and_taken_anew() {
+fn damaged_records_are_not_served_and_can_be_replaced() {
     let disk = SimDisk::new();
     let (store, blob) = (open(&disk), BlobId(7));
     store.put(ZONE, &[part(blob, 0, 50), part(blob, 50, 50), part(blob, 100, 50)], &[blob]).unwrap();
@@ -151,7 +151,7 @@ fn what_is_damaged_is_copied_by_nobody_and_taken_anew() {
 }
 
 #[test]
-fn a_copy_that_a_killed_run_has_begun_is_durable_once_the_next_one_says_so() {
+fn a_sync_covers_a_file_created_by_a_killed_process() {
     for seed in 0..8 {
         let (disk, blob) = (SimDisk::new(), BlobId(7));
         open(&disk).put(ZONE, &[part(blob, 0, 10)], &[]).unwrap();

@@ -16,7 +16,7 @@ use crate::cluster::raft::{Entry, Member, MemberId, Payload, Position, ProcessId
 use crate::cluster::replication::{Part, Ranges};
 use crate::cluster::rpc::*;
 
-pub(super) const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const ZONE: ZoneId = ZoneId([0xaa; 16]);
 pub(super) const SERVER: MemberId = MemberId(1);
 pub(super) const CLIENT: MemberId = MemberId(2);
@@ -58,7 +58,7 @@ impl Fake {
     }
 }
 
-impl Guard for Arc<Fake> {
+impl PeerAuthorizer for Arc<Fake> {
     fn admission(&self, caller: &Caller) -> Admission {
         match self.revoked.lock().contains(&caller.certificate) {
             true => Admission::Revoked,
@@ -68,17 +68,17 @@ impl Guard for Arc<Fake> {
 }
 
 impl Peer for Arc<Fake> {
-    fn vote(&self, caller: Caller, request: VoteRequest) -> Answer<'_, VoteReply> {
+    fn vote(&self, caller: Caller, request: VoteRequest) -> RpcFuture<'_, VoteReply> {
         self.called(caller);
         Box::pin(async move { Ok(VoteReply { vote: request.vote, granted: !request.pre, last: request.last }) })
     }
 
-    fn transfer_leader(&self, caller: Caller, request: TransferLeader) -> Answer<'_, ()> {
+    fn transfer_leader(&self, caller: Caller, request: TransferLeader) -> RpcFuture<'_, ()> {
         self.called(caller);
         Box::pin(async move {
             match request.to == SERVER {
                 true => Ok(()),
-                false => Err(Refusal::Denied("not me".into())),
+                false => Err(RpcError::Denied("not me".into())),
             }
         })
     }
@@ -87,7 +87,7 @@ impl Peer for Arc<Fake> {
         &self,
         caller: Caller,
         appends: BoxStream<Append>,
-    ) -> Answer<'_, BoxStream<Result<AppendReply, Refusal>>> {
+    ) -> RpcFuture<'_, BoxStream<Result<AppendReply, RpcError>>> {
         self.called(caller);
         let fake = Arc::clone(self);
         Box::pin(async move {
@@ -110,7 +110,7 @@ impl Peer for Arc<Fake> {
         caller: Caller,
         head: SnapshotHead,
         mut chunks: BoxStream<Result<Bytes, String>>,
-    ) -> Answer<'_, Vote> {
+    ) -> RpcFuture<'_, Vote> {
         self.called(caller);
         Box::pin(async move {
             let mut total = 0;
@@ -119,7 +119,7 @@ impl Peer for Arc<Fake> {
                     Ok(bytes) => total += bytes.len() as u64,
                     Err(text) => {
                         self.snapshot.lock().push(Err(text.clone()));
-                        return Err(Refusal::Invalid(text));
+                        return Err(RpcError::Invalid(text));
                     }
                 }
             }
@@ -128,13 +128,13 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> Answer<'_, Vec<Ino>> {
+    fn held(&self, caller: Caller, inodes: Vec<Ino>, as_of: Option<u64>) -> RpcFuture<'_, Vec<Ino>> {
         self.called(caller);
         let divisor = as_of.unwrap_or(2);
         Box::pin(async move { Ok(inodes.into_iter().filter(|ino| ino.0 % divisor == 0).collect()) })
     }
 
-    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> Answer<'_, ()> {
+    fn keep_content(&self, caller: Caller, parts: Vec<Part>, durable: Vec<BlobId>) -> RpcFuture<'_, ()> {
         self.called(caller);
         Box::pin(async move {
             let mut kept = self.kept.lock();
@@ -143,12 +143,12 @@ impl Peer for Arc<Fake> {
             }
             match durable.iter().all(|blob| kept.contains_key(blob)) {
                 true => Ok(()),
-                false => Err(Refusal::NotFound("no such copy".into())),
+                false => Err(RpcError::NotFound("no such copy".into())),
             }
         })
     }
 
-    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> Answer<'_, Vec<Ranges>> {
+    fn kept_content(&self, caller: Caller, blobs: Vec<BlobId>) -> RpcFuture<'_, Vec<Ranges>> {
         self.called(caller);
         Box::pin(async move {
             let kept = self.kept.lock();
@@ -156,62 +156,62 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> Answer<'_, Option<ProcessId>> {
+    fn rest(&self, caller: Caller, offer: QuiesceOffer) -> RpcFuture<'_, Option<ProcessId>> {
         self.called(caller);
         Box::pin(async move { Ok(offer.last.index.is_multiple_of(2).then_some(offer.process)) })
     }
 
-    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> Answer<'_, bool> {
+    fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> RpcFuture<'_, bool> {
         self.called(caller);
         Box::pin(async move { Ok(openings.contains(&7) && addresses == ["here:1"]) })
     }
 
-    fn alive(&self, caller: Caller, alive: Alive) -> Answer<'_, Vec<ZoneId>> {
+    fn alive(&self, caller: Caller, alive: Alive) -> RpcFuture<'_, Vec<ZoneId>> {
         self.called(caller);
         Box::pin(async move { Ok(alive.zones.iter().filter(|(_, term)| *term > 5).map(|(zone, _)| *zone).collect()) })
     }
 
-    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> Answer<'_, Position> {
+    fn propose(&self, caller: Caller, proposals: Vec<Proposal>) -> RpcFuture<'_, Position> {
         self.called(caller);
         Box::pin(async move {
             match self.leader_at.lock().clone() {
-                Some(address) => Err(Refusal::NotLeader { leader: Some(CLIENT), addresses: vec![address] }),
+                Some(address) => Err(RpcError::NotLeader { leader: Some(CLIENT), addresses: vec![address] }),
                 None => Ok(at(1, proposals.iter().map(|proposal| proposal.bytes.len() as u64).sum())),
             }
         })
     }
 
-    fn read_index(&self, caller: Caller) -> Answer<'_, u64> {
+    fn read_index(&self, caller: Caller) -> RpcFuture<'_, u64> {
         self.called(caller);
         Box::pin(async move {
             match self.leader_at.lock().is_some() {
-                true => Err(Refusal::Unavailable("no quorum".into())),
+                true => Err(RpcError::Unavailable("no quorum".into())),
                 false => Ok(77),
             }
         })
     }
 
-    fn pledge(&self, caller: Caller) -> Answer<'_, (u64, bool)> {
+    fn pledge(&self, caller: Caller) -> RpcFuture<'_, (u64, bool)> {
         self.called(caller);
         Box::pin(async move {
             match self.leader_at.lock().is_some() {
-                true => Err(Refusal::Unavailable("no quorum".into())),
+                true => Err(RpcError::Unavailable("no quorum".into())),
                 false => Ok((78, true)),
             }
         })
     }
 
-    fn renew_locks(&self, caller: Caller, session: u64) -> Answer<'_, ()> {
+    fn renew_locks(&self, caller: Caller, session: u64) -> RpcFuture<'_, ()> {
         self.called(caller);
         Box::pin(async move {
             match session {
-                0 => Err(Refusal::Denied("it has ended".into())),
+                0 => Err(RpcError::Denied("it has ended".into())),
                 _ => Ok(()),
             }
         })
     }
 
-    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> Answer<'_, BoxStream<Result<Bytes, Refusal>>> {
+    fn fetch_blob(&self, caller: Caller, range: BlobRange) -> RpcFuture<'_, BoxStream<Result<Bytes, RpcError>>> {
         self.called(caller);
         Box::pin(async move {
             match range.blob.0 {
@@ -219,30 +219,26 @@ impl Peer for Arc<Fake> {
                     let bytes = Bytes::from(vec![9; range.len as usize]);
                     Ok(Box::pin(stream::iter([Ok(bytes)])) as BoxStream<_>)
                 }
-                2 => {
-                    Ok(
-                        Box::pin(stream::iter([
-                            Ok(Bytes::from_static(b"ab")),
-                            Err(Refusal::Unavailable("gone".into())),
-                        ])) as BoxStream<_>,
-                    )
-                }
-                _ => Err(Refusal::NotFound("no such blob".into())),
+                2 => Ok(Box::pin(stream::iter([
+                    Ok(Bytes::from_static(b"ab")),
+                    Err(RpcError::Unavailable("gone".into())),
+                ])) as BoxStream<_>),
+                _ => Err(RpcError::NotFound("no such blob".into())),
             }
         })
     }
 
-    fn join(&self, zone: ZoneId, request: JoinRequest) -> Answer<'_, Joined> {
+    fn join(&self, zone: ZoneId, request: JoinRequest) -> RpcFuture<'_, Joined> {
         Box::pin(async move {
             if let Some(address) = self.leader_at.lock().take() {
-                return Err(Refusal::NotLeader { leader: None, addresses: vec![address] });
+                return Err(RpcError::NotLeader { leader: None, addresses: vec![address] });
             }
             if !self.tokens.lock().remove(&request.token.hash()) {
-                return Err(Refusal::Denied("the invitation was used, or is not of this zone".into()));
+                return Err(RpcError::Denied("the invitation was used, or is not of this zone".into()));
             }
             let ca = self.ca.lock();
             let certificate = ca.sign(&request.csr, CLIENT, &*self.clock);
-            let certificate = certificate.map_err(|error| Refusal::Invalid(error.to_string()))?;
+            let certificate = certificate.map_err(|error| RpcError::Invalid(error.to_string()))?;
             Ok(Joined {
                 certificate: certificate.into(),
                 ca: Bytes::copy_from_slice(ca.certificate()),
@@ -254,10 +250,10 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> Answer<'_, Invite> {
+    fn invite(&self, caller: Caller, child: Option<ZoneId>, ttl: Duration) -> RpcFuture<'_, Invite> {
         self.called(caller);
         Box::pin(async move {
-            let token = Token::create().map_err(|error| Refusal::Unavailable(error.to_string()))?;
+            let token = Token::create().map_err(|error| RpcError::Unavailable(error.to_string()))?;
             self.tokens.lock().insert(token.hash());
             Ok(Invite {
                 addresses: vec!["127.0.0.1:1".into()],
@@ -270,27 +266,27 @@ impl Peer for Arc<Fake> {
         })
     }
 
-    fn query(&self, caller: Caller, at_least: u64, query: Query) -> Answer<'_, QueryAnswer> {
+    fn query(&self, caller: Caller, at_least: u64, query: Query) -> RpcFuture<'_, QueryAnswer> {
         self.called(caller);
         Box::pin(async move {
             match query {
                 Query::Lookup(_, name) => Ok(QueryAnswer { index: at_least + 1, records: vec![Bytes::from(name)] }),
-                _ => Err(Refusal::NotFound("no such thing".into())),
+                _ => Err(RpcError::NotFound("no such thing".into())),
             }
         })
     }
 
-    fn watch(&self, caller: Caller, from: Option<u64>) -> Answer<'_, BoxStream<Result<WatchEvent, Refusal>>> {
+    fn watch(&self, caller: Caller, from: Option<u64>) -> RpcFuture<'_, BoxStream<Result<WatchEvent, RpcError>>> {
         self.called(caller);
         Box::pin(async move {
             let event = |next| WatchEvent { next, inodes: vec![Ino(next)], ..WatchEvent::default() };
             let first = from.unwrap_or(100);
-            let events = [Ok(event(first)), Ok(event(first + 1)), Err(Refusal::Unavailable("it ends".into()))];
+            let events = [Ok(event(first)), Ok(event(first + 1)), Err(RpcError::Unavailable("it ends".into()))];
             Ok(Box::pin(stream::iter(events)) as BoxStream<_>)
         })
     }
 
-    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> Answer<'_, Resolved> {
+    fn resolve(&self, zone: ZoneId, components: Vec<Vec<u8>>) -> RpcFuture<'_, Resolved> {
         assert_eq!(zone, ZONE);
         Box::pin(async move {
             let zone = |zone| ZoneAddress { zone, addresses: vec!["a:1".into()], ca: Fingerprint([1; 32]) };
@@ -303,21 +299,21 @@ impl Peer for Arc<Fake> {
 }
 
 /// A running server, and the credentials of a client.
-pub(super) struct World {
+pub(super) struct Fixture {
     pub(super) runtime: Runtime,
     pub(super) clock: Arc<TestClock>,
     pub(super) fake: Arc<Fake>,
-    pub(super) zones: Arc<Zones>,
+    pub(super) zones: Arc<ServedZones>,
     pub(super) server: Option<Server>,
     pub(super) identity: NodeIdentity,
 }
 
-impl World {
-    pub(super) fn new() -> World {
-        World::with(Limits::default())
+impl Fixture {
+    pub(super) fn new() -> Fixture {
+        Fixture::with(Limits::default())
     }
 
-    pub(super) fn with(limits: Limits) -> World {
+    pub(super) fn with(limits: Limits) -> Fixture {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let clock = TestClock::new();
         let ca = ZoneCa::create(ZONE, &*clock).unwrap();
@@ -333,7 +329,7 @@ impl World {
             callers: Mutex::default(),
             kept: Mutex::default(),
         });
-        let zones = Arc::<Zones>::default();
+        let zones = Arc::<ServedZones>::default();
         let shared_clock: Arc<dyn Clock> = clock.clone();
         zones.put(&server, &shared_clock).unwrap();
         let parts = ServerParts {
@@ -345,7 +341,7 @@ impl World {
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Some(Server::start(listener, runtime.handle(), parts).unwrap());
-        World { runtime, clock, fake, zones, server, identity }
+        Fixture { runtime, clock, fake, zones, server, identity }
     }
 
     pub(super) fn server(&self) -> &Server {
@@ -364,10 +360,10 @@ impl World {
         self.client_of(&self.identity, SERVER)
     }
 
-    pub(super) fn client_of(&self, identity: &NodeIdentity, whom: MemberId) -> PeerClient {
+    pub(super) fn client_of(&self, identity: &NodeIdentity, target: MemberId) -> PeerClient {
         let handle = self.runtime.handle();
         let timing = Timing { connect: Duration::from_secs(10), ..Timing::default() };
-        PeerClient::new(identity, (whom, vec![self.address()]), self.clock.clone(), handle, timing).unwrap()
+        PeerClient::new(identity, (target, vec![self.address()]), self.clock.clone(), handle, timing).unwrap()
     }
 
     pub(super) fn joiner(&self, invite: &Invite) -> JoinClient {
@@ -376,7 +372,7 @@ impl World {
 
     /// Returns an invitation that points at this server.
     pub(super) fn invite(&self) -> Invite {
-        let mut invite = self.runtime.block_on(self.client().invite(None, Duration::from_secs(60), LIMIT)).unwrap();
+        let mut invite = self.runtime.block_on(self.client().invite(None, Duration::from_secs(60), TIMEOUT)).unwrap();
         invite.addresses = vec![self.address()];
         invite
     }

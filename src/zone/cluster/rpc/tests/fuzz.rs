@@ -43,7 +43,7 @@ fn messages() {
     let step = Step::Vote(VoteRequest { vote: vote(2), last: Some(at(1, 1)), pre: true, transfer: false });
     let proposal = Proposal { bytes: Bytes::from_static(b"proposal"), deadline: std::time::Duration::from_secs(1) };
     let range = BlobRange { blob: nexus_kernel::BlobId(7), offset: 1, len: 2, at_hand: true };
-    let not_leader = Refusal::NotLeader { leader: Some(CLIENT), addresses: vec!["a:1".into()] };
+    let not_leader = RpcError::NotLeader { leader: Some(CLIENT), addresses: vec!["a:1".into()] };
     let components = vec![Bytes::from_static(b"name")];
 
     let offer = QuiesceOffer { vote: vote(4), last: at(2, 8), process: ProcessId([6; 16]) };

@@ -1,7 +1,7 @@
 //! In-process tests of the RPC layer over loopback, against a fake peer.
 
+mod blackhole;
 mod calls;
-mod cut;
 mod fake;
 mod fuzz;
 mod refusals;

@@ -14,7 +14,7 @@ use nexus_proto::zone_transport_service_client::ZoneTransportServiceClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::fake::{CLIENT, LIMIT, SERVER, World, ZONE, append, member};
+use super::fake::{CLIENT, Fixture, SERVER, TIMEOUT, ZONE, append, member};
 use crate::cluster::pki::tls;
 use crate::cluster::pki::*;
 use crate::cluster::raft::MemberId;
@@ -23,37 +23,37 @@ use crate::cluster::rpc::convert;
 use crate::cluster::rpc::*;
 
 /// Waits until a refusal for `reason` has been counted.
-fn counted(world: &World, reason: Reason) {
-    let deadline = Instant::now() + LIMIT;
-    while world.count(reason) == 0 {
+fn wait_for_refusal(fixture: &Fixture, reason: Reason) {
+    let deadline = Instant::now() + TIMEOUT;
+    while fixture.count(reason) == 0 {
         assert!(Instant::now() < deadline, "{reason:?} is not counted");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 /// Opens a channel with the given TLS configuration and server name.
-fn channel(world: &World, config: rustls::ClientConfig, name: String) -> Channel {
-    let target = Arc::new(Target::new(name, vec![world.address()], config));
-    Connector::new(target, Timing::default()).channel(world.runtime.handle())
+fn channel(fixture: &Fixture, config: rustls::ClientConfig, name: String) -> Channel {
+    let target = Arc::new(Target::new(name, vec![fixture.address()], config));
+    Connector::new(target, Timing::default()).channel(fixture.runtime.handle())
 }
 
-fn member_channel(world: &World) -> Channel {
-    let clock: Arc<dyn Clock> = world.clock.clone();
-    channel(world, tls::client(&world.identity, &clock).unwrap(), ZONE.member_dns_name(SERVER))
+fn member_channel(fixture: &Fixture) -> Channel {
+    let clock: Arc<dyn Clock> = fixture.clock.clone();
+    channel(fixture, tls::client(&fixture.identity, &clock).unwrap(), ZONE.member_dns_name(SERVER))
 }
 
-fn stranger_channel(world: &World) -> Channel {
-    let clock: Arc<dyn Clock> = world.clock.clone();
-    let ca = world.fake.ca.lock().fingerprint();
-    channel(world, tls::stranger(ZONE, ca, &clock).unwrap(), ZONE.dns_name())
+fn anonymous_channel(fixture: &Fixture) -> Channel {
+    let clock: Arc<dyn Clock> = fixture.clock.clone();
+    let ca = fixture.fake.ca.lock().fingerprint();
+    channel(fixture, tls::anonymous(ZONE, ca, &clock).unwrap(), ZONE.dns_name())
 }
 
 #[test]
 fn without_a_certificate_only_joining_and_resolving_is_allowed() {
-    let world = World::new();
-    let channel = stranger_channel(&world);
+    let fixture = Fixture::new();
+    let channel = anonymous_channel(&fixture);
     let header = convert::to_header(ZONE);
-    world.runtime.block_on(async {
+    fixture.runtime.block_on(async {
         let mut api = ZoneApiServiceClient::new(channel.clone());
         let request = proto::ReadIndexRequest { header: header.clone(), pledge: false };
         assert_eq!(api.read_index(request).await.unwrap_err().code(), Code::Unauthenticated);
@@ -68,21 +68,21 @@ fn without_a_certificate_only_joining_and_resolving_is_allowed() {
         let request = proto::ResolveRequest { header, components: vec![] };
         assert!(api.resolve(request).await.is_ok());
     });
-    assert_eq!((world.count(Reason::NoCertificate), world.count(Reason::TooLarge)), (3, 1));
-    assert!(world.fake.callers.lock().is_empty());
+    assert_eq!((fixture.count(Reason::NoCertificate), fixture.count(Reason::TooLarge)), (3, 1));
+    assert!(fixture.fake.callers.lock().is_empty());
 }
 
 #[test]
 fn a_certificate_of_another_zone_or_ca_is_refused() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for zone in [ZoneId([0xcc; 16]), ZONE] {
-        let other = ZoneCa::create(zone, &*world.clock).unwrap();
-        let identity = member(&other, CLIENT, &world.clock);
+        let other = ZoneCa::create(zone, &*fixture.clock).unwrap();
+        let identity = member(&other, CLIENT, &fixture.clock);
         // This client trusts the server's CA, so it is the server that rejects the handshake.
-        let clock: Arc<dyn Clock> = world.clock.clone();
+        let clock: Arc<dyn Clock> = fixture.clock.clone();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(world.identity.ca_der().clone()).unwrap();
+        roots.add(fixture.identity.ca_der().clone()).unwrap();
         let (chain, key) = identity.chain();
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -92,83 +92,83 @@ fn a_certificate_of_another_zone_or_ca_is_refused() {
             .unwrap();
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.time_provider = tls::client(&identity, &clock).unwrap().time_provider;
-        let channel = channel(&world, config, ZONE.member_dns_name(SERVER));
+        let channel = channel(&fixture, config, ZONE.member_dns_name(SERVER));
         let request = proto::ReadIndexRequest { header: convert::to_header(ZONE), pledge: false };
-        let refused = world.runtime.block_on(ZoneApiServiceClient::new(channel).read_index(request));
+        let refused = fixture.runtime.block_on(ZoneApiServiceClient::new(channel).read_index(request));
         assert!(matches!(CallError::from(refused.unwrap_err()), CallError::Unreachable(_)));
         // A client that trusts only its own CA fails as well.
-        let client = world.client_of(&identity, SERVER);
-        assert!(matches!(world.runtime.block_on(client.read_index(LIMIT)), Err(CallError::Unreachable(_))));
+        let client = fixture.client_of(&identity, SERVER);
+        assert!(matches!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Err(CallError::Unreachable(_))));
     }
-    counted(&world, Reason::BadCertificate);
-    assert!(world.fake.callers.lock().is_empty());
+    wait_for_refusal(&fixture, Reason::BadCertificate);
+    assert!(fixture.fake.callers.lock().is_empty());
 }
 
 #[test]
 fn a_revoked_certificate_is_refused_at_the_next_message() {
-    let world = World::new();
-    let client = world.client();
-    world.runtime.block_on(async {
-        assert_eq!(client.read_index(LIMIT).await, Ok(77));
+    let fixture = Fixture::new();
+    let client = fixture.client();
+    fixture.runtime.block_on(async {
+        assert_eq!(client.read_index(TIMEOUT).await, Ok(77));
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let appends = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        let mut replies = client.replicate(appends, LIMIT).await.unwrap();
+        let mut replies = client.replicate(appends, TIMEOUT).await.unwrap();
         sender.send(append(0, 10)).unwrap();
         assert_eq!(replies.next().await, Some(Ok(AppendReply::Success)));
-        world.fake.revoked.lock().insert(world.identity.certificate().fingerprint);
+        fixture.fake.revoked.lock().insert(fixture.identity.certificate().fingerprint);
         sender.send(append(4, 10)).unwrap();
         let refused = replies.next().await;
-        assert!(matches!(refused, Some(Err(CallError::Refused(Refusal::Denied(_))))), "{refused:?}");
-        let refused = client.read_index(LIMIT).await;
-        assert!(matches!(refused, Err(CallError::Refused(Refusal::Denied(_)))), "{refused:?}");
+        assert!(matches!(refused, Some(Err(CallError::Refused(RpcError::Denied(_))))), "{refused:?}");
+        let refused = client.read_index(TIMEOUT).await;
+        assert!(matches!(refused, Err(CallError::Refused(RpcError::Denied(_)))), "{refused:?}");
     });
-    assert_eq!(world.count(Reason::Revoked), 2);
-    assert_eq!(*world.fake.appended.lock(), [0]);
+    assert_eq!(fixture.count(Reason::Revoked), 2);
+    assert_eq!(*fixture.fake.appended.lock(), [0]);
 }
 
 #[test]
 fn an_expired_certificate_is_refused_on_old_connections_and_new() {
-    let world = World::new();
-    let client = world.client();
-    assert_eq!(world.runtime.block_on(client.read_index(LIMIT)), Ok(77));
-    world.clock.advance(366 * 24 * 3600);
-    let refused = world.runtime.block_on(client.read_index(LIMIT));
-    assert!(matches!(refused, Err(CallError::Refused(Refusal::Denied(_)))), "{refused:?}");
-    assert_eq!(world.count(Reason::Expired), 1);
+    let fixture = Fixture::new();
+    let client = fixture.client();
+    assert_eq!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Ok(77));
+    fixture.clock.advance(366 * 24 * 3600);
+    let refused = fixture.runtime.block_on(client.read_index(TIMEOUT));
+    assert!(matches!(refused, Err(CallError::Refused(RpcError::Denied(_)))), "{refused:?}");
+    assert_eq!(fixture.count(Reason::Expired), 1);
     // Renew the server's certificate, but not the client's.
-    let renewed = member(&world.fake.ca.lock(), SERVER, &world.clock);
-    let clock: Arc<dyn Clock> = world.clock.clone();
-    world.zones.put(&renewed, &clock).unwrap();
-    let refused = world.runtime.block_on(world.client().read_index(LIMIT));
+    let renewed = member(&fixture.fake.ca.lock(), SERVER, &fixture.clock);
+    let clock: Arc<dyn Clock> = fixture.clock.clone();
+    fixture.zones.put(&renewed, &clock).unwrap();
+    let refused = fixture.runtime.block_on(fixture.client().read_index(TIMEOUT));
     assert!(matches!(refused, Err(CallError::Unreachable(_))), "{refused:?}");
-    assert_eq!(world.count(Reason::Expired), 2);
-    let renewed = member(&world.fake.ca.lock(), CLIENT, &world.clock);
-    assert_eq!(world.runtime.block_on(world.client_of(&renewed, SERVER).read_index(LIMIT)), Ok(77));
+    assert_eq!(fixture.count(Reason::Expired), 2);
+    let renewed = member(&fixture.fake.ca.lock(), CLIENT, &fixture.clock);
+    assert_eq!(fixture.runtime.block_on(fixture.client_of(&renewed, SERVER).read_index(TIMEOUT)), Ok(77));
 }
 
 #[test]
 fn another_member_or_zone_is_not_found_here() {
-    let world = World::new();
-    let refused = world.runtime.block_on(world.client_of(&world.identity, MemberId(99)).read_index(LIMIT));
+    let fixture = Fixture::new();
+    let refused = fixture.runtime.block_on(fixture.client_of(&fixture.identity, MemberId(99)).read_index(TIMEOUT));
     assert!(matches!(refused, Err(CallError::Unreachable(_))), "{refused:?}");
-    counted(&world, Reason::WrongName);
-    let client = world.client();
-    assert_eq!(world.runtime.block_on(client.read_index(LIMIT)), Ok(77));
-    world.zones.remove(ZONE);
-    let refused = world.runtime.block_on(client.read_index(LIMIT));
-    assert!(matches!(refused, Err(CallError::Refused(Refusal::NotFound(_)))), "{refused:?}");
-    assert_eq!(world.count(Reason::ZoneGone), 1);
+    wait_for_refusal(&fixture, Reason::WrongName);
+    let client = fixture.client();
+    assert_eq!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Ok(77));
+    fixture.zones.remove(ZONE);
+    let refused = fixture.runtime.block_on(client.read_index(TIMEOUT));
+    assert!(matches!(refused, Err(CallError::Refused(RpcError::NotFound(_)))), "{refused:?}");
+    assert_eq!(fixture.count(Reason::ZoneGone), 1);
 }
 
 #[test]
-fn what_a_request_says_is_checked() {
-    let world = World::new();
-    let channel = member_channel(&world);
+fn request_headers_and_sizes_are_validated() {
+    let fixture = Fixture::new();
+    let channel = member_channel(&fixture);
     let mut api = ZoneApiServiceClient::new(channel.clone());
     let mut transport = ZoneTransportServiceClient::new(channel).max_encoding_message_size(64 << 20);
     let mut code = |header: Option<proto::Header>| {
         let request = proto::ReadIndexRequest { header, pledge: false };
-        world.runtime.block_on(api.read_index(request)).map_or_else(|status| status.code(), |_| Code::Ok)
+        fixture.runtime.block_on(api.read_index(request)).map_or_else(|status| status.code(), |_| Code::Ok)
     };
     assert_eq!(code(convert::to_header(ZONE)), Code::Ok);
     assert_eq!(code(convert::to_header(ZoneId([1; 16]))), Code::PermissionDenied);
@@ -177,55 +177,55 @@ fn what_a_request_says_is_checked() {
     assert_eq!(code(Some(proto::Header { version: 2, ..header.clone() })), Code::FailedPrecondition);
     assert_eq!(code(Some(proto::Header { zone: Bytes::from_static(b"x"), ..header.clone() })), Code::InvalidArgument);
     let request = proto::HeldRequest { header: Some(header.clone()), inodes: vec![u64::MAX; 300_000], as_of: None };
-    let refused = world.runtime.block_on(transport.held(request)).unwrap_err();
+    let refused = fixture.runtime.block_on(transport.held(request)).unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange, "3 MB of inodes: {refused:?}");
     let entries = vec![Bytes::from(vec![0; 17 << 20])];
     let request = proto::AppendRequest { header: Some(header), entries, ..Default::default() };
-    let refused = world.runtime.block_on(async {
+    let refused = fixture.runtime.block_on(async {
         let replies = transport.replicate_entries(futures_util::stream::iter([request])).await?;
         replies.into_inner().message().await
     });
     assert_eq!(refused.unwrap_err().code(), Code::OutOfRange, "an append of 17 MiB");
-    let counts = [Reason::OtherZone, Reason::Version, Reason::Malformed, Reason::TooLarge].map(|r| world.count(r));
+    let counts = [Reason::OtherZone, Reason::Version, Reason::Malformed, Reason::TooLarge].map(|r| fixture.count(r));
     assert_eq!(counts, [1, 1, 2, 2]);
 }
 
 #[test]
-fn noise_and_plain_http_are_refused_and_the_server_lives() {
-    let world = World::with(Limits { handshake: Duration::from_millis(300), ..Limits::default() });
+fn garbage_and_plain_http_are_refused_without_harm() {
+    let fixture = Fixture::with(Limits { handshake: Duration::from_millis(300), ..Limits::default() });
     for bytes in [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &[0xff; 4000], &b"GET / HTTP/1.1\r\n\r\n"[..], &[22, 3, 1]]
     {
-        let mut stream = TcpStream::connect(world.server().address()).unwrap();
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let mut stream = TcpStream::connect(fixture.server().address()).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         // The server may close the connection during the write.
         let _written = stream.write_all(bytes);
         let mut rest = Vec::new();
         let _read = stream.read_to_end(&mut rest);
         assert!(rest.len() < 64, "at most an alert: {rest:?}");
     }
-    let deadline = Instant::now() + LIMIT;
-    while world.count(Reason::Handshake) < 4 {
+    let deadline = Instant::now() + TIMEOUT;
+    while fixture.count(Reason::Handshake) < 4 {
         assert!(Instant::now() < deadline);
         std::thread::sleep(Duration::from_millis(2));
     }
-    assert_eq!(world.runtime.block_on(world.client().read_index(LIMIT)), Ok(77));
+    assert_eq!(fixture.runtime.block_on(fixture.client().read_index(TIMEOUT)), Ok(77));
 }
 
 #[test]
-fn strangers_have_few_places_and_not_for_long() {
+fn anonymous_connections_are_limited_in_number_and_lifetime() {
     let limits = Limits { strangers: 1, stranger_life: Duration::from_millis(500), ..Limits::default() };
-    let world = World::with(limits);
+    let fixture = Fixture::with(limits);
     let resolve = |channel: Channel| {
         let request = proto::ResolveRequest { header: convert::to_header(ZONE), components: vec![] };
-        world.runtime.block_on(ZoneApiServiceClient::new(channel).resolve(request)).is_ok()
+        fixture.runtime.block_on(ZoneApiServiceClient::new(channel).resolve(request)).is_ok()
     };
-    let first = stranger_channel(&world);
+    let first = anonymous_channel(&fixture);
     assert!(resolve(first.clone()));
-    assert!(!resolve(stranger_channel(&world)), "the only anonymous slot is taken");
-    counted(&world, Reason::TooManyConnections);
-    assert_eq!(world.runtime.block_on(world.client().read_index(LIMIT)), Ok(77), "members are not affected");
-    let deadline = Instant::now() + LIMIT;
-    while !resolve(stranger_channel(&world)) {
+    assert!(!resolve(anonymous_channel(&fixture)), "the only anonymous slot is taken");
+    wait_for_refusal(&fixture, Reason::TooManyConnections);
+    assert_eq!(fixture.runtime.block_on(fixture.client().read_index(TIMEOUT)), Ok(77), "members are not affected");
+    let deadline = Instant::now() + TIMEOUT;
+    while !resolve(anonymous_channel(&fixture)) {
         assert!(Instant::now() < deadline, "the anonymous connection did not expire");
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 
-use super::fake::{LIMIT, World, append};
+use super::fake::{Fixture, TIMEOUT, append};
 use crate::cluster::rpc::{AppendReply, CallError};
 
 /// A TCP proxy that can be switched to discard all traffic.
-struct Wire {
+struct BlackholeProxy {
     address: String,
     cut: Arc<AtomicBool>,
     end: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Wire {
+impl BlackholeProxy {
     /// Starts a proxy to `address` for one connection.
-    fn to(address: String) -> Wire {
+    fn to(address: String) -> BlackholeProxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (cut, end) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
         let here = listener.local_addr().unwrap().to_string();
@@ -32,22 +32,22 @@ impl Wire {
             let far = TcpStream::connect(address).unwrap();
             let back = (far.try_clone().unwrap(), near.try_clone().unwrap());
             let (cut_back, end_back) = (Arc::clone(&cut_too), Arc::clone(&end_too));
-            let other = std::thread::spawn(move || carry(back.0, back.1, &cut_back, &end_back));
-            carry(near, far, &cut_too, &end_too);
+            let other = std::thread::spawn(move || forward(back.0, back.1, &cut_back, &end_back));
+            forward(near, far, &cut_too, &end_too);
             other.join().unwrap();
         });
-        Wire { address: here, cut, end, threads: vec![accept] }
+        BlackholeProxy { address: here, cut, end, threads: vec![accept] }
     }
 }
 
-impl Drop for Wire {
+impl Drop for BlackholeProxy {
     fn drop(&mut self) {
         self.end.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
     }
 }
 
-fn carry(mut from: TcpStream, mut to: TcpStream, cut: &AtomicBool, end: &AtomicBool) {
+fn forward(mut from: TcpStream, mut to: TcpStream, cut: &AtomicBool, end: &AtomicBool) {
     from.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
     let mut bytes = [0; 4096];
     while !end.load(Ordering::SeqCst) {
@@ -62,18 +62,18 @@ fn carry(mut from: TcpStream, mut to: TcpStream, cut: &AtomicBool, end: &AtomicB
 }
 
 #[test]
-fn it_is_noticed_by_a_stream_that_waits() {
-    let world = World::new();
-    let wire = Wire::to(world.address());
-    let client = world.client();
-    client.set_addresses(vec![wire.address.clone()]);
-    let (took, last) = world.runtime.block_on(async {
+fn a_waiting_stream_detects_a_silent_connection() {
+    let fixture = Fixture::new();
+    let proxy = BlackholeProxy::to(fixture.address());
+    let client = fixture.client();
+    client.set_addresses(vec![proxy.address.clone()]);
+    let (took, last) = fixture.runtime.block_on(async {
         let appends = stream::iter([append(0, 10)]).chain(stream::pending());
-        let mut replies = client.replicate(appends, LIMIT).await.unwrap();
+        let mut replies = client.replicate(appends, TIMEOUT).await.unwrap();
         assert_eq!(replies.next().await, Some(Ok(AppendReply::Success)));
-        wire.cut.store(true, Ordering::SeqCst);
+        proxy.cut.store(true, Ordering::SeqCst);
         let start = Instant::now();
-        let last = tokio::time::timeout(LIMIT, replies.next()).await.unwrap();
+        let last = tokio::time::timeout(TIMEOUT, replies.next()).await.unwrap();
         (start.elapsed(), last)
     });
     assert!(matches!(last, Some(Err(CallError::Unreachable(_)))), "{last:?}");
