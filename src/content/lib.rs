@@ -6,23 +6,31 @@
 //! → pwrite. Later the segment is closed, sealed into the object store, and, when too little
 //! of it is live, emptied and dropped by the [`Reclaimer`].
 
-mod check;
+mod checksum;
+mod fsck;
+mod gc;
+mod group_commit;
+mod layout;
+mod read;
+mod recovery;
+mod segment;
+mod space;
+mod store_table;
+mod upload;
 mod config;
 mod metadata;
-mod reclaim;
-mod repair;
 mod store;
 #[cfg(test)]
 mod testing;
 mod time;
 #[cfg(test)]
-mod volume_tests;
+mod tests;
 mod zones;
 
-pub use check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_state};
+pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_state};
 pub use config::{ContentConfig, ReclaimConfig};
-pub use reclaim::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
-pub use repair::{RepairPlan, plan_repair};
+pub use gc::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
+pub use fsck::repair::{RepairPlan, plan_repair};
 pub use store::{
     Cursor, KnownObjects, OthersContent, Residency, RoomPolicy, SegmentStore, Sent, StoreShape, WhenFull, count_from,
 };

@@ -1,39 +1,7 @@
 //! [`SegmentStore`]: content on a local disk. Writes go to segments, reads come from
-//! segments and sealed blobs. What is collected when is decided in [`crate::reclaim`].
+//! segments and sealed blobs. What is collected when is decided in [`crate::gc`].
 
-mod admission;
-mod attach;
-mod carrier;
-mod counter;
-mod damaged;
-mod file_cache;
-mod fill;
-mod frames;
-mod images;
-mod known_objects;
-mod known_sums;
-mod lanes;
-mod layout;
-mod mounts;
-mod names;
-mod patches;
 mod port;
-mod reservations;
-mod residency;
-mod retained;
-mod room;
-mod runs;
-mod scattered;
-mod seal;
-mod sealed;
-mod segment;
-mod space;
-mod sums;
-mod sync;
-mod unsynced;
-mod upload;
-mod wake;
-pub(crate) mod width;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -52,37 +20,37 @@ use crate::config::ContentConfig;
 use crate::time::now_ms;
 use crate::zones::WeakZoneSet;
 
-use attach::LeftOver;
-use counter::BlobCounter;
-use damaged::Damaged;
-use file_cache::FileCache;
-use known_sums::KnownSums;
-use lanes::{LaneSizes, Writer};
-use layout::{Layout, parse_name};
-use mounts::{MountedStore, Mounts};
-use names::Names;
-use patches::Patches;
-use reservations::Reservations;
-use retained::Retained;
-use room::Room;
-use scattered::Scattered;
-use sealed::SUMMING;
-use segment::{Pin, Segment};
-use space::{Asker, SpaceGauge, default_reserve};
-use sync::{GroupSync, Poison};
-use unsynced::Unsynced;
+use crate::recovery::LeftOver;
+use crate::segment::counter::BlobCounter;
+use crate::segment::damaged::Damaged;
+use crate::segment::file_cache::FileCache;
+use crate::checksum::cache::KnownSums;
+use crate::segment::streams::{LaneSizes, Writer};
+use crate::layout::{Layout, parse_name};
+use crate::store_table::{MountedStore, Mounts};
+use crate::segment::dir_sync::Names;
+use crate::segment::overlay::Patches;
+use crate::space::reservations::Reservations;
+use crate::space::deletion::Retained;
+use crate::space::waiter::Room;
+use crate::read::fragmented::Scattered;
+use crate::read::SUMMING;
+use crate::segment::{Pin, Segment};
+use crate::space::gauge::{Asker, SpaceGauge, default_reserve};
+use crate::group_commit::{GroupSync, Poison};
+use crate::segment::unsynced::Unsynced;
 
-pub(crate) use carrier::Carrier;
-pub use known_objects::KnownObjects;
-pub use mounts::StoreShape;
-pub use residency::{Cursor, OthersContent, Residency};
-pub use retained::Sent;
-pub use room::{RoomPolicy, WhenFull};
-pub(crate) use seal::Where;
-pub(crate) use segment::OpenSegment;
+pub(crate) use crate::gc::writer::Carrier;
+pub use crate::recovery::stale_copy::KnownObjects;
+pub use crate::store_table::StoreShape;
+pub use crate::read::residency::{Cursor, OthersContent, Residency};
+pub use crate::space::deletion::Sent;
+pub use crate::space::waiter::{RoomPolicy, WhenFull};
+pub(crate) use crate::upload::seal::Where;
+pub(crate) use crate::segment::OpenSegment;
 #[cfg(test)]
-pub(crate) use sums::FrameSums;
-pub(crate) use wake::{Barren, Call, Wake};
+pub(crate) use crate::checksum::format::FrameSums;
+pub(crate) use crate::space::gc_signal::{Barren, Call, Wake};
 
 /// Most bytes of one piece; a longer write becomes several.
 const MAX_PIECE_BYTES: u64 = 16 << 20;
@@ -101,44 +69,44 @@ pub(crate) const BARREN_MS: u64 = 1_000;
 /// segment's own.
 pub struct SegmentStore {
     /// Itself, for what goes on when its caller has gone.
-    this: Weak<SegmentStore>,
-    disk: Arc<dyn Disk>,
-    mounts: Mounts,
-    clock: Arc<dyn Clock>,
-    layout: Layout,
-    config: ContentConfig,
-    piece_bytes: usize,
-    segments: RwLock<HashMap<BlobId, Arc<Segment>>>,
-    counter: Mutex<BlobCounter>,
-    files: FileCache,
-    known_sums: KnownSums,
+    pub(crate) this: Weak<SegmentStore>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) mounts: Mounts,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) layout: Layout,
+    pub(crate) config: ContentConfig,
+    pub(crate) piece_bytes: usize,
+    pub(crate) segments: RwLock<HashMap<BlobId, Arc<Segment>>>,
+    pub(crate) counter: Mutex<BlobCounter>,
+    pub(crate) files: FileCache,
+    pub(crate) known_sums: KnownSums,
     /// Held while checksums are made of what a store has.
-    summing: [Mutex<()>; SUMMING],
-    gauge: SpaceGauge,
-    room: Room,
-    reservations: Reservations,
-    zone_set: RwLock<WeakZoneSet>,
-    group: GroupSync,
-    unsynced: Unsynced,
-    patches: Patches,
-    poison: Poison,
-    attached: AtomicBool,
+    pub(crate) summing: [Mutex<()>; SUMMING],
+    pub(crate) gauge: SpaceGauge,
+    pub(crate) room: Room,
+    pub(crate) reservations: Reservations,
+    pub(crate) zone_set: RwLock<WeakZoneSet>,
+    pub(crate) group: GroupSync,
+    pub(crate) unsynced: Unsynced,
+    pub(crate) patches: Patches,
+    pub(crate) poison: Poison,
+    pub(crate) attached: AtomicBool,
     /// What an earlier run left over was not decided on yet.
-    undecided: Mutex<Option<LeftOver>>,
-    missing: Mutex<BTreeSet<BlobId>>,
+    pub(crate) undecided: Mutex<Option<LeftOver>>,
+    pub(crate) missing: Mutex<BTreeSet<BlobId>>,
     /// The same of the volume's own files, where a backup was made without what an added store had not taken.
-    never_sent: Mutex<BTreeSet<BlobId>>,
-    damaged: Damaged,
-    names: Names,
+    pub(crate) never_sent: Mutex<BTreeSet<BlobId>>,
+    pub(crate) damaged: Damaged,
+    pub(crate) names: Names,
     /// When somebody waited for a sync of everything last.
-    awaited_ms: AtomicU64,
+    pub(crate) awaited_ms: AtomicU64,
     /// Blobs that no metadata knows any more. Their files are deleted once the zones are settled.
-    condemned: Mutex<BTreeSet<BlobId>>,
-    retained: Retained,
-    scattered: Scattered,
-    wake: Arc<Wake>,
+    pub(crate) condemned: Mutex<BTreeSet<BlobId>>,
+    pub(crate) retained: Retained,
+    pub(crate) scattered: Scattered,
+    pub(crate) wake: Arc<Wake>,
     /// Held by the one pass of a collector that runs.
-    collecting: Mutex<()>,
+    pub(crate) collecting: Mutex<()>,
 }
 
 impl SegmentStore {
@@ -273,7 +241,7 @@ impl SegmentStore {
         self.unsealed(|id| id.store() == store)
     }
 
-    fn unsealed(&self, choose: impl Fn(BlobId) -> bool) -> u64 {
+    pub(crate) fn unsealed(&self, choose: impl Fn(BlobId) -> bool) -> u64 {
         let segments = self.segments.read();
         let waiting = segments.values().filter(|segment| choose(segment.id()) && !segment.is_redundant());
         waiting.map(|segment| segment.tail()).sum()
@@ -349,7 +317,7 @@ impl SegmentStore {
         Ok(Staged { pieces, store, pin: Box::new(pins) })
     }
 
-    fn make_segment(&self, store: StoreId, limit: u64, is_large: bool) -> Result<Arc<Segment>> {
+    pub(crate) fn make_segment(&self, store: StoreId, limit: u64, is_large: bool) -> Result<Arc<Segment>> {
         let id = self.counter.lock().allocate(store)?;
         let path = self.layout.segment(id);
         let file = self.disk.create(&path)?;
@@ -413,7 +381,7 @@ impl SegmentStore {
     }
 
     /// Makes durable which segments there are.
-    fn sync_names(&self) -> Result<()> {
+    pub(crate) fn sync_names(&self) -> Result<()> {
         self.names.sync(|| self.disk.sync_dir(&self.layout.segments).map_err(|error| self.poison.set(error)))
     }
 

@@ -11,10 +11,10 @@ use nexus_kernel::model::{Placement, Receipt};
 use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId, Zone};
 
 use super::SegmentStore;
-use super::lanes::Writer;
-use super::room::{Search, Wanted};
-use super::space::Asker;
-use crate::reclaim::{ROOM_BELOW_PERCENT, SQUEEZE_BELOW_PERCENT};
+use crate::segment::streams::Writer;
+use crate::space::waiter::{Search, Wanted};
+use crate::space::gauge::Asker;
+use crate::gc::{ROOM_BELOW_PERCENT, SQUEEZE_BELOW_PERCENT};
 
 impl ContentStore for SegmentStore {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {

@@ -1,0 +1,3 @@
+pub(crate) mod cache;
+pub(crate) mod format;
+pub(crate) mod inline;

@@ -1,0 +1,278 @@
+//! Disk space set aside for ranges that fallocate(2) has reserved and nobody has written yet.
+//!
+//! The metadata is the record: a zone's reserved bytes are its allocated bytes less the live bytes of its blobs. The
+//! space is held by a placeholder file, `reserved/<zone id>`, so that other programs on the disk can't take it either.
+//! What no placeholder holds (the disk has no fallocate, or an older build promised too much) is only subtracted from
+//! the free space.
+//!
+//! A replicated zone may have far more reserved than a small member's disk holds. A member therefore holds only what was
+//! reserved through it, and the placeholder's length is its record of that amount.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use nexus_kernel::disk::DiskFile;
+use nexus_kernel::model::{self, Blob, Extent, keys};
+use nexus_kernel::scan::pages;
+use nexus_kernel::{BlobId, Error, Result, Table, Zone};
+use parking_lot::Mutex;
+
+use crate::store::SegmentStore;
+use crate::space::gauge::Asker;
+
+/// How often lost content is counted again while there is some.
+const LOST_RECOUNT_MS: u64 = 60_000;
+
+type ZoneId = [u8; 16];
+
+/// The reservations of all zones that have any.
+#[derive(Default)]
+pub struct Reservations(Mutex<BTreeMap<ZoneId, Holding>>);
+
+/// What this node holds for one zone.
+#[derive(Default)]
+struct Holding {
+    placeholder: Option<Arc<dyn DiskFile>>,
+    /// Reserved bytes. Writes, truncations and deletions lower this only at the next recount.
+    owed_bytes: u64,
+    /// Bytes promised to calls whose commands may not be applied yet.
+    pending_bytes: u64,
+    /// Space that the placeholder occupies.
+    held_bytes: u64,
+    /// Space that the placeholder has given up for writes that have not used it yet.
+    credit_bytes: u64,
+    /// Content that a repair found lost, which has no blob either but needs no space.
+    lost_bytes: u64,
+    /// When to count that next; `None` if there is none.
+    lost_due_ms: Option<u64>,
+}
+
+/// Keeps a reservation counted until its extents are in the metadata.
+struct Pending {
+    store: Weak<SegmentStore>,
+    zone: ZoneId,
+    bytes: u64,
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        let Some(store) = self.store.upgrade() else { return };
+        let mut holdings = store.reservations.0.lock();
+        let holding = holdings.entry(self.zone).or_default();
+        holding.pending_bytes -= self.bytes;
+        holding.owed_bytes = holding.owed_bytes.saturating_add(self.bytes);
+    }
+}
+
+impl Holding {
+    fn promised_bytes(&self) -> u64 {
+        self.owed_bytes.saturating_add(self.pending_bytes)
+    }
+
+    /// Cuts the placeholder to at most `len` bytes.
+    fn shrink_to(&mut self, len: u64) -> Result<()> {
+        if let Some(file) = &self.placeholder
+            && file.len()? > len
+        {
+            file.set_len(len)?;
+            self.held_bytes = file.allocated_bytes()?;
+        }
+        Ok(())
+    }
+}
+
+impl SegmentStore {
+    /// Finds the reservations that an earlier run made.
+    pub(crate) fn load_reservations(&self) -> Result<()> {
+        let mut holdings = self.reservations.0.lock();
+        let files = match self.disk.list(&self.layout.reserved) {
+            Err(Error::NotFound) => Vec::new(),
+            files => files?,
+        };
+        for (name, len) in files {
+            let Some(id) = parse_zone(&name) else { continue };
+            let file = self.disk.open(&self.placeholder_path(id))?;
+            let held_bytes = file.allocated_bytes()?;
+            holdings.insert(id, Holding { placeholder: Some(file), owed_bytes: len, held_bytes, ..Holding::default() });
+        }
+        for zone in self.zones().iter().filter(|zone| !zone.is_replicated()) {
+            let owed_bytes = blobless_bytes(&**zone)?;
+            if owed_bytes > 0 {
+                let holding = holdings.entry(zone.info().id).or_default();
+                (holding.owed_bytes, holding.lost_due_ms) = (owed_bytes, Some(0));
+            }
+        }
+        self.publish(&holdings);
+        Ok(())
+    }
+
+    /// Sets `len` more bytes aside for a zone, if they fit now.
+    pub(crate) fn try_reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        self.may_write()?;
+        if len > 0 && self.gauge.check(len, Asker::Writer).is_err() {
+            self.recount_reservations()?;
+        }
+        let id = zone.info().id;
+        let mut holdings = self.reservations.0.lock();
+        if len > 0 {
+            self.charge(len, Asker::Writer)?;
+        }
+        let holding = holdings.entry(id).or_default();
+        holding.pending_bytes += len;
+        let grown = if len > 0 { self.grow(id, holding, zone.is_replicated()) } else { Ok(()) };
+        if grown.is_err() {
+            holding.pending_bytes -= len;
+        }
+        self.publish(&holdings);
+        grown.map(|()| Box::new(Pending { store: self.this.clone(), zone: id, bytes: len }) as Box<dyn Send>)
+    }
+
+    /// Takes the space for a write of `len` reserved bytes from the zone's placeholder. Returns whether it had enough.
+    /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for a
+    /// write that has drawn its bytes and still did not fit.
+    pub(crate) fn draw_reserved(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
+        let mut holdings = self.reservations.0.lock();
+        let Some(holding) = holdings.get_mut(&zone.info().id) else { return Ok(false) };
+        let (before, slack) = (holding.held_bytes, self.gauge.margin_bytes() / 4);
+        let release = if len == 0 { slack } else { len + slack.saturating_sub(holding.credit_bytes) };
+        if before > 0 {
+            holding.shrink_to(before.saturating_sub(release))?;
+            holding.credit_bytes += before.saturating_sub(holding.held_bytes);
+        }
+        let left = holding.credit_bytes.checked_sub(len);
+        holding.credit_bytes = left.unwrap_or(holding.credit_bytes);
+        self.publish(&holdings);
+        Ok(left.is_some())
+    }
+
+    /// Frees the space of reserved ranges that have been written, truncated, punched or deleted.
+    pub(crate) fn recount_reservations(&self) -> Result<()> {
+        let mut holdings = self.reservations.0.lock();
+        if holdings.is_empty() {
+            return Ok(());
+        }
+        // A member that has just started may not have applied its own reservations yet.
+        let (zones, may_be_behind) = (self.zones(), self.is_undecided());
+        let recounted = holdings.iter_mut().try_for_each(|(id, holding)| {
+            match zones.iter().find(|zone| zone.info().id == *id) {
+                Some(zone) if !zone.is_replicated() => {
+                    holding.owed_bytes = blobless_bytes(&**zone)?.saturating_sub(holding.lost_bytes);
+                }
+                _ if may_be_behind => {}
+                Some(zone) => holding.owed_bytes = holding.owed_bytes.min(blobless_bytes(&**zone)?),
+                None if self.has_closed_zones() => {}
+                None => holding.owed_bytes = 0,
+            }
+            holding.credit_bytes = holding.credit_bytes.min(self.placeholder_bytes(holding));
+            if self.config.look_only { Ok(()) } else { holding.shrink_to(self.placeholder_bytes(holding)) }
+        });
+        self.publish(&holdings);
+        recounted
+    }
+
+    /// The collector's part: recounts, deletes the placeholders that are no longer needed, and fills those that are short.
+    pub(crate) fn maintain_reservations(&self) -> Result<()> {
+        self.count_lost()?;
+        self.recount_reservations()?;
+        let mut holdings = self.reservations.0.lock();
+        if holdings.is_empty() || self.config.look_only {
+            return Ok(());
+        }
+        for id in holdings.keys().copied().collect::<Vec<_>>() {
+            let Some(holding) = holdings.get_mut(&id) else { continue };
+            if holding.promised_bytes() > holding.held_bytes && self.gauge.check(0, Asker::Writer).is_ok() {
+                let grown = self.grow(id, holding, false);
+                self.publish(&holdings);
+                grown?;
+            } else if holding.promised_bytes() == 0 && holding.lost_bytes == 0 {
+                self.remove_file(&self.placeholder_path(id))?;
+                holdings.remove(&id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Scans for lost content. Only volumes that were opened with extents without a blob can have any.
+    fn count_lost(&self) -> Result<()> {
+        for zone in self.zones() {
+            let (id, now_ms) = (zone.info().id, self.now_ms());
+            let due_ms = self.reservations.0.lock().get(&id).and_then(|holding| holding.lost_due_ms);
+            if due_ms.is_none_or(|due_ms| now_ms < due_ms) {
+                continue;
+            }
+            let mut lost_bytes = 0u64;
+            pages(&*zone, Table::Extent, 0, u64::MAX, &mut |_, value| {
+                let extent: Extent = model::decode("extent", value)?;
+                lost_bytes = lost_bytes.saturating_add(if extent.blob == BlobId::LOST { extent.len } else { 0 });
+                Ok(ControlFlow::Continue(()))
+            })?;
+            if let Some(holding) = self.reservations.0.lock().get_mut(&id) {
+                holding.lost_bytes = lost_bytes;
+                holding.lost_due_ms = (lost_bytes > 0).then_some(now_ms + LOST_RECOUNT_MS);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the placeholder hold all that is promised. On an error it holds no more than before.
+    fn grow(&self, id: ZoneId, holding: &mut Holding, durably: bool) -> Result<()> {
+        let file = match &holding.placeholder {
+            Some(file) => Arc::clone(file),
+            None => {
+                self.disk.create_dir_all(&self.layout.reserved)?;
+                let file = Arc::clone(holding.placeholder.insert(self.disk.create(&self.placeholder_path(id))?));
+                self.disk.sync_dir(&self.layout.reserved)?;
+                file
+            }
+        };
+        let (before, wanted) = (file.len()?, self.placeholder_bytes(holding));
+        // A copy of the data directory has holes in place of unwritten blocks.
+        let from = if holding.held_bytes < before { 0 } else { before };
+        if let Err(error) = file.allocate(from, wanted.saturating_sub(from)) {
+            // A failed allocation keeps the blocks that it got.
+            file.set_len(before)?;
+            return Err(error);
+        }
+        (holding.held_bytes, holding.credit_bytes) = (file.allocated_bytes()?, 0);
+        if durably { file.sync_data() } else { Ok(()) }
+    }
+
+    /// What is promised, and a margin for the checksums and metadata that writing it adds.
+    fn placeholder_bytes(&self, holding: &Holding) -> u64 {
+        let promised = holding.promised_bytes();
+        promised.saturating_add(promised.min(self.gauge.margin_bytes()))
+    }
+
+    /// Tells the gauge how the placeholders differ from what is promised.
+    fn publish(&self, holdings: &BTreeMap<ZoneId, Holding>) {
+        let (mut unheld, mut surplus) = (0u64, 0u64);
+        for holding in holdings.values() {
+            unheld = unheld.saturating_add(holding.promised_bytes().saturating_sub(holding.held_bytes));
+            surplus = surplus.saturating_add(holding.held_bytes.saturating_sub(holding.promised_bytes()));
+        }
+        self.gauge.set_reserved(unheld, surplus);
+    }
+
+    fn placeholder_path(&self, id: ZoneId) -> PathBuf {
+        self.layout.reserved.join(format!("{:032x}", u128::from_be_bytes(id)))
+    }
+}
+
+fn parse_zone(name: &str) -> Option<ZoneId> {
+    u128::from_str_radix(name, 16).ok().filter(|id| format!("{id:032x}") == name).map(u128::to_be_bytes)
+}
+
+/// Bytes of the zone's extents that are in no blob: reserved or lost. Both counters come from one state.
+fn blobless_bytes(zone: &dyn Zone) -> Result<u64> {
+    let mut bytes = 0;
+    zone.read(&mut |state| {
+        bytes = state.usage()?.allocated;
+        state.try_scan(Table::Blob, &keys::blob(BlobId::NONE), &keys::blob(BlobId::LOST), &mut |_, value| {
+            bytes = bytes.saturating_sub(model::decode::<Blob>("blob", value)?.live);
+            Ok(ControlFlow::Continue(()))
+        })
+    })?;
+    Ok(bytes)
+}
