@@ -1,40 +1,39 @@
-//! What a content store and its collector are told when they start. Sizes in bytes, times in
-//! milliseconds. Values that do not fit a small medium are scaled down when a store opens.
+//! Settings of the content store and of GC. Sizes are in bytes and times in milliseconds. On a small disk, sizes are
+//! scaled down when the store opens.
 
 /// Settings of a [`crate::SegmentStore`].
 #[derive(Clone, Debug)]
 pub struct ContentConfig {
-    /// High bits of the ids of blobs made here; 24 bits, random for each data folder.
+    /// The high 24 bits of the blob ids that this node allocates; random for each data directory.
     pub writer: u32,
-    /// Blobs counted below this were sent before the volume was restored from a backup. Their checksums, which
-    /// are no part of one, are made when they are first read.
+    /// Blobs numbered below this were uploaded before the volume was restored from a backup. Backups do not include
+    /// checksums, so these are rebuilt on first read.
     pub restored_below: u64,
-    /// Whether the content is only looked at, so that no file of it may be removed.
+    /// Read-only inspection: no content file may be removed.
     pub look_only: bool,
-    /// Whether fsync waits until content is in the store, if that is not on this machine and
-    /// the file's placement leaves it open.
+    /// Whether fsync waits for the upload to a remote store, unless the file's placement says otherwise.
     pub fsync_uploads: bool,
-    /// Size at which a segment that many files share is closed.
+    /// Size at which a segment shared by many files is closed.
     pub segment_bytes: u64,
-    /// Size at which a segment of streamed files is closed.
+    /// Size at which a segment of sequentially written files is closed.
     pub stream_segment_bytes: u64,
-    /// A file that wrote this much sequentially gets a segment of its own.
+    /// A file gets its own write stream after this many sequential bytes.
     pub stream_after_bytes: u64,
-    /// Files that can have one at the same time.
+    /// Maximum number of files with their own write stream.
     pub stream_lanes: usize,
-    /// Space reserved ahead of writes at a time.
+    /// How much disk space a segment preallocates at a time.
     pub allocate_step_bytes: u64,
-    /// Writing to the medium is started each time this much was written to a segment.
+    /// Writeback starts each time this much has been written to a segment.
     pub writeback_step_bytes: u64,
-    /// Writes are refused when the medium has less space available than this; `None` for 1%
-    /// of the medium, at least 64 MiB and at most 512 MiB, but never more than 5% of it.
+    /// Writes fail when less than this is free. `None` means 1% of the disk, clamped to between 64 and 512 MiB, and
+    /// never more than 5%.
     pub reserve_bytes: Option<u64>,
-    /// Sealed blobs whose files are kept open.
+    /// Maximum number of sealed blobs whose files are kept open.
     pub sealed_files: usize,
-    /// Closed segments, waiting to be sealed, whose files are kept open.
+    /// Maximum number of closed, unsealed segments whose files are kept open.
     pub closed_files: usize,
-    /// How long a write on a full disk waits for a busy collector when the disk holds no garbage. While it holds some, the
-    /// write waits for as long as collecting takes.
+    /// How long a write on a full disk waits for a busy GC thread when there is no garbage. If there is garbage, the
+    /// write waits for as long as collection takes.
     pub full_wait_ms: u64,
 }
 
@@ -62,35 +61,36 @@ impl Default for ContentConfig {
 /// Settings of a [`crate::Reclaimer`].
 #[derive(Clone, Debug)]
 pub struct ReclaimConfig {
-    /// Time between two passes when nothing is asked for.
+    /// Time between passes when nothing wakes the GC thread.
     pub interval_ms: u64,
-    /// An open segment that nothing was written to for this long is closed and sealed...
+    /// An open segment is sealed after this long without a write, if it holds at least `idle_seal_bytes`.
     pub idle_seal_ms: u64,
-    /// ...if it holds this much.
+    /// Minimum size of a segment that is sealed for being idle.
     pub idle_seal_bytes: u64,
-    /// For a store that is far away it is closed and sent after this long, however little it holds...
+    /// A segment for a remote store is uploaded after this long without a write, however small it is, subject to
+    /// `early_seals`.
     pub early_seal_ms: u64,
-    /// ...as long as small ones are few: so many at once...
+    /// Burst size of the rate limit on early uploads of small segments.
     pub early_seals: u64,
-    /// ...and one more each time this has passed.
+    /// Refill interval of that rate limit: one more upload is allowed each time this has passed.
     pub early_seal_every_ms: u64,
-    /// Nor does one that is written to all the time wait longer than this to be sent.
+    /// Maximum time that a segment for a remote store stays open, even under constant writes.
     pub longest_open_ms: u64,
-    /// A dead blob is dropped this long after it was first seen dead; at once when space is short.
+    /// Grace period between finding a blob dead and dropping it. It is skipped when disk space is short.
     pub drop_grace_ms: u64,
     /// A sealed blob with less than this percentage of live bytes is compacted.
     pub compact_below_percent: u64,
-    /// Sealed blobs of a store that is far away with fewer live bytes than this are small...
+    /// A sealed remote blob with fewer live bytes than this is a candidate for merging.
     pub merge_below_bytes: u64,
-    /// ...and those of about the same size are merged once a store has so many of them.
+    /// Candidates of similar size are merged once a store has this many.
     pub merge_blobs: usize,
-    /// Most bytes that are copied a second from blobs of stores that are far away, over some time.
+    /// Maximum average rate at which GC copies data out of remote blobs.
     pub far_copy_bytes_per_s: u64,
-    /// Most bytes that one pass copies, or reads to seal.
+    /// Maximum bytes that one pass copies, or reads for sealing.
     pub pass_bytes: u64,
-    /// Most extents that one `Relocate` command moves.
+    /// Maximum number of extents in one `Relocate` command.
     pub moves_per_command: usize,
-    /// How long the thread rests after a pass that copied, in percent of that pass's time.
+    /// How long the GC thread sleeps after a pass that copied data, as a percentage of the pass's duration.
     pub rest_percent: u64,
 }
 

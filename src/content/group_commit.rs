@@ -1,11 +1,11 @@
-//! One sync for all who wait for one, and no more writes after one has failed.
+//! [`GroupCommit`]: concurrent callers share one round of work, such as a sync or a set of uploads.
 
 use nexus_kernel::{Error, Result};
 use parking_lot::{Condvar, Mutex};
 
-/// Lets concurrent callers share rounds: a caller is served by the next round that starts, with
-/// all that callers brought until then.
-pub struct GroupSync<T = ()> {
+/// Runs work in rounds, one at a time. A caller is served by the next round that starts, which takes all items queued
+/// until then.
+pub struct GroupCommit<T = ()> {
     rounds: Mutex<Rounds<T>>,
     ended: Condvar,
 }
@@ -14,26 +14,25 @@ struct Rounds<T> {
     started: u64,
     ended: u64,
     running: bool,
-    /// What the next round is for.
-    brought: Vec<T>,
-    /// The newest round that failed, and with what.
+    /// Items for the next round.
+    queued: Vec<T>,
+    /// The number and error of the latest round that failed.
     failure: Option<(u64, Error)>,
 }
 
-impl<T> Default for GroupSync<T> {
-    fn default() -> GroupSync<T> {
-        let rounds = Rounds { started: 0, ended: 0, running: false, brought: Vec::new(), failure: None };
-        GroupSync { rounds: Mutex::new(rounds), ended: Condvar::new() }
+impl<T> Default for GroupCommit<T> {
+    fn default() -> GroupCommit<T> {
+        let rounds = Rounds { started: 0, ended: 0, running: false, queued: Vec::new(), failure: None };
+        GroupCommit { rounds: Mutex::new(rounds), ended: Condvar::new() }
     }
 }
 
-impl<T> GroupSync<T> {
-    /// Returns once the round of `work` that took `items` has ended, with its result or a later
-    /// round's failure.
+impl<T> GroupCommit<T> {
+    /// Queues `items` and waits for the round that takes them. Fails if that round or a later one failed.
     pub fn run(&self, items: impl IntoIterator<Item = T>, work: impl Fn(Vec<T>) -> Result<()>) -> Result<()> {
         let mut rounds = self.rounds.lock();
-        // Brought and numbered in one go, so that no other round can take them.
-        rounds.brought.extend(items);
+        // Queue the items and choose the round under one lock, so that no other round can take them.
+        rounds.queued.extend(items);
         let needed = rounds.started + 1;
         while rounds.ended < needed {
             if rounds.running {
@@ -42,9 +41,9 @@ impl<T> GroupSync<T> {
             }
             rounds.running = true;
             rounds.started += 1;
-            let (round, brought) = (rounds.started, std::mem::take(&mut rounds.brought));
+            let (round, queued) = (rounds.started, std::mem::take(&mut rounds.queued));
             drop(rounds);
-            let result = work(brought);
+            let result = work(queued);
             rounds = self.rounds.lock();
             rounds.running = false;
             rounds.ended = round;
@@ -60,26 +59,7 @@ impl<T> GroupSync<T> {
     }
 }
 
-/// What makes a store refuse changes for good.
-#[derive(Default)]
-pub struct Poison(Mutex<Option<String>>);
 
-impl Poison {
-    /// Notes a failure after which the medium's state is unknown; answers it.
-    pub fn set(&self, error: Error) -> Error {
-        tracing::error!("content can no longer be made durable, refusing writes from now on: {error}");
-        self.0.lock().get_or_insert_with(|| error.to_string());
-        error
-    }
-
-    /// [`Error::Unavailable`] after a failure.
-    pub fn check(&self) -> Result<()> {
-        match &*self.0.lock() {
-            Some(text) => Err(Error::Unavailable(format!("writing content failed before: {text}"))),
-            None => Ok(()),
-        }
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -88,10 +68,11 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+    use crate::context::Poison;
 
     #[test]
     fn callers_during_a_round_share_the_next_one() {
-        let group = Arc::new(GroupSync::<()>::default());
+        let group = Arc::new(GroupCommit::<()>::default());
         let rounds = Arc::new(AtomicU64::new(0));
         let (entered, was_entered) = mpsc::channel();
         let (go, may_go) = mpsc::channel::<()>();
@@ -118,15 +99,14 @@ mod tests {
         for other in others {
             other.join().unwrap().unwrap();
         }
-        // The eight came during the first round or after it: at least one more, and none
-        // of them could count the first one, unless it came after the second had started.
+        // The eight callers arrived during or after the first round, so they need at least one more.
         let rounds = rounds.load(Ordering::SeqCst);
         assert!((2..=9).contains(&rounds), "{rounds}");
     }
 
     #[test]
     fn a_failure_reaches_every_waiter() {
-        let group = GroupSync::<()>::default();
+        let group = GroupCommit::<()>::default();
         let poison = Poison::default();
         let fail = |_| Err(poison.set(Error::Io("gone".into())));
         assert_eq!(group.run([], fail), Err(Error::Io("gone".into())));
@@ -135,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn a_round_takes_what_was_brought_before_it_began_and_its_failure_reaches_who_brought_it() {
-        let group = Arc::new(GroupSync::<u32>::default());
+    fn a_round_takes_items_queued_before_it_and_fails_only_their_callers() {
+        let group = Arc::new(GroupCommit::<u32>::default());
         let (entered, was_entered) = mpsc::channel();
         let (go, may_go) = mpsc::channel::<()>();
         let may_go = Arc::new(Mutex::new(may_go));
@@ -152,9 +132,9 @@ mod tests {
         };
         let first = call(1);
         assert_eq!(was_entered.recv().unwrap(), [1]);
-        // Brought while the first round runs, which is not theirs.
+        // Queued while the first round runs, so they belong to the second.
         let others = [call(2), call(3)];
-        while group.rounds.lock().brought.len() < 2 {
+        while group.rounds.lock().queued.len() < 2 {
             std::thread::yield_now();
         }
         go.send(()).unwrap();

@@ -1,14 +1,14 @@
-//! Names of the store's own files. Numbers in names are 16 lower-case hex digits.
+//! Paths of the content store's files. Blob ids appear in names as 16 lower-case hex digits.
 
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::disk::Disk;
 use nexus_kernel::{BlobId, Error, Result};
 
-/// Where a store's files are.
+/// The directories of a content store.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// Open and closed segments, and the counter's file.
+    /// Unsealed segments, the blob id counter and the list of damaged ranges.
     pub segments: PathBuf,
     /// Checksums of sealed blobs.
     pub sums: PathBuf,
@@ -17,7 +17,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The files of the store in `dir`.
+    /// The layout of the content store in `dir`.
     pub fn new(dir: &Path) -> Layout {
         Layout { segments: dir.join("segments"), sums: dir.join("sums"), reserved: dir.join("reserved") }
     }
@@ -27,28 +27,28 @@ impl Layout {
         self.segments.join(format!("{:016x}.seg", id.0))
     }
 
-    /// The checksums of a sealed blob.
+    /// The checksum file of a sealed blob.
     pub fn sum(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.sum", id.0))
     }
 
-    /// The same while they are being replaced.
+    /// The temporary file used to replace a blob's checksum file.
     pub fn sum_new(&self, id: BlobId) -> PathBuf {
         self.sums.join(format!("{:016x}.new", id.0))
     }
 
-    /// The counter's file.
+    /// The blob id counter's file.
     pub fn counter(&self) -> PathBuf {
         self.segments.join("counter")
     }
 
-    /// The list of what is damaged.
+    /// The list of damaged ranges.
     pub fn damaged(&self) -> PathBuf {
         self.segments.join("damaged")
     }
 }
 
-/// Puts a file with these bytes in place of the one at `path`, durably and in one step; `<path>.new` is there meanwhile.
+/// Atomically and durably replaces the contents of `path`, using `<path>.new` as a temporary file.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
     match disk.remove(&new) {
@@ -59,10 +59,10 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     file.write_at(bytes, 0)?;
     file.sync_data()?;
     disk.rename(&new, path)?;
-    path.parent().map_or(Ok(()), |folder| disk.sync_dir(folder))
+    path.parent().map_or(Ok(()), |directory| disk.sync_dir(directory))
 }
 
-/// The blob that a file `<16 hex><suffix>` belongs to; `None` for any other name.
+/// Parses a file name of the form `<16 hex digits><suffix>`. Returns `None` for any other name.
 pub fn parse_name(name: &str, suffix: &str) -> Option<BlobId> {
     let digits = name.strip_suffix(suffix)?;
     let lower = digits.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_round_trip_and_others_are_refused() {
+    fn names_round_trip_and_others_are_rejected() {
         let layout = Layout::new(Path::new("/d"));
         let id = BlobId::new(0xabcdef, 42);
         let path = layout.segment(id);

@@ -1,37 +1,59 @@
-//! File content on local disk: segments that take writes, sealed blobs in an object store,
-//! the read path over both, garbage collection and the checker. It knows nothing of FUSE or
-//! of names; what maps content to files is metadata, reached through [`nexus_kernel::Zone`].
+//! File content storage: segments, sealed blobs, garbage collection and fsck.
 //!
-//! A write goes `SegmentStore::write` → a lane (`lanes`) reserves a range of an open segment
-//! → pwrite. Later the segment is closed, sealed into the object store, and, when too little
-//! of it is live, emptied and dropped by the [`Reclaimer`].
+//! This crate stores bytes and knows nothing of FUSE or file names. The extents that map files to those bytes are
+//! metadata, which it reaches through [`nexus_kernel::Zone`].
+//!
+//! A write is appended to a *segment*, a local file. A full or idle segment is *sealed*: it is checksummed and moved into
+//! an object store as an immutable *blob*. The [`Reclaimer`] seals segments, compacts blobs that are mostly dead and
+//! deletes those that no file refers to. [`SegmentStore`] is the entry point.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `segment_store`, `port` | the facade: wiring, the public methods and the kernel's ports |
+//! | `write`, `read` | the write and read paths |
+//! | `segment` | segment files, the choice of segment for each write, and syncs |
+//! | `checksum` | checksums of sealed blobs |
+//! | `upload` | sealing segments into their stores |
+//! | `space` | admission, fallocate reservations, backpressure and deletion |
+//! | `recovery` | WAL replay, and reconciling content with metadata at startup |
+//! | `gc` | background sealing, compaction, defragmentation and migration |
+//! | `fsck` | [`check`] and [`plan_repair`] |
 
 mod checksum;
+mod compat;
+mod config;
+mod context;
 mod fsck;
 mod gc;
 mod group_commit;
 mod layout;
+mod metadata;
+mod port;
 mod read;
 mod recovery;
 mod segment;
+mod segment_store;
 mod space;
 mod store_table;
+mod time;
 mod upload;
-mod config;
-mod metadata;
-mod store;
+mod write;
+mod zones;
 #[cfg(test)]
 mod testing;
-mod time;
 #[cfg(test)]
 mod tests;
-mod zones;
 
-pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_state};
+#[allow(deprecated, reason = "the released names stay available")]
+pub use compat::*;
 pub use config::{ContentConfig, ReclaimConfig};
-pub use gc::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
+pub use fsck::check::{CheckSummary, Finding, NO_FILE, Reading, Scope, Severity, check, check_state};
 pub use fsck::repair::{RepairPlan, plan_repair};
-pub use store::{
-    Cursor, KnownObjects, OthersContent, Residency, RoomPolicy, SegmentStore, Sent, StoreShape, WhenFull, count_from,
-};
+pub use gc::{Garbage, Migrated, Progress, ReclaimHandle, Reclaimer, Scrubbed};
+pub use read::residency::{Cursor, OthersContent, Residency};
+pub use recovery::stale_copy::StaleCopyCheck;
+pub use segment_store::{SegmentStore, init_blob_counter};
+pub use space::deletion::Sent;
+pub use space::waiter::{DiskFullPolicy, WhenFull};
+pub use store_table::StoreShape;
 pub use zones::{Held, ZoneSet, is_own};

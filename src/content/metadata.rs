@@ -1,4 +1,4 @@
-//! What the metadata of the zones says of blobs.
+//! Queries over the zones' blob records and extents.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -10,12 +10,12 @@ use nexus_kernel::{BlobId, Ino, Result, Table, Zone};
 
 pub use nexus_kernel::scan::{BlobExtent, blob_extents, find_blob, zone_blobs};
 
-/// A blob, as all zones together know it.
+/// A blob's records, combined over all zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KnownBlob {
     /// Open if any zone says so.
     pub state: BlobState,
-    /// Bytes that must be there.
+    /// The minimum length that the blob must have.
     pub len: u64,
     /// Bytes that extents refer to, in all zones.
     pub live: u64,
@@ -44,8 +44,8 @@ pub fn known_blobs(zones: &[Arc<dyn Zone>]) -> Result<BTreeMap<BlobId, KnownBlob
     Ok(known)
 }
 
-/// The extents of a file that begin at `from` or later, in blobs that `choose` picks, with their blobs; about `limit` at most,
-/// and whether these are all.
+/// Lists a file's extents that start at or after `from` and are in blobs that `choose` selects, up to about `limit`.
+/// Also returns whether the list is complete.
 pub fn file_extents(
     zone: &dyn Zone,
     (ino, from): (Ino, u64),

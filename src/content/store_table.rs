@@ -1,69 +1,74 @@
-//! The stores that content goes to: each with lanes of its own, because a segment becomes a
-//! blob of one store. A blob's id tells its store.
+//! [`StoreTable`]: the object stores that hold content.
+//!
+//! A blob's id names its store. A segment becomes a blob of one store, so each store has its own write streams. A store
+//! is *local* if its blobs are files on this machine, and *remote* otherwise.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use nexus_kernel::model::{FsyncLevel, Placement};
-use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId};
+use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId, block_on};
 use parking_lot::{Mutex, RwLock};
 
-use crate::segment::streams::{LaneSizes, Lanes};
-use crate::group_commit::GroupSync;
-use crate::upload::concurrency::Width;
+use crate::segment::OpenSegment;
+use crate::segment::streams::{StreamSizes, WriteStreams};
+use crate::group_commit::GroupCommit;
+use crate::upload::concurrency::UploadConcurrency;
 
-/// Neighbours of a store that are remembered.
-const MOST_NEIGHBOURS: usize = 16;
+/// Maximum number of cached peer stores per store.
+const MAX_PEER_STORES: usize = 16;
 
-/// How content of a store is cut and sent.
+/// How content for a store is divided into segments and when it is uploaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreShape {
-    /// Size at which a segment that many files share is closed.
+    /// Size at which a segment shared by many files is closed.
     pub segment_bytes: u64,
-    /// Size at which a segment of streamed files is closed.
+    /// Size at which a segment of sequentially written files is closed.
     pub stream_segment_bytes: u64,
-    /// An open segment that nothing was written to for this long is closed and sealed...
+    /// An open segment is sealed after this long without a write, if it holds at least `idle_seal_bytes`.
     pub idle_seal_ms: u64,
-    /// ...if it holds this much.
+    /// Minimum size of a segment that is sealed for being idle.
     pub idle_seal_bytes: u64,
-    /// Whether fsync waits for the store where a file's placement leaves it open.
+    /// Whether fsync waits for the upload, unless the file's placement says otherwise.
     pub fsync_uploads: bool,
-    /// Whether the store is empty at each start, so that what was there is known to be lost.
+    /// Whether the store is empty at every start, so that its earlier content is known to be lost.
     pub volatile: bool,
 }
 
-/// A store that is there.
+/// An object store and the per-store state for writing to it.
 pub struct MountedStore {
-    /// Its number.
+    /// The store's id.
     pub id: StoreId,
-    /// Where its blobs are.
+    /// The object store that holds its blobs.
     pub objects: Arc<dyn ObjectStore>,
-    /// How content for it is cut.
+    /// Its segment sizes and upload settings.
     pub shape: StoreShape,
-    /// Which segments writes for it go to.
-    pub lanes: Mutex<Lanes>,
-    /// Uploads that somebody waits for, a round at a time.
-    pub uploads: GroupSync<BlobId>,
-    /// How many go at once.
-    pub width: Width,
-    /// Stores of other nodes in the same bucket, by their addresses; they remember how their objects are laid out.
-    neighbours: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>,
+    /// Its open segments.
+    pub streams: Mutex<WriteStreams>,
+    /// Batches the uploads that callers are waiting for.
+    pub uploads: GroupCommit<BlobId>,
+    /// How many uploads run at once.
+    pub concurrency: UploadConcurrency,
+    /// Other nodes' stores in the same bucket, by address. They are kept because they cache their objects' layouts.
+    peer_stores: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>,
 }
 
 impl MountedStore {
-    /// A store with empty lanes.
-    pub fn new(id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape, sizes: LaneSizes) -> MountedStore {
-        let lanes = Mutex::new(Lanes::new(sizes));
-        let (uploads, width, neighbours) = Default::default();
-        MountedStore { id, objects, shape, lanes, uploads, width, neighbours }
+    /// A store with no open segments.
+    pub fn new(id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape, sizes: StreamSizes) -> MountedStore {
+        let streams = Mutex::new(WriteStreams::new(sizes));
+        let (uploads, concurrency, peer_stores) = Default::default();
+        MountedStore { id, objects, shape, streams, uploads, concurrency, peer_stores }
     }
 
-    /// As [`ObjectStore::neighbour`].
-    pub fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
-        let mut known = self.neighbours.lock();
+    /// The store of another node at `address`; caches [`ObjectStore::neighbour`].
+    pub fn peer_store(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        let mut known = self.peer_stores.lock();
         if !known.contains_key(address) {
             let found = self.objects.neighbour(address)?;
-            if known.len() == MOST_NEIGHBOURS {
+            if known.len() == MAX_PEER_STORES {
                 known.pop_first();
             }
             known.insert(address.to_owned(), found);
@@ -71,14 +76,14 @@ impl MountedStore {
         known.get(address).cloned()
     }
 
-    /// Whether its blobs are on this machine, as files.
-    pub fn is_here(&self) -> bool {
+    /// Whether its blobs are files on this machine.
+    pub fn is_local(&self) -> bool {
         self.objects.is_local()
     }
 
-    /// Whether fsync of what is placed so waits until it is there.
+    /// Whether an fsync at `level` waits for the upload.
     pub fn fsync_uploads(&self, level: FsyncLevel) -> bool {
-        !self.is_here()
+        !self.is_local()
             && match level {
                 FsyncLevel::Store => self.shape.fsync_uploads,
                 FsyncLevel::Local => false,
@@ -87,12 +92,12 @@ impl MountedStore {
     }
 }
 
-/// All stores that are there.
+/// All mounted stores, by id.
 #[derive(Default)]
-pub struct Mounts(RwLock<BTreeMap<StoreId, Arc<MountedStore>>>);
+pub struct StoreTable(RwLock<BTreeMap<StoreId, Arc<MountedStore>>>);
 
-impl Mounts {
-    /// Adds one; [`Error::Exists`] if its number is taken.
+impl StoreTable {
+    /// Adds a store. Fails with [`Error::Exists`] if its id is taken.
     pub fn add(&self, store: MountedStore) -> Result<()> {
         let mut stores = self.0.write();
         if store.id > StoreId::MAX || stores.contains_key(&store.id) {
@@ -102,36 +107,92 @@ impl Mounts {
         Ok(())
     }
 
-    /// Takes one away. Writes that have found it already are refused too; what they began is
-    /// closed.
+    /// Removes a store and closes its segments. Writes that have already looked it up fail too.
     pub fn remove(&self, id: StoreId) -> Option<Arc<MountedStore>> {
         let store = self.0.write().remove(&id)?;
-        store.lanes.lock().shut();
+        store.streams.lock().shut_down();
         Some(store)
     }
 
-    /// One by its number.
+    /// The store with this id, or [`Error::NoStore`].
     pub fn get(&self, id: StoreId) -> Result<Arc<MountedStore>> {
         self.0.read().get(&id).cloned().ok_or(Error::NoStore)
     }
 
-    /// The one that a blob is in, or goes to.
+    /// The store that a blob belongs to.
     pub fn of(&self, blob: BlobId) -> Result<Arc<MountedStore>> {
         self.get(blob.store())
     }
 
-    /// All, in order of their numbers.
+    /// All stores, in id order.
     pub fn all(&self) -> Vec<Arc<MountedStore>> {
         self.0.read().values().cloned().collect()
     }
 
-    /// A file has no writer any more.
+    /// Releases the write streams of a file that has no writers left.
     pub fn closed(&self, ino: Ino) {
-        self.0.read().values().for_each(|store| store.lanes.lock().closed(ino));
+        self.0.read().values().for_each(|store| store.streams.lock().closed(ino));
     }
 
-    /// Whether fsync of what is placed so waits for its store.
+    /// Whether fsync of a file with this placement waits for the upload.
     pub fn fsync_uploads(&self, placement: Placement) -> bool {
         self.0.read().get(&placement.store).is_some_and(|store| store.fsync_uploads(placement.fsync))
     }
+
+    /// Whether a blob belongs to a remote store.
+    pub fn is_remote(&self, blob: BlobId) -> bool {
+        self.of(blob).is_ok_and(|store| !store.is_local())
+    }
+
+    /// Whether a store is remote.
+    pub fn is_remote_store(&self, id: StoreId) -> bool {
+        self.get(id).is_ok_and(|store| !store.is_local())
+    }
+
+    /// The capacity of a store's shared segments, or 0 if the store is not mounted.
+    pub fn segment_bytes(&self, id: StoreId) -> u64 {
+        self.get(id).map_or(0, |store| store.streams.lock().sizes().shared)
+    }
+
+    /// The capacity of a store's largest segments, or 0 if the store is not mounted.
+    pub fn largest_segment_bytes(&self, store: StoreId) -> u64 {
+        self.get(store).map_or(0, |store| store.streams.lock().sizes().stream)
+    }
+
+    /// How many uploads to a store may run at once.
+    pub fn upload_concurrency(&self, id: StoreId) -> usize {
+        self.get(id).map_or(1, |store| store.concurrency.get())
+    }
+
+    /// The idle time and minimum size at which the blob's store wants an open segment sealed.
+    pub fn idle_seal(&self, blob: BlobId) -> (u64, u64) {
+        self.of(blob)
+            .map_or((u64::MAX, u64::MAX), |store| (store.shape.idle_seal_ms, store.shape.idle_seal_bytes))
+    }
+
+    /// Closes the open segments that `choose` picks.
+    pub fn close_segments(&self, mut choose: impl FnMut(OpenSegment) -> bool) {
+        for store in self.all() {
+            store.streams.lock().close_segments(|segment| choose(segment.info()));
+        }
+    }
+
+    /// The length of a sealed blob, as its store reports it.
+    pub fn sealed_len(&self, blob: BlobId) -> Result<u64> {
+        block_on(self.of(blob)?.objects.head(blob)).map(|info| info.len)
+    }
+}
+
+/// Rejects a response whose length differs from the requested range.
+pub fn check_length(blob: BlobId, range: Range<u64>, bytes: Bytes) -> Result<Bytes> {
+    if bytes.len() as u64 != range.end - range.start {
+        return Err(Error::Corrupt(format!(
+            "blob {:016x}: the store returned {} bytes for {}..{}",
+            blob.0,
+            bytes.len(),
+            range.start,
+            range.end
+        )));
+    }
+    Ok(bytes)
 }

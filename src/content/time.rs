@@ -1,5 +1,4 @@
-//! Milliseconds from the kernel's clock, for ages and pauses. The clock may be set back; all
-//! that hangs on it here are delays.
+//! Wall-clock milliseconds, for ages and delays. The clock may be set back, which only affects how long GC waits.
 
 use nexus_kernel::Clock;
 

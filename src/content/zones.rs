@@ -1,5 +1,7 @@
-//! The zones that have content in a store: they come and go while it is in use. Content of zones
-//! that are not open is held: nothing tells then what of it is used.
+//! [`ZoneSet`]: the zones that use a content store.
+//!
+//! Zones are added and removed at run time. A zone that is not open places a *hold* on the blobs that it may refer to,
+//! because GC cannot read its metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -9,16 +11,16 @@ use parking_lot::RwLock;
 
 use crate::metadata::zone_blobs;
 
-/// What a zone that is not open may refer to.
+/// The blobs that a zone which is not open may refer to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Held {
-    /// Nobody knows: it may be anything.
+    /// Any blob.
     Everything,
     /// These blobs.
     Blobs(BTreeSet<BlobId>),
 }
 
-/// Zones, shared by all who look after their content.
+/// A shared, mutable set of open zones and holds.
 #[derive(Clone, Default)]
 pub struct ZoneSet(Arc<RwLock<Inner>>);
 
@@ -26,8 +28,8 @@ pub struct ZoneSet(Arc<RwLock<Inner>>);
 struct Inner {
     zones: Vec<Arc<dyn Zone>>,
     held: BTreeMap<String, Held>,
-    /// What zones knew that are gone for good, until the collector has looked at it.
-    left: BTreeSet<BlobId>,
+    /// Blobs of discarded zones that GC has not examined yet.
+    discarded: BTreeSet<BlobId>,
 }
 
 /// A [`ZoneSet`] as the content store sees it. Zones own the store, so it must not keep them alive.
@@ -47,7 +49,7 @@ impl WeakZoneSet {
         }
     }
 
-    /// Whether any zone is not open.
+    /// Whether any zone has a hold.
     pub fn holds_anything(&self) -> bool {
         self.set.upgrade().is_some_and(|set| ZoneSet(set).holds_anything())
     }
@@ -58,56 +60,56 @@ impl ZoneSet {
         WeakZoneSet { set: Arc::downgrade(&self.0), zones: self.0.read().zones.iter().map(Arc::downgrade).collect() }
     }
 
-    /// These zones.
+    /// A set of these zones, with no holds.
     pub fn new(zones: Vec<Arc<dyn Zone>>) -> ZoneSet {
         ZoneSet(Arc::new(RwLock::new(Inner { zones, ..Inner::default() })))
     }
 
-    /// All that are open now.
+    /// The zones that are open now.
     pub fn all(&self) -> Vec<Arc<dyn Zone>> {
         self.0.read().zones.clone()
     }
 
-    /// Adds one. It must be there before its files refer to content of the store.
+    /// Adds a zone. Call this before any of its files refers to content in the store.
     pub fn add(&self, zone: Arc<dyn Zone>) {
         self.0.write().zones.push(zone);
     }
 
-    /// Takes one away for good: what only it refers to will be deleted, unless that is held.
-    pub fn give_up(&self, zone: &Arc<dyn Zone>) {
+    /// Removes a zone permanently. Blobs that only it refers to will be deleted, unless they are held.
+    pub fn discard(&self, zone: &Arc<dyn Zone>) {
         self.remove(zone);
         match zone_blobs(&**zone) {
-            Ok(blobs) => self.0.write().left.extend(blobs.into_keys()),
-            Err(error) => tracing::warn!("the content of a zone that is gone stays until the next mount: {error}"),
+            Ok(blobs) => self.0.write().discarded.extend(blobs.into_keys()),
+            Err(error) => tracing::warn!("the content of a removed zone is kept until the next mount: {error}"),
         }
     }
 
-    /// Answers once what such zones have left.
-    pub(crate) fn take_left(&self) -> BTreeSet<BlobId> {
-        std::mem::take(&mut self.0.write().left)
+    /// Removes and returns the blobs of discarded zones.
+    pub(crate) fn take_discarded(&self) -> BTreeSet<BlobId> {
+        std::mem::take(&mut self.0.write().discarded)
     }
 
-    /// Takes one away whose content others have.
+    /// Removes a zone without scheduling its blobs for deletion.
     pub fn remove(&self, zone: &Arc<dyn Zone>) {
         self.0.write().zones.retain(|other| !Arc::ptr_eq(other, zone));
     }
 
-    /// Has nothing deleted that `holder`, a zone that is not open, may refer to.
+    /// Protects the blobs that `holder`, a zone that is not open, may refer to.
     pub fn hold(&self, holder: &str, held: Held) {
         self.0.write().held.insert(holder.to_owned(), held);
     }
 
-    /// Ends that; answers what was held.
-    pub fn let_go(&self, holder: &str) -> Option<Held> {
+    /// Removes and returns the hold of `holder`.
+    pub fn release(&self, holder: &str) -> Option<Held> {
         self.0.write().held.remove(holder)
     }
 
-    /// Whether nothing at all may be deleted.
+    /// Whether a hold covers every blob.
     pub fn holds_everything(&self) -> bool {
         self.0.read().held.values().any(|held| *held == Held::Everything)
     }
 
-    /// Whether a blob may not be deleted, whatever the open zones say.
+    /// Whether a hold protects the blob, regardless of the open zones.
     pub fn holds(&self, blob: BlobId) -> bool {
         self.0.read().held.values().any(|held| match held {
             Held::Everything => true,
@@ -115,14 +117,14 @@ impl ZoneSet {
         })
     }
 
-    /// Whether any zone is not open.
+    /// Whether there is any hold.
     pub fn holds_anything(&self) -> bool {
         !self.0.read().held.is_empty()
     }
 }
 
-/// Whether this node, as `writer`, made the blob, and so looks after it. Of a zone that several
-/// nodes have, each looks after its own.
+/// Whether `writer` created the blob, and so owns it. In a replicated zone, each node seals and collects only its own
+/// blobs.
 pub fn is_own(writer: u32, blob: BlobId) -> bool {
     blob.origin().0 == writer
 }

@@ -1,31 +1,31 @@
-//! Checksums of the blobs that were read last, so that each read needs no file of its own.
+//! [`ChecksumCache`]: the checksums of recently read blobs, so that a read need not open the checksum file.
 
 use std::sync::Arc;
 
 use nexus_kernel::{BlobId, Result};
 use parking_lot::Mutex;
 
-use crate::checksum::format::FrameSums;
+use crate::checksum::format::FrameChecksums;
 
-/// Blobs whose checksums are remembered, at the most.
-const MOST: usize = 256;
-/// Most bytes of all of them: a blob of 8 MiB in frames of 4 KiB has 8 KiB.
-const MOST_BYTES: usize = 2 << 20;
+/// Maximum number of cached blobs.
+const MAX_BLOBS: usize = 256;
+/// Maximum total size. An 8 MiB blob with 4 KiB frames takes 8 KiB.
+const MAX_BYTES: usize = 2 << 20;
 
-/// A small cache; the one that was used last comes last.
+/// A small LRU cache, with the most recently used entry last.
 #[derive(Default)]
-pub struct KnownSums(Mutex<State>);
+pub struct ChecksumCache(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    sums: Vec<Arc<FrameSums>>,
-    /// Grows with each removal, so that what was read before it is not kept after it.
+    sums: Vec<Arc<FrameChecksums>>,
+    /// Incremented on every removal, so that a value read before a removal is not cached after it.
     removals: u64,
 }
 
-impl KnownSums {
-    /// A blob's checksums, read if they are not known.
-    pub fn get(&self, blob: BlobId, read: impl FnOnce() -> Result<FrameSums>) -> Result<Arc<FrameSums>> {
+impl ChecksumCache {
+    /// Returns a blob's checksums, calling `read` on a miss.
+    pub fn get(&self, blob: BlobId, read: impl FnOnce() -> Result<FrameChecksums>) -> Result<Arc<FrameChecksums>> {
         let removals = {
             let mut state = self.0.lock();
             if let Some(at) = state.sums.iter().position(|sums| sums.id == blob) {
@@ -40,14 +40,14 @@ impl KnownSums {
         if state.removals == removals && state.sums.iter().all(|known| known.id != blob) {
             state.sums.push(Arc::clone(&sums));
             let mut bytes: usize = state.sums.iter().map(|sums| sums.memory_bytes()).sum();
-            while bytes > MOST_BYTES || state.sums.len() > MOST {
+            while bytes > MAX_BYTES || state.sums.len() > MAX_BLOBS {
                 bytes -= state.sums.remove(0).memory_bytes();
             }
         }
         Ok(sums)
     }
 
-    /// Forgets a blob's, which are made anew or deleted.
+    /// Invalidates a blob's entry after its checksums were replaced or deleted.
     pub fn remove(&self, blob: BlobId) {
         let mut state = self.0.lock();
         state.removals += 1;
@@ -63,34 +63,34 @@ mod tests {
 
     use super::*;
 
-    fn sums(id: u64, len: u64) -> FrameSums {
+    fn sums(id: u64, len: u64) -> FrameChecksums {
         let file = SimDisk::new().create(std::path::Path::new("/blob")).unwrap();
         file.write_at(&vec![id as u8; len as usize], 0).unwrap();
-        FrameSums::of_file(BlobId(id), &*file, len, 4096).unwrap()
+        FrameChecksums::from_file(BlobId(id), &*file, len, 4096).unwrap()
     }
 
     #[test]
-    fn what_was_used_last_is_read_once_and_all_is_bounded() {
-        let known = KnownSums::default();
+    fn cache_is_lru_and_bounded() {
+        let known = ChecksumCache::default();
         let get = |id| known.get(BlobId(id), || Ok(sums(id, 5000)));
-        for id in 1..=MOST as u64 {
+        for id in 1..=MAX_BLOBS as u64 {
             get(id).unwrap();
         }
         let unread = || Err(Error::Invalid);
         assert_eq!(*known.get(BlobId(1), unread).unwrap(), sums(1, 5000));
-        get(MOST as u64 + 1).unwrap();
-        // The first was used again, so the second has gone.
+        get(MAX_BLOBS as u64 + 1).unwrap();
+        // The first was used again, so the second was evicted.
         assert!(known.get(BlobId(1), unread).is_ok());
         assert_eq!(known.get(BlobId(2), unread), Err(Error::Invalid));
-        let large = 4096 * (MOST_BYTES as u64 / 4 + 1);
+        let large = 4096 * (MAX_BYTES as u64 / 4 + 1);
         let frames = vec![0; (large / 4096) as usize];
-        known.get(BlobId(7), || Ok(FrameSums::of_frames(BlobId(7), large, 4096, frames))).unwrap();
-        assert!(known.0.lock().sums.iter().map(|sums| sums.memory_bytes()).sum::<usize>() <= MOST_BYTES);
+        known.get(BlobId(7), || Ok(FrameChecksums::from_frames(BlobId(7), large, 4096, frames))).unwrap();
+        assert!(known.0.lock().sums.iter().map(|sums| sums.memory_bytes()).sum::<usize>() <= MAX_BYTES);
     }
 
     #[test]
-    fn what_is_made_anew_meanwhile_is_not_kept() {
-        let known = KnownSums::default();
+    fn a_value_invalidated_during_its_read_is_not_cached() {
+        let known = ChecksumCache::default();
         let read = || {
             known.remove(BlobId(1));
             Ok(sums(1, 10))

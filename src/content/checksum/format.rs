@@ -1,62 +1,64 @@
-//! Checksums of a sealed blob: one CRC-32C for each frame, the last one shorter. A frame has 64 KiB,
-//! or where less can be fetched from the blob's store 4 KiB, down to which reads are checked.
-//! They lie beside the blob, whose own bytes stay exactly those that were written.
+//! The checksums of a sealed blob, and their file format.
+//!
+//! A blob has one CRC-32C per *frame*. A frame is 64 KiB, or as little as 4 KiB if the blob's store supports smaller
+//! reads; the last frame may be shorter. The checksums are kept in a separate file, so the blob contains exactly the
+//! bytes that were written.
 //!
 //! File `sums/<blob>.sum`, integers big-endian:
 //!
 //! ```text
 //!  0  8  magic "NXSSUMS\0"
 //!  8  2  version: 1 for frames of 64 KiB, 2 for others
-//! 10  1  log2 of the frame's bytes, 12 to 16
+//! 10  1  log2 of the frame size, 12 to 16
 //! 11  1  zero
 //! 12  4  number of frames
 //! 16  8  blob id
-//! 24  8  bytes of the blob
+//! 24  8  blob length
 //! 32     CRC-32C of each frame, 4 bytes each
-//!     4  CRC-32C of all before it
+//!     4  CRC-32C of all preceding bytes
 //! ```
 
 use nexus_kernel::checksum::combine;
 use nexus_kernel::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 
-/// Most bytes of a frame.
-pub const MOST_FRAME_BYTES: u64 = 1 << MOST_FRAME_LOG2;
-pub(crate) const MOST_FRAME_LOG2: u8 = 16;
-pub(crate) const LEAST_FRAME_LOG2: u8 = 12;
+/// The largest frame size.
+pub const MAX_FRAME_BYTES: u64 = 1 << MAX_FRAME_LOG2;
+pub(crate) const MAX_FRAME_LOG2: u8 = 16;
+pub(crate) const MIN_FRAME_LOG2: u8 = 12;
 const MAGIC: &[u8; 8] = b"NXSSUMS\0";
-/// Frames of the most bytes: what there was first, and is read by every version of the program.
+/// The format version for 64 KiB frames, which every release can read.
 const COARSE: u16 = 1;
 const FINE: u16 = 2;
 const HEAD_BYTES: usize = 32;
-/// Bytes read at a time; a multiple of the frame's.
+/// Read size when checksumming a file; a multiple of every frame size.
 const READ_BYTES: u64 = 1 << 20;
 
 /// A blob's checksums.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FrameSums {
-    /// Which blob.
+pub struct FrameChecksums {
+    /// The blob.
     pub id: BlobId,
-    /// Its bytes.
+    /// The blob's length.
     pub len: u64,
     frame_log2: u8,
     frames: Vec<u32>,
 }
 
-impl FrameSums {
-    /// Checksums of the first `len` bytes of a file, for a store that is read by `grain` bytes.
-    pub fn of_file(id: BlobId, file: &dyn DiskFile, len: u64, grain: u64) -> Result<FrameSums> {
-        FrameSums::of_passed(id, file, len, grain, &[])
+impl FrameChecksums {
+    /// Checksums the first `len` bytes of a file, for a store that is read in blocks of `grain` bytes.
+    pub fn from_file(id: BlobId, file: &dyn DiskFile, len: u64, grain: u64) -> Result<FrameChecksums> {
+        FrameChecksums::from_file_or_known(id, file, len, grain, &[])
     }
 
-    /// The same, where the checksums of some frames are known.
-    pub fn of_passed(
+    /// Checksums the first `len` bytes of a file, skipping the read where `known` already has the checksums.
+    pub fn from_file_or_known(
         id: BlobId,
         file: &dyn DiskFile,
         len: u64,
         grain: u64,
         known: &[Option<u32>],
-    ) -> Result<FrameSums> {
+    ) -> Result<FrameChecksums> {
         let frame_log2 = frame_log2(grain);
         let frame_bytes = 1 << frame_log2;
         let mut frames = Vec::with_capacity(usize::try_from(len.div_ceil(frame_bytes)).unwrap_or(0));
@@ -77,27 +79,27 @@ impl FrameSums {
             frames.extend(part.chunks(frame_bytes as usize).map(crc32c::crc32c));
             at += step as u64;
         }
-        Ok(FrameSums { id, len, frame_log2, frames })
+        Ok(FrameChecksums { id, len, frame_log2, frames })
     }
 
-    /// Checksums of all bytes of a blob, for a store that is read by `grain` bytes.
-    pub fn of_bytes(id: BlobId, bytes: &[u8], grain: u64) -> FrameSums {
+    /// Checksums a blob held in memory, for a store that is read in blocks of `grain` bytes.
+    pub fn from_bytes(id: BlobId, bytes: &[u8], grain: u64) -> FrameChecksums {
         let frame_log2 = frame_log2(grain);
         let frames = bytes.chunks(1 << frame_log2).map(crc32c::crc32c).collect();
-        FrameSums { id, len: bytes.len() as u64, frame_log2, frames }
+        FrameChecksums { id, len: bytes.len() as u64, frame_log2, frames }
     }
 
-    /// Of frames with these checksums, for a store that is read by `grain` bytes.
-    pub fn of_frames(id: BlobId, len: u64, grain: u64, frames: Vec<u32>) -> FrameSums {
-        FrameSums { id, len, frame_log2: frame_log2(grain), frames }
+    /// Wraps frame checksums that the caller has computed.
+    pub fn from_frames(id: BlobId, len: u64, grain: u64, frames: Vec<u32>) -> FrameChecksums {
+        FrameChecksums { id, len, frame_log2: frame_log2(grain), frames }
     }
 
-    /// Bytes of a frame.
+    /// The frame size.
     pub fn frame_bytes(&self) -> u64 {
         1 << self.frame_log2
     }
 
-    /// The checksum of each `bytes` of the blob, which are whole frames.
+    /// Combines the frame checksums into one per `bytes`, which must be a multiple of the frame size.
     pub fn coarser(&self, bytes: u64) -> Vec<u32> {
         let mut left = self.len;
         let mut join = |before, frame: &u32| {
@@ -108,13 +110,13 @@ impl FrameSums {
         self.frames.chunks((bytes >> self.frame_log2) as usize).map(|frames| frames.iter().fold(0, &mut join)).collect()
     }
 
-    /// Bytes in memory.
+    /// Memory used by this value.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<FrameSums>() + self.frames.capacity() * size_of::<u32>()
+        size_of::<FrameChecksums>() + self.frames.capacity() * size_of::<u32>()
     }
 
-    /// Holds `data`, which is the blob from byte `start` on, against the checksums. `data`
-    /// begins with a frame, and ends with one or with the blob.
+    /// Verifies `data`, which holds the blob's bytes from offset `start` on. It must start on a frame boundary, and end
+    /// on one or at the end of the blob.
     pub fn check(&self, start: u64, data: &[u8]) -> Result<()> {
         let first = start >> self.frame_log2;
         for (index, frame) in (first..).zip(data.chunks(1 << self.frame_log2)) {
@@ -131,19 +133,21 @@ impl FrameSums {
         Ok(())
     }
 
-    /// Whether `known` has the checksum of each whole frame of `len` bytes, for a store that is read by `grain` bytes.
-    pub fn are_known(known: &[Option<u32>], len: u64, grain: u64) -> bool {
+    /// Whether `known` has a checksum for every whole frame in the first `len` bytes, and there is at least one such
+    /// frame.
+    pub fn covers_whole_frames(known: &[Option<u32>], len: u64, grain: u64) -> bool {
         let whole = (len >> frame_log2(grain)) as usize;
         whole > 0 && known.get(..whole).is_some_and(|known| known.iter().all(Option::is_some))
     }
 
-    /// Holds them against those that are known from when the bytes were written; whether that is all of them.
-    pub fn are_as_noted(&self, known: &[Option<u32>]) -> Result<bool> {
+    /// Compares the checksums with those recorded at write time. Fails on a mismatch; otherwise returns whether `known`
+    /// covers every frame.
+    pub fn verify_against(&self, known: &[Option<u32>]) -> Result<bool> {
         let mut known = known.iter();
         let mut are_all = true;
         for (sum, index) in self.frames.iter().zip(0u64..) {
             match known.next().copied().flatten() {
-                Some(noted) if noted != *sum => return Err(not_as_written(index << self.frame_log2)),
+                Some(noted) if noted != *sum => return Err(write_mismatch(index << self.frame_log2)),
                 Some(_) => {}
                 None => are_all = false,
             }
@@ -151,11 +155,11 @@ impl FrameSums {
         Ok(are_all)
     }
 
-    /// The file's bytes.
+    /// Serializes to the file format.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 4 * self.frames.len() + 4);
         out.extend_from_slice(MAGIC);
-        let version = if self.frame_log2 == MOST_FRAME_LOG2 { COARSE } else { FINE };
+        let version = if self.frame_log2 == MAX_FRAME_LOG2 { COARSE } else { FINE };
         out.extend_from_slice(&version.to_be_bytes());
         out.extend_from_slice(&[self.frame_log2, 0]);
         out.extend_from_slice(&(self.frames.len() as u32).to_be_bytes());
@@ -169,9 +173,9 @@ impl FrameSums {
         out
     }
 
-    /// Reads a file's bytes.
-    pub fn decode(id: BlobId, bytes: &[u8]) -> Result<FrameSums> {
-        let bad = |what: &str| Error::Corrupt(format!("the checksums of blob {:016x}: {what}", id.0));
+    /// Parses the checksum file of blob `id`.
+    pub fn decode(id: BlobId, bytes: &[u8]) -> Result<FrameChecksums> {
+        let bad = |what: &str| Error::Corrupt(format!("invalid checksum file for blob {:016x}: {what}", id.0));
         let (rest, stored) = bytes.split_last_chunk::<4>().ok_or_else(|| bad("too short"))?;
         let (head, sums) = rest.split_first_chunk::<HEAD_BYTES>().ok_or_else(|| bad("too short"))?;
         let [
@@ -202,11 +206,11 @@ impl FrameSums {
             l7,
         ] = *head;
         if magic != *MAGIC {
-            return Err(bad("not a file of checksums"));
+            return Err(bad("bad magic number"));
         }
         let version = u16::from_be_bytes([v0, v1]);
         if version != COARSE && version != FINE {
-            return Err(Error::UnknownVersion(format!("the checksums of blob {:016x} have version {version}", id.0)));
+            return Err(Error::UnknownVersion(format!("the checksum file of blob {:016x} has version {version}", id.0)));
         }
         if crc32c::crc32c(rest) != u32::from_be_bytes(*stored) {
             return Err(bad("damaged"));
@@ -214,36 +218,36 @@ impl FrameSums {
         let len = u64::from_be_bytes([l0, l1, l2, l3, l4, l5, l6, l7]);
         let (frames, tail) = sums.as_chunks::<4>();
         let shape = tail.is_empty()
-            && (LEAST_FRAME_LOG2..=MOST_FRAME_LOG2).contains(&log2)
-            && (version == COARSE) == (log2 == MOST_FRAME_LOG2)
+            && (MIN_FRAME_LOG2..=MAX_FRAME_LOG2).contains(&log2)
+            && (version == COARSE) == (log2 == MAX_FRAME_LOG2)
             && frames.len() as u64 == len.div_ceil(1 << log2)
             && u64::from(u32::from_be_bytes([n0, n1, n2, n3])) == frames.len() as u64;
         if !shape {
-            return Err(bad("its length and its head disagree"));
+            return Err(bad("its length does not match its header"));
         }
         if u64::from_be_bytes([i0, i1, i2, i3, i4, i5, i6, i7]) != id.0 {
-            return Err(bad("they are another blob's"));
+            return Err(bad("it belongs to another blob"));
         }
         let frames = frames.iter().map(|bytes| u32::from_be_bytes(*bytes)).collect();
-        Ok(FrameSums { id, len, frame_log2: log2, frames })
+        Ok(FrameChecksums { id, len, frame_log2: log2, frames })
     }
 }
 
-/// Holds a segment that is read from its first byte on, in pieces of any length, against its checksums.
-pub struct PassingCheck {
-    sums: FrameSums,
+/// Verifies a segment that is read from start to end in chunks of any size.
+pub struct StreamVerifier {
+    sums: FrameChecksums,
     at: u64,
-    /// Of what came of the frame that `at` is in.
+    /// Checksum of the part of the current frame seen so far.
     begun: u32,
 }
 
-impl PassingCheck {
-    /// Nothing has come yet.
-    pub fn of(sums: FrameSums) -> PassingCheck {
-        PassingCheck { sums, at: 0, begun: 0 }
+impl StreamVerifier {
+    /// Starts at offset 0.
+    pub fn of(sums: FrameChecksums) -> StreamVerifier {
+        StreamVerifier { sums, at: 0, begun: 0 }
     }
 
-    /// Takes the next bytes.
+    /// Verifies the next chunk.
     pub fn pass(&mut self, mut data: &[u8]) -> Result<()> {
         while !data.is_empty() {
             let frame = self.at >> self.sums.frame_log2;
@@ -256,34 +260,34 @@ impl PassingCheck {
             if is_over
                 || self.at == end && self.sums.frames.get(frame as usize) != Some(&std::mem::take(&mut self.begun))
             {
-                return Err(not_as_written(frame << self.sums.frame_log2));
+                return Err(write_mismatch(frame << self.sums.frame_log2));
             }
         }
         Ok(())
     }
 }
 
-fn not_as_written(at: u64) -> Error {
-    Error::Io(format!("a segment's bytes from {at} on are not what was written"))
+fn write_mismatch(at: u64) -> Error {
+    Error::Io(format!("segment data at offset {at} does not match the checksum taken when it was written"))
 }
 
-/// Of the frames of a store that is read by `grain` bytes.
+/// log2 of the frame size for a store that is read in blocks of `grain` bytes.
 pub(crate) fn frame_log2(grain: u64) -> u8 {
-    (grain.max(1).ilog2() as u8).clamp(LEAST_FRAME_LOG2, MOST_FRAME_LOG2)
+    (grain.max(1).ilog2() as u8).clamp(MIN_FRAME_LOG2, MAX_FRAME_LOG2)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sample() -> FrameSums {
+    fn sample() -> FrameChecksums {
         let frames = vec![0x01020304, 0xa0b0c0d0];
-        FrameSums { id: BlobId::new(3, 9), len: MOST_FRAME_BYTES + 1, frame_log2: MOST_FRAME_LOG2, frames }
+        FrameChecksums { id: BlobId::new(3, 9), len: MAX_FRAME_BYTES + 1, frame_log2: MAX_FRAME_LOG2, frames }
     }
 
-    fn fine() -> FrameSums {
+    fn fine() -> FrameChecksums {
         let frames = vec![0x01020304, 0xa0b0c0d0];
-        FrameSums { id: BlobId::new(3, 9), len: 4097, frame_log2: 12, frames }
+        FrameChecksums { id: BlobId::new(3, 9), len: 4097, frame_log2: 12, frames }
     }
 
     #[test]
@@ -295,7 +299,7 @@ mod tests {
         let crc = crc32c::crc32c(&expected);
         expected.extend_from_slice(&crc.to_be_bytes());
         assert_eq!(sample().encode(), expected);
-        assert_eq!(FrameSums::decode(BlobId::new(3, 9), &expected).unwrap(), sample());
+        assert_eq!(FrameChecksums::decode(BlobId::new(3, 9), &expected).unwrap(), sample());
     }
 
     #[test]
@@ -307,42 +311,42 @@ mod tests {
         let crc = crc32c::crc32c(&expected);
         expected.extend_from_slice(&crc.to_be_bytes());
         assert_eq!(fine().encode(), expected);
-        assert_eq!(FrameSums::decode(BlobId::new(3, 9), &expected).unwrap(), fine());
-        // A version goes with its size of frames, and there is no third one.
+        assert_eq!(FrameChecksums::decode(BlobId::new(3, 9), &expected).unwrap(), fine());
+        // Each version allows only its own frame sizes, and there is no version 3.
         for (at, byte) in [(9, 1), (9, 3), (10, 16), (10, 11)] {
             let mut other = expected.clone();
             other[at] = byte;
             let body = other.len() - 4;
             let crc = crc32c::crc32c(&other[..body]);
             other[body..].copy_from_slice(&crc.to_be_bytes());
-            assert!(FrameSums::decode(BlobId::new(3, 9), &other).is_err(), "{byte} at {at}");
+            assert!(FrameChecksums::decode(BlobId::new(3, 9), &other).is_err(), "{byte} at {at}");
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let good = sample().encode();
         let id = BlobId::new(3, 9);
-        assert_eq!(FrameSums::decode(id, &good).unwrap(), sample());
-        assert!(FrameSums::decode(BlobId::new(3, 8), &good).is_err());
+        assert_eq!(FrameChecksums::decode(id, &good).unwrap(), sample());
+        assert!(FrameChecksums::decode(BlobId::new(3, 8), &good).is_err());
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(FrameSums::decode(id, &bad).is_err(), "bit {bit}");
+            assert!(FrameChecksums::decode(id, &bad).is_err(), "bit {bit}");
         }
         for cut in 0..good.len() {
-            assert!(FrameSums::decode(id, &good[..cut]).is_err(), "cut to {cut}");
+            assert!(FrameChecksums::decode(id, &good[..cut]).is_err(), "cut to {cut}");
         }
     }
 
     #[test]
-    fn what_passes_in_pieces_is_held_against_its_frames() {
+    fn stream_verifier_accepts_any_chunk_size_and_detects_corruption() {
         let frame = 4096;
         let data: Vec<u8> = (0..2 * frame + 10).map(|at| (at % 251) as u8).collect();
-        let sums = FrameSums::of_bytes(BlobId(1), &data, frame as u64);
+        let sums = FrameChecksums::from_bytes(BlobId(1), &data, frame as u64);
         for piece in [1, 7000, frame, data.len()] {
             let pass = |data: &[u8]| {
-                let mut check = PassingCheck::of(sums.clone());
+                let mut check = StreamVerifier::of(sums.clone());
                 data.chunks(piece).try_for_each(|piece| check.pass(piece))
             };
             pass(&data).unwrap();
@@ -353,23 +357,23 @@ mod tests {
             }
         }
         let known: Vec<Option<u32>> = data.chunks(frame).map(|frame| Some(crc32c::crc32c(frame))).collect();
-        assert_eq!((sums.are_as_noted(&known), sums.are_as_noted(&known[..2])), (Ok(true), Ok(false)));
-        assert!(sums.are_as_noted(&[Some(1)]).is_err());
-        let are_known = |known| FrameSums::are_known(known, data.len() as u64, frame as u64);
-        assert!(are_known(&known[..2]) && !are_known(&known[..1]));
-        assert!(!FrameSums::are_known(&[], 10, 4096), "nothing is whole");
+        assert_eq!((sums.verify_against(&known), sums.verify_against(&known[..2])), (Ok(true), Ok(false)));
+        assert!(sums.verify_against(&[Some(1)]).is_err());
+        let covers_whole_frames = |known| FrameChecksums::covers_whole_frames(known, data.len() as u64, frame as u64);
+        assert!(covers_whole_frames(&known[..2]) && !covers_whole_frames(&known[..1]));
+        assert!(!FrameChecksums::covers_whole_frames(&[], 10, 4096), "there is no whole frame");
     }
 
     #[test]
-    fn a_frame_that_changed_is_named() {
-        let data = vec![5u8; MOST_FRAME_BYTES as usize + 10];
-        let frames = data.chunks(MOST_FRAME_BYTES as usize).map(crc32c::crc32c).collect();
-        let sums = FrameSums { id: BlobId(1), len: data.len() as u64, frame_log2: MOST_FRAME_LOG2, frames };
+    fn the_error_names_the_corrupt_frame() {
+        let data = vec![5u8; MAX_FRAME_BYTES as usize + 10];
+        let frames = data.chunks(MAX_FRAME_BYTES as usize).map(crc32c::crc32c).collect();
+        let sums = FrameChecksums { id: BlobId(1), len: data.len() as u64, frame_log2: MAX_FRAME_LOG2, frames };
         sums.check(0, &data).unwrap();
-        sums.check(MOST_FRAME_BYTES, &data[MOST_FRAME_BYTES as usize..]).unwrap();
+        sums.check(MAX_FRAME_BYTES, &data[MAX_FRAME_BYTES as usize..]).unwrap();
         let mut bad = data;
-        bad[MOST_FRAME_BYTES as usize + 3] = 6;
-        let Err(Error::Corrupt(text)) = sums.check(0, &bad) else { panic!("not noticed") };
+        bad[MAX_FRAME_BYTES as usize + 3] = 6;
+        let Err(Error::Corrupt(text)) = sums.check(0, &bad) else { panic!("not detected") };
         assert!(text.contains("65536") && text.contains("65546"), "{text}");
     }
 }

@@ -1,3 +1,156 @@
+//! Checksums of sealed blobs: [`ChecksumStore`] reads, writes and rebuilds the files in `sums/`.
+
 pub(crate) mod cache;
 pub(crate) mod format;
 pub(crate) mod inline;
+
+use std::sync::Arc;
+
+use nexus_kernel::disk::DiskFile;
+use nexus_kernel::{BlobId, Error, Result, block_on};
+use parking_lot::Mutex;
+
+use crate::context::Context;
+use crate::store_table::{StoreTable, check_length};
+use cache::ChecksumCache;
+use format::{FrameChecksums, MAX_FRAME_BYTES};
+
+/// Read size when checksumming or verifying a whole remote blob, where each request has a cost.
+pub const REMOTE_READ_BYTES: u64 = 64 * MAX_FRAME_BYTES;
+/// Maximum number of blobs whose checksums are rebuilt concurrently.
+const REBUILD_LOCKS: usize = 16;
+/// The largest checksum file that is accepted: that of an 8 GiB blob with 4 KiB frames.
+const MAX_CHECKSUM_FILE_BYTES: u64 = 8 << 20;
+
+/// Owns the checksum files and their cache.
+pub struct ChecksumStore {
+    ctx: Arc<Context>,
+    stores: Arc<StoreTable>,
+    cache: ChecksumCache,
+    /// Striped by blob id; held while a blob's checksums are rebuilt.
+    rebuild_locks: [Mutex<()>; REBUILD_LOCKS],
+}
+
+impl ChecksumStore {
+    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, ) -> ChecksumStore {
+        ChecksumStore { ctx, stores, cache: ChecksumCache::default(), rebuild_locks: Default::default() }
+    }
+
+    /// A blob's checksums, through the cache.
+    pub fn get(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
+        self.cache.get(blob, || self.load(blob))
+    }
+
+    /// A blob's checksums, through the cache and [`ChecksumStore::load_or_rebuild`].
+    pub fn get_or_rebuild(&self, blob: BlobId) -> Result<Arc<FrameChecksums>> {
+        self.cache.get(blob, || self.load_or_rebuild(blob))
+    }
+
+    /// Whether the blob definitely has no checksum file.
+    pub fn is_missing(&self, blob: BlobId) -> bool {
+        matches!(self.ctx.disk.open(&self.ctx.layout.sum(blob)), Err(Error::NotFound))
+    }
+
+    /// Reads a blob's checksum file, bypassing the cache.
+    pub fn load(&self, blob: BlobId) -> Result<FrameChecksums> {
+        let file = self.ctx.disk.open(&self.ctx.layout.sum(blob))?;
+        let len = file.len()?;
+        if len > MAX_CHECKSUM_FILE_BYTES {
+            return Err(Error::Corrupt(format!("the checksum file of blob {:016x} is too large: {len} bytes", blob.0)));
+        }
+        let bytes = file.read_new(len as usize, 0)?;
+        FrameChecksums::decode(blob, &bytes)
+    }
+
+    /// Reads a blob's checksum file. For a blob uploaded before the volume was restored from a backup, a missing file
+    /// is rebuilt from the stored object.
+    pub fn load_or_rebuild(&self, blob: BlobId) -> Result<FrameChecksums> {
+        match self.load(blob) {
+            Err(Error::NotFound) => {}
+            other => return other,
+        }
+        let store = self.stores.of(blob)?;
+        let len = block_on(store.objects.head(blob))?.len;
+        if !self.ctx.was_restored(blob) {
+            return Err(Error::Corrupt(format!("the checksums of blob {:016x} are missing", blob.0)));
+        }
+        self.rebuild(blob, len)
+    }
+
+    /// Rebuilds a blob's checksums from the stored object, unless another thread has just done so.
+    fn rebuild(&self, blob: BlobId, len: u64) -> Result<FrameChecksums> {
+        let _rebuilding = self.rebuild_locks.get(blob.0 as usize % REBUILD_LOCKS).map(|turn| turn.lock());
+        if let Ok(sums) = self.load(blob) {
+            return Ok(sums);
+        }
+        self.compute_from_store(blob, len)
+    }
+
+    fn compute_from_store(&self, blob: BlobId, len: u64) -> Result<FrameChecksums> {
+        let store = self.stores.of(blob)?;
+        // Prefetch, so that the store can issue several requests at once.
+        store.objects.want(blob, len, 0..len);
+        let frame_bytes = FrameChecksums::from_frames(blob, 0, store.objects.grain(), Vec::new()).frame_bytes();
+        let (mut frames, mut at) = (Vec::new(), 0);
+        while at < len {
+            let end = (at + REMOTE_READ_BYTES).min(len);
+            let bytes = check_length(blob, at..end, block_on(store.objects.get(blob, at..end))?)?;
+            frames.extend(bytes.chunks(frame_bytes as usize).map(crc32c::crc32c));
+            at = end;
+        }
+        let sums = FrameChecksums::from_frames(blob, len, frame_bytes, frames);
+        if !self.ctx.config.look_only {
+            self.write(&sums)?;
+        }
+        Ok(sums)
+    }
+
+    /// Recomputes a blob's checksums from the stored object, which may differ from the local segment. Returns its
+    /// length.
+    pub fn recompute(&self, blob: BlobId) -> Result<u64> {
+        let len = self.stores.sealed_len(blob)?;
+        tracing::info!("reading blob {:016x} from its store to recompute its checksums", blob.0);
+        self.compute_from_store(blob, len).map(|sums| sums.len)
+    }
+
+    /// Whether an inherited segment matches its checksum file, and so matches what was uploaded.
+    pub fn matches_segment(&self, blob: BlobId) -> bool {
+        let compare = || -> Result<bool> {
+            let (sums, file) = (self.load(blob)?, self.ctx.disk.open(&self.ctx.layout.segment(blob))?);
+            Ok(file.len()? >= sums.len && FrameChecksums::from_file(blob, &*file, sums.len, sums.frame_bytes())? == sums)
+        };
+        // An unreadable file proves nothing.
+        compare().unwrap_or(false)
+    }
+
+    /// Writes a blob's checksum file and makes it durable.
+    pub fn write(&self, sums: &FrameChecksums) -> Result<()> {
+        // An object from an earlier attempt is verified against the existing file.
+        let is_unchanged = self.load(sums.id).is_ok_and(|existing| existing.encode() == sums.encode());
+        let path = self.ctx.layout.sum(sums.id);
+        if is_unchanged {
+            return self.sync_file(&*self.ctx.disk.open(&path)?);
+        }
+        // Replace atomically: any existing checksums must stay valid until the new ones are.
+        let fresh = self.ctx.layout.sum_new(sums.id);
+        self.ctx.remove_file(&fresh)?;
+        let file = self.ctx.disk.create(&fresh)?;
+        file.write_at(&sums.encode(), 0)?;
+        file.sync_data().map_err(|error| self.ctx.poison.set(error))?;
+        self.ctx.disk.rename(&fresh, &path)?;
+        self.cache.remove(sums.id);
+        self.ctx.disk.sync_dir(&self.ctx.layout.sums).map_err(|error| self.ctx.poison.set(error))
+    }
+
+    fn sync_file(&self, file: &dyn DiskFile) -> Result<()> {
+        file.sync_data().and_then(|()| self.ctx.disk.sync_dir(&self.ctx.layout.sums)).map_err(|error| self.ctx.poison.set(error))
+    }
+
+    /// Deletes a blob's checksum file.
+    pub fn remove(&self, blob: BlobId) -> Result<()> {
+        self.ctx.remove_file(&self.ctx.layout.sum(blob))?;
+        self.ctx.remove_file(&self.ctx.layout.sum_new(blob))?;
+        self.cache.remove(blob);
+        Ok(())
+    }
+}

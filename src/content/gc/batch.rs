@@ -1,7 +1,7 @@
-//! Copies of content on their way to another blob, until the metadata knows of them. What goes to a
-//! store on this machine is told as it comes. What goes to one that is far away is there before the
-//! metadata is told: somebody may have been promised that it is, and the blob that it comes from goes
-//! then.
+//! [`Batch`]: copied data whose relocation has not been committed yet.
+//!
+//! Copies to a local store are committed as they are made. Copies to a remote store are uploaded first, because an
+//! fsync may have promised that the data is in the store, and the source blob is deleted after the commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,43 +13,43 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Command, Error, Result, StoreId, Zone};
 
 use super::{Progress, Reclaimer};
-use crate::store::Carrier;
+use super::writer::CompactionWriter;
 
-/// Most bytes on this machine that one `Relocate` waits for.
+/// A batch for a local store is committed at this size.
 const COMMAND_BYTES: u64 = 4 << 20;
-/// Most moves that wait for one blob to be sent.
-const MOST_MOVES: usize = 1 << 16;
+/// A batch for a remote store is uploaded and committed at this many moves.
+const MAX_MOVES: usize = 1 << 16;
 
-/// A move that the metadata does not know of yet.
+/// An uncommitted relocation.
 struct Move {
     zone: Arc<dyn Zone>,
     from: BlobId,
     relocation: Relocation,
 }
 
-/// Moves to one store, of one audience's content.
+/// Moves to one store, within one security domain.
 pub(super) struct Batch {
     target: StoreId,
     audience: Audience,
     moves: Vec<Move>,
     bytes: u64,
     staged: Vec<Staged>,
-    carrier: Option<Carrier>,
+    output: Option<CompactionWriter>,
 }
 
-/// Batches by the store and the audience that they are for.
+/// Batches by target store and security domain.
 pub(super) type Batches = BTreeMap<(StoreId, Audience), Batch>;
 
 impl Batch {
     pub(super) fn new(target: StoreId, zone: &dyn Zone) -> Batch {
-        Batch { target, audience: Audience::of(zone), moves: Vec::new(), bytes: 0, staged: Vec::new(), carrier: None }
+        Batch { target, audience: Audience::of(zone), moves: Vec::new(), bytes: 0, staged: Vec::new(), output: None }
     }
 
     pub(super) fn target(&self) -> StoreId {
         self.target
     }
 
-    /// Notes that a part of the bytes that were stored last is a file's.
+    /// Adds the relocation of an extent to part of the latest copy.
     pub(super) fn add(&mut self, zone: &Arc<dyn Zone>, from: BlobId, relocation: Relocation) {
         self.bytes += relocation.to.len;
         self.moves.push(Move { zone: zone.clone(), from, relocation });
@@ -57,11 +57,11 @@ impl Batch {
 }
 
 impl Reclaimer {
-    /// Stores bytes for a batch, which keeps them until it ends; answers where.
+    /// Writes a copy and returns its location. The batch pins it until the commit.
     pub(super) fn store_copy(&self, batch: &mut Batch, data: &[u8], progress: &mut Progress) -> Result<Piece> {
-        if !self.store.is_far_store(batch.target) {
-            let staged = self.store.write_copy(batch.target, batch.audience, data)?;
-            // No copy is longer than what a write keeps in one piece.
+        if !self.store.stores.is_remote_store(batch.target) {
+            let staged = self.store.writer.write_copy(batch.target, batch.audience, data)?;
+            // A copy is never longer than one piece.
             let piece = match staged.pieces[..] {
                 [piece] => piece,
                 _ => return Err(Error::Invalid),
@@ -69,37 +69,37 @@ impl Reclaimer {
             batch.staged.push(staged);
             return Ok(piece);
         }
-        if let Some(carrier) = &mut batch.carrier {
-            if let Some(piece) = self.store.load(carrier, data)? {
+        if let Some(output) = &mut batch.output {
+            if let Some(piece) = output.append(&self.store, data)? {
                 return Ok(piece);
             }
-            self.finish(batch, progress)?;
+            self.commit(batch, progress)?;
         }
-        let carrier = batch.carrier.insert(self.store.carrier(batch.target, data.len() as u64)?);
-        self.store.load(carrier, data)?.ok_or(Error::Invalid)
+        let output = batch.output.insert(CompactionWriter::new(&self.store, batch.target, data.len() as u64)?);
+        output.append(&self.store, data)?.ok_or(Error::Invalid)
     }
 
-    /// Ends a batch that has grown enough; `blob_ends` where nothing more of a blob comes.
-    pub(super) fn finish_large(&self, batch: &mut Batch, blob_ends: bool, progress: &mut Progress) -> Result<()> {
-        let most = self.config.moves_per_command.max(1);
-        let is_large = match batch.carrier {
-            Some(_) => batch.moves.len() >= MOST_MOVES,
+    /// Commits the batch if it is large enough. `blob_ends` means that the source blob is finished.
+    pub(super) fn commit_if_large(&self, batch: &mut Batch, blob_ends: bool, progress: &mut Progress) -> Result<()> {
+        let max = self.config.moves_per_command.max(1);
+        let is_large = match batch.output {
+            Some(_) => batch.moves.len() >= MAX_MOVES,
             None => {
-                blob_ends || batch.bytes >= COMMAND_BYTES || batch.moves.len() >= most || batch.staged.len() >= most
+                blob_ends || batch.bytes >= COMMAND_BYTES || batch.moves.len() >= max || batch.staged.len() >= max
             }
         };
-        if is_large { self.finish(batch, progress) } else { Ok(()) }
+        if is_large { self.commit(batch, progress) } else { Ok(()) }
     }
 
-    /// Brings copies to where they are to be, tells the metadata, and lets go of them. What can't be
-    /// brought there stays where it was.
-    pub(super) fn finish(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
+    /// Uploads the copies if necessary, commits the relocations and unpins the copies. On failure the data stays where
+    /// it was.
+    pub(super) fn commit(&self, batch: &mut Batch, progress: &mut Progress) -> Result<()> {
         let (moves, staged) = (std::mem::take(&mut batch.moves), std::mem::take(&mut batch.staged));
-        let carrier = batch.carrier.take();
+        let output = batch.output.take();
         batch.bytes = 0;
-        if let Some(carrier) = &carrier {
+        if let Some(output) = &output {
             reach("relocate.loaded");
-            self.store.deliver(carrier)?;
+            output.upload(&self.store)?;
             progress.sent += 1;
         }
         let mut waiting = moves.into_iter().peekable();
@@ -112,19 +112,19 @@ impl Reclaimer {
             }
             reach("relocate.copied");
             let copied: u64 = moves.iter().map(|relocation| relocation.to.len).sum();
-            let told = zone.propose(&Command::Relocate { from, store: batch.target, moves });
-            let outcome = told.inspect_err(|error| {
-                self.note_absent(&*zone, error);
+            let result = zone.propose(&Command::Relocate { from, store: batch.target, moves });
+            let outcome = result.inspect_err(|error| {
+                self.note_unavailable(&*zone, error);
             })?;
             reach("relocate.told");
             progress.moved_bytes += outcome.count;
             progress.missed_bytes += copied.saturating_sub(outcome.count);
         }
         drop(staged);
-        match carrier {
-            // All of it was deleted or written anew meanwhile.
-            Some(carrier) if self.records(carrier.blob())?.is_empty() => self.store.condemn([carrier.blob()]),
-            Some(_) => self.store.wake().work(),
+        match output {
+            // All of it was deleted or overwritten in the meantime.
+            Some(output) if self.records(output.blob())?.is_empty() => self.store.deletions.condemn([output.blob()]),
+            Some(_) => self.store.signal.work(),
             None => {}
         }
         Ok(())

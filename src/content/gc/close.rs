@@ -1,61 +1,63 @@
-//! When a segment takes no more: once it is idle, or not worth to go on with. What is for a store that is
-//! far away should be there soon after a file was closed, which nobody tells this tier, and which is not
-//! before the last write; but each segment makes an object and its requests. So it is sent a second after
-//! the last write to it, with all that was written meanwhile; who writes a little every few seconds gets
-//! few such objects at once, and one each ten seconds from then on.
+//! Decides when an open segment is closed: once it is idle or mostly dead.
+//!
+//! Data for a remote store should be uploaded soon after its file is closed, but this layer is not notified of
+//! close(2), which can also precede the last write. Each segment also costs an object and its requests. So by default a
+//! segment is uploaded one second after its last write. A slow, steady writer gets a short burst of such small objects,
+//! and then one every ten seconds.
 
 use nexus_kernel::Result;
 
-use super::state::Memory;
-use super::{Need, Reclaimer};
+use super::state::GcState;
+use super::{Urgency, Reclaimer};
 use crate::metadata::known_blobs;
-use crate::store::OpenSegment;
+use crate::segment::OpenSegment;
 
-/// A segment that is filled to one part of so many is worth its requests: nobody merges it with others.
-const WORTH: u64 = 8;
+/// A segment filled to at least this fraction (1/n) is large enough never to be merged, and is exempt from the rate
+/// limit.
+const WORTH_UPLOAD_DIVISOR: u64 = 8;
 
 impl Reclaimer {
-    /// Closes segments.
-    pub(super) fn close_segments(&self, need: Need, memory: &mut Memory) -> Result<()> {
+    /// Closes the segments that are due.
+    pub(super) fn close_segments(&self, urgency: Urgency, state: &mut GcState) -> Result<()> {
         let known = known_blobs(&self.zones.all())?;
         let (now, config) = (self.now_ms(), &self.config);
-        self.store.close_segments(|open| {
+        self.store.stores.close_segments(|open| {
             let live = known.get(&open.id).map_or(0, |blob| blob.live);
-            let (idle_ms, idle_bytes) = self.store.idle_seal(open.id);
+            let (idle_ms, idle_bytes) = self.store.stores.idle_seal(open.id);
             let worth_sealing = open.bytes >= config.idle_seal_bytes.min(idle_bytes).max(1);
             let idle = now.saturating_sub(open.last_write_ms) >= config.idle_seal_ms.min(idle_ms);
-            let sparse = match need {
-                Need::Calm => false,
-                Need::Room | Need::Gc => live < open.bytes / 2,
-                Need::Squeeze => live.saturating_mul(100) < open.bytes.saturating_mul(self.compact_below(need)),
+            let sparse = match urgency {
+                Urgency::Routine => false,
+                Urgency::LowSpace | Urgency::Full => live < open.bytes / 2,
+                Urgency::LastResort => live.saturating_mul(100) < open.bytes.saturating_mul(self.compact_below(urgency)),
             };
-            // What goes elsewhere makes room here.
-            let leaves = need == Need::Room && open.bytes > 0 && self.store.is_far(open.id);
-            let is_usual = worth_sealing && (idle || live == 0) || sparse || leaves;
-            is_usual || live > 0 && self.is_due(&open, now, memory)
+            // Uploading a segment frees local disk space.
+            let frees_space = urgency == Urgency::LowSpace && open.bytes > 0 && self.store.stores.is_remote(open.id);
+            let is_usual = worth_sealing && (idle || live == 0) || sparse || frees_space;
+            is_usual || live > 0 && self.is_due(&open, now, state)
         });
         Ok(())
     }
 
-    /// Whether a segment is to be sent, though it is not idle.
-    fn is_due(&self, open: &OpenSegment, now: u64, memory: &mut Memory) -> bool {
-        if open.bytes == 0 || !self.store.is_far(open.id) {
+    /// Whether a segment should be uploaded although it has not reached the idle timeout.
+    fn is_due(&self, open: &OpenSegment, now: u64, state: &mut GcState) -> bool {
+        if open.bytes == 0 || !self.store.stores.is_remote(open.id) {
             return false;
         }
         let config = &self.config;
         let quiet = now.saturating_sub(open.last_write_ms) >= config.early_seal_ms;
         now.saturating_sub(open.made_ms) >= config.longest_open_ms
-            || quiet && (open.bytes >= open.limit / WORTH || memory.seal_early(open.id.store(), now, config))
+            || quiet && (open.bytes >= open.limit / WORTH_UPLOAD_DIVISOR || state.seal_early(open.id.store(), now, config))
     }
 
-    /// How long the next pass may wait: at most `most` milliseconds, and until one of them may be due.
-    pub(crate) fn until_due(&self, most: u64) -> u64 {
+    /// Milliseconds until an open segment may become due for upload, at most `max`.
+    pub(crate) fn until_due(&self, max: u64) -> u64 {
         let (now, config) = (self.now_ms(), &self.config);
-        let mut next = now.saturating_add(most);
-        self.store.close_segments(|open| {
-            if open.bytes > 0 && self.store.is_far(open.id) {
+        let mut next = now.saturating_add(max);
+        self.store.stores.close_segments(|open| {
+            if open.bytes > 0 && self.store.stores.is_remote(open.id) {
                 let quiet = open.last_write_ms.saturating_add(config.early_seal_ms);
-                // Else it was left open: there were enough early ones for now.
+                // If the deadline has passed, the rate limit kept the segment open; check again later.
                 let quiet = if quiet > now { quiet } else { now.saturating_add(config.early_seal_ms) };
                 next = next.min(quiet).min(open.made_ms.saturating_add(config.longest_open_ms));
             }

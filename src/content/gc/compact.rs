@@ -1,5 +1,7 @@
-//! Emptying sparse and small blobs: what is live is copied, then the metadata is moved (`batch`). Content that files share stays shared. Files may change at any time: an extent
-//! that is no longer as it was is left alone by `Relocate`, and found again by the next pass.
+//! Compaction: copies the live data out of sparse and small blobs, then relocates the extents (see `batch`).
+//!
+//! Shared data stays shared. Files may change at any time: `Relocate` skips an extent that has changed, and the next
+//! pass finds it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,17 +12,17 @@ use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
-use super::{Memory, Need, Progress, Reclaimer, SQUEEZE_BELOW_PERCENT};
+use super::{GcState, Urgency, Progress, Reclaimer, LAST_RESORT_LIVE_PERCENT};
 use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs};
 
-/// Most bytes copied at a time, and so held in memory.
+/// Maximum bytes copied at a time, and so held in memory.
 const COPY_BYTES: u64 = 1 << 20;
-/// Extents of a blob that are looked at together.
+/// Maximum number of a blob's extents handled at a time.
 const EXTENTS: usize = 1 << 16;
 /// An oversized blob is compacted early once fewer than this many of it fit on the disk.
 const OVERSIZED_HEADROOM: u64 = 4;
 
-/// A range of the blob to copy, with the extents, cut to it, that refer to it.
+/// A range of the blob to copy, and the extents that refer to it, clipped to the range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Chunk {
     start: u64,
@@ -31,76 +33,76 @@ struct Chunk {
 impl Reclaimer {
     pub(super) fn compact(
         &self,
-        need: Need,
+        urgency: Urgency,
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
-        // Copies would only take more room: what is emptied stays.
+        // No blob may be deleted, so copies would only use more space.
         if self.zones.holds_everything() {
             return Ok(());
         }
         let known = known_blobs(&self.zones.all())?;
-        let headroom = self.store.copy_headroom()?;
-        let (near, far): (Vec<_>, Vec<_>) =
-            self.sparse(need, headroom, &known, memory).into_iter().partition(|id| !self.store.is_far(*id));
+        let headroom = self.store.space.copy_headroom()?;
+        let (local, remote): (Vec<_>, Vec<_>) =
+            self.sparse(urgency, headroom, &known, state).into_iter().partition(|id| !self.store.stores.is_remote(*id));
         // A blob that is only partly copied frees nothing, and uses up the space that a smaller one needs.
         let live = |id: &BlobId| known.get(id).map_or(0, |blob| blob.live);
-        if need == Need::Squeeze {
+        if urgency == Urgency::LastResort {
             let before = progress.copied_bytes;
-            for id in near.iter().filter(|id| live(id) <= headroom) {
-                self.empty_all(&[*id], budget, memory, progress)?;
+            for id in local.iter().filter(|id| live(id) <= headroom) {
+                self.compact_blobs(&[*id], budget, state, progress)?;
                 if progress.copied_bytes > before || *budget == 0 {
                     break;
                 }
             }
             return Ok(());
         }
-        let (mut left, mut fitting) = (headroom, near.clone());
+        let (mut left, mut fitting) = (headroom, local.clone());
         fitting.retain(|id| left.checked_sub(live(id)).inspect(|rest| left = *rest).is_some());
         let before = progress.copied_bytes;
-        self.empty_all(&fitting, budget, memory, progress)?;
-        progress.more |= fitting.len() < near.len() && progress.copied_bytes > before;
-        // What is far away gives no room back here, and takes some until it is sent.
-        if need == Need::Room {
+        self.compact_blobs(&fitting, budget, state, progress)?;
+        progress.more |= fitting.len() < local.len() && progress.copied_bytes > before;
+        // Compacting remote blobs frees no local space, and uses some until the upload.
+        if urgency == Urgency::LowSpace {
             return Ok(());
         }
         let now = self.now_ms();
-        let far: BTreeSet<_> = far.into_iter().chain(self.small(&known, memory)?).collect();
-        let mut far: Vec<_> =
-            far.into_iter().filter(|id| !memory.is_away(id.store()) && !memory.rests(id.store(), now)).collect();
-        far.sort_unstable_by_key(|id| id.store());
-        if need == Need::Gc {
-            return self.empty_all(&far, budget, memory, progress);
+        let remote: BTreeSet<_> = remote.into_iter().chain(self.small(&known, state)?).collect();
+        let mut remote: Vec<_> =
+            remote.into_iter().filter(|id| !state.is_unreachable(id.store()) && !state.is_in_backoff(id.store(), now)).collect();
+        remote.sort_unstable_by_key(|id| id.store());
+        if urgency == Urgency::Full {
+            return self.compact_blobs(&remote, budget, state, progress);
         }
-        let allowed = memory.allowance.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
+        let allowed = state.copy_tokens.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
         let mut left = allowed.min(*budget);
-        if far.is_empty() || left == 0 {
-            // Wanted, but not asked for at once: the next pass that it is time for will have some.
+        if remote.is_empty() || left == 0 {
+            // Rate-limited: a later periodic pass continues.
             return Ok(());
         }
         let granted = left;
         let mut mine = Progress::default();
-        let emptied = self.empty_all(&far, &mut left, memory, &mut mine);
-        memory.allowance.take(granted - left);
+        let compacted = self.compact_blobs(&remote, &mut left, state, &mut mine);
+        state.copy_tokens.take(granted - left);
         *budget -= granted - left;
-        // There is more, but not before there is an allowance for it again.
+        // Do not request another pass at once: it would be rate-limited too.
         progress.add(Progress { more: false, ..mine });
-        emptied
+        compacted
     }
 
-    /// Blobs of which little is live, those with the least first.
-    fn sparse(&self, need: Need, headroom: u64, known: &BTreeMap<BlobId, KnownBlob>, memory: &Memory) -> Vec<BlobId> {
+    /// The sparse blobs, sparsest first.
+    fn sparse(&self, urgency: Urgency, headroom: u64, known: &BTreeMap<BlobId, KnownBlob>, state: &GcState) -> Vec<BlobId> {
         // Older builds made blobs that are larger than the reserve. They are split while their copies still fit.
         let is_oversized = |id: BlobId, len: u64| {
             headroom / OVERSIZED_HEADROOM < len
-                && !self.store.is_far(id)
-                && len > self.store.largest_segment_bytes(id.store())
+                && !self.store.stores.is_remote(id)
+                && len > self.store.stores.largest_segment_bytes(id.store())
         };
-        let percent = |id, len| if is_oversized(id, len) { SQUEEZE_BELOW_PERCENT } else { self.compact_below(need) };
+        let percent = |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
         let mut sparse: Vec<_> = known
             .iter()
-            .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_empty(**id, memory))
+            .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_compact(**id, state))
             .filter(|(id, blob)| blob.is_below(percent(**id, blob.len)))
             .map(|(id, blob)| (u128::from(blob.live) * 1_000_000 / u128::from(blob.len.max(1)), *id))
             .collect();
@@ -108,81 +110,80 @@ impl Reclaimer {
         sparse.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether the blob is this node's to empty, and can be.
-    pub(super) fn may_empty(&self, id: BlobId, memory: &Memory) -> bool {
-        self.is_own(id) && !self.zones.holds(id) && !memory.wrong.contains(&id)
+    /// Whether this node owns the blob and can compact it.
+    pub(super) fn may_compact(&self, id: BlobId, state: &GcState) -> bool {
+        self.is_own(id) && !self.zones.holds(id) && !state.excluded.contains(&id)
     }
 
-    /// Moves what is live in the blobs to others of their stores.
-    fn empty_all(
+    /// Moves the live data of `blobs` to new blobs in the same stores.
+    fn compact_blobs(
         &self,
         blobs: &[BlobId],
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
         let mut batches = Batches::new();
         for id in blobs {
             let store = id.store();
-            for zone in self.zones.all().iter().filter(|zone| !self.is_absent(&***zone)) {
+            for zone in self.zones.all().iter().filter(|zone| !self.is_unavailable(&***zone)) {
                 let batch = batches.entry((store, Audience::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
-                match self.empty(zone, *id, batch, budget, memory, progress) {
-                    // There will be room once what was emptied so far is dropped.
-                    Err(Error::NoSpace) => return self.finish_all(batches, memory, progress),
+                match self.compact_blob(zone, *id, batch, budget, state, progress) {
+                    // Space is freed once the blobs compacted so far are dropped.
+                    Err(Error::NoSpace) => return self.commit_all(batches, state, progress),
                     Err(error) => {
-                        memory.failed_store(store, &error, self.now_ms());
+                        state.start_backoff(store, &error, self.now_ms());
                         return Err(error);
                     }
                     Ok(()) => {}
                 }
-                if *budget == 0 || self.store.wake().is_stopped() {
+                if *budget == 0 || self.store.signal.is_stopped() {
                     progress.more = true;
-                    return self.finish_all(batches, memory, progress);
+                    return self.commit_all(batches, state, progress);
                 }
             }
         }
-        self.finish_all(batches, memory, progress)
+        self.commit_all(batches, state, progress)
     }
 
-    fn finish_all(&self, batches: Batches, memory: &mut Memory, progress: &mut Progress) -> Result<()> {
+    fn commit_all(&self, batches: Batches, state: &mut GcState, progress: &mut Progress) -> Result<()> {
         let mut ended = Ok(());
         for ((store, _), mut batch) in batches {
-            if let Err(error) = self.finish(&mut batch, progress) {
-                memory.failed_store(store, &error, self.now_ms());
+            if let Err(error) = self.commit(&mut batch, progress) {
+                state.start_backoff(store, &error, self.now_ms());
                 ended = Err(error);
             }
         }
         ended
     }
 
-    /// Moves what a zone's files have in a blob to other blobs. What is for a store that is far away
-    /// is moved once the batch ends.
-    pub(super) fn empty(
+    /// Moves a zone's data out of a blob. For a remote target, the move takes effect when the batch is committed.
+    pub(super) fn compact_blob(
         &self,
         zone: &Arc<dyn Zone>,
         blob: BlobId,
         batch: &mut Batch,
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
         let (extents, complete) = blob_extents(&**zone, blob, EXTENTS)?;
         if extents.is_empty() && complete {
-            // Between the listing and now it may have died; otherwise counters are wrong.
+            // The blob may have died since it was listed. Otherwise its live counter is wrong.
             if find_blob(&**zone, blob)?.is_some_and(|blob| blob.live > 0)
                 && blob_extents(&**zone, blob, 1)?.0.is_empty()
-                && memory.wrong.insert(blob)
+                && state.excluded.insert(blob)
             {
                 tracing::error!("blob {:016x} has live bytes, but no file has extents in it; run fsck", blob.0);
             }
             return Ok(());
         }
         progress.more |= !complete;
-        self.copy_out(zone, blob, extents, batch, budget, memory, progress)
+        self.copy_out(zone, blob, extents, batch, budget, state, progress)
     }
 
     /// Copies extents out of `blob` into a batch.
-    #[allow(clippy::too_many_arguments, reason = "what a pass remembers, may do and did are three things")]
+    #[allow(clippy::too_many_arguments, reason = "a pass's state, budget and progress are borrowed separately")]
     pub(super) fn copy_out(
         &self,
         zone: &Arc<dyn Zone>,
@@ -190,42 +191,42 @@ impl Reclaimer {
         extents: Vec<BlobExtent>,
         batch: &mut Batch,
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
-        for chunk in chunks(extents, COPY_BYTES.min(self.store.piece_bytes())) {
-            if *budget == 0 || self.store.wake().is_stopped() {
+        for chunk in chunks(extents, COPY_BYTES.min(self.store.writer.piece_bytes())) {
+            if *budget == 0 || self.store.signal.is_stopped() {
                 break;
             }
             if !zone.is_entitled(blob, chunk.start, chunk.end - chunk.start) {
-                tracing::error!("a file of a zone claims bytes of blob {:016x} that were never the zone's", blob.0);
-                memory.wrong.insert(blob);
+                tracing::error!("a file refers to a range of blob {:016x} that its zone may not read", blob.0);
+                state.excluded.insert(blob);
                 break;
             }
             let mut data = vec![0; usize::try_from(chunk.end - chunk.start).map_err(|_| Error::Invalid)?];
             if let Err(error) = self.source.read_to_copy(blob, chunk.start, &mut data) {
-                self.finish_large(batch, true, progress)?;
+                self.commit_if_large(batch, true, progress)?;
                 if matches!(error, Error::Unavailable(_)) {
                     return Err(error);
                 }
                 if error == Error::NotFound && self.records(blob)?.is_empty() {
-                    // Emptied and deleted since it was looked at.
+                    // Compacted and deleted since it was listed.
                     progress.missed_bytes += chunk.end - chunk.start;
                     return Ok(());
                 }
-                if memory.wrong.insert(blob) && self.is_own(blob) {
-                    tracing::error!("blob {:016x} can't be read, so its space can't be given back: {error}", blob.0);
+                if state.excluded.insert(blob) && self.is_own(blob) {
+                    tracing::error!("cannot read blob {:016x}, so its space cannot be reclaimed: {error}", blob.0);
                 }
-                // Of another node's blob, some parts may have a copy and others none.
+                // Some ranges of another node's blob may have a replica even if this one has none.
                 if error == Error::NotFound && !self.is_own(blob) {
                     continue;
                 }
-                return if error == Error::NotFound { Ok(()) } else { memory.pass_over(error) };
+                return if error == Error::NotFound { Ok(()) } else { state.skip_error(error) };
             }
             let piece = match self.store_copy(batch, &data, progress) {
                 Ok(piece) => piece,
                 Err(error) => {
-                    self.finish_large(batch, true, progress)?;
+                    self.commit_if_large(batch, true, progress)?;
                     return Err(error);
                 }
             };
@@ -234,13 +235,13 @@ impl Reclaimer {
             for part in &chunk.parts {
                 batch.add(zone, blob, relocation(&chunk, part, &piece, &data).ok_or(Error::Invalid)?);
             }
-            self.finish_large(batch, false, progress)?;
+            self.commit_if_large(batch, false, progress)?;
         }
-        self.finish_large(batch, true, progress)
+        self.commit_if_large(batch, true, progress)
     }
 }
 
-/// Where a part of a chunk lies in its copy.
+/// The relocation of one extent of a chunk to the chunk's copy.
 fn relocation(chunk: &Chunk, part: &BlobExtent, piece: &Piece, data: &[u8]) -> Option<Relocation> {
     let skip = part.blob_offset.checked_sub(chunk.start)?;
     let bytes = data.get(usize::try_from(skip).ok()?..)?.get(..usize::try_from(part.len).ok()?)?;
@@ -249,8 +250,8 @@ fn relocation(chunk: &Chunk, part: &BlobExtent, piece: &Piece, data: &[u8]) -> O
     Some(Relocation { ino: part.ino, offset: part.offset, from_offset: part.blob_offset, to })
 }
 
-/// Cuts extents into chunks of at most `most` bytes, in order of their place in the blob.
-fn chunks(mut extents: Vec<BlobExtent>, most: u64) -> impl Iterator<Item = Chunk> {
+/// Groups extents into chunks of at most `max` bytes, in blob order.
+fn chunks(mut extents: Vec<BlobExtent>, max: u64) -> impl Iterator<Item = Chunk> {
     extents.sort_unstable_by_key(|extent| (extent.blob_offset, extent.ino, extent.offset));
     let mut waiting = extents.into_iter().peekable();
     // Extents that begin before the next chunk, and end after its start.
@@ -261,7 +262,7 @@ fn chunks(mut extents: Vec<BlobExtent>, most: u64) -> impl Iterator<Item = Chunk
         if active.is_empty() {
             at = waiting.peek()?.blob_offset;
         }
-        let limit = at + most;
+        let limit = at + max;
         let mut end = active.iter().map(|extent| extent.blob_offset + extent.len).max().unwrap_or(at);
         while let Some(extent) = waiting
             .next_if(|extent| extent.blob_offset < limit && (extent.blob_offset <= end || extent.blob_offset == at))
@@ -298,8 +299,8 @@ mod tests {
             let extents: Vec<_> = (0..1 + random.below(40))
                 .map(|ino| {
                     let (offset, blob_offset) = (random.below(1 << 30), random.below(8 << 20));
-                    let most = random.pick(&[100, 5000, 3 << 20]);
-                    BlobExtent { ino: Ino(ino), offset, blob_offset, len: 1 + random.below(most) }
+                    let max = random.pick(&[100, 5000, 3 << 20]);
+                    BlobExtent { ino: Ino(ino), offset, blob_offset, len: 1 + random.below(max) }
                 })
                 .collect();
             let mut covered = vec![0; extents.len()];

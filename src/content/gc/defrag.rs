@@ -1,6 +1,8 @@
-//! Gathering: what a file was written at random lies in many small pieces, in the order in which it was written, and
-//! who reads the file in order reads each of them alone. Where that was seen to happen, the pieces are copied into one
-//! place in the file's order. What files share with each other stays where it is, or it would take up its room twice.
+//! Defragmentation of files that were written at random and are read sequentially.
+//!
+//! Data is stored in write order, so such a file has many small extents and needs one read for each. Once a reader
+//! reports this, the extents are copied into file order. Shared extents stay where they are, since a copy would double
+//! their space.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
@@ -12,125 +14,125 @@ use nexus_kernel::scan::pages_between;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table, Zone};
 
 use super::batch::Batch;
-use super::{Memory, Progress, Reclaimer};
+use super::{GcState, Progress, Reclaimer};
 use crate::metadata::BlobExtent;
 
-/// Most bytes gathered into one place, and so held in memory.
-const PLACE_BYTES: u64 = 1 << 20;
-/// Pieces that are this long on average are long enough.
-const LONG: u64 = 32 << 10;
-/// Pieces of a file that are looked at together.
-const PIECES: usize = 1 << 16;
-/// Pieces of other files that are looked at to find out what they share with it.
-const OTHERS: usize = 1 << 20;
+/// Maximum size of a run that is copied in one piece, and so held in memory.
+const MAX_RUN_BYTES: u64 = 1 << 20;
+/// A run whose extents average at least this size is left alone.
+const LONG_EXTENT_BYTES: u64 = 32 << 10;
+/// Maximum number of a file's extents examined at a time.
+const MAX_EXTENTS: usize = 1 << 16;
+/// Maximum number of other files' records scanned to find shared extents.
+const MAX_SHARED_SCAN: usize = 1 << 20;
 
-/// What other files have of the blobs that a file's pieces lie in.
-struct Others<'a> {
+/// Finds the ranges that other files use in the blobs of one file.
+struct SharedRanges<'a> {
     zones: Vec<Arc<dyn Zone>>,
     zone: &'a Arc<dyn Zone>,
     ino: Ino,
-    /// Ranges of each blob, in order and apart from each other; `None` if it would take too long to tell.
+    /// Sorted, disjoint ranges for each blob; `None` if the scan limit was reached.
     used: HashMap<BlobId, Option<Vec<Range<u64>>>>,
     left: usize,
 }
 
 impl Reclaimer {
-    /// Gathers files of the volume that readers found in pieces. Zones that several nodes have stay as they are, as each
-    /// move is a message to all of them.
-    pub(super) fn gather(&self, budget: &mut u64, memory: &mut Memory, progress: &mut Progress) -> Result<()> {
+    /// Defragments the files that readers reported. Replicated zones are skipped, because every move would be sent to
+    /// all members.
+    pub(super) fn defragment(&self, budget: &mut u64, state: &mut GcState, progress: &mut Progress) -> Result<()> {
         let zones = self.zones.all();
         let Some(zone) = zones.iter().find(|zone| !zone.is_replicated()) else { return Ok(()) };
         let mut left = Vec::new();
         while *budget > 0
-            && !self.store.wake().is_stopped()
+            && !self.store.signal.is_stopped()
             && !self.zones.holds_everything()
-            && let Some((ino, range)) = self.store.scattered_files().take()
+            && let Some((ino, range)) = self.store.fragmented.take()
         {
             let (end, mut batch) = (range.end, None);
-            let done = self.gather_file(zone, ino, range, &mut batch, budget, memory, progress);
-            let told = done.and_then(|done| {
-                batch.iter_mut().try_for_each(|batch| self.finish(batch, progress))?;
+            let done = self.defragment_file(zone, ino, range, &mut batch, budget, state, progress);
+            let result = done.and_then(|done| {
+                batch.iter_mut().try_for_each(|batch| self.commit(batch, progress))?;
                 Ok(done)
             });
-            match (told, batch) {
+            match (result, batch) {
                 (Ok(done), _) if done < end => left.push((ino, done..end)),
                 (Ok(_), _) => {}
                 (Err(error @ Error::Unavailable(_)), Some(batch)) => {
-                    // Whoever reads it again tells again.
-                    memory.failed_store(batch.target(), &error, self.now_ms());
-                    memory.pass_over_store(batch.target(), error)?;
+                    // The next read reports the file again.
+                    state.start_backoff(batch.target(), &error, self.now_ms());
+                    state.skip_store(batch.target(), error)?;
                 }
                 (Err(error), _) => return Err(error),
             }
         }
-        // What waits for an allowance is for a later pass, not for one that follows at once.
+        // Work held back by the rate limit does not justify an immediate next pass.
         progress.more |= *budget == 0 && !left.is_empty();
-        left.into_iter().for_each(|(ino, range)| self.store.scattered_files().note(ino, range));
+        left.into_iter().for_each(|(ino, range)| self.store.fragmented.note(ino, range));
         Ok(())
     }
 
-    /// Gathers what is worth it of a range of a file, as far as it is of one store; answers up to where it came.
-    #[allow(clippy::too_many_arguments, reason = "what a pass remembers, may do and did are three things")]
-    fn gather_file(
+    /// Defragments a range of a file, stopping where its store changes. Returns the offset reached.
+    #[allow(clippy::too_many_arguments, reason = "a pass's state, budget and progress are borrowed separately")]
+    fn defragment_file(
         &self,
         zone: &Arc<dyn Zone>,
         ino: Ino,
         range: Range<u64>,
         batch: &mut Option<Batch>,
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<u64> {
         let pieces = pieces(&**zone, ino, &range)?;
         let until = match pieces.last() {
-            Some((_, last)) if pieces.len() >= PIECES => last.offset + last.len,
+            Some((_, last)) if pieces.len() >= MAX_EXTENTS => last.offset + last.len,
             _ => range.end,
         };
-        let (now, most) = (self.now_ms(), PLACE_BYTES.min(self.store.piece_bytes()));
-        let mut others = Others { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: OTHERS };
-        let mut may = |blob, piece: &BlobExtent| self.may_gather(blob, memory) && !others.have(blob, piece);
-        for place in places(&pieces, most, &mut may) {
-            let (Some((first, start)), len) = (place.first(), total(place)) else { continue };
+        let (now, max) = (self.now_ms(), MAX_RUN_BYTES.min(self.store.writer.piece_bytes()));
+        let mut others = SharedRanges { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: MAX_SHARED_SCAN };
+        let mut may = |blob, piece: &BlobExtent| self.may_defragment(blob, state) && !others.is_shared(blob, piece);
+        for run in fragmented_runs(&pieces, max, &mut may) {
+            let (Some((first, start)), len) = (run.first(), total(run)) else { continue };
             let batch = batch.get_or_insert_with(|| Batch::new(first.store(), &**zone));
-            let is_far = self.store.is_far_store(batch.target());
-            let mut allowed = || memory.allowance.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
+            let is_remote = self.store.stores.is_remote_store(batch.target());
+            let mut allowed = || state.copy_tokens.left(now, self.config.far_copy_bytes_per_s, self.config.pass_bytes);
             if batch.target() != first.store()
                 || *budget == 0
-                || self.store.wake().is_stopped()
-                || is_far && allowed() < len
+                || self.store.signal.is_stopped()
+                || is_remote && allowed() < len
             {
                 return Ok(start.offset);
             }
-            // The room that collectors may use beyond others is for giving some back.
-            if self.store.check_free(len).is_err() {
+            // GC may use the reserve only to free space, which this does not.
+            if self.store.space.check_free(len).is_err() {
                 return Ok(until);
             }
-            match self.gather_place(zone, ino, place, batch, progress) {
-                // Whoever reads it is told.
+            match self.copy_run(zone, ino, run, batch, progress) {
+                // Readers will get the error.
                 Err(Error::NotFound | Error::Corrupt(_) | Error::Io(_)) => {}
                 Err(Error::NoSpace | Error::QuotaExceeded) => return Ok(until),
                 other => other?,
             }
             *budget = budget.saturating_sub(len);
-            if is_far {
-                memory.allowance.take(len);
+            if is_remote {
+                state.copy_tokens.take(len);
             }
         }
         Ok(until)
     }
 
-    fn gather_place(
+    fn copy_run(
         &self,
         zone: &Arc<dyn Zone>,
         ino: Ino,
-        place: &[(BlobId, BlobExtent)],
+        run: &[(BlobId, BlobExtent)],
         batch: &mut Batch,
         progress: &mut Progress,
     ) -> Result<()> {
-        let mut data = vec![0; usize::try_from(total(place)).map_err(|_| Error::Invalid)?];
+        let mut data = vec![0; usize::try_from(total(run)).map_err(|_| Error::Invalid)?];
         let mut rest = data.as_mut_slice();
-        let mut sums = Vec::with_capacity(place.len());
-        for (blob, piece) in place {
+        let mut sums = Vec::with_capacity(run.len());
+        for (blob, piece) in run {
             let (part, after) = rest.split_at_mut_checked(piece.len as usize).ok_or(Error::Invalid)?;
             self.source.read_to_copy(*blob, piece.blob_offset, part)?;
             sums.push(crc32c::crc32c(part));
@@ -139,25 +141,25 @@ impl Reclaimer {
         let copy = self.store_copy(batch, &data, progress)?;
         progress.copied_bytes += copy.len;
         let mut at = copy.blob_offset;
-        for ((blob, piece), crc) in place.iter().zip(sums) {
+        for ((blob, piece), crc) in run.iter().zip(sums) {
             let to = Piece { len: piece.len, blob: copy.blob, blob_offset: at, crc };
             at += piece.len;
             batch.add(zone, *blob, Relocation { ino, offset: piece.offset, from_offset: piece.blob_offset, to });
         }
-        // In the file's order, in which the metadata joins what lies together.
-        self.finish_large(batch, false, progress)
+        // Moves are committed in file order, so the metadata merges adjacent extents.
+        self.commit_if_large(batch, false, progress)
     }
 
-    /// Whether what lies in a blob is this node's to move now.
-    fn may_gather(&self, blob: BlobId, memory: &Memory) -> bool {
-        let is_away = || memory.is_away(blob.store()) || memory.rests(blob.store(), self.now_ms());
-        self.may_empty(blob, memory) && !(self.store.is_far(blob) && is_away())
+    /// Whether this node may move data out of the blob now.
+    fn may_defragment(&self, blob: BlobId, state: &GcState) -> bool {
+        let is_unreachable = || state.is_unreachable(blob.store()) || state.is_in_backoff(blob.store(), self.now_ms());
+        self.may_compact(blob, state) && !(self.store.stores.is_remote(blob) && is_unreachable())
     }
 }
 
-impl Others<'_> {
-    /// Whether another file has some of a piece, or it can't be told.
-    fn have(&mut self, blob: BlobId, piece: &BlobExtent) -> bool {
+impl SharedRanges<'_> {
+    /// Whether another file uses part of the extent, or this cannot be determined.
+    fn is_shared(&mut self, blob: BlobId, piece: &BlobExtent) -> bool {
         if !self.used.contains_key(&blob) {
             let used = self.find(blob).unwrap_or_default();
             self.used.insert(blob, used);
@@ -179,7 +181,7 @@ impl Others<'_> {
                 if ino != self.ino || !Arc::ptr_eq(zone, self.zone) {
                     inos.push(ino);
                 }
-                Ok(look_on(&mut self.left))
+                Ok(spend_scan_budget(&mut self.left))
             })?;
             for ino in inos {
                 let (start, end) = (keys::extent(ino, 0), keys::extent(ino, u64::MAX));
@@ -188,20 +190,20 @@ impl Others<'_> {
                     if extent.blob == blob {
                         used.push(extent.blob_offset..extent.blob_offset + extent.len);
                     }
-                    Ok(look_on(&mut self.left))
+                    Ok(spend_scan_budget(&mut self.left))
                 })?;
             }
         }
-        Ok((self.left > 0).then(|| joined(used)))
+        Ok((self.left > 0).then(|| merge_ranges(used)))
     }
 }
 
-fn look_on(left: &mut usize) -> ControlFlow<()> {
+fn spend_scan_budget(left: &mut usize) -> ControlFlow<()> {
     *left = left.saturating_sub(1);
     if *left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
-/// A file's pieces in a range, in order; about [`PIECES`] at most.
+/// A file's extents in a range, in order; at most about [`MAX_EXTENTS`].
 fn pieces(zone: &dyn Zone, ino: Ino, range: &Range<u64>) -> Result<Vec<(BlobId, BlobExtent)>> {
     let mut found = Vec::new();
     let (start, end) = (keys::extent(ino, range.start), keys::extent(ino, range.end));
@@ -209,45 +211,45 @@ fn pieces(zone: &dyn Zone, ino: Ino, range: &Range<u64>) -> Result<Vec<(BlobId, 
         let extent: Extent = model::decode("extent", value)?;
         let offset = keys::parse_pair(key)?.1;
         found.push((extent.blob, BlobExtent { ino, offset, blob_offset: extent.blob_offset, len: extent.len }));
-        Ok(if found.len() < PIECES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if found.len() < MAX_EXTENTS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     Ok(found)
 }
 
-/// The runs of pieces that are worth to be gathered: they follow each other in the file, are of one store, fit into
-/// `most` bytes, `may` be moved, and are short.
-fn places<'a>(
+/// Finds the runs of extents that are worth copying: contiguous in the file, in one store, at most `max` bytes in
+/// total, accepted by `may`, and short on average.
+fn fragmented_runs<'a>(
     pieces: &'a [(BlobId, BlobExtent)],
-    most: u64,
+    max: u64,
     may: &mut dyn FnMut(BlobId, &BlobExtent) -> bool,
 ) -> Vec<&'a [(BlobId, BlobExtent)]> {
-    let mut places = Vec::new();
+    let mut fragmented_runs = Vec::new();
     let mut rest = pieces;
     while let Some(((blob, first), _)) = rest.split_first() {
         let store: StoreId = blob.store();
         let (mut count, mut end) = (0, first.offset);
         for (blob, piece) in rest {
-            let fits = piece.offset == end && piece.offset + piece.len - first.offset <= most;
+            let fits = piece.offset == end && piece.offset + piece.len - first.offset <= max;
             if !fits || !blob.is_some() || blob.store() != store || !may(*blob, piece) {
                 break;
             }
             (count, end) = (count + 1, piece.offset + piece.len);
         }
-        let (place, after) = rest.split_at(count.max(1).min(rest.len()));
-        if count > 1 && (end - first.offset) / (count as u64) < LONG {
-            places.push(place);
+        let (run, after) = rest.split_at(count.max(1).min(rest.len()));
+        if count > 1 && (end - first.offset) / (count as u64) < LONG_EXTENT_BYTES {
+            fragmented_runs.push(run);
         }
         rest = after;
     }
-    places
+    fragmented_runs
 }
 
-fn total(place: &[(BlobId, BlobExtent)]) -> u64 {
-    place.iter().map(|(_, piece)| piece.len).sum()
+fn total(run: &[(BlobId, BlobExtent)]) -> u64 {
+    run.iter().map(|(_, piece)| piece.len).sum()
 }
 
-/// The same ranges in order and apart from each other.
-fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+/// Sorts ranges and merges those that overlap or touch.
+fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut found: Vec<Range<u64>> = Vec::new();
     for range in ranges {
@@ -265,7 +267,7 @@ mod tests {
     use crate::testing::Random;
 
     #[test]
-    fn joined_ranges_cover_the_same_and_are_apart() {
+    fn merged_ranges_are_disjoint_and_cover_the_same_bytes() {
         for seed in 0..300 {
             let mut random = Random::new(seed);
             let ranges: Vec<_> = (0..random.below(12))
@@ -274,7 +276,7 @@ mod tests {
                     start..start + 1 + random.below(12)
                 })
                 .collect();
-            let found = joined(ranges.clone());
+            let found = merge_ranges(ranges.clone());
             assert!(found.windows(2).all(|pair| pair[0].end < pair[1].start), "seed {seed}: {found:?}");
             for at in 0..80 {
                 let covers = |ranges: &[Range<u64>]| ranges.iter().any(|range| range.contains(&at));
@@ -284,16 +286,16 @@ mod tests {
     }
 
     #[test]
-    fn places_are_runs_of_short_pieces_that_may_move() {
+    fn runs_consist_of_short_movable_extents() {
         let piece = |offset, len| (BlobId(7), BlobExtent { ino: Ino(1), offset, blob_offset: 0, len });
-        let lens = |places: Vec<&[_]>| places.into_iter().map(<[_]>::len).collect::<Vec<_>>();
+        let lens = |fragmented_runs: Vec<&[_]>| fragmented_runs.into_iter().map(<[_]>::len).collect::<Vec<_>>();
         let short: Vec<_> = (0..10).map(|at| piece(at * 4096, 4096)).collect();
-        assert_eq!(lens(places(&short, 1 << 20, &mut |_, _| true)), [10]);
-        assert_eq!(lens(places(&short, 4 * 4096, &mut |_, _| true)), [4, 4, 2], "no more than fits");
-        assert_eq!(lens(places(&short, 1 << 20, &mut |_, piece| piece.offset != 5 * 4096)), [5, 4]);
-        let long = [piece(0, LONG), piece(LONG, LONG)];
-        assert!(places(&long, 1 << 20, &mut |_, _| true).is_empty());
+        assert_eq!(lens(fragmented_runs(&short, 1 << 20, &mut |_, _| true)), [10]);
+        assert_eq!(lens(fragmented_runs(&short, 4 * 4096, &mut |_, _| true)), [4, 4, 2], "no more than fits");
+        assert_eq!(lens(fragmented_runs(&short, 1 << 20, &mut |_, piece| piece.offset != 5 * 4096)), [5, 4]);
+        let long = [piece(0, LONG_EXTENT_BYTES), piece(LONG_EXTENT_BYTES, LONG_EXTENT_BYTES)];
+        assert!(fragmented_runs(&long, 1 << 20, &mut |_, _| true).is_empty());
         let holes = [piece(0, 4096), piece(8192, 4096), piece(12_288, 4096)];
-        assert_eq!(lens(places(&holes, 1 << 20, &mut |_, _| true)), [2], "not across a hole");
+        assert_eq!(lens(fragmented_runs(&holes, 1 << 20, &mut |_, _| true)), [2], "not across a hole");
     }
 }

@@ -1,4 +1,4 @@
-//! Moving files' content from the stores where it is to another.
+//! Migration: moves the data of files to another store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,31 +6,31 @@ use std::sync::Arc;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone};
 
 use super::batch::Batch;
-use super::{Memory, Progress, Reclaimer};
+use super::{GcState, Progress, Reclaimer};
 use crate::metadata::{BlobExtent, file_extents};
 
-/// Extents that are moved together, at the most.
+/// Maximum number of extents per round.
 const EXTENTS: usize = 1 << 16;
-/// How often files are looked at again because something had another place by the time that it was copied: the
-/// collector moves content, too. A file that is written to all the time may have something elsewhere after that.
+/// Maximum number of rounds. Another round is needed when data moved while it was being copied, for example by GC. A
+/// file under constant writes may still have data elsewhere afterwards.
 const ROUNDS: usize = 4;
 
-/// How far a migration came.
+/// The result of one migration step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Migrated {
-    /// Bytes of files that lie in the target now and did not before.
+    /// Bytes moved to the target store.
     pub bytes: u64,
-    /// Whether there is more: to be called again with the same files.
+    /// Whether data remains, so that the caller should repeat the call.
     pub more: bool,
 }
 
 impl Reclaimer {
-    /// Moves content of `inos` that is not in `target`, at most about `budget` bytes, through
-    /// this disk: what is for a store that is far away is there when its bytes count. What the
-    /// files share with each other stays shared. Files may change meanwhile; what was written
-    /// since is where its file is placed. Nothing is lost if it is cut short, and a call with
-    /// the same files goes on where it stopped. Where this disk is full, as much is moved as it takes;
-    /// [`Error::NoSpace`] if that is nothing: what was moved before has to be let go of first.
+    /// Moves up to about `budget` bytes of `inos` to `target`, staging them on this disk. Bytes count as moved only
+    /// once a remote target has them. Data shared among the files stays shared.
+    ///
+    /// The files may change concurrently; new writes follow each file's placement. An interrupted migration loses
+    /// nothing, and calling again resumes it. On a full disk it moves what fits, and fails with [`Error::NoSpace`] if
+    /// nothing does: GC must first free the data moved earlier.
     pub fn migrate(&self, zone: &Arc<dyn Zone>, inos: &[Ino], target: StoreId, budget: u64) -> Result<Migrated> {
         let mut all = Migrated::default();
         for _ in 0..ROUNDS {
@@ -43,7 +43,7 @@ impl Reclaimer {
         Ok(all)
     }
 
-    /// Answers, too, whether all that was copied was still where it had been.
+    /// Runs one round. Also returns whether everything that was copied could be relocated.
     fn migrate_once(
         &self,
         zone: &Arc<dyn Zone>,
@@ -64,7 +64,7 @@ impl Reclaimer {
                 break;
             }
         }
-        let (mut left, mut memory, mut progress) = (budget, Memory::default(), Progress::default());
+        let (mut left, mut state, mut progress) = (budget, GcState::default(), Progress::default());
         let mut batch = Batch::new(target, &**zone);
         let mut is_full = false;
         for (blob, extents) in by_blob {
@@ -72,13 +72,13 @@ impl Reclaimer {
                 more = true;
                 break;
             }
-            match self.copy_out(zone, blob, extents, &mut batch, &mut left, &mut memory, &mut progress) {
+            match self.copy_out(zone, blob, extents, &mut batch, &mut left, &mut state, &mut progress) {
                 Err(Error::NoSpace) => is_full = true,
                 other => other?,
             }
         }
-        self.finish(&mut batch, &mut progress)?;
-        match memory.failed.take() {
+        self.commit(&mut batch, &mut progress)?;
+        match state.failed.take() {
             Some(error) => Err(error),
             None if is_full && progress.moved_bytes == 0 => Err(Error::NoSpace),
             None => {

@@ -1,21 +1,17 @@
-//! [`Reclaimer`]: seals segments that are full or idle, forgets and deletes blobs that are
-//! dead, and empties those of which little is live, or that are small and far away. How a blob is
-//! emptied is in `compact` and `batch`, what is worth to be merged in `merge`, the thread that runs
-//! passes in `thread`, when a segment takes no more in `close`.
+//! Garbage collection: [`Reclaimer`] seals full or idle segments, deletes dead blobs and compacts sparse ones.
 //!
-//! Every step can be cut short by a crash; the next pass sees from the metadata and the
-//! files what is left to do:
+//! A crash can interrupt any step. The next pass infers the remaining work from the metadata and the files:
 //!
-//! | Found | Means | Done |
+//! | State | Meaning | Action |
 //! |---|---|---|
-//! | settled segment, record open | not sealed yet | seal, `SealBlob` |
-//! | sealed file, record open | `SealBlob` is missing | `SealBlob` |
-//! | record sealed, no live bytes | dead | after a grace `DropBlob` |
-//! | file, no record | dropped, or never known | deleted once the zones are settled, unless a zone that is not open, or the newest backup, may refer to it |
-//! | record sealed, few live bytes | sparse | extents copied, `Relocate` |
-//! | many small records, far away | synced one by one | the same, into one blob |
-//! | file in many small pieces, read in order | written at random | copied together, `Relocate` |
-//! | object in a store, no record, made by a copier | `Relocate` is missing | deleted, as at the next start nobody knows it |
+//! | settled segment, record open | not sealed yet | seal, then `SealBlob` |
+//! | sealed blob, record open | `SealBlob` was not committed | `SealBlob` |
+//! | record sealed, no live bytes | dead | `DropBlob` after a grace period |
+//! | file without a record | dropped, or never committed | delete after a GC barrier, unless a closed zone or the newest backup may refer to it |
+//! | record sealed, few live bytes | sparse | copy the live extents, then `Relocate` |
+//! | many small remote blobs | written by frequent fsyncs | copy into one blob, then `Relocate` |
+//! | fragmented file that is read sequentially | written at random | copy in file order, then `Relocate` |
+//! | compaction output without a record | `Relocate` was not committed | delete at the next start |
 
 mod unavailable;
 mod adopt;
@@ -29,7 +25,8 @@ mod migrate;
 mod seal;
 mod scrub;
 mod thread;
-pub(crate) mod writer;
+mod writer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -40,25 +37,27 @@ use parking_lot::Mutex;
 
 use crate::config::ReclaimConfig;
 use crate::metadata::{find_blob, zone_blobs};
-use crate::store::{SegmentStore, Where};
+use crate::SegmentStore;
+use crate::segment::table::BlobPhase;
+use crate::space::{LOW_SPACE_LIVE_PERCENT, LAST_RESORT_LIVE_PERCENT};
 use crate::time::now_ms;
 use crate::zones::{ZoneSet, is_own};
 
-use unavailable::Absent;
-use state::Memory;
+use unavailable::ZoneBackoff;
+use state::GcState;
 
 pub use migrate::Migrated;
 pub use scrub::{Garbage, Scrubbed};
 pub use thread::ReclaimHandle;
 
-/// What one pass did.
+/// The results of one GC pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     /// Segments sealed.
     pub sealed: u64,
-    /// Those of them that went to a store that is far away, which this disk hardly notices.
+    /// Sealed segments that were uploaded to a remote store, which puts little load on this disk.
     pub sent: u64,
-    /// Blobs that the metadata forgot.
+    /// Blob records removed from the metadata.
     pub dropped: u64,
     /// Blob files deleted.
     pub deleted: u64,
@@ -66,46 +65,42 @@ pub struct Progress {
     pub freed_bytes: u64,
     /// Bytes copied out of sparse blobs.
     pub copied_bytes: u64,
-    /// Bytes of files that now lie elsewhere; content that files share counts for each.
+    /// Bytes of files that were relocated. Shared data counts once per file.
     pub moved_bytes: u64,
-    /// Bytes that were copied in vain, as they lay elsewhere by then: files change, and so do places.
+    /// Bytes that were copied but not relocated, because they had been overwritten, deleted or moved in the meantime.
     pub missed_bytes: u64,
-    /// Whether the pass stopped at its budget, so that another one finds work.
+    /// Whether the pass stopped at its budget with work remaining.
     pub more: bool,
 }
 
-/// How much a pass is wanted.
+/// Why a pass runs, which determines how aggressive it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Need {
-    /// Within the budget, after the graces.
-    Calm,
-    /// Writers wait for room: everything that gives some back, now.
-    Room,
-    /// Writers still wait after that: one blob, even if nearly all of it is live. Nothing is sent to stores.
-    Squeeze,
-    /// Somebody asked for all that can be had, and waits for it.
-    Gc,
+enum Urgency {
+    /// A routine pass that respects the budget and the grace periods.
+    Routine,
+    /// Writers are waiting for disk space: do everything that frees some, now.
+    LowSpace,
+    /// Writers are still waiting: compact one blob, even if it is nearly all live. Nothing is uploaded.
+    LastResort,
+    /// An explicit request to free as much as possible.
+    Full,
 }
 
-/// How much more than its usual budget a pass may copy when room is needed.
-const ROOM_BUDGETS: u64 = 4;
-/// Percentage of live bytes below which a blob is compacted when room is needed.
-pub(crate) const ROOM_BELOW_PERCENT: u64 = 80;
-/// The same when a write would otherwise fail. Above it, the disk counts as full: freeing a byte would copy more than 32.
-pub(crate) const SQUEEZE_BELOW_PERCENT: u64 = 97;
+/// Budget multiplier for passes other than routine ones.
+const URGENT_BUDGET_FACTOR: u64 = 4;
 
-/// Blobs that are deleted at once.
+/// Maximum number of blobs per delete call.
 const DELETE_BLOBS: usize = 1000;
 
-/// Seals segments, drops dead blobs and empties sparse ones.
+/// The garbage collector: seals segments, drops dead blobs and compacts sparse ones.
 pub struct Reclaimer {
     store: Arc<SegmentStore>,
     zones: ZoneSet,
     clock: Arc<dyn Clock>,
     config: ReclaimConfig,
-    memory: Mutex<Memory>,
-    absent: Absent,
-    /// Where content is read that is to be copied.
+    state: Mutex<GcState>,
+    zone_backoff: ZoneBackoff,
+    /// Where data to be copied is read from.
     source: Arc<dyn ContentStore>,
 }
 
@@ -129,96 +124,96 @@ impl Progress {
 }
 
 impl Reclaimer {
-    /// A collector for the content of `zones`, which must be all that use the store, and
-    /// be attached to it.
+    /// A collector for `store`. `zones` must be all the zones that use it, and the store must have been recovered with
+    /// them.
     pub fn new(store: Arc<SegmentStore>, zones: ZoneSet, clock: Arc<dyn Clock>, config: ReclaimConfig) -> Reclaimer {
         let source = store.clone();
-        Reclaimer { store, zones, clock, config, memory: Mutex::default(), absent: Absent::default(), source }
+        Reclaimer { store, zones, clock, config, state: Mutex::default(), zone_backoff: ZoneBackoff::default(), source }
     }
 
-    /// The same, which reads what it copies from `source`: content of other nodes, too.
-    pub fn reading(self, source: Arc<dyn ContentStore>) -> Reclaimer {
+    /// Reads the data to be copied from `source`, which can also supply other nodes' blobs.
+    pub fn with_source(self, source: Arc<dyn ContentStore>) -> Reclaimer {
         Reclaimer { source, ..self }
     }
 
-    /// One pass, within the budget.
+    /// Runs one routine pass, within the budget.
     pub fn run_once(&self) -> Result<Progress> {
-        self.pass(Need::Calm)
+        self.pass(Urgency::Routine)
     }
 
-    /// One pass that gives back all the space it can, in far stores as well, without graces.
-    pub fn make_room(&self) -> Result<Progress> {
-        self.pass(Need::Gc)
+    /// Runs one pass that frees as much space as possible, in remote stores too, ignoring grace periods.
+    pub fn collect_all(&self) -> Result<Progress> {
+        self.pass(Urgency::Full)
     }
 
-    /// Seals what is not sealed, within the budget, and lets go of what is dead, but copies
-    /// nothing: whoever waits for that waits for no more.
+    /// Seals pending segments within the budget and deletes dead blobs. It does not compact, so a caller that waits for
+    /// uploads waits for nothing else.
     pub fn seal_once(&self) -> Result<Progress> {
-        // A pass that is under way takes them along.
-        self.close_segments(Need::Calm, &mut self.memory.lock())?;
-        let _alone = self.store.collecting().lock();
-        let mut memory = self.memory.lock();
-        memory.end_pass();
+        // Close them before taking the lock, so that a pass in progress seals them too.
+        self.close_segments(Urgency::Routine, &mut self.state.lock())?;
+        let _pass = self.store.gc_lock.lock();
+        let mut state = self.state.lock();
+        state.end_pass();
         let mut progress = Progress::default();
         let mut budget = self.config.pass_bytes;
-        self.close_segments(Need::Calm, &mut memory)?;
-        self.seal_settled(Need::Calm, &mut budget, &mut memory, &mut progress)?;
+        self.close_segments(Urgency::Routine, &mut state)?;
+        self.seal_settled(Urgency::Routine, &mut budget, &mut state, &mut progress)?;
         self.finish_seals()?;
-        // What is dead already is never sent; it goes now, or it would look as if it waited.
-        self.drop_dead(Need::Room, &mut memory, &mut progress)?;
-        self.delete_condemned(&mut memory, &mut progress)?;
-        memory.end_pass().map_or(Ok(progress), Err)
+        // Dead segments are never uploaded. Drop them now, or they would appear to be pending.
+        self.drop_dead(Urgency::LowSpace, &mut state, &mut progress)?;
+        self.delete_condemned(&mut state, &mut progress)?;
+        state.end_pass().map_or(Ok(progress), Err)
     }
 
-    fn pass(&self, need: Need) -> Result<Progress> {
+    fn pass(&self, urgency: Urgency) -> Result<Progress> {
         let mut progress = Progress::default();
-        self.pass_into(need, &mut progress).map(|()| progress)
+        self.pass_into(urgency, &mut progress).map(|()| progress)
     }
 
     /// One pass. What it did is added to `progress` even if it fails later.
-    fn pass_into(&self, need: Need, progress: &mut Progress) -> Result<()> {
-        let _alone = self.store.collecting().lock();
-        let mut memory = self.memory.lock();
-        memory.end_pass();
-        let mut budget = match need {
-            Need::Calm => self.config.pass_bytes,
-            Need::Room | Need::Squeeze | Need::Gc => self.config.pass_bytes.saturating_mul(ROOM_BUDGETS),
+    fn pass_into(&self, urgency: Urgency, progress: &mut Progress) -> Result<()> {
+        let _pass = self.store.gc_lock.lock();
+        let mut state = self.state.lock();
+        state.end_pass();
+        let mut budget = match urgency {
+            Urgency::Routine => self.config.pass_bytes,
+            Urgency::LowSpace | Urgency::LastResort | Urgency::Full => self.config.pass_bytes.saturating_mul(URGENT_BUDGET_FACTOR),
         };
-        self.decide()?;
-        self.condemn_left()?;
-        match self.store.maintain_reservations() {
+        self.resolve_leftovers()?;
+        self.condemn_discarded()?;
+        match self.store.space.reservations.maintain() {
             // What no placeholder holds is still counted.
             Ok(()) | Err(Error::NoSpace | Error::QuotaExceeded) => {}
-            Err(error) => memory.pass_over(error)?,
+            Err(error) => state.skip_error(error)?,
         }
-        // What is dead already costs nothing and makes room for the rest.
-        self.drop_dead(need, &mut memory, progress)?;
-        self.delete_condemned(&mut memory, progress)?;
-        self.close_segments(need, &mut memory)?;
-        self.seal_settled(need, &mut budget, &mut memory, progress)?;
+        // Deleting dead blobs is cheap and frees space for the other steps.
+        self.drop_dead(urgency, &mut state, progress)?;
+        self.delete_condemned(&mut state, progress)?;
+        self.close_segments(urgency, &mut state)?;
+        self.seal_settled(urgency, &mut budget, &mut state, progress)?;
         self.finish_seals()?;
         loop {
-            self.compact(need, &mut budget, &mut memory, progress)?;
+            self.compact(urgency, &mut budget, &mut state, progress)?;
             let before = progress.freed_bytes;
-            self.drop_dead(need, &mut memory, progress)?;
-            self.delete_condemned(&mut memory, progress)?;
-            // Copies need room themselves: what was given back may be what the next ones take.
-            let again = matches!(need, Need::Room | Need::Gc) && progress.freed_bytes > before && budget > 0;
-            if !again || self.store.wake().is_stopped() {
-                if need == Need::Calm {
-                    self.gather(&mut budget, &mut memory, progress)?;
+            self.drop_dead(urgency, &mut state, progress)?;
+            self.delete_condemned(&mut state, progress)?;
+            // Copies need space too, so what was just freed may allow further compaction.
+            let again = matches!(urgency, Urgency::LowSpace | Urgency::Full) && progress.freed_bytes > before && budget > 0;
+            if !again || self.store.signal.is_stopped() {
+                if urgency == Urgency::Routine {
+                    self.defragment(&mut budget, &mut state, progress)?;
                 }
-                return memory.end_pass().map_or(Ok(()), Err);
+                return state.end_pass().map_or(Ok(()), Err);
             }
         }
     }
 
     /// The percentage of live bytes below which a blob on this disk is compacted.
-    fn compact_below(&self, need: Need) -> u64 {
-        let least = match need {
-            Need::Calm => 0,
-            Need::Room | Need::Gc => ROOM_BELOW_PERCENT,
-            Need::Squeeze => SQUEEZE_BELOW_PERCENT,
+    fn compact_below(&self, urgency: Urgency) -> u64 {
+        let least = match urgency {
+            Urgency::Routine => 0,
+            Urgency::LowSpace | Urgency::Full => LOW_SPACE_LIVE_PERCENT,
+            Urgency::LastResort => LAST_RESORT_LIVE_PERCENT,
         };
         self.config.compact_below_percent.max(least)
     }
@@ -227,23 +222,23 @@ impl Reclaimer {
         is_own(self.store.config().writer, id)
     }
 
-    /// Decides on what was left over by an earlier run, once all zones tell what they know.
-    fn decide(&self) -> Result<()> {
-        if !self.store.is_undecided() || self.zones.holds_everything() {
+    /// Resolves the previous process's leftovers, once every zone is up to date.
+    fn resolve_leftovers(&self) -> Result<()> {
+        if !self.store.deletions.has_leftovers() || self.zones.holds_everything() {
             return Ok(());
         }
         if self.zones.all().iter().all(|zone| zone.be_current(Interest::Anything).is_ok()) {
-            self.store.decide(&self.zones)?;
+            self.store.recovery.resolve_leftovers(&self.zones)?;
         }
         Ok(())
     }
 
-    /// Has what is sealed deleted if only zones knew it that are gone. Segments are seen to when they are to be sealed.
-    fn condemn_left(&self) -> Result<()> {
-        for id in self.zones.take_left() {
-            let is_sealed = self.is_own(id) && self.store.place_of(id) == Where::Elsewhere;
+    /// Condemns sealed blobs that only discarded zones referred to. Their segments are handled at seal time.
+    fn condemn_discarded(&self) -> Result<()> {
+        for id in self.zones.take_discarded() {
+            let is_sealed = self.is_own(id) && self.store.segments.phase_of(id) == BlobPhase::NotASegment;
             if is_sealed && self.records(id)?.is_empty() && !self.zones.holds(id) {
-                self.store.condemn([id]);
+                self.store.deletions.condemn([id]);
             }
         }
         Ok(())
@@ -262,31 +257,32 @@ impl Reclaimer {
         Ok(records)
     }
 
-    /// Tells the metadata of blobs that were sealed without that.
+    /// Proposes `SealBlob` for blobs that were sealed without the metadata being updated.
     fn finish_seals(&self) -> Result<()> {
-        let mut away = BTreeSet::new();
+        let mut unreachable = BTreeSet::new();
         for zone in &self.zones.all() {
             for (id, blob) in zone_blobs(&**zone)? {
-                if !self.is_own(id) || blob.state != BlobState::Open || self.store.place_of(id) != Where::Elsewhere {
+                if !self.is_own(id) || blob.state != BlobState::Open || self.store.segments.phase_of(id) != BlobPhase::NotASegment {
                     continue;
                 }
-                if away.contains(&id.store()) {
+                if unreachable.contains(&id.store()) {
                     continue;
                 }
-                let len = match self.store.len_as_sealed(id) {
+                let len = match self.store.reader.len_as_sealed(id) {
                     Ok(len) => len.max(blob.len),
-                    // Lost with nothing in it; forgotten as any other dead blob.
+                    // Missing but without live data: it is dropped like any other dead blob.
                     Err(Error::NotFound) if blob.live == 0 => blob.len,
-                    // Lost with content. Readers are told, and so is who runs fsck.
+                    // Missing with live data: reads and fsck report it.
                     Err(Error::NotFound) => continue,
-                    // Sent before the volume was restored, so that only its store can tell. It is asked by a later pass.
+                    // Uploaded before the volume was restored, so only its store knows the length. A later pass
+                    // retries.
                     Err(Error::Unavailable(_)) => {
-                        away.insert(id.store());
+                        unreachable.insert(id.store());
                         continue;
                     }
                     Err(error) => return Err(error),
                 };
-                match self.tell(&**zone, &Command::SealBlob { blob: id, len }) {
+                match self.propose(&**zone, &Command::SealBlob { blob: id, len }) {
                     None => break,
                     // Sealed, and maybe dropped, since it was listed.
                     Some(Ok(_) | Err(Error::NotFound | Error::Invalid)) => {}
@@ -297,8 +293,8 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Has the metadata forget dead blobs. Their files are only noted.
-    fn drop_dead(&self, need: Need, memory: &mut Memory, progress: &mut Progress) -> Result<()> {
+    /// Removes the records of dead blobs and queues their files for deletion.
+    fn drop_dead(&self, urgency: Urgency, state: &mut GcState, progress: &mut Progress) -> Result<()> {
         let now = self.now_ms();
         let mut dead = BTreeSet::new();
         let mut dropped = BTreeSet::new();
@@ -308,11 +304,11 @@ impl Reclaimer {
                     continue;
                 }
                 dead.insert(id);
-                let since = *memory.dead_since.entry(id).or_insert(now);
-                if need == Need::Calm && now.saturating_sub(since) < self.config.drop_grace_ms {
+                let since = *state.dead_since.entry(id).or_insert(now);
+                if urgency == Urgency::Routine && now.saturating_sub(since) < self.config.drop_grace_ms {
                     continue;
                 }
-                match self.tell(&**zone, &Command::DropBlob { blob: id }) {
+                match self.propose(&**zone, &Command::DropBlob { blob: id }) {
                     None => break,
                     Some(Ok(_)) => {
                         reach("drop.told");
@@ -322,21 +318,21 @@ impl Reclaimer {
                     Some(Err(error)) => return Err(error),
                 };
                 if self.records(id)?.is_empty() && !self.zones.holds(id) {
-                    self.store.condemn([id]);
+                    self.store.deletions.condemn([id]);
                 }
             }
         }
-        memory.dead_since.retain(|id, _| dead.contains(id) && !dropped.contains(id));
-        memory.wrong.retain(|id| !dropped.contains(id));
+        state.dead_since.retain(|id, _| dead.contains(id) && !dropped.contains(id));
+        state.excluded.retain(|id| !dropped.contains(id));
         progress.dropped += dropped.len() as u64;
         Ok(())
     }
 
-    /// Deletes the files of blobs that no zone knows, nor any recovery will ask for. Those of a store
-    /// that does not answer wait for a later pass.
-    fn delete_condemned(&self, memory: &mut Memory, progress: &mut Progress) -> Result<()> {
-        let mut condemned = self.store.condemned();
-        condemned.retain(|id| !self.zones.holds(*id) && self.store.may_delete(*id));
+    /// Deletes condemned blobs, after a GC barrier ensures that no recovery will need them. Blobs in an unreachable
+    /// store wait for a later pass.
+    fn delete_condemned(&self, state: &mut GcState, progress: &mut Progress) -> Result<()> {
+        let mut condemned = self.store.deletions.condemned();
+        condemned.retain(|id| !self.zones.holds(*id) && self.store.deletions.may_delete(*id));
         if condemned.is_empty() || self.zones.holds_everything() {
             return Ok(());
         }
@@ -345,24 +341,24 @@ impl Reclaimer {
         }
         let mut by_store: BTreeMap<StoreId, Vec<BlobId>> = BTreeMap::new();
         for id in condemned {
-            // I5, held once more where it would be broken.
+            // Last check of the invariant that a blob is deleted only when no zone has a record of it.
             if !self.records(id)?.is_empty() {
-                return Err(Error::Corrupt(format!("blob {:016x} was to be deleted, but a zone knows it", id.0)));
+                return Err(Error::Corrupt(format!("blob {:016x} is queued for deletion, but a zone still refers to it", id.0)));
             }
             by_store.entry(id.store()).or_default().push(id);
         }
         for (store, blobs) in by_store {
             for some in blobs.chunks(DELETE_BLOBS) {
-                if memory.is_away(store) {
+                if state.is_unreachable(store) {
                     break;
                 }
-                match self.store.delete_blobs(store, some) {
+                match self.store.deletions.delete_blobs(store, some) {
                     Ok(freed) => {
                         progress.freed_bytes += freed;
                         progress.deleted += some.len() as u64;
-                        self.store.wake().freed();
+                        self.store.signal.freed();
                     }
-                    Err(error) => memory.pass_over_store(store, error)?,
+                    Err(error) => state.skip_store(store, error)?,
                 }
             }
         }

@@ -1,46 +1,46 @@
-//! What a collection would free, and reading content back a part at a time.
+//! Read-only inspection: a GC dry run, and incremental scrubbing of sealed blobs.
 
 use nexus_kernel::model::BlobState;
 use nexus_kernel::{BlobId, Error, Result};
 
 use super::Reclaimer;
 use crate::metadata::known_blobs;
-use crate::store::Where;
+use crate::segment::table::BlobPhase;
 
-/// What is not live, counted without changing anything.
+/// What GC would free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Garbage {
-    /// Blobs that nothing refers to, and their bytes.
+    /// Blobs that no file refers to.
     pub dead: u64,
-    /// Bytes of them.
+    /// Their total size.
     pub dead_bytes: u64,
-    /// Blobs that would be emptied because little of them is live.
+    /// Blobs that would be compacted.
     pub sparse: u64,
-    /// Bytes of those that are dead.
+    /// The dead bytes in those blobs.
     pub sparse_bytes: u64,
-    /// Files and objects that no zone knows, to be deleted.
+    /// Unreferenced files and objects queued for deletion.
     pub unknown: u64,
 }
 
-/// How far a scrub came.
+/// The result of one scrub step.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Scrubbed {
-    /// The last blob that was read; `None` if there are no more after it.
+    /// The last blob verified, or `None` if the scrub is complete.
     pub after: Option<BlobId>,
-    /// Blobs that were read, and their bytes.
+    /// Blobs verified.
     pub blobs: u64,
-    /// Bytes of them.
+    /// Their total size.
     pub bytes: u64,
-    /// Bytes of blobs that are left to be read.
+    /// Total size of the blobs that remain.
     pub left_bytes: u64,
-    /// What is wrong, a sentence each.
+    /// One message for each problem found.
     pub damage: Vec<String>,
 }
 
 impl Reclaimer {
-    /// Counts what a collection would free.
-    pub fn survey(&self) -> Result<Garbage> {
-        let mut found = Garbage { unknown: self.store.condemned().len() as u64, ..Garbage::default() };
+    /// Reports what GC would free, without changing anything.
+    pub fn estimate_garbage(&self) -> Result<Garbage> {
+        let mut found = Garbage { unknown: self.store.deletions.condemned().len() as u64, ..Garbage::default() };
         for (_, blob) in known_blobs(&self.zones.all())?.into_iter().filter(|(id, _)| self.is_own(*id)) {
             let percent = u128::from(self.config.compact_below_percent);
             if blob.live == 0 {
@@ -54,15 +54,15 @@ impl Reclaimer {
         Ok(found)
     }
 
-    /// Reads sealed blobs above `after` back from their stores, about `budget` bytes of them,
-    /// and holds them against their checksums. To be called until there are no more.
+    /// Reads about `budget` bytes of sealed blobs with ids above `after` from their stores and verifies their
+    /// checksums. Call it again with [`Scrubbed::after`] until that is `None`.
     pub fn scrub(&self, after: BlobId, budget: u64) -> Result<Scrubbed> {
         let known = known_blobs(&self.zones.all())?;
-        let sealed = |id: BlobId| self.is_own(id) && self.store.place_of(id) == Where::Elsewhere;
+        let sealed = |id: BlobId| self.is_own(id) && self.store.segments.phase_of(id) == BlobPhase::NotASegment;
         let mut done = Scrubbed::default();
         let mut left = known.range(after..).filter(|(id, blob)| **id > after && blob.live > 0 && sealed(**id));
         for (id, blob) in left.by_ref() {
-            match self.store.scrub(*id) {
+            match self.store.reader.scrub(*id) {
                 Ok(_) => {}
                 // Dropped since it was listed.
                 Err(Error::NotFound) if self.records(*id)?.is_empty() => {}

@@ -1,6 +1,7 @@
-//! Segments that nobody writes to go to their stores, those of stores that are far away several at a
-//! time, and with them those that are closed meanwhile: a large file that is being written keeps the
-//! network busy.
+//! The sealing step of a GC pass.
+//!
+//! Segments for remote stores are uploaded in parallel. Those that close during the step join it, so a large sequential
+//! write keeps the network busy.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::thread;
@@ -11,88 +12,88 @@ use nexus_kernel::model::BlobState;
 use nexus_kernel::{BlobId, Command, Error, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{Memory, Need, Progress, Reclaimer};
-use crate::upload::concurrency::MANY;
+use super::{GcState, Urgency, Progress, Reclaimer};
+use crate::upload::concurrency::MAX_CONCURRENCY;
 
-/// How long a pass goes on to send what is closed meanwhile.
-const SENDING: Duration = Duration::from_secs(5);
-/// How often who has nothing to send looks for more while others send.
-const LOOK: Duration = Duration::from_millis(10);
+/// How long the step keeps starting new work.
+const ROUND_TIME: Duration = Duration::from_secs(5);
+/// How often an idle worker polls for newly closed segments while others upload.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What became of a segment.
+/// The result of sealing one segment.
 enum Outcome {
-    /// It is in its store; its bytes, and whether that is far away.
+    /// It is in its store. Holds its length and whether the store is remote.
     Sealed(u64, bool),
-    /// It was not worth it.
-    Left,
-    /// It could not be read or stored; others may.
+    /// It did not need sealing.
+    Skipped,
+    /// It could not be read or stored. Other segments may still succeed.
     Failed(Error),
 }
 
-/// What is left to do, for those who do it.
+/// The work queue shared by the sealing threads.
 struct Round<'a> {
     left: VecDeque<BlobId>,
-    /// All that was ever in `left`.
+    /// Every segment that has been queued.
     seen: BTreeSet<BlobId>,
-    /// How many have something to do.
+    /// The number of seals in flight.
     busy: usize,
-    /// Something was begun.
+    /// Whether any seal has started.
     begun: bool,
-    /// Nothing more is.
+    /// Whether to start no more.
     over: bool,
     until: Instant,
-    /// It makes way for a pass that makes room.
+    /// Whether the step ends early when a space pass is requested.
     yields: bool,
     budget: u64,
-    memory: &'a mut Memory,
+    state: &'a mut GcState,
     progress: &'a mut Progress,
 }
 
-/// A round, for several threads.
+/// A round and its condition variable.
 struct Shared<'a> {
     round: Mutex<Round<'a>>,
-    /// Somebody has ended what he did.
+    /// Notified when a seal finishes.
     ended: Condvar,
 }
 
 impl Reclaimer {
-    /// Seals while there is a budget, which counts what stays on this machine, and for some time; what was
-    /// begun then is ended.
+    /// Seals settled segments until the budget or the time runs out, and finishes those in flight. Only local seals
+    /// count against the budget.
     pub(super) fn seal_settled(
         &self,
-        need: Need,
+        urgency: Urgency,
         budget: &mut u64,
-        memory: &mut Memory,
+        state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
-        let mut settled = self.store.settled();
-        // The pass before it has tried the stores, and one that is away takes long to fail.
-        settled.retain(|(id, _)| need != Need::Squeeze || !self.store.is_far(*id));
-        let far: Vec<_> = settled.iter().filter(|(id, _)| self.store.is_far(*id)).collect();
-        // One that is full will be followed by others.
-        let is_stream = far.iter().any(|(id, bytes)| *bytes > self.store.segment_bytes(id.store()) / 2);
-        let others = if far.len() > 1 || is_stream { MANY - 1 } else { 0 };
+        let mut settled = self.store.segments.settled();
+        // The preceding pass has just tried the remote stores, and an unreachable one takes long to fail.
+        settled.retain(|(id, _)| urgency != Urgency::LastResort || !self.store.stores.is_remote(*id));
+        let remote: Vec<_> = settled.iter().filter(|(id, _)| self.store.stores.is_remote(*id)).collect();
+        // A large segment suggests that more will follow.
+        let is_stream = remote.iter().any(|(id, bytes)| *bytes > self.store.stores.segment_bytes(id.store()) / 2);
+        let others = if remote.len() > 1 || is_stream { MAX_CONCURRENCY - 1 } else { 0 };
         let round = Round {
             seen: settled.iter().map(|(id, _)| *id).collect(),
             left: settled.into_iter().map(|(id, _)| id).collect(),
             busy: 0,
             begun: false,
             over: false,
-            until: Instant::now() + SENDING,
-            yields: need == Need::Calm,
+            until: Instant::now() + ROUND_TIME,
+            yields: urgency == Urgency::Routine,
             budget: *budget,
-            memory,
+            state,
             progress,
         };
         let shared = Shared { round: Mutex::new(round), ended: Condvar::new() };
         let ended = thread::scope(|scope| {
-            // Without threads for it, it is done one at a time.
+            // If no thread can be spawned, segments are sealed one at a time.
             let name = |number| thread::Builder::new().name(format!("nexus-seal-{number}"));
             let others: Vec<_> =
                 (0..others).filter_map(|i| name(i).spawn_scoped(scope, || self.seal_round(&shared)).ok()).collect();
             let ended = self.seal_round(&shared);
-            let died = |_| Err(Error::Io("a thread that seals had panicked".into()));
-            others.into_iter().map(|other| other.join().unwrap_or_else(died)).fold(ended, Result::and)
+            let panicked = |_| Err(Error::Io("a sealing thread panicked".into()));
+            others.into_iter().map(|other| other.join().unwrap_or_else(panicked)).fold(ended, Result::and)
         });
         *budget = shared.round.into_inner().budget;
         ended
@@ -107,17 +108,17 @@ impl Reclaimer {
             round.busy -= 1;
             shared.ended.notify_all();
             let failed = match outcome {
-                Ok(Outcome::Left) => Ok(()),
-                Ok(Outcome::Sealed(len, far)) => {
+                Ok(Outcome::Skipped) => Ok(()),
+                Ok(Outcome::Sealed(len, remote)) => {
                     round.progress.sealed += 1;
-                    if far {
+                    if remote {
                         round.progress.sent += 1;
                     } else {
                         round.budget = round.budget.saturating_sub(len);
                     }
                     Ok(())
                 }
-                Ok(Outcome::Failed(error)) => round.memory.pass_over_store(id.store(), error),
+                Ok(Outcome::Failed(error)) => round.state.skip_store(id.store(), error),
                 Err(error) => Err(error),
             };
             if failed.is_err() {
@@ -127,12 +128,12 @@ impl Reclaimer {
         }
     }
 
-    /// What to seal next; `None` once there is nothing, or nothing more is to be begun.
+    /// The next segment to seal, or `None` when this worker should stop.
     fn next_to_seal(&self, shared: &Shared<'_>, round: &mut MutexGuard<'_, Round<'_>>) -> Option<BlobId> {
         loop {
-            let wake = self.store.wake();
-            let makes_way = round.yields && round.begun && wake.is_wanted();
-            let is_late = Instant::now() >= round.until || makes_way || wake.is_stopped();
+            let signal = &self.store.signal;
+            let must_yield = round.yields && round.begun && signal.is_space_requested();
+            let is_late = Instant::now() >= round.until || must_yield || signal.is_stopped();
             if !round.over && !round.left.is_empty() && (is_late || round.budget == 0) {
                 round.progress.more = true;
                 round.over = true;
@@ -140,10 +141,10 @@ impl Reclaimer {
             if round.over {
                 return None;
             }
-            while let Some(at) = round.left.iter().position(|id| round.busy < self.store.width(id.store()))
+            while let Some(at) = round.left.iter().position(|id| round.busy < self.store.stores.upload_concurrency(id.store()))
                 && let Some(id) = round.left.remove(at)
             {
-                if !round.memory.is_away(id.store()) {
+                if !round.state.is_unreachable(id.store()) {
                     round.begun = true;
                     return Some(id);
                 }
@@ -152,12 +153,12 @@ impl Reclaimer {
                 return None;
             }
             if !round.left.is_empty() {
-                // The line takes no more until one has ended, and to look through all that waits for it costs much.
-                let _ = shared.ended.wait_for(round, SENDING);
+                // The concurrency limit is reached. Wait for a seal to finish, as scanning all segments is expensive.
+                let _ = shared.ended.wait_for(round, ROUND_TIME);
                 continue;
             }
-            let _ = shared.ended.wait_for(round, LOOK);
-            let closed = self.store.settled().into_iter().map(|(id, _)| id).filter(|id| self.store.is_far(*id));
+            let _ = shared.ended.wait_for(round, POLL_INTERVAL);
+            let closed = self.store.segments.settled().into_iter().map(|(id, _)| id).filter(|id| self.store.stores.is_remote(*id));
             for id in closed {
                 if round.seen.insert(id) {
                     round.left.push_back(id);
@@ -167,30 +168,30 @@ impl Reclaimer {
     }
 
     fn seal_one(&self, id: BlobId) -> Result<Outcome> {
-        if self.store.is_condemned(id) {
-            return Ok(Outcome::Left);
+        if self.store.deletions.is_condemned(id) {
+            return Ok(Outcome::Skipped);
         }
-        // It was settled before the records are read, so they tell of all its writes.
+        // The segment settled before the records are read, so they reflect all of its writes.
         let records = self.records(id)?;
         if records.is_empty() {
-            if !self.store.is_undecided() && !self.zones.holds(id) {
-                self.store.condemn([id]);
+            if !self.store.deletions.has_leftovers() && !self.zones.holds(id) {
+                self.store.deletions.condemn([id]);
             }
-            return Ok(Outcome::Left);
+            return Ok(Outcome::Skipped);
         }
         let (len, outcome) = if records.iter().all(|(_, blob)| blob.live == 0) {
-            // Not worth moving: it is dropped from where it is.
-            (records.iter().map(|(_, blob)| blob.len).max().unwrap_or(0), Outcome::Left)
+            // It has no live data, so it is dropped without being moved.
+            (records.iter().map(|(_, blob)| blob.len).max().unwrap_or(0), Outcome::Skipped)
         } else {
-            match self.store.seal(id) {
-                Ok(len) => (len, Outcome::Sealed(len, self.store.is_far(id))),
+            match self.store.sealer.seal(id) {
+                Ok(len) => (len, Outcome::Sealed(len, self.store.stores.is_remote(id))),
                 Err(error) => return Ok(Outcome::Failed(error)),
             }
         };
         for (zone, blob) in records {
             if blob.state == BlobState::Open {
-                // Who is not told now is told by a later pass, which finds the blob sealed.
-                self.tell(&*zone, &Command::SealBlob { blob: id, len: len.max(blob.len) }).transpose()?;
+                // If the zone is unavailable, a later pass finds the blob sealed and proposes this again.
+                self.propose(&*zone, &Command::SealBlob { blob: id, len: len.max(blob.len) }).transpose()?;
                 reach("seal.told");
             }
         }

@@ -1,5 +1,4 @@
-//! Zones that take no changes for now, as too few of their members are there. What they should be told of content waits, and
-//! that of all others is looked after meanwhile.
+//! Backoff for zones that have no quorum. GC skips them for a while and continues with the others.
 
 use std::collections::HashMap;
 
@@ -8,37 +7,37 @@ use parking_lot::Mutex;
 
 use super::Reclaimer;
 
-/// How long such a zone is told nothing: it takes half a minute to refuse a change.
-const REST_MS: u64 = 60_000;
+/// How long such a zone is skipped. Each proposal to it takes half a minute to fail.
+const BACKOFF_MS: u64 = 60_000;
 
-/// Until when which zones are told nothing, by their ids.
+/// The end of the backoff for each zone, by zone id.
 #[derive(Default)]
-pub(super) struct Absent(Mutex<HashMap<[u8; 16], u64>>);
+pub(super) struct ZoneBackoff(Mutex<HashMap<[u8; 16], u64>>);
 
 impl Reclaimer {
-    /// Proposes to a zone; `None` where that takes no changes now.
-    pub(super) fn tell(&self, zone: &dyn Zone, command: &Command) -> Option<Result<Outcome>> {
-        if self.is_absent(zone) {
+    /// Proposes a command, or returns `None` if the zone is unavailable.
+    pub(super) fn propose(&self, zone: &dyn Zone, command: &Command) -> Option<Result<Outcome>> {
+        if self.is_unavailable(zone) {
             return None;
         }
-        let told = zone.propose(command);
-        let refused = told.as_ref().is_err_and(|error| self.note_absent(zone, error));
-        if refused { None } else { Some(told) }
+        let result = zone.propose(command);
+        let refused = result.as_ref().is_err_and(|error| self.note_unavailable(zone, error));
+        if refused { None } else { Some(result) }
     }
 
-    /// Whether a zone is told nothing now.
-    pub(super) fn is_absent(&self, zone: &dyn Zone) -> bool {
-        let until = self.absent.0.lock().get(&zone.info().id).copied();
+    /// Whether the zone is in backoff.
+    pub(super) fn is_unavailable(&self, zone: &dyn Zone) -> bool {
+        let until = self.zone_backoff.0.lock().get(&zone.info().id).copied();
         until.is_some_and(|until| self.now_ms() < until)
     }
 
-    /// Notes a zone that refused a change, if others of its members are why.
-    pub(super) fn note_absent(&self, zone: &dyn Zone, error: &Error) -> bool {
-        let is_absent = zone.is_replicated() && matches!(error, Error::NoMajority(_) | Error::Unavailable(_));
-        if is_absent {
-            tracing::debug!("a zone takes no changes now, so its content waits: {error}");
-            self.absent.0.lock().insert(zone.info().id, self.now_ms() + REST_MS);
+    /// Starts the backoff if `error` shows that the zone has no quorum. Returns whether it did.
+    pub(super) fn note_unavailable(&self, zone: &dyn Zone, error: &Error) -> bool {
+        let is_unavailable = zone.is_replicated() && matches!(error, Error::NoMajority(_) | Error::Unavailable(_));
+        if is_unavailable {
+            tracing::debug!("postponing GC for an unavailable zone: {error}");
+            self.zone_backoff.0.lock().insert(zone.info().id, self.now_ms() + BACKOFF_MS);
         }
-        is_absent
+        is_unavailable
     }
 }

@@ -1,74 +1,63 @@
-//! Bringing copies of content to a store that is far away before the metadata knows of them: what is
-//! there already must not be only on this disk again.
+//! [`CompactionWriter`]: uploads copied data to a remote store before the metadata refers to it.
+//!
+//! Data that is already in a remote store must never go back to being only on this disk.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use nexus_kernel::model::Piece;
-use nexus_kernel::{BlobId, Error, Result, StoreId};
+use nexus_kernel::{BlobId, Result, StoreId};
 
-use crate::store::SegmentStore;
+use crate::SegmentStore;
 use crate::segment::{Pin, Segment};
-use crate::space::gauge::Asker;
+use crate::space::gauge::SpaceClass;
 
-/// A segment that one copier fills. It is pinned, so nobody else seals it, or takes it for garbage as
-/// no metadata knows of it. Dropped before it was delivered, it is such garbage.
-pub(crate) struct Carrier {
+/// A segment that one compaction fills. It stays pinned, so that it is neither sealed by another thread nor mistaken for
+/// garbage while it has no record. If it is dropped before the upload, it does become garbage.
+pub(super) struct CompactionWriter {
     segment: Arc<Segment>,
     pin: Option<Pin>,
 }
 
-impl Carrier {
-    /// The blob that it becomes.
-    pub(crate) fn blob(&self) -> BlobId {
+impl CompactionWriter {
+    /// Creates a segment for `target` that holds at least `len` bytes.
+    pub fn new(store: &SegmentStore, target: StoreId, len: u64) -> Result<CompactionWriter> {
+        store.ctx.check_writable()?;
+        let limit = store.stores.get(target)?.streams.lock().sizes().shared;
+        let segment = store.segments.create(target, limit.max(len), false)?;
+        segment.mark_redundant();
+        Ok(CompactionWriter { segment, pin: None })
+    }
+
+    /// The id of the blob that it becomes.
+    pub fn blob(&self) -> BlobId {
         self.segment.id()
     }
-}
 
-impl Drop for Carrier {
-    fn drop(&mut self) {
-        // Takes no more writes, so that it is settled once the pin is gone.
-        self.segment.close();
-    }
-}
-
-impl SegmentStore {
-    /// An empty one for a store, which takes at least `len` bytes.
-    pub(crate) fn carrier(&self, store: StoreId, len: u64) -> Result<Carrier> {
-        self.may_write()?;
-        let limit = self.mounts.get(store)?.lanes.lock().sizes().shared;
-        let segment = self.make_segment(store, limit.max(len), false)?;
-        segment.mark_redundant();
-        Ok(Carrier { segment, pin: None })
-    }
-
-    /// Copies bytes into it; `None` if they do not fit any more.
-    pub(crate) fn load(&self, carrier: &mut Carrier, data: &[u8]) -> Result<Option<Piece>> {
-        self.may_write()?;
-        let len = data.len() as u64;
-        self.charge(len, Asker::Collector)?;
-        let segment = &carrier.segment;
-        let Some(reserved) = segment.append(len, 1, self.config.allocate_step_bytes, self.now_ms())? else {
+    /// Appends `data`. Returns `None` if it does not fit.
+    pub fn append(&mut self, store: &SegmentStore, data: &[u8]) -> Result<Option<Piece>> {
+        let (ctx, segment, len) = (&store.ctx, &self.segment, data.len() as u64);
+        ctx.check_writable()?;
+        store.space.budget.charge(len, SpaceClass::Gc)?;
+        let Some(reserved) = segment.append(len, 1, ctx.config.allocate_step_bytes, ctx.now_ms())? else {
             return Ok(None);
         };
-        segment.write(data, reserved.at, self.config.writeback_step_bytes)?;
+        segment.write(data, reserved.at, ctx.config.writeback_step_bytes)?;
         let piece = Piece { len, blob: segment.id(), blob_offset: reserved.at, crc: crc32c::crc32c(data) };
-        carrier.pin.get_or_insert(reserved.into_pin());
+        self.pin.get_or_insert(reserved.into_pin());
         Ok(Some(piece))
     }
 
-    /// Has the store take it. From then on the metadata may be told; should it not come to that, the
-    /// blob is found as one that nobody knows at the next start.
-    pub(crate) fn deliver(&self, carrier: &Carrier) -> Result<()> {
-        carrier.segment.close();
-        self.seal_closed(&carrier.segment).map(drop)
+    /// Uploads the segment, after which the metadata may refer to it. If that never happens, the next start finds the
+    /// blob unreferenced and deletes it.
+    pub fn upload(&self, store: &SegmentStore) -> Result<()> {
+        self.segment.close();
+        store.sealer.seal_closed(&self.segment).map(drop)
     }
+}
 
-    pub(crate) fn may_write(&self) -> Result<()> {
-        self.poison.check()?;
-        match self.attached.load(Ordering::Acquire) {
-            true => Ok(()),
-            false => Err(Error::Unavailable("content is not attached to its metadata yet".into())),
-        }
+impl Drop for CompactionWriter {
+    fn drop(&mut self) {
+        // Close it, so that it settles when the pin is dropped.
+        self.segment.close();
     }
 }

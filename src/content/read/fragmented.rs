@@ -1,5 +1,4 @@
-//! Files that are read in order and whose content lies in small pieces, as they were written at random. The collector
-//! gathers them.
+//! [`FragmentedFiles`]: files that readers found fragmented, queued for GC to defragment.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,26 +6,26 @@ use std::ops::Range;
 use nexus_kernel::Ino;
 use parking_lot::Mutex;
 
-/// Files remembered; who reads others meanwhile will do so again.
-const MOST_FILES: usize = 64;
+/// Queue capacity. A file that does not fit is reported again the next time it is read.
+const MAX_FILES: usize = 64;
 
-/// Which files, and where in them.
+/// The fragmented range of each queued file.
 #[derive(Default)]
-pub struct Scattered(Mutex<BTreeMap<Ino, Range<u64>>>);
+pub struct FragmentedFiles(Mutex<BTreeMap<Ino, Range<u64>>>);
 
-impl Scattered {
-    /// Notes a range of a file that a reader found in pieces.
+impl FragmentedFiles {
+    /// Queues a range of a file, merging it with any range already queued.
     pub fn note(&self, ino: Ino, range: Range<u64>) {
         let mut files = self.0.lock();
-        let has_room = files.len() < MOST_FILES;
+        let has_capacity = files.len() < MAX_FILES;
         match files.get_mut(&ino) {
             Some(known) => *known = known.start.min(range.start)..known.end.max(range.end),
-            None if has_room => _ = files.insert(ino, range),
+            None if has_capacity => _ = files.insert(ino, range),
             None => {}
         }
     }
 
-    /// Takes one out.
+    /// Removes and returns one entry.
     pub fn take(&self) -> Option<(Ino, Range<u64>)> {
         self.0.lock().pop_first()
     }

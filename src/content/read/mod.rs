@@ -1,138 +1,116 @@
-//! Sealed blobs: how long they are, their checksums, and reading those that are not on a
-//! local disk, where every frame is held against its checksum.
+//! The read path: [`BlobReader`] reads segments and sealed blobs.
+//!
+//! A blob with a local file is read directly. A blob without one is read through its store, and every frame is verified
+//! against its checksum.
+
+pub(crate) mod fragmented;
+pub(crate) mod residency;
 
 use std::ops::Range;
+use std::sync::Arc;
 
-use bytes::Bytes;
+use nexus_kernel::model::Receipt;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
-use crate::checksum::format::{FrameSums, MOST_FRAME_BYTES};
-use crate::store::{SegmentStore, Where};
+use crate::checksum::format::{FrameChecksums, MAX_FRAME_BYTES};
+use crate::checksum::{ChecksumStore, REMOTE_READ_BYTES};
+use crate::segment::table::{SegmentTable, BlobPhase};
+use crate::store_table::{StoreTable, check_length};
+use crate::segment::overlay::RecoveryOverlay;
 
-/// Bytes that a scrub reads at a time: of a local blob, and of one that each request costs.
-const SCRUB_LOCAL_BYTES: u64 = 16 * MOST_FRAME_BYTES;
-const SCRUB_FAR_BYTES: u64 = 64 * MOST_FRAME_BYTES;
-/// Blobs whose checksums can be made at the same time, at the most.
-pub(crate) const SUMMING: usize = 16;
-/// Longest file of checksums that is read: that of a blob of 8 GiB in frames of 4 KiB.
-const MAX_SUMS_BYTES: u64 = 8 << 20;
+/// Read size when verifying a local blob.
+const LOCAL_READ_BYTES: u64 = 16 * MAX_FRAME_BYTES;
 
-impl SegmentStore {
-    /// Bytes of a blob's file, whether a segment or sealed.
-    pub(crate) fn blob_len(&self, blob: BlobId) -> Result<u64> {
-        match self.local_file(blob) {
-            Ok(file) => Ok(file.len()?.max(self.patches.end(blob))),
-            Err(Error::NotFound) => self.sealed_len(blob),
+/// Reads and verifies blobs, wherever they are.
+pub struct BlobReader {
+    stores: Arc<StoreTable>,
+    segments: Arc<SegmentTable>,
+    checksums: Arc<ChecksumStore>,
+    overlay: Arc<RecoveryOverlay>,
+}
+
+impl BlobReader {
+    pub fn new(stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, overlay: Arc<RecoveryOverlay>, ) -> BlobReader {
+        BlobReader { stores, segments, checksums, overlay,  }
+    }
+
+    /// Fills `buf` from `offset` in a blob.
+    pub fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        self.segments.damaged.check(blob, offset, buf.len() as u64)?;
+        match self.segments.local_file(blob) {
+            Ok(file) => match self.overlay.read(blob, &*file, buf, offset) {
+                Some(patched) => patched,
+                None => file.read_through(buf, offset),
+            },
+            Err(Error::NotFound) => self.read_from_store(blob, offset, buf),
             Err(error) => Err(error),
         }
     }
 
-    /// Bytes of a sealed blob.
-    pub(crate) fn sealed_len(&self, blob: BlobId) -> Result<u64> {
-        block_on(self.mounts.of(blob)?.objects.head(blob)).map(|info| info.len)
+    /// Reads data that is about to be copied, verifying it even if the blob is local.
+    pub fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        self.verify_local(blob, offset..offset.saturating_add(buf.len() as u64))?;
+        self.read(blob, offset, buf)
     }
 
-    /// The same, without asking a store that is far away where its checksums here tell.
-    pub(crate) fn len_as_sealed(&self, blob: BlobId) -> Result<u64> {
-        if self.is_far(blob)
-            && let Ok(sums) = self.known_sums.get(blob, || self.sums(blob))
+    /// Whether reads of the blob go to a remote store or its cache.
+    pub fn is_fetched(&self, blob: BlobId) -> bool {
+        self.stores.is_remote(blob) && !self.segments.contains(blob)
+    }
+
+    /// Whether a range can be read without a request to a remote store.
+    pub fn is_cached(&self, blob: BlobId, range: Range<u64>) -> bool {
+        let len = range.end.saturating_sub(range.start);
+        !self.is_fetched(blob) || self.stores.of(blob).is_ok_and(|store| store.objects.cached(blob, range) >= len)
+    }
+
+    /// The bucket address and checksums of an uploaded blob.
+    pub fn locator(&self, blob: BlobId) -> Option<Receipt> {
+        let address = self.stores.of(blob).ok()?.objects.address().filter(|_| self.is_fetched(blob))?;
+        let sums = self.checksums.load(blob).ok()?;
+        Some(Receipt { address, len: sums.len, sums: sums.coarser(Receipt::CHUNK) })
+    }
+
+    /// Whether no trace of the blob remains on this node.
+    pub fn is_gone(&self, blob: BlobId) -> bool {
+        // The order matters: a blob gets its checksum file before it stops being a segment.
+        !self.segments.contains(blob) && self.checksums.is_missing(blob)
+    }
+
+    /// The length of a blob, whether it is a segment or sealed.
+    pub fn blob_len(&self, blob: BlobId) -> Result<u64> {
+        match self.segments.local_file(blob) {
+            Ok(file) => Ok(file.len()?.max(self.overlay.end(blob))),
+            Err(Error::NotFound) => self.stores.sealed_len(blob),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The length of a sealed blob. For a remote blob, uses the local checksum file if possible to save a request.
+    pub fn len_as_sealed(&self, blob: BlobId) -> Result<u64> {
+        if self.stores.is_remote(blob)
+            && let Ok(sums) = self.checksums.get(blob)
         {
             return Ok(sums.len);
         }
-        self.sealed_len(blob)
+        self.stores.sealed_len(blob)
     }
 
-    /// Whether a blob with at least `end` bytes went to a store that is far away, as this disk tells:
-    /// its checksums are here, and the segment is gone, which it is only once the store has it. So it
-    /// was durable before, and the store need not be asked.
-    pub(crate) fn was_sent(&self, blob: BlobId, end: u64) -> bool {
-        self.is_far(blob)
-            && !self.segments.read().contains_key(&blob)
-            && self.known_sums.get(blob, || self.sums(blob)).is_ok_and(|sums| sums.len >= end)
+    /// Whether local state proves that a blob of at least `end` bytes is durable in a remote store: its checksums exist
+    /// and its segment is gone, which happens only after a successful upload.
+    pub fn is_known_uploaded(&self, blob: BlobId, end: u64) -> bool {
+        self.stores.is_remote(blob)
+            && !self.segments.contains(blob)
+            && self.checksums.get(blob).is_ok_and(|sums| sums.len >= end)
     }
 
-    /// Checksums of a sealed blob.
-    pub(crate) fn sums(&self, blob: BlobId) -> Result<FrameSums> {
-        let file = self.disk.open(&self.layout.sum(blob))?;
-        let len = file.len()?;
-        if len > MAX_SUMS_BYTES {
-            return Err(Error::Corrupt(format!("the checksums of blob {:016x} are {len} bytes long", blob.0)));
-        }
-        let bytes = file.read_new(len as usize, 0)?;
-        FrameSums::decode(blob, &bytes)
-    }
-
-    /// The same; of a blob that was sent before the volume was restored they are made now, of what its store has.
-    fn sums_or_new(&self, blob: BlobId) -> Result<FrameSums> {
-        match self.sums(blob) {
-            Err(Error::NotFound) => {}
-            other => return other,
-        }
-        let store = self.mounts.of(blob)?;
-        let len = block_on(store.objects.head(blob))?.len;
-        if !self.was_restored(blob) {
-            return Err(Error::Corrupt(format!("blob {:016x} has lost its checksums", blob.0)));
-        }
-        self.make_sums(blob, len)
-    }
-
-    /// Whether the metadata that knows a blob may come from a backup.
-    pub(crate) fn was_restored(&self, blob: BlobId) -> bool {
-        blob.origin().1 < self.config.restored_below
-    }
-
-    /// Checksums of what the store has.
-    pub(crate) fn make_sums(&self, blob: BlobId, len: u64) -> Result<FrameSums> {
-        let _alone = self.summing.get(blob.0 as usize % SUMMING).map(|turn| turn.lock());
-        if let Ok(sums) = self.sums(blob) {
-            return Ok(sums);
-        }
-        self.sum_sealed(blob, len)
-    }
-
-    fn sum_sealed(&self, blob: BlobId, len: u64) -> Result<FrameSums> {
-        let store = self.mounts.of(blob)?;
-        // Several requests at once, where that is possible.
-        store.objects.want(blob, len, 0..len);
-        let frame_bytes = FrameSums::of_frames(blob, 0, store.objects.grain(), Vec::new()).frame_bytes();
-        let (mut frames, mut at) = (Vec::new(), 0);
-        while at < len {
-            let end = (at + SCRUB_FAR_BYTES).min(len);
-            let bytes = whole(blob, at..end, block_on(store.objects.get(blob, at..end))?)?;
-            frames.extend(bytes.chunks(frame_bytes as usize).map(crc32c::crc32c));
-            at = end;
-        }
-        let sums = FrameSums::of_frames(blob, len, frame_bytes, frames);
-        if !self.config.look_only {
-            self.write_sums(&sums)?;
-        }
-        Ok(sums)
-    }
-
-    /// Makes checksums anew of what the store has, which may not be what was to be sent; answers its bytes.
-    pub(crate) fn renew_sums(&self, blob: BlobId) -> Result<u64> {
-        let len = self.sealed_len(blob)?;
-        tracing::info!("what the store has of blob {:016x} is read once, for its checksums", blob.0);
-        self.sum_sealed(blob, len).map(|sums| sums.len)
-    }
-
-    /// Whether a segment that an earlier run has left is what its checksums tell, and so what its store was sent.
-    pub(crate) fn is_as_sent(&self, blob: BlobId) -> bool {
-        let look = || -> Result<bool> {
-            let (sums, file) = (self.sums(blob)?, self.disk.open(&self.layout.segment(blob))?);
-            Ok(file.len()? >= sums.len && FrameSums::of_file(blob, &*file, sums.len, sums.frame_bytes())? == sums)
-        };
-        // What can't be read tells nothing.
-        look().unwrap_or(false)
-    }
-
-    /// Reads a blob that has no local file. One read at a time holds the frames that it touches.
-    pub(crate) fn read_sealed(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
-        let store = self.mounts.of(blob)?;
+    /// Reads from a blob that has no local file, verifying every frame that the range touches.
+    fn read_from_store(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        let store = self.stores.of(blob)?;
         if store.objects.local_path(blob).is_some() {
             return Err(Error::NotFound);
         }
-        let sums = self.known_sums.get(blob, || self.sums_or_new(blob))?;
+        let sums = self.checksums.get_or_rebuild(blob)?;
         let end = offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
         if end > sums.len {
             return Err(Error::Corrupt(format!("blob {:016x} ends at {}, before byte {end}", blob.0, sums.len)));
@@ -141,7 +119,7 @@ impl SegmentStore {
         let start = offset / frame_bytes * frame_bytes;
         let stop = end.next_multiple_of(frame_bytes).min(sums.len);
         if (start, stop) == (offset, end) {
-            // Nothing but what was asked for.
+            // The range is frame-aligned, so read straight into the caller's buffer.
             return read_checked(&*store.objects, &sums, start, buf);
         }
         let mut frames = vec![0; (stop - start) as usize];
@@ -151,56 +129,56 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Has a part of a blob that has no local file fetched for somebody who will read it; `false` if not
+    /// Starts prefetching a range of a blob that has no local file. Returns false if the store cannot take the request
     /// now.
-    pub(crate) fn want_sealed(&self, blob: BlobId, range: Range<u64>) -> bool {
-        let Ok(store) = self.mounts.of(blob) else { return true };
-        // Who reads it is told what is wrong.
-        let Ok(sums) = self.known_sums.get(blob, || self.sums(blob)) else { return true };
+    pub fn prefetch(&self, blob: BlobId, range: Range<u64>) -> bool {
+        let Ok(store) = self.stores.of(blob) else { return true };
+        // The read itself will report the error.
+        let Ok(sums) = self.checksums.get(blob) else { return true };
         store.objects.want(blob, sums.len, range.start..range.end.min(sums.len))
     }
 
-    /// Holds the frames of a range against their checksums where reading does not, as the blob lies on this
-    /// disk. Whoever copies content asks first: the copy gets checksums of its own, which would hide the damage.
-    pub(crate) fn check_here(&self, blob: BlobId, range: Range<u64>) -> Result<()> {
-        let is_read_unchecked = self.mounts.of(blob).is_ok_and(|store| store.objects.local_path(blob).is_some());
-        if !is_read_unchecked || self.place_of(blob) != Where::Elsewhere {
+    /// Verifies a range of a local sealed blob, which ordinary reads do not. Call this before copying data: the copy
+    /// gets new checksums, which would hide any corruption.
+    pub fn verify_local(&self, blob: BlobId, range: Range<u64>) -> Result<()> {
+        let is_read_unchecked = self.stores.of(blob).is_ok_and(|store| store.objects.local_path(blob).is_some());
+        if !is_read_unchecked || self.segments.phase_of(blob) != BlobPhase::NotASegment {
             return Ok(());
         }
-        // Those of another node's blob are there; where they are lost, nothing tells what is right.
-        let Ok(sums) = self.known_sums.get(blob, || self.sums(blob)) else { return Ok(()) };
+        // Another node's blob has its checksums on that node. Without checksums there is nothing to verify against.
+        let Ok(sums) = self.checksums.get(blob) else { return Ok(()) };
         let mut at = range.start / sums.frame_bytes() * sums.frame_bytes();
         let end = range.end.min(sums.len).next_multiple_of(sums.frame_bytes()).min(sums.len);
         let mut frames = Vec::new();
         while at < end {
-            frames.resize((end - at).min(SCRUB_LOCAL_BYTES) as usize, 0);
-            nexus_kernel::ContentStore::read(self, blob, at, &mut frames)?;
+            frames.resize((end - at).min(LOCAL_READ_BYTES) as usize, 0);
+            self.read(blob, at, &mut frames)?;
             sums.check(at, &frames)?;
             at += frames.len() as u64;
         }
         Ok(())
     }
 
-    /// Holds a whole sealed blob against its checksums, as it is in its store; answers its bytes.
-    pub(crate) fn scrub(&self, blob: BlobId) -> Result<u64> {
-        let sums = self.sums_or_new(blob)?;
+    /// Verifies a whole sealed blob as its store holds it, bypassing any cache. Returns its length.
+    pub fn scrub(&self, blob: BlobId) -> Result<u64> {
+        let sums = self.checksums.load_or_rebuild(blob)?;
         let len = self.blob_len(blob)?;
         if len != sums.len {
             return Err(Error::Corrupt(format!("blob {:016x} has {len} bytes, not {}", blob.0, sums.len)));
         }
-        let store = self.mounts.of(blob)?;
+        let store = self.stores.of(blob)?;
         let local = store.objects.local_path(blob).is_some();
-        let step = if local { SCRUB_LOCAL_BYTES } else { SCRUB_FAR_BYTES };
+        let step = if local { LOCAL_READ_BYTES } else { REMOTE_READ_BYTES };
         let mut buf = vec![0; if local { step.min(len) as usize } else { 0 }];
         let mut at = 0;
         while at < len {
             let end = (at + step).min(len);
             if local {
                 let part = buf.get_mut(..(end - at) as usize).unwrap_or_default();
-                nexus_kernel::ContentStore::read(self, blob, at, part)?;
+                self.read(blob, at, part)?;
                 sums.check(at, part)?;
             } else {
-                let bytes = whole(blob, at..end, block_on(store.objects.get_original(blob, at..end))?)?;
+                let bytes = check_length(blob, at..end, block_on(store.objects.get_original(blob, at..end))?)?;
                 sums.check(at, &bytes)?;
             }
             at = end;
@@ -209,31 +187,14 @@ impl SegmentStore {
     }
 }
 
-/// Reads whole frames, from `start` on.
-fn read_checked(store: &dyn ObjectStore, sums: &FrameSums, start: u64, out: &mut [u8]) -> Result<()> {
+/// Reads and verifies whole frames from offset `start`.
+fn read_checked(store: &dyn ObjectStore, sums: &FrameChecksums, start: u64, out: &mut [u8]) -> Result<()> {
     block_on(store.read(sums.id, start, out))?;
     if sums.check(start, out).is_ok() {
         return Ok(());
     }
-    // A copy nearby may be what is wrong.
+    // The cached copy may be the corrupt one: invalidate it and retry.
     store.distrust(sums.id, start..start + out.len() as u64);
     block_on(store.read(sums.id, start, out))?;
     sums.check(start, out)
 }
-
-/// Refuses an answer that is shorter or longer than what was asked for.
-fn whole(blob: BlobId, range: Range<u64>, bytes: Bytes) -> Result<Bytes> {
-    if bytes.len() as u64 != range.end - range.start {
-        return Err(Error::Corrupt(format!(
-            "blob {:016x}: the store answered {} bytes for {}..{}",
-            blob.0,
-            bytes.len(),
-            range.start,
-            range.end
-        )));
-    }
-    Ok(bytes)
-}
-
-pub(crate) mod fragmented;
-pub(crate) mod residency;

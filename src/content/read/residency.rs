@@ -1,57 +1,69 @@
-//! What of files is kept on this disk: counted, fetched and thrown out.
+//! Residency: reports how much of a file is on this disk, and warms or evicts it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 
-use nexus_kernel::{BlobId, ContentStore, Error, Ino, Result, Zone, block_on};
+use nexus_kernel::{BlobId, Error, Ino, Result, Zone, block_on};
 
-use crate::store::SegmentStore;
+use crate::context::Context;
+use crate::store_table::StoreTable;
+use crate::segment::table::SegmentTable;
 use crate::metadata::{BlobExtent, file_extents};
 
-/// Bytes fetched with one request, at the most.
+/// Maximum size of one fetch.
 const PIECE: u64 = 2 << 20;
-/// Extents looked at together.
-const EXTENTS: usize = 1 << 16;
-/// Extents that are listed at a time.
+/// Extents listed per metadata scan.
 const PAGE: usize = 1 << 10;
 
-/// Where bytes of files are.
+/// Where the data of a set of files is, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Residency {
-    /// All of them, without holes.
+    /// All data, excluding holes.
     pub bytes: u64,
-    /// On this disk, and in their store.
+    /// Data that is both on this disk and in its store.
     pub cached: u64,
-    /// Nowhere but on this disk, though their store is elsewhere.
+    /// Data that is only on this disk, pending upload to a remote store.
     pub only_here: u64,
-    /// Written by other members of a zone; among `cached` as far as this node has copies.
+    /// Data written by other members of a zone. The part that this node has copies of also counts as `cached`.
     pub of_others: u64,
 }
 
-/// This node's copies of what other members of a zone have written.
+/// This node's copies of data written by other members of a zone.
 pub trait OthersContent {
-    /// Bytes of a range that are here.
+    /// Returns how many bytes of the range this node has.
     fn has(&mut self, blob: BlobId, range: Range<u64>) -> Result<u64>;
 
-    /// Fetches what is missing of these, and keeps it.
+    /// Fetches and stores the missing parts of these ranges.
     fn keep(&self, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()>;
 }
 
-/// Where to go on with a list of files: which file, and where in it.
+/// A position in a list of files, at which to resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cursor {
-    /// Place in the list.
+    /// Index in the list.
     pub file: usize,
     /// Offset in the file.
     pub offset: u64,
 }
 
-impl SegmentStore {
-    fn is_of_others(&self, zone: &dyn Zone, blob: BlobId) -> bool {
-        zone.is_replicated() && !crate::zones::is_own(self.config.writer, blob)
+/// Inspects and controls the local copies of file data.
+pub struct ResidencyManager {
+    ctx: Arc<Context>,
+    stores: Arc<StoreTable>,
+    segments: Arc<SegmentTable>,
+}
+
+impl ResidencyManager {
+    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, ) -> ResidencyManager {
+        ResidencyManager { ctx, stores, segments,  }
     }
 
-    /// Where the bytes of files are.
+    fn is_foreign(&self, zone: &dyn Zone, blob: BlobId) -> bool {
+        zone.is_replicated() && !crate::zones::is_own(self.ctx.config.writer, blob)
+    }
+
+    /// See [`crate::SegmentStore::residency`].
     pub fn residency(&self, zone: &dyn Zone, others: &mut dyn OthersContent, inos: &[Ino]) -> Result<Residency> {
         let mut found = Residency::default();
         for ino in inos {
@@ -59,15 +71,15 @@ impl SegmentStore {
                 let (blob, extent) = extent?;
                 found.bytes += extent.len;
                 let range = extent.blob_offset..extent.blob_offset + extent.len;
-                if self.is_of_others(zone, blob) {
+                if self.is_foreign(zone, blob) {
                     found.of_others += extent.len;
                     found.cached += others.has(blob, range)?;
                     continue;
                 }
-                let store = self.mounts.of(blob)?;
-                if store.is_here() {
+                let store = self.stores.of(blob)?;
+                if store.is_local() {
                     found.cached += extent.len;
-                } else if self.segments.read().contains_key(&blob) {
+                } else if self.segments.contains(blob) {
                     found.only_here += extent.len;
                 } else {
                     found.cached += store.objects.cached(blob, range);
@@ -77,26 +89,7 @@ impl SegmentStore {
         Ok(found)
     }
 
-    /// Bytes of the files that are only here though their store is elsewhere, of those in segments
-    /// up to number `mark`; with `send`, after one such segment was sent.
-    pub fn flush_files(&self, zone: &dyn Zone, inos: &[Ino], mark: u64, send: bool) -> Result<u64> {
-        let mut only_here: BTreeMap<BlobId, u64> = BTreeMap::new();
-        for ino in inos {
-            // If these are not all, the rest is counted once they are sent.
-            let meant = |blob: BlobId| blob.origin().1 <= mark && self.is_only_here(blob);
-            let (extents, _) = file_extents(zone, (*ino, 0), meant, EXTENTS)?;
-            for (blob, extent) in extents {
-                *only_here.entry(blob).or_default() += extent.len;
-            }
-        }
-        if send && let Some((blob, _)) = only_here.pop_first() {
-            self.upload(&[blob])?;
-        }
-        Ok(only_here.values().sum())
-    }
-
-    /// Fetches what of the files is not on this disk, from `from` on, about `budget` bytes of
-    /// it; answers how many bytes were looked at, and where to go on if that is not all.
+    /// See [`crate::SegmentStore::warm`].
     pub fn warm(
         &self,
         zone: &dyn Zone,
@@ -114,12 +107,12 @@ impl SegmentStore {
                     return others.keep(theirs).map(|()| (done, Some(Cursor { file, offset: extent.offset })));
                 }
                 done += extent.len;
-                if self.is_of_others(zone, blob) {
+                if self.is_foreign(zone, blob) {
                     theirs.push((blob, extent.blob_offset..extent.blob_offset + extent.len));
                     continue;
                 }
                 match self.warm_extent(blob, &extent) {
-                    // Moved since it was listed.
+                    // Relocated since it was listed.
                     Ok(()) | Err(Error::NotFound) => {}
                     Err(error) => return Err(error),
                 }
@@ -129,12 +122,12 @@ impl SegmentStore {
     }
 
     fn warm_extent(&self, blob: BlobId, extent: &BlobExtent) -> Result<()> {
-        let store = self.mounts.of(blob)?;
+        let store = self.stores.of(blob)?;
         let end = extent.blob_offset + extent.len;
         let mut at = extent.blob_offset;
         while at < end {
             let stop = (at + PIECE).min(end);
-            if store.is_here() || self.segments.read().contains_key(&blob) {
+            if store.is_local() || self.segments.contains(blob) {
                 return Ok(());
             }
             if store.objects.cached(blob, at..stop) < stop - at {
@@ -145,8 +138,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Throws out what is kept on this disk of the blobs that hold the files' content, and with
-    /// it what others have in them. What is only here stays. Answers the bytes.
+    /// See [`crate::SegmentStore::evict`].
     pub fn evict(&self, zone: &dyn Zone, inos: &[Ino]) -> Result<u64> {
         let mut blobs = BTreeSet::new();
         for extent in inos.iter().flat_map(|ino| extents_from(zone, *ino, 0)) {
@@ -154,15 +146,15 @@ impl SegmentStore {
         }
         let mut bytes = 0;
         for blob in blobs {
-            if !self.is_of_others(zone, blob) && !self.segments.read().contains_key(&blob) {
-                bytes += self.mounts.of(blob)?.objects.evict(blob);
+            if !self.is_foreign(zone, blob) && !self.segments.contains(blob) {
+                bytes += self.stores.of(blob)?.objects.evict(blob);
             }
         }
         Ok(bytes)
     }
 }
 
-/// All extents of a file that begin at `from` or later, or up to an error.
+/// Iterates over the extents of a file that start at or after `from`, stopping at the first error.
 fn extents_from(zone: &dyn Zone, ino: Ino, from: u64) -> impl Iterator<Item = Result<(BlobId, BlobExtent)>> {
     let mut next = Some(from);
     let page = move || match file_extents(zone, (ino, next.take()?), |_| true, PAGE) {

@@ -1,6 +1,8 @@
-//! [`KnownObjects`]: tells a data folder that was copied while it was in use from the one that went on. Both have the
-//! same claim to their stores, but only that one has checksums of the newest objects there: these are made durable before
-//! a blob is sent, and go after it is deleted.
+//! [`StaleCopyCheck`]: detects a data directory that is an outdated copy of one that stayed in use.
+//!
+//! A copy taken while the volume was mounted has the same claim on its stores as the original. Only the original has
+//! checksum files for the newest objects, because checksums are made durable before an upload and removed after a
+//! deletion.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,46 +12,47 @@ use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, block_on};
 
 use crate::layout::{Layout, parse_name};
 
-/// Objects that are listed at a time.
+/// Page size when listing a store.
 const PAGE: usize = 1000;
 
-/// The newest objects that a data folder may have put into one store.
+/// The newest objects that a data directory may have uploaded to one store.
 #[derive(Clone, Debug)]
-pub struct KnownObjects {
-    /// What is in the store up to this one is from before, be it garbage.
+pub struct StaleCopyCheck {
+    /// Objects up to this id are older than the data directory's state, even if they are garbage.
     after: BlobId,
-    summed: BTreeSet<BlobId>,
+    checksummed: BTreeSet<BlobId>,
 }
 
-impl KnownObjects {
-    /// As the files in `dir` tell, before anything is written there; `restored_below` as in [`crate::ContentConfig`].
-    pub fn read(disk: &dyn Disk, dir: &Path, writer: u32, store: StoreId, restored_below: u64) -> Result<KnownObjects> {
+impl StaleCopyCheck {
+    /// Reads the state from `dir`. Call this before anything is written there. For `restored_below`, see
+    /// [`crate::ContentConfig`].
+    pub fn read(disk: &dyn Disk, dir: &Path, writer: u32, store: StoreId, restored_below: u64) -> Result<StaleCopyCheck> {
         let layout = Layout::new(dir);
-        let blobs = |folder: &Path, suffix| -> Result<BTreeSet<BlobId>> {
-            let names = match disk.list(folder) {
+        let blobs = |directory: &Path, suffix| -> Result<BTreeSet<BlobId>> {
+            let names = match disk.list(directory) {
                 Err(Error::NotFound) => Vec::new(),
                 names => names?,
             };
             let all = names.iter().filter_map(|(name, _)| parse_name(name, suffix));
             Ok(all.filter(|id| id.origin().0 == writer && id.store() == store).collect())
         };
-        let (mut summed, segments) = (blobs(&layout.sums, ".sum")?, blobs(&layout.segments, ".seg")?);
-        let sent = summed.difference(&segments).last().map_or(0, |id| id.origin().1);
+        let (mut checksummed, segments) = (blobs(&layout.sums, ".sum")?, blobs(&layout.segments, ".seg")?);
+        let sent = checksummed.difference(&segments).last().map_or(0, |id| id.origin().1);
         let before_segments = segments.first().map_or(u64::MAX, |id| id.origin().1.saturating_sub(1));
         let after = BlobId::in_store(writer, store, sent.min(before_segments).max(restored_below.saturating_sub(1)));
-        Ok(KnownObjects { after, summed: summed.split_off(&after) })
+        Ok(StaleCopyCheck { after, checksummed: checksummed.split_off(&after) })
     }
 
-    /// An object in the store that another copy of the folder has put there since.
-    pub fn stranger(&self, objects: &dyn ObjectStore) -> Result<Option<BlobId>> {
-        let is_of_these = |id: &BlobId| (id.origin().0, id.store()) == (self.after.origin().0, self.after.store());
+    /// Finds an object that another copy of the data directory has uploaded since.
+    pub fn find_foreign_object(&self, objects: &dyn ObjectStore) -> Result<Option<BlobId>> {
+        let is_same_writer_and_store = |id: &BlobId| (id.origin().0, id.store()) == (self.after.origin().0, self.after.store());
         let mut after = self.after;
         loop {
             let page = block_on(objects.list(after, PAGE))?;
-            let unknown = page.iter().map(|listed| listed.id).find(|id| !self.summed.contains(id));
+            let unknown = page.iter().map(|listed| listed.id).find(|id| !self.checksummed.contains(id));
             match page.last() {
                 Some(last) if unknown.is_none() && page.len() == PAGE => after = last.id,
-                _ => return Ok(unknown.filter(is_of_these)),
+                _ => return Ok(unknown.filter(is_same_writer_and_store)),
             }
         }
     }
@@ -64,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_object_that_is_newer_than_the_folder_is_a_stranger() {
+    fn only_an_object_newer_than_the_data_directory_is_foreign() {
         let id = |number| BlobId::in_store(7, StoreId(2), number);
-        let stranger = |sums: &[u64], segments: &[u64], restored_below, there: &[u64]| {
+        let find_foreign_object = |sums: &[u64], segments: &[u64], restored_below, present: &[u64]| {
             let dir = tempfile::tempdir().unwrap();
             let (layout, objects) = (Layout::new(dir.path()), MemoryStore::new());
             let files = sums.iter().map(|n| layout.sum(id(*n))).chain(segments.iter().map(|n| layout.segment(id(*n))));
@@ -74,17 +77,17 @@ mod tests {
                 std::fs::create_dir_all(path.parent().unwrap()).unwrap();
                 std::fs::write(path, []).unwrap();
             }
-            for blob in there.iter().map(|n| id(*n)).chain([BlobId::in_store(8, StoreId(2), 1)]) {
+            for blob in present.iter().map(|n| id(*n)).chain([BlobId::in_store(8, StoreId(2), 1)]) {
                 block_on(objects.put(blob, &mut Memory::new(vec![1]))).unwrap();
             }
-            let known = KnownObjects::read(&RealDisk::new(), dir.path(), 7, StoreId(2), restored_below).unwrap();
-            known.stranger(&objects).unwrap().map(|blob| blob.origin().1)
+            let known = StaleCopyCheck::read(&RealDisk::new(), dir.path(), 7, StoreId(2), restored_below).unwrap();
+            known.find_foreign_object(&objects).unwrap().map(|blob| blob.origin().1)
         };
-        assert_eq!(stranger(&[3, 4], &[4, 5], 0, &[1, 3, 4]), None, "old garbage, and one that was on its way");
-        assert_eq!(stranger(&[3], &[], 0, &[3, 4]), Some(4));
-        assert_eq!(stranger(&[5], &[4], 0, &[4, 5]), Some(4), "it was open when the folder was copied");
-        assert_eq!(stranger(&[3, 257], &[257], 0, &[3, 4]), Some(4), "the copy was written to, without its store");
-        assert_eq!(stranger(&[], &[], 9, &[3, 8]), None, "restored");
-        assert_eq!(stranger(&[], &[], 9, &[3, 9]), Some(9));
+        assert_eq!(find_foreign_object(&[3, 4], &[4, 5], 0, &[1, 3, 4]), None, "old garbage, and one that was in flight");
+        assert_eq!(find_foreign_object(&[3], &[], 0, &[3, 4]), Some(4));
+        assert_eq!(find_foreign_object(&[5], &[4], 0, &[4, 5]), Some(4), "it was open when the directory was copied");
+        assert_eq!(find_foreign_object(&[3, 257], &[257], 0, &[3, 4]), Some(4), "the copy was written to, without its store");
+        assert_eq!(find_foreign_object(&[], &[], 9, &[3, 8]), None, "restored");
+        assert_eq!(find_foreign_object(&[], &[], 9, &[3, 9]), Some(9));
     }
 }

@@ -1,8 +1,8 @@
-//! Numbers for new blobs, never handed out twice, even where all trace of a blob is gone.
+//! [`BlobCounter`]: allocates blob ids. An id is never reused, even after every trace of its blob is gone.
 //!
-//! File `segments/counter`, 32 bytes, integers big-endian: magic `NXSCOUNT`, version `u32` (1),
-//! writer `u32`, limit `u64`, zero `u32`, CRC-32C of what is before it. All numbers below the
-//! limit count as used when a store opens. It is replaced by rename.
+//! File `segments/counter`, 32 bytes, integers big-endian: magic `NXSCOUNT`, version `u32` (1), writer `u32`, limit
+//! `u64`, zero `u32`, CRC-32C of the preceding bytes. On open, all numbers below the limit count as used. The file is
+//! replaced by rename.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::layout::{Layout, replace_file};
 const MAGIC: &[u8; 8] = b"NXSCOUNT";
 const VERSION: u32 = 1;
 const BYTES: usize = 32;
-/// Numbers reserved with one write of the file. What is left of them is skipped by the next start, so a volume that is
-/// mounted each minute has enough for thirty years.
+/// Numbers reserved per write of the file. A restart skips the unused ones; a volume that is mounted once a minute
+/// still has enough for thirty years.
 const STEP: u64 = 1 << 8;
 
-/// Hands out blob ids.
+/// The blob id allocator of one writer.
 pub struct BlobCounter {
     disk: Arc<dyn Disk>,
     layout: Layout,
@@ -28,7 +28,7 @@ pub struct BlobCounter {
 }
 
 impl BlobCounter {
-    /// Reads the file; without one, counting starts at 1.
+    /// Reads the counter file. If there is none, counting starts at 1.
     pub fn open(disk: Arc<dyn Disk>, layout: Layout, writer: u32) -> Result<BlobCounter> {
         let path = layout.counter();
         let stored = match disk.open(&path) {
@@ -44,7 +44,7 @@ impl BlobCounter {
                 parsed.map_err(|what| {
                     let path = path.display();
                     Error::Corrupt(format!(
-                        "{path} is damaged ({what}); if it is removed, it is made anew from the blobs that are there"
+                        "{path} is damaged ({what}); remove it, and it will be rebuilt from the existing blobs"
                     ))
                 })?
             }
@@ -55,34 +55,34 @@ impl BlobCounter {
         Ok(BlobCounter { disk, layout, writer, next, limit: 0 })
     }
 
-    /// Notes that a blob exists.
-    pub fn seen(&mut self, id: BlobId) {
+    /// Advances the counter past an existing blob.
+    pub fn observe(&mut self, id: BlobId) {
         let (writer, counter) = id.origin();
         if writer == self.writer {
             self.next = self.next.max(counter + 1);
         }
     }
 
-    /// Notes that a blob is in a store that is far away. If another copy of the data folder has put it there, the next
-    /// ones may be on their way.
-    pub fn seen_far(&mut self, id: BlobId) {
+    /// Advances the counter well past a blob found in a remote store. If another copy of the data directory uploaded
+    /// it, the following ids may be in flight.
+    pub fn observe_remote(&mut self, id: BlobId) {
         let (writer, counter) = id.origin();
         if writer == self.writer {
             self.next = self.next.max(counter + STEP);
         }
     }
 
-    /// The lowest number that is yet to be handed out.
+    /// The next number to be allocated.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// A number that was never handed out before.
+    /// Allocates a new id for a blob of `store`.
     pub fn allocate(&mut self, store: StoreId) -> Result<BlobId> {
         if self.next >= self.limit {
             let limit = self.next + STEP;
             if limit >= 1 << BlobId::COUNTER_BITS {
-                return Err(Error::Unavailable("this writer has used up its blob numbers".into()));
+                return Err(Error::Unavailable("this writer has run out of blob ids".into()));
             }
             self.store(limit)?;
             self.limit = limit;
@@ -92,7 +92,7 @@ impl BlobCounter {
         Ok(id)
     }
 
-    /// Has the blobs of a store that is not there yet counted from `first` on.
+    /// Writes the counter file of a new content store, so that its blobs are numbered from `first` on.
     pub fn begin(disk: Arc<dyn Disk>, layout: Layout, writer: u32, first: u64) -> Result<()> {
         disk.create_dir_all(&layout.segments)?;
         BlobCounter { disk, layout, writer, next: first, limit: first }.store(first)
@@ -118,15 +118,15 @@ fn encode(writer: u32, limit: u64) -> Vec<u8> {
 fn decode(bytes: &[u8; BYTES]) -> std::result::Result<(u32, u64), String> {
     let [m0, m1, m2, m3, m4, m5, m6, m7, v0, v1, v2, v3, w0, w1, w2, w3, l @ .., _, _, _, _, c0, c1, c2, c3] = *bytes;
     if [m0, m1, m2, m3, m4, m5, m6, m7] != *MAGIC {
-        return Err("it is not a counter".into());
+        return Err("bad magic number".into());
     }
     let version = u32::from_be_bytes([v0, v1, v2, v3]);
     if version != VERSION {
-        return Err(format!("version {version} is not known"));
+        return Err(format!("unknown version {version}"));
     }
     let (body, _) = bytes.split_at(BYTES - 4);
     if crc32c::crc32c(body) != u32::from_be_bytes([c0, c1, c2, c3]) {
-        return Err("checksum".into());
+        return Err("checksum mismatch".into());
     }
     Ok((u32::from_be_bytes([w0, w1, w2, w3]), u64::from_be_bytes(l)))
 }
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_last_for_decades_of_starts() {
+    fn ids_last_for_decades_of_restarts() {
         const MINUTES: u64 = 30 * 365 * 24 * 60;
         let (disk, layout) = (Arc::new(SimDisk::new()), Layout::new(Path::new("/d")));
         disk.create_dir_all(&layout.segments).unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_bit_flip_is_detected() {
         let good = encode(0x123456, 0x0123_4567_89ab);
         assert_eq!(decode(good.as_slice().try_into().unwrap()), Ok((0x123456, 0x0123_4567_89ab)));
         for bit in 0..good.len() * 8 {

@@ -1,37 +1,39 @@
-//! Whether it is durable which segments there are.
+//! [`DirSync`]: tracks whether the `segments/` directory needs an fsync.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::Result;
 use parking_lot::Mutex;
 
-/// Counts what becomes of the names of segments. Who makes one never waits for a sync.
+/// Counts changes to the directory's entries. Creating a segment never waits for a sync.
 #[derive(Default)]
-pub struct Names {
-    /// Segments that were made or have left for good.
+pub struct DirSync {
+    /// Segments created, or removed after an upload.
     changes: AtomicU64,
-    /// How many of these are durable; `None` before the first sync. Held during a sync, and while one leaves for good.
+    /// How many of the changes are durable; `None` before the first sync. Locked during a sync and during
+    /// [`DirSync::change`].
     durable: Mutex<Option<u64>>,
 }
 
-impl Names {
-    /// A segment was made.
+impl DirSync {
+    /// Records that a segment was created.
     pub fn changed(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Does what changes a name that others take to be durable from then on, or to be by the next sync.
+    /// Runs `change` to a directory entry, excluding syncs, so that any sync that starts after the change is visible
+    /// covers it.
     pub fn change<T>(&self, change: impl FnOnce() -> T) -> T {
-        let _alone = self.durable.lock();
+        let _guard = self.durable.lock();
         let done = change();
         self.changed();
         done
     }
 
-    /// Makes all changes from before the call durable by `sync`, unless they are.
+    /// Makes all earlier changes durable, calling `sync` only if necessary.
     pub fn sync(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut durable = self.durable.lock();
-        // Counted before the sync begins, which may or may not have what comes later.
+        // Read the count before the sync, which may or may not cover later changes.
         let now = self.changes.load(Ordering::SeqCst);
         if *durable != Some(now) {
             sync()?;
@@ -40,8 +42,8 @@ impl Names {
         Ok(())
     }
 
-    /// Whether all is durable, and nobody is at it.
-    pub fn are_durable(&self) -> bool {
+    /// Whether all changes are durable and no sync or change is in progress.
+    pub fn is_durable(&self) -> bool {
         self.durable.try_lock().is_some_and(|durable| *durable == Some(self.changes.load(Ordering::SeqCst)))
     }
 }
@@ -55,30 +57,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_made_during_a_sync_needs_another_one() {
-        let (names, syncs) = (Names::default(), Cell::new(0));
+    fn a_segment_created_during_a_sync_needs_another_sync() {
+        let (names, syncs) = (DirSync::default(), Cell::new(0));
         let sync = || {
             names.sync(|| {
                 syncs.set(syncs.get() + 1);
                 Ok(())
             })
         };
-        assert!(!names.are_durable(), "nothing is known of what an earlier run left");
+        assert!(!names.is_durable(), "entries from a previous process may not be durable");
         sync().unwrap();
         sync().unwrap();
-        assert!(syncs.get() == 1 && names.are_durable());
+        assert!(syncs.get() == 1 && names.is_durable());
         names.changed();
-        assert!(!names.are_durable());
+        assert!(!names.is_durable());
         let made_meanwhile = || {
             names.changed();
             Ok(())
         };
         names.sync(made_meanwhile).unwrap();
-        assert!(!names.are_durable(), "it may or may not have been there in time");
+        assert!(!names.is_durable(), "the sync may have missed the change");
         sync().unwrap();
-        assert!(syncs.get() == 2 && names.are_durable());
-        names.change(|| assert!(!names.are_durable(), "it is being changed"));
+        assert!(syncs.get() == 2 && names.is_durable());
+        names.change(|| assert!(!names.is_durable(), "it is being changed"));
         assert_eq!(names.sync(|| Err(Error::NoSpace)), Err(Error::NoSpace));
-        assert!(!names.are_durable(), "the sync has failed");
+        assert!(!names.is_durable(), "the sync has failed");
     }
 }

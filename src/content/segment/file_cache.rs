@@ -1,4 +1,4 @@
-//! Open files of blobs that take no more writes, at most so many.
+//! [`FileCache`]: a bounded cache of open files for blobs that accept no more writes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use nexus_kernel::BlobId;
 use nexus_kernel::disk::DiskFile;
 use parking_lot::Mutex;
 
-/// A bounded cache; what was used longest ago goes first.
+/// An LRU cache of open files.
 pub struct FileCache {
     capacity: usize,
     inner: Mutex<Inner>,
@@ -25,7 +25,7 @@ impl FileCache {
         FileCache { capacity: capacity.max(1), inner: Mutex::default() }
     }
 
-    /// A file that is open already.
+    /// Returns the cached file, if any.
     pub fn get(&self, id: BlobId) -> Option<Arc<dyn DiskFile>> {
         let mut inner = self.inner.lock();
         inner.tick += 1;
@@ -36,7 +36,7 @@ impl FileCache {
         })
     }
 
-    /// Keeps a file open.
+    /// Caches a file, evicting the least recently used one if the cache is full.
     pub fn insert(&self, id: BlobId, file: Arc<dyn DiskFile>) {
         let mut evicted = None;
         let mut inner = self.inner.lock();
@@ -48,17 +48,17 @@ impl FileCache {
         }
         let replaced = inner.files.insert(id, (file, tick));
         drop(inner);
-        // Closing a file can take long; nobody waits for it under the lock.
+        // Closing a file can be slow, so do it outside the lock.
         drop((evicted, replaced));
     }
 
-    /// Lets go of a blob's file.
+    /// Evicts a blob's file.
     pub fn remove(&self, id: BlobId) {
         let removed = self.inner.lock().files.remove(&id);
         drop(removed);
     }
 
-    /// Files open now.
+    /// The number of cached files.
     pub fn len(&self) -> usize {
         self.inner.lock().files.len()
     }

@@ -1,16 +1,15 @@
-//! How far a segment is filled: which of its ranges were handed out. Decides only; files are
-//! touched elsewhere.
+//! [`Fill`]: tracks which ranges of a segment have been allocated. It does no I/O.
 //!
-//! Invariant: a range is handed out once, ever; bytes of a blob never change.
+//! Invariant: no range is allocated twice, so the bytes of a blob never change.
 
 use smallvec::SmallVec;
 
-/// Most ranges that are skipped and still waited for.
+/// Maximum number of gaps kept open for out-of-order writes.
 const MAX_GAPS: usize = 32;
-/// Most bytes in them.
+/// Maximum total size of those gaps.
 const MAX_GAP_BYTES: u64 = 8 << 20;
 
-/// A place that a write could have; taking it is a second step.
+/// A free range that a write could use. [`Fill::take`] allocates it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     /// Offset in the segment.
@@ -19,7 +18,7 @@ pub struct Place {
     pub end: u64,
 }
 
-/// What of a segment is taken.
+/// The allocated ranges of a segment: everything below the tail, except the gaps.
 #[derive(Debug, Default)]
 pub struct Fill {
     tail: u64,
@@ -32,24 +31,24 @@ impl Fill {
         Fill { tail, gaps: SmallVec::new() }
     }
 
-    /// End of what is handed out.
+    /// The end of the last allocated range.
     pub fn tail(&self) -> u64 {
         self.tail
     }
 
-    /// Ranges below the tail that were never handed out.
+    /// Ranges below the tail that have not been allocated.
     pub fn gaps(&self) -> &[(u64, u64)] {
         &self.gaps
     }
 
-    /// The place after all that is there, at a multiple of `align`.
+    /// The first free range after the tail that starts at a multiple of `align`.
     pub fn at_end(&self, len: u64, align: u64, limit: u64) -> Option<Place> {
         let at = self.tail.checked_next_multiple_of(align)?;
         let end = at.checked_add(len)?;
         (end <= limit).then_some(Place { at, end })
     }
 
-    /// A given place: at the tail, a little after it, or in a gap that was left so.
+    /// The range at offset `at`, if it is at the tail, shortly after it, or inside a gap.
     pub fn at_place(&self, at: u64, len: u64, limit: u64) -> Option<Place> {
         let end = at.checked_add(len)?;
         let free = if at >= self.tail {
@@ -61,7 +60,7 @@ impl Fill {
         free.then_some(Place { at, end })
     }
 
-    /// Hands out a place that was found in this state.
+    /// Allocates a range. No other may have been allocated since it was found.
     pub fn take(&mut self, place: Place) {
         if place.at >= self.tail {
             if place.at > self.tail {
@@ -79,7 +78,7 @@ impl Fill {
         }
     }
 
-    /// Gives up on the gaps: what comes next starts at the tail.
+    /// Removes and returns the gaps, so that later ranges start at or after the tail.
     pub fn forget_gaps(&mut self) -> SmallVec<[(u64, u64); 4]> {
         std::mem::take(&mut self.gaps)
     }
@@ -90,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_handed_out_twice() {
+    fn no_byte_is_allocated_twice() {
         let seed = 0x5eed_f111_u64;
         let mut random = crate::testing::Random::new(seed);
         for round in 0..200 {

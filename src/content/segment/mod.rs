@@ -1,4 +1,20 @@
-//! A segment: a file that takes writes, until it is closed and sealed.
+//! Segments: the local files that receive writes.
+//!
+//! A [`Segment`] is *open* while it accepts writes and *closed* afterwards. It is *settled* once it is closed and every
+//! writer has dropped its [`Pin`]. Sealing then turns it into an immutable blob with the same id. [`table`] tracks all
+//! segments, [`streams`] chooses the one that a write goes to, and [`sync`] makes them durable.
+
+pub(crate) mod counter;
+pub(crate) mod damaged;
+pub(crate) mod dir_sync;
+pub(crate) mod file_cache;
+pub(crate) mod fill;
+pub(crate) mod overlay;
+pub(crate) mod runs;
+pub(crate) mod streams;
+pub(crate) mod sync;
+pub(crate) mod unsynced;
+pub(crate) mod table;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,44 +25,44 @@ use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::segment::fill::{Fill, Place};
-use crate::checksum::inline::PassedFrames;
-use crate::checksum::format::MOST_FRAME_BYTES;
+use crate::checksum::inline::InlineChecksums;
+use crate::checksum::format::MAX_FRAME_BYTES;
 
-/// Least space reserved at a time, where the medium has no room for a whole step.
+/// Preallocation step used when the disk has no space for a full step.
 const SMALL_STEP: u64 = 64 << 10;
-/// Least bytes of a write that goes past the memory of the machine, where that is wanted.
-const THROUGH_FROM: usize = 128 << 10;
+/// Minimum size of a write that bypasses the page cache.
+const MIN_UNCACHED_BYTES: usize = 128 << 10;
 
-/// A segment. Ranges are handed out under the lock of the lanes; the bytes go in outside it,
-/// from any number of threads.
+/// One segment file. Ranges are allocated under the write streams' lock; any number of threads then write the data
+/// without it.
 pub struct Segment {
     id: BlobId,
     path: PathBuf,
     limit: u64,
-    /// `None` while nothing is unsynced and others need the descriptor more.
+    /// `None` once the segment is durable and its descriptor was closed to bound the number of open files.
     file: RwLock<Option<Arc<dyn DiskFile>>>,
     fill: Mutex<State>,
-    /// Users between reserving a range and having told the metadata, or having failed to.
+    /// Writers that have allocated a range and have not yet committed it to the metadata, or failed to.
     pins: AtomicUsize,
-    /// Whether somebody waits for the last of them.
+    /// Whether a thread is waiting for `pins` to reach zero.
     awaited: AtomicBool,
     unpinned: Condvar,
-    /// Held by the one who moves it into its store.
+    /// Held while the segment is being sealed.
     sealing: Mutex<()>,
     dirty: AtomicBool,
-    /// What an earlier process wrote was not read from the medium yet.
-    unread: AtomicBool,
+    /// Set on an inherited segment until its page cache has been invalidated.
+    needs_reread: AtomicBool,
     syncing: Mutex<()>,
     written: AtomicU64,
     made_ms: u64,
     last_write_ms: AtomicU64,
-    /// Whether all that it holds is elsewhere too.
+    /// Whether all of its data also exists in another blob.
     redundant: AtomicBool,
-    /// Whether an earlier process has written it.
+    /// Whether a previous process wrote it.
     inherited: bool,
-    /// Whether it leaves this disk soon, so that nothing has it written to the medium but a sync.
-    passing: bool,
-    frames: PassedFrames,
+    /// Whether it will be uploaded and deleted soon. Only an explicit sync writes a transient segment to disk.
+    transient: bool,
+    frames: InlineChecksums,
 }
 
 struct State {
@@ -56,25 +72,25 @@ struct State {
     abandoned: Vec<(u64, u64)>,
 }
 
-/// What is to be known of a segment that is open, to say whether it is to be closed.
+/// The properties of an open segment that GC uses to decide whether to close it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenSegment {
-    /// The blob that it becomes.
+    /// The id of the blob that it becomes.
     pub id: BlobId,
-    /// Bytes in it.
+    /// Bytes allocated so far.
     pub bytes: u64,
-    /// Bytes that fit.
+    /// Capacity in bytes.
     pub limit: u64,
-    /// When it was made.
+    /// Creation time.
     pub made_ms: u64,
-    /// When it was last written to.
+    /// Time of the last write.
     pub last_write_ms: u64,
 }
 
 /// Keeps a segment from being sealed or dropped.
 pub struct Pin(Arc<Segment>);
 
-/// A range of a segment to write to.
+/// A range of a segment allocated to one write.
 pub struct Reserved {
     /// Offset in the segment.
     pub at: u64,
@@ -82,27 +98,27 @@ pub struct Reserved {
 }
 
 impl Segment {
-    /// A new, empty segment, whose file was just made.
+    /// An empty segment backed by a newly created file.
     pub fn new(id: BlobId, path: PathBuf, limit: u64, file: Arc<dyn DiskFile>, now_ms: u64) -> Segment {
         let state = State { fill: Fill::default(), allocated: 0, closed: false, abandoned: Vec::new() };
         Segment::with(id, path, limit, Some(file), state, false, now_ms)
     }
 
-    /// A segment that an earlier process left. It takes no writes, and is not known to be durable.
-    pub fn left_over(id: BlobId, path: PathBuf, len: u64, now_ms: u64) -> Segment {
+    /// A segment left by a previous process. It is closed, and is not assumed to be durable.
+    pub fn inherited(id: BlobId, path: PathBuf, len: u64, now_ms: u64) -> Segment {
         let state = State { fill: Fill::up_to(len), allocated: len, closed: true, abandoned: Vec::new() };
         let left = Segment::with(id, path, len, None, state, true, now_ms);
-        Segment { unread: AtomicBool::new(true), inherited: true, ..left }
+        Segment { needs_reread: AtomicBool::new(true), inherited: true, ..left }
     }
 
-    /// The same, which leaves this disk soon.
-    pub fn passing(self) -> Segment {
-        Segment { passing: true, ..self }
+    /// Marks the segment as transient: it will be uploaded and deleted soon.
+    pub fn transient(self) -> Segment {
+        Segment { transient: true, ..self }
     }
 
-    /// The same, for a store that is read by `grain` bytes.
-    pub fn of_grain(self, grain: u64) -> Segment {
-        Segment { frames: PassedFrames::of(grain), ..self }
+    /// Sets the checksum frame size to suit a store that is read in blocks of `grain` bytes.
+    pub fn with_block_size(self, grain: u64) -> Segment {
+        Segment { frames: InlineChecksums::of(grain), ..self }
     }
 
     fn with(
@@ -125,70 +141,70 @@ impl Segment {
             unpinned: Condvar::new(),
             sealing: Mutex::new(()),
             dirty: AtomicBool::new(dirty),
-            unread: AtomicBool::new(false),
+            needs_reread: AtomicBool::new(false),
             syncing: Mutex::new(()),
             written: AtomicU64::new(0),
             made_ms: now_ms,
             last_write_ms: AtomicU64::new(now_ms),
             redundant: AtomicBool::new(false),
             inherited: false,
-            passing: false,
-            frames: PassedFrames::of(MOST_FRAME_BYTES),
+            transient: false,
+            frames: InlineChecksums::of(MAX_FRAME_BYTES),
         }
     }
 
-    /// The blob that the segment is, or becomes.
+    /// The blob id, which does not change when the segment is sealed.
     pub fn id(&self) -> BlobId {
         self.id
     }
 
-    /// Its file.
+    /// The path of the segment file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Notes that all that it holds is elsewhere too, where the metadata knows it.
+    /// Records that all of its data also exists in a blob that the metadata refers to.
     pub fn mark_redundant(&self) {
         self.redundant.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an earlier process has written it.
+    /// Whether a previous process wrote it.
     pub fn is_inherited(&self) -> bool {
         self.inherited
     }
 
-    /// Whether it leaves this disk soon.
-    pub fn is_passing(&self) -> bool {
-        self.passing
+    /// Whether it will be uploaded and deleted soon.
+    pub fn is_transient(&self) -> bool {
+        self.transient
     }
 
-    /// Whether all that it holds is elsewhere too.
+    /// Whether all of its data also exists in another blob.
     pub fn is_redundant(&self) -> bool {
         self.redundant.load(Ordering::Relaxed)
     }
 
-    /// End of what was handed out.
+    /// The end of the last allocated range.
     pub fn tail(&self) -> u64 {
         self.fill.lock().fill.tail()
     }
 
-    /// When a range was last handed out.
+    /// When a range was last allocated.
     pub fn last_write_ms(&self) -> u64 {
         self.last_write_ms.load(Ordering::Relaxed)
     }
 
-    /// What a collector looks at.
-    pub fn look(&self) -> OpenSegment {
+    /// The segment's current size and age.
+    pub fn info(&self) -> OpenSegment {
         let (made_ms, last_write_ms) = (self.made_ms, self.last_write_ms());
         OpenSegment { id: self.id, bytes: self.tail(), limit: self.limit, made_ms, last_write_ms }
     }
 
-    /// Reserves `len` bytes after all that is there; `None` if they do not fit.
+    /// Allocates `len` bytes at the tail. Returns `None` if they do not fit.
     pub fn append(self: &Arc<Self>, len: u64, align: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
         self.reserve(step, now_ms, |fill| fill.at_end(len, align, self.limit))
     }
 
-    /// Reserves `len` bytes at `at`, if that place is free and near; `None` if not.
+    /// Allocates `len` bytes at offset `at`. Returns `None` if that range is taken or too far past the tail.
     pub fn place(self: &Arc<Self>, at: u64, len: u64, step: u64, now_ms: u64) -> Result<Option<Reserved>> {
         self.reserve(step, now_ms, |fill| fill.at_place(at, len, self.limit))
     }
@@ -213,7 +229,7 @@ impl Segment {
         Ok(Some(Reserved { at: place.at, pin: Pin(Arc::clone(self)) }))
     }
 
-    /// Reserves space up to at least `needed`; answers how far.
+    /// Preallocates disk space up to at least `needed`, and returns the new end of the preallocated range.
     fn allocate(&self, from: u64, needed: u64, step: u64) -> Result<u64> {
         let file = self.open_file()?;
         let full = needed.saturating_add(step).min(self.limit.max(needed));
@@ -227,26 +243,26 @@ impl Segment {
         Ok(small)
     }
 
-    /// Starts over after the tail, leaving the gaps unused.
+    /// Abandons the gaps below the tail, so that no later write is placed in them.
     pub fn forget_gaps(&self) {
         let mut state = self.fill.lock();
         let gaps = state.fill.forget_gaps();
         state.abandoned.extend(gaps);
     }
 
-    /// Ranges below the tail that hold nothing.
+    /// Ranges below the tail that hold no data.
     pub fn unused(&self) -> Vec<(u64, u64)> {
         let state = self.fill.lock();
         state.abandoned.iter().chain(state.fill.gaps()).copied().collect()
     }
 
-    /// Takes no more writes from now on.
+    /// Stops accepting writes.
     pub fn close(&self) {
         self.fill.lock().closed = true;
     }
 
-    /// Takes writes again, from `tail` on; for a segment that an earlier process left, of
-    /// which the metadata knows no byte at or after `tail`.
+    /// Reopens an inherited segment for writes from `tail` on. The metadata must not refer to any byte at or after
+    /// `tail`.
     pub fn reopen(self: Segment, tail: u64, limit: u64, file: Arc<dyn DiskFile>) -> Segment {
         let allocated = self.fill.lock().allocated;
         let state = State { fill: Fill::up_to(tail), allocated, closed: false, abandoned: Vec::new() };
@@ -254,123 +270,121 @@ impl Segment {
         Segment::with(self.id, self.path, limit, Some(file), state, true, now_ms)
     }
 
-    /// Counts bytes up to `end` as there; for a segment that an earlier process left.
+    /// Raises the tail of an inherited segment to at least `end`.
     pub fn extend_tail(&self, end: u64) {
         let mut state = self.fill.lock();
         state.fill = Fill::up_to(end.max(state.fill.tail()));
     }
 
-    /// Forgets what lies after `tail`; for a segment that an earlier process left.
+    /// Lowers the tail of an inherited segment to at most `tail`.
     pub fn cut_tail(&self, tail: u64) {
         let mut state = self.fill.lock();
         state.fill = Fill::up_to(tail.min(state.fill.tail()));
     }
 
-    /// Whether it takes no writes and nobody uses it: all who wrote to it have told the
-    /// metadata by now.
+    /// Whether the segment is closed and unpinned, so that the metadata reflects every write to it.
     pub fn is_settled(&self) -> bool {
-        // Pins are only made while it is open, so this order can't miss one.
+        // Pins are only created while the segment is open, so checking in this order cannot miss one.
         self.fill.lock().closed && self.pins.load(Ordering::Acquire) == 0
     }
 
-    /// Waits until all who wrote to it have told the metadata; for a closed segment.
+    /// Waits until a closed segment has no pins.
     pub fn await_settled(&self) {
         let mut state = self.fill.lock();
-        // Set before the count is looked at, which the last user does the other way round.
+        // Set the flag before reading the count. `Pin::drop` does the reverse, so one side always sees the other.
         self.awaited.store(true, Ordering::SeqCst);
         while self.pins.load(Ordering::SeqCst) != 0 {
             self.unpinned.wait(&mut state);
         }
     }
 
-    /// Held by the one who moves it into its store.
+    /// The lock that is held while the segment is being sealed.
     pub fn sealing(&self) -> &Mutex<()> {
         &self.sealing
     }
 
-    /// What recovery finds in a segment that an earlier process left is to be what is on the medium: a sync may have
-    /// failed there.
+    /// Invalidates the page cache of an inherited segment, once. Recovery must see what is on disk, and after a failed
+    /// sync the cache can hold data that never got there.
     pub fn reread(&self, disk: &dyn Disk) {
-        if self.unread.swap(false, Ordering::AcqRel)
+        if self.needs_reread.swap(false, Ordering::AcqRel)
             && let Ok(file) = disk.open(&self.path)
         {
             file.reread();
         }
     }
 
-    /// The open file, if it is held open.
-    pub fn held_file(&self) -> Option<Arc<dyn DiskFile>> {
+    /// The file, unless its descriptor has been closed.
+    pub fn open_descriptor(&self) -> Option<Arc<dyn DiskFile>> {
         self.file.read().clone()
     }
 
     fn open_file(&self) -> Result<Arc<dyn DiskFile>> {
-        self.held_file().ok_or_else(|| Error::Unavailable(format!("{} is not open", self.path.display())))
+        self.open_descriptor().ok_or_else(|| Error::Unavailable(format!("{} is not open", self.path.display())))
     }
 
-    /// Writes into a reserved range much of what nobody reads here again soon; answers its checksum.
-    pub fn pass(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
-        if data.len() < THROUGH_FROM {
+    /// Writes to an allocated range, bypassing the page cache if the write is large. Returns the checksum of `data`.
+    pub fn write_uncached(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<u32> {
+        if data.len() < MIN_UNCACHED_BYTES {
             self.write(data, at, writeback_step)?;
             return Ok(crc32c::crc32c(data));
         }
         let written = self.open_file()?.write_through(data, at);
         self.dirty.store(true, Ordering::Release);
         if !written? {
-            self.set_to_work(data.len(), writeback_step)?;
+            self.pace_writeback(data.len(), writeback_step)?;
         }
         Ok(self.frames.note(at, data))
     }
 
-    /// Notes the checksums of what was written to a reserved range; answers that of all.
-    pub fn note(&self, data: &[u8], at: u64) -> u32 {
+    /// Records the frame checksums of data written at `at`, and returns the checksum of all of `data`.
+    pub fn record_checksums(&self, data: &[u8], at: u64) -> u32 {
         self.frames.note(at, data)
     }
 
-    /// Checksums of its frames as far as they are known, from its first on, for a store that is read by `grain` bytes.
-    pub fn passed_frames(&self, grain: u64) -> Vec<Option<u32>> {
+    /// The frame checksums recorded at write time, by frame index, for a store that is read in blocks of `grain` bytes.
+    pub fn inline_checksums(&self, grain: u64) -> Vec<Option<u32>> {
         self.frames.all(grain)
     }
 
-    /// Writes into a reserved range.
+    /// Writes to an allocated range.
     pub fn write(&self, data: &[u8], at: u64, writeback_step: u64) -> Result<()> {
         let result = self.open_file()?.write_at(data, at);
-        // Even a failed write may have left something to sync; what matters is that the
-        // mark is set after the bytes are in.
+        // Even a failed write may have dirtied pages. The flag must be set after the write, not before.
         self.dirty.store(true, Ordering::Release);
         result?;
-        self.set_to_work(data.len(), writeback_step)
+        self.pace_writeback(data.len(), writeback_step)
     }
 
-    /// Every so many bytes the medium is set to work, so that a later sync is short and little is dirty.
-    fn set_to_work(&self, written: usize, writeback_step: u64) -> Result<()> {
+    /// Starts writeback every `writeback_step` bytes, which bounds dirty data and keeps a later sync short.
+    fn pace_writeback(&self, written: usize, writeback_step: u64) -> Result<()> {
         let written = self.written.fetch_add(written as u64, Ordering::Relaxed) + written as u64;
-        if !self.passing && written >= writeback_step && self.written.swap(0, Ordering::Relaxed) >= writeback_step {
+        if !self.transient && written >= writeback_step && self.written.swap(0, Ordering::Relaxed) >= writeback_step {
             self.start_writeback()?;
         }
         Ok(())
     }
 
-    /// Whether bytes may not be durable.
+    /// Whether it may hold data that is not durable.
     pub fn is_dirty(&self) -> bool {
         self.dirty.load(Ordering::Acquire)
     }
 
-    /// Starts to write all that is not durable yet.
+    /// Starts writeback of all dirty data.
     pub fn start_writeback(&self) -> Result<()> {
-        match self.held_file() {
+        match self.open_descriptor() {
             Some(file) => file.start_writeback(0, self.tail()),
             None => Ok(()),
         }
     }
 
-    /// Makes all that was written before the call durable; answers whether that took a sync of the file,
-    /// which began after the call. Waits for one that runs already, as that may hold this caller's bytes.
+    /// Makes all earlier writes durable. Returns whether this call had to sync the file. Waits for a sync that is
+    /// already in flight, since that one may cover the caller's data.
     pub fn sync(&self, disk: &dyn Disk) -> Result<bool> {
-        let _one = self.syncing.lock();
+        let _syncing = self.syncing.lock();
         if !self.dirty.swap(false, Ordering::AcqRel) {
             return Ok(false);
         }
-        let file = match self.held_file() {
+        let file = match self.open_descriptor() {
             Some(file) => file,
             None => disk.open(&self.path)?,
         };
@@ -381,7 +395,7 @@ impl Segment {
         synced.map(|()| true)
     }
 
-    /// Makes it durable and closes its file; for a closed segment.
+    /// Syncs a closed segment and closes its file descriptor.
     pub fn park(&self, disk: &dyn Disk) -> Result<()> {
         self.sync(disk)?;
         if self.is_settled() {
@@ -393,12 +407,12 @@ impl Segment {
 }
 
 impl Reserved {
-    /// The segment.
+    /// The segment that contains the range.
     pub fn segment(&self) -> &Arc<Segment> {
         &self.pin.0
     }
 
-    /// What is to be held until the metadata knows.
+    /// Returns the pin, which the writer holds until the metadata refers to the range.
     pub fn into_pin(self) -> Pin {
         self.pin
     }
@@ -408,20 +422,10 @@ impl Drop for Pin {
     fn drop(&mut self) {
         let last = self.0.pins.fetch_sub(1, Ordering::SeqCst) == 1;
         if last && self.0.awaited.load(Ordering::SeqCst) {
-            // Taken, so that who looked at the count before does wait by now.
+            // Taking the lock ensures that a waiter that has already read the count is now waiting.
             drop(self.0.fill.lock());
             self.0.unpinned.notify_all();
         }
     }
 }
 
-pub(crate) mod counter;
-pub(crate) mod damaged;
-pub(crate) mod dir_sync;
-pub(crate) mod file_cache;
-pub(crate) mod fill;
-pub(crate) mod overlay;
-pub(crate) mod runs;
-pub(crate) mod streams;
-pub(crate) mod sync;
-pub(crate) mod unsynced;

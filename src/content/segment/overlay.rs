@@ -1,6 +1,7 @@
-//! Content that a crash kept in the log, but not in its segment: seen by every read, and
-//! written to the segments before anything else is synced. Empty but while recovery runs, or
-//! where a volume is only looked at.
+//! [`RecoveryOverlay`]: file data that survived a crash in the WAL but not in its segment.
+//!
+//! Reads see the overlay, and the next sync writes it to the segments first. It is empty except during recovery and on
+//! a volume that is opened read-only.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,9 +10,9 @@ use nexus_kernel::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::RwLock;
 
-/// Bytes by blob and offset. Those that overlap agree where they do.
+/// Recovered data by blob and offset. Overlapping ranges hold the same bytes where they overlap.
 #[derive(Default)]
-pub struct Patches {
+pub struct RecoveryOverlay {
     any: AtomicBool,
     blobs: RwLock<HashMap<BlobId, Blob>>,
 }
@@ -22,8 +23,8 @@ struct Blob {
     longest: u64,
 }
 
-impl Patches {
-    /// Adds bytes of a blob.
+impl RecoveryOverlay {
+    /// Adds recovered data at `offset` in a blob.
     pub fn add(&self, blob: BlobId, offset: u64, bytes: &[u8]) {
         let mut blobs = self.blobs.write();
         let blob = blobs.entry(blob).or_default();
@@ -35,7 +36,7 @@ impl Patches {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Fills `buf` from the file of a blob that has patches; `None` if it has none.
+    /// Fills `buf` from `file` with the overlay applied. Returns `None` if the blob has no overlay.
     pub fn read(&self, blob: BlobId, file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> Option<Result<()>> {
         if !self.any.load(Ordering::Acquire) {
             return None;
@@ -44,7 +45,7 @@ impl Patches {
         blobs.get(&blob).map(|blob| blob.read(file, buf, offset))
     }
 
-    /// End of the last byte of a blob's patches.
+    /// The end offset of a blob's overlay, or 0 if it has none.
     pub fn end(&self, blob: BlobId) -> u64 {
         if !self.any.load(Ordering::Acquire) {
             return 0;
@@ -54,7 +55,7 @@ impl Patches {
         ends.map(|(start, bytes)| start + bytes.len() as u64).max().unwrap_or(0)
     }
 
-    /// Writes everything to where `open` finds it, and forgets it.
+    /// Writes the overlay to the files that `open` returns, and clears it.
     pub fn write_back(&self, open: impl Fn(BlobId) -> Result<std::sync::Arc<dyn DiskFile>>) -> Result<()> {
         if !self.any.load(Ordering::Acquire) {
             return Ok(());
@@ -75,13 +76,13 @@ impl Patches {
 impl Blob {
     fn read(&self, file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> Result<()> {
         let end = offset.checked_add(buf.len() as u64).ok_or(Error::Invalid)?;
-        let there = file.len()?.clamp(offset, end);
-        let (front, rest) = buf.split_at_mut_checked((there - offset) as usize).ok_or(Error::Invalid)?;
+        let present = file.len()?.clamp(offset, end);
+        let (front, rest) = buf.split_at_mut_checked((present - offset) as usize).ok_or(Error::Invalid)?;
         if !front.is_empty() {
             file.read_at(front, offset)?;
         }
         rest.fill(0);
-        let mut covered = there;
+        let mut covered = present;
         for (start, bytes) in self.parts.range(offset.saturating_sub(self.longest)..end) {
             let stop = start + bytes.len() as u64;
             let (from, to) = ((*start).max(offset), stop.min(end));
@@ -114,28 +115,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_see_patches_over_and_behind_the_file() {
+    fn reads_see_the_overlay_within_and_past_the_file() {
         let disk = SimDisk::new();
         let file = disk.create(Path::new("/s")).unwrap();
         file.write_at(&[1; 10], 0).unwrap();
-        let (patches, id) = (Patches::default(), BlobId(3));
-        let read = |patches: &Patches, from: u64, len: usize| {
+        let (overlay, id) = (RecoveryOverlay::default(), BlobId(3));
+        let read = |overlay: &RecoveryOverlay, from: u64, len: usize| {
             let mut buf = vec![9; len];
-            patches.read(id, &*file, &mut buf, from).map(|done| done.map(|()| buf))
+            overlay.read(id, &*file, &mut buf, from).map(|done| done.map(|()| buf))
         };
-        assert!(read(&patches, 0, 4).is_none());
-        patches.add(id, 4, &[2; 3]);
-        patches.add(id, 8, &[3; 4]);
-        patches.add(id, 8, &[3; 2]);
-        assert_eq!(read(&patches, 0, 12).unwrap().unwrap(), [1, 1, 1, 1, 2, 2, 2, 1, 3, 3, 3, 3]);
-        assert_eq!(read(&patches, 5, 1).unwrap().unwrap(), [2]);
-        assert_eq!(read(&patches, 11, 1).unwrap().unwrap(), [3]);
-        assert!(matches!(read(&patches, 0, 13).unwrap(), Err(Error::Corrupt(_))));
-        patches.add(id, 14, &[4]);
-        assert!(matches!(read(&patches, 11, 4).unwrap(), Err(Error::Corrupt(_))), "a gap");
-        assert_eq!((patches.end(id), patches.end(BlobId(4))), (15, 0));
-        patches.write_back(|_| Ok(file.clone())).unwrap();
-        assert!(read(&patches, 0, 4).is_none());
+        assert!(read(&overlay, 0, 4).is_none());
+        overlay.add(id, 4, &[2; 3]);
+        overlay.add(id, 8, &[3; 4]);
+        overlay.add(id, 8, &[3; 2]);
+        assert_eq!(read(&overlay, 0, 12).unwrap().unwrap(), [1, 1, 1, 1, 2, 2, 2, 1, 3, 3, 3, 3]);
+        assert_eq!(read(&overlay, 5, 1).unwrap().unwrap(), [2]);
+        assert_eq!(read(&overlay, 11, 1).unwrap().unwrap(), [3]);
+        assert!(matches!(read(&overlay, 0, 13).unwrap(), Err(Error::Corrupt(_))));
+        overlay.add(id, 14, &[4]);
+        assert!(matches!(read(&overlay, 11, 4).unwrap(), Err(Error::Corrupt(_))), "a gap");
+        assert_eq!((overlay.end(id), overlay.end(BlobId(4))), (15, 0));
+        overlay.write_back(|_| Ok(file.clone())).unwrap();
+        assert!(read(&overlay, 0, 4).is_none());
         let mut bytes = [0; 15];
         file.read_at(&mut bytes, 0).unwrap();
         assert_eq!(bytes, [1, 1, 1, 1, 2, 2, 2, 1, 3, 3, 3, 3, 0, 0, 4]);

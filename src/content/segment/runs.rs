@@ -1,14 +1,14 @@
-//! Which files are being written sequentially. Remembers a bounded number of them.
+//! [`Runs`]: detects files that are being written sequentially, in bounded memory.
 
 use std::collections::HashMap;
 
 use nexus_kernel::Ino;
 
-/// Files remembered in each of two generations.
+/// Files tracked in each of the two generations.
 const GENERATION: usize = 2048;
-/// Farthest that a write may skip ahead and still belong to the run.
+/// How far a write may skip ahead and still continue the run.
 const SKIP_BYTES: u64 = 1 << 20;
-/// Farthest that a write may come late and not end the run.
+/// How far behind a write may arrive without ending the run.
 const LATE_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -25,9 +25,8 @@ pub struct Runs {
 }
 
 impl Runs {
-    /// Notes a write; answers how many bytes the run has that it continues, 0 for one that
-    /// comes late. The kernel writes back in order, but several requests are under way at
-    /// once, so a run allows for some that overtake others.
+    /// Records a write and returns the length of the run that it continues, or 0 if it arrived late. Linux writes back
+    /// in order, but with several requests in flight some overtake others.
     pub fn note(&mut self, ino: Ino, offset: u64, len: u64) -> u64 {
         let before = self.young.get(&ino).or_else(|| self.old.get(&ino)).copied();
         let end = offset.saturating_add(len);

@@ -1,7 +1,11 @@
-//! Lanes: which segment a write goes to. Small writes of all files share a segment. A file
-//! that writes sequentially gets a lane of its own, in which bytes keep the distances that
-//! they have in the file, so that its extents merge. What the collector copies has a third
-//! kind of lane, so that long-lived content does not mix with new. Each [`Audience`] has lanes of its own.
+//! Write streams: chooses the segment that each write goes to.
+//!
+//! - Small writes from all files share one segment.
+//! - A file that is written sequentially gets its own stream. Offsets in the segment mirror offsets in the file, so its
+//!   extents merge.
+//! - Data copied by GC has a separate stream, which keeps long-lived data apart from new data.
+//!
+//! Each security domain ([`Audience`]) has its own set of streams.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,137 +16,138 @@ use nexus_kernel::{Error, Ino, Result};
 use crate::segment::runs::Runs;
 use crate::segment::{Reserved, Segment};
 
-/// Writes of at least this much start at a block of the segment, if they are whole blocks.
+/// Writes of at least this size are block-aligned in the segment, if their length is a whole number of blocks.
 const ALIGN_FROM: u64 = 16 << 10;
-/// The same for the collector's copies. Their padding must stay below the share of garbage that is worth compacting,
-/// or the copies would be compacted again and again.
+/// The alignment threshold for GC copies. Their padding must stay below the compaction threshold, or the copies would
+/// be compacted again and again.
 const ALIGN_COPIES_FROM: u64 = 256 << 10;
 /// The alignment that direct reads need; it does not depend on the page size.
 const BLOCK: u64 = 4096;
-/// A run begins at a frame of checksums, so that its writes fill whole ones.
-const RUN_ALIGN: u64 = crate::checksum::format::MOST_FRAME_BYTES;
-/// Writes, by anybody, after which a file's lane may be given to another file.
-const LANE_IDLE_WRITES: u64 = 64;
+/// A sequential run starts on a checksum frame boundary, so that its writes fill whole frames.
+const RUN_ALIGN: u64 = crate::checksum::format::MAX_FRAME_BYTES;
+/// A file's stream may be reassigned once it has been idle for this many writes to any file.
+const STREAM_IDLE_WRITES: u64 = 64;
 
-/// Sizes that lanes work with.
+/// Size limits for the write streams of one store.
 #[derive(Clone, Copy, Debug)]
-pub struct LaneSizes {
-    /// Limit of shared segments.
+pub struct StreamSizes {
+    /// Capacity of a shared segment.
     pub shared: u64,
-    /// Limit of streams' segments.
+    /// Capacity of a segment in a file's stream or the GC stream.
     pub stream: u64,
-    /// Run after which a file gets a lane.
+    /// Sequential bytes after which a file gets its own stream.
     pub stream_after: u64,
-    /// Lanes for files.
+    /// Maximum number of per-file streams.
     pub streams: usize,
-    /// Space reserved ahead.
+    /// Preallocation step.
     pub step: u64,
 }
 
-/// Makes an empty segment of a size.
+/// Creates an empty segment with the given capacity.
 pub type MakeSegment<'a> = dyn FnMut(u64) -> Result<Arc<Segment>> + 'a;
 
-/// Who writes.
+/// The origin of a write.
 #[derive(Clone, Copy, Debug)]
-pub enum Writer {
-    /// A file.
+pub enum Origin {
+    /// A write to a file.
     File(WriteHint),
-    /// The collector.
-    Collector(Audience),
+    /// A copy made by GC.
+    Gc(Audience),
 }
 
-/// The lanes to a store.
-pub struct Lanes {
-    sizes: LaneSizes,
-    roads: BTreeMap<Audience, Road>,
-    shut: bool,
+/// All write streams of one store.
+pub struct WriteStreams {
+    sizes: StreamSizes,
+    domains: BTreeMap<Audience, DomainStreams>,
+    shut_down: bool,
 }
 
-/// Those of one audience.
-struct Road {
-    sizes: LaneSizes,
+/// The write streams of one security domain.
+struct DomainStreams {
+    sizes: StreamSizes,
     shared: Option<Arc<Segment>>,
     copies: Option<Arc<Segment>>,
-    streams: Vec<Stream>,
+    streams: Vec<FileStream>,
     runs: Runs,
     writes: u64,
 }
 
-struct Stream {
+struct FileStream {
     segment: Option<Arc<Segment>>,
     owner: Option<Ino>,
-    /// This offset in the file...
+    /// The file offset that maps to `segment_base`.
     file_base: u64,
-    /// ...is this one in the segment.
+    /// The segment offset that `file_base` maps to.
     segment_base: u64,
     last_used: u64,
 }
 
-impl Lanes {
-    /// No lanes yet.
-    pub fn new(sizes: LaneSizes) -> Lanes {
-        Lanes { sizes, roads: BTreeMap::new(), shut: false }
+impl WriteStreams {
+    /// Creates an empty set. Segments are created on demand.
+    pub fn new(sizes: StreamSizes) -> WriteStreams {
+        WriteStreams { sizes, domains: BTreeMap::new(), shut_down: false }
     }
 
-    /// Sizes in use.
-    pub fn sizes(&self) -> &LaneSizes {
+    /// The size limits in effect.
+    pub fn sizes(&self) -> &StreamSizes {
         &self.sizes
     }
 
-    /// Goes on with a segment that an earlier process left open, and no other node may read; false if no lane can use it.
+    /// Resumes writing to a private segment that a previous process left open. Returns false if no stream is free for
+    /// it.
     pub fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
-        self.road(Audience::Private).adopt(segment)
+        self.domain(Audience::Private).adopt(segment)
     }
 
-    /// Reserves room for a write of `len` bytes.
-    pub fn reserve(&mut self, writer: Writer, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
-        if self.shut {
+    /// Allocates a range for a write of `len` bytes.
+    pub fn reserve(&mut self, origin: Origin, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
+        if self.shut_down {
             return Err(Error::NoStore);
         }
-        let (Writer::File(WriteHint { audience, .. }) | Writer::Collector(audience)) = writer;
-        self.road(audience).reserve(writer, len, now_ms, make)
+        let (Origin::File(WriteHint { audience, .. }) | Origin::Gc(audience)) = origin;
+        self.domain(audience).reserve(origin, len, now_ms, make)
     }
 
-    /// Closes all segments, and takes no more writes.
-    pub fn shut(&mut self) {
-        self.shut = true;
+    /// Closes all segments and rejects further writes.
+    pub fn shut_down(&mut self) {
+        self.shut_down = true;
         self.close_segments(|_| true);
     }
 
-    /// The file has no writer any more; its lane goes on with the next one.
+    /// Releases the stream of a file that has no writers left. The next file continues in the same segment.
     pub fn closed(&mut self, ino: Ino) {
-        self.roads.values_mut().for_each(|road| road.closed(ino));
+        self.domains.values_mut().for_each(|domain| domain.closed(ino));
     }
 
-    /// Closes the segments that `choose` names; their lanes make new ones when they need to.
+    /// Closes the segments that `choose` selects. Their streams create new ones on demand.
     pub fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
-        self.roads.retain(|audience, road| road.close_segments(&mut choose) || *audience == Audience::Private);
+        self.domains.retain(|audience, domain| domain.close_segments(&mut choose) || *audience == Audience::Private);
     }
 
-    fn road(&mut self, audience: Audience) -> &mut Road {
+    fn domain(&mut self, audience: Audience) -> &mut DomainStreams {
         let sizes = self.sizes;
-        let new = || Road { sizes, shared: None, copies: None, streams: Vec::new(), runs: Runs::default(), writes: 0 };
-        self.roads.entry(audience).or_insert_with(new)
+        let new = || DomainStreams { sizes, shared: None, copies: None, streams: Vec::new(), runs: Runs::default(), writes: 0 };
+        self.domains.entry(audience).or_insert_with(new)
     }
 }
 
-impl Road {
+impl DomainStreams {
     fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
         if self.shared.is_none() {
             self.shared = Some(Arc::clone(segment));
             return true;
         }
         if self.streams.len() < self.sizes.streams {
-            self.streams.push(Stream::free(Some(Arc::clone(segment))));
+            self.streams.push(FileStream::free(Some(Arc::clone(segment))));
             return true;
         }
         false
     }
 
-    fn reserve(&mut self, writer: Writer, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
+    fn reserve(&mut self, origin: Origin, len: u64, now_ms: u64, make: &mut MakeSegment<'_>) -> Result<Reserved> {
         self.writes += 1;
-        let hint = match writer {
-            Writer::Collector(_) => {
+        let hint = match origin {
+            Origin::Gc(_) => {
                 return append(
                     &mut self.copies,
                     (len, alignment(len, ALIGN_COPIES_FROM)),
@@ -152,7 +157,7 @@ impl Road {
                     make,
                 );
             }
-            Writer::File(hint) => hint,
+            Origin::File(hint) => hint,
         };
         let run = self.runs.note(hint.ino, hint.offset, len);
         if let Some(reserved) = self.stream(hint, len, run, now_ms, make)? {
@@ -161,7 +166,7 @@ impl Road {
         append(&mut self.shared, (len, alignment(len, ALIGN_FROM)), self.sizes.shared, self.sizes.step, now_ms, make)
     }
 
-    /// A place in the file's own lane, if it has one or deserves one.
+    /// Allocates in the file's own stream, if it has one or its run is long enough to get one.
     fn stream(
         &mut self,
         hint: WriteHint,
@@ -171,53 +176,52 @@ impl Road {
         make: &mut MakeSegment<'_>,
     ) -> Result<Option<Reserved>> {
         let (sizes, writes) = (self.sizes, self.writes);
-        let deserves = run >= sizes.stream_after;
-        let lane = match self.streams.iter_mut().find(|lane| lane.owner == Some(hint.ino)) {
-            Some(lane) => lane,
-            None if deserves => match self.take_lane() {
-                Some(lane) => {
-                    lane.owner = Some(hint.ino);
-                    lane.rebase(hint.offset);
-                    lane
+        let is_long_run = run >= sizes.stream_after;
+        let stream = match self.streams.iter_mut().find(|stream| stream.owner == Some(hint.ino)) {
+            Some(stream) => stream,
+            None if is_long_run => match self.claim_stream() {
+                Some(stream) => {
+                    stream.owner = Some(hint.ino);
+                    stream.rebase(hint.offset);
+                    stream
                 }
                 None => return Ok(None),
             },
             None => return Ok(None),
         };
-        if let Some(reserved) = lane.place(hint.offset, len, sizes.step, now_ms)? {
-            lane.last_used = writes;
+        if let Some(reserved) = stream.place(hint.offset, len, sizes.step, now_ms)? {
+            stream.last_used = writes;
             return Ok(Some(reserved));
         }
-        if !deserves {
+        if !is_long_run {
             return Ok(None);
         }
-        // The run goes on where the lane can't follow: after a jump in the file, or at the
-        // segment's end.
-        lane.last_used = writes;
-        lane.rebase(hint.offset);
-        if let Some(reserved) = lane.place(hint.offset, len, sizes.step, now_ms)? {
+        // The run continues where the stream cannot follow: after a seek in the file, or past the end of the segment.
+        stream.last_used = writes;
+        stream.rebase(hint.offset);
+        if let Some(reserved) = stream.place(hint.offset, len, sizes.step, now_ms)? {
             return Ok(Some(reserved));
         }
         let fresh = make(sizes.stream.max(len))?;
-        if let Some(full) = lane.segment.replace(fresh) {
+        if let Some(full) = stream.segment.replace(fresh) {
             full.close();
         }
-        lane.rebase(hint.offset);
-        lane.place(hint.offset, len, sizes.step, now_ms)
+        stream.rebase(hint.offset);
+        stream.place(hint.offset, len, sizes.step, now_ms)
     }
 
-    /// A lane that no file has, or one whose file has not written for a while.
-    fn take_lane(&mut self) -> Option<&mut Stream> {
-        let free = self.streams.iter().position(|lane| lane.owner.is_none());
+    /// Finds an unassigned stream, or one whose file has been idle for long enough.
+    fn claim_stream(&mut self) -> Option<&mut FileStream> {
+        let free = self.streams.iter().position(|stream| stream.owner.is_none());
         let index = match free {
             Some(index) => index,
             None if self.streams.len() < self.sizes.streams => {
-                self.streams.push(Stream::free(None));
+                self.streams.push(FileStream::free(None));
                 self.streams.len() - 1
             }
             None => {
-                let (index, lane) = self.streams.iter().enumerate().min_by_key(|(_, lane)| lane.last_used)?;
-                if self.writes - lane.last_used < LANE_IDLE_WRITES {
+                let (index, stream) = self.streams.iter().enumerate().min_by_key(|(_, stream)| stream.last_used)?;
+                if self.writes - stream.last_used < STREAM_IDLE_WRITES {
                     return None;
                 }
                 index
@@ -228,14 +232,14 @@ impl Road {
 
     fn closed(&mut self, ino: Ino) {
         self.runs.forget(ino);
-        for lane in self.streams.iter_mut().filter(|lane| lane.owner == Some(ino)) {
-            lane.owner = None;
+        for stream in self.streams.iter_mut().filter(|stream| stream.owner == Some(ino)) {
+            stream.owner = None;
         }
     }
 
-    /// Answers whether any stay open.
+    /// Returns whether any segment stays open.
     fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) -> bool {
-        let (streams, mut is_any_open) = (self.streams.iter_mut().map(|lane| &mut lane.segment), false);
+        let (streams, mut is_any_open) = (self.streams.iter_mut().map(|stream| &mut stream.segment), false);
         for slot in [&mut self.shared, &mut self.copies].into_iter().chain(streams) {
             if let Some(segment) = slot.take_if(|segment| choose(segment)) {
                 segment.close();
@@ -246,12 +250,12 @@ impl Road {
     }
 }
 
-impl Stream {
-    fn free(segment: Option<Arc<Segment>>) -> Stream {
-        Stream { segment, owner: None, file_base: 0, segment_base: 0, last_used: 0 }
+impl FileStream {
+    fn free(segment: Option<Arc<Segment>>) -> FileStream {
+        FileStream { segment, owner: None, file_base: 0, segment_base: 0, last_used: 0 }
     }
 
-    /// From now on the file's bytes from `offset` on go after all that is in the segment.
+    /// Maps file offset `offset` to the end of the segment.
     fn rebase(&mut self, offset: u64) {
         self.file_base = offset;
         self.segment_base = match &self.segment {
@@ -280,7 +284,7 @@ fn alignment(len: u64, from: u64) -> u64 {
     if len >= from && len.is_multiple_of(BLOCK) { BLOCK } else { 1 }
 }
 
-/// Reserves at the end of a slot's segment; a full one is closed and replaced.
+/// Allocates at the end of the segment in `slot`, replacing the segment if it is full.
 fn append(
     slot: &mut Option<Arc<Segment>>,
     (len, align): (u64, u64),
@@ -299,6 +303,6 @@ fn append(
     let fresh = slot.insert(make(limit.max(len))?);
     match fresh.append(len, align, step, now_ms)? {
         Some(reserved) => Ok(reserved),
-        None => Err(Error::Io("an empty segment takes no bytes".into())),
+        None => Err(Error::Io("a new segment rejected its first write".into())),
     }
 }

@@ -1,58 +1,115 @@
-//! Copies of content for the log: given away in place of a sync, and taken back by recovery.
+//! [`Syncer`]: makes written data durable, by syncing the segments or by handing small amounts to the WAL.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nexus_kernel::content::{Image, ImageLimits};
 use nexus_kernel::{Error, Result};
 
-use crate::store::SegmentStore;
-use crate::segment::unsynced::Written;
+use super::Segment;
+use super::unsynced::{Unsynced, Written};
+use crate::group_commit::GroupCommit;
+use crate::context::Context;
+use crate::segment::table::SegmentTable;
+use crate::segment::overlay::RecoveryOverlay;
 
-impl SegmentStore {
-    pub(crate) fn give_images(
+/// For this long after a caller waited for a sync of dirty data, more such callers are expected.
+const QUIET_MS: u64 = 1_000;
+
+/// Tracks unsynced data and runs syncs as group commits.
+pub struct Syncer {
+    ctx: Arc<Context>,
+    segments: Arc<SegmentTable>,
+    overlay: Arc<RecoveryOverlay>,
+    group: GroupCommit,
+    unsynced: Unsynced,
+    /// When a caller last waited for a sync of dirty data.
+    awaited_ms: AtomicU64,
+}
+
+impl Syncer {
+    pub fn new(ctx: Arc<Context>, segments: Arc<SegmentTable>, overlay: Arc<RecoveryOverlay>, ) -> Syncer {
+        Syncer { ctx, segments, overlay, group: GroupCommit::default(), unsynced: Unsynced::default(), awaited_ms: AtomicU64::new(0) }
+    }
+
+    /// Records a range that has been written and is about to be acknowledged.
+    pub fn record_write(&self, segment: &Arc<Segment>, start: u64, end: u64) {
+        self.unsynced.note(segment, start, end);
+    }
+
+    /// Whether no caller has recently waited for a sync of dirty data.
+    pub fn is_quiet(&self) -> bool {
+        self.ctx.now_ms().saturating_sub(self.awaited_ms.load(Ordering::Relaxed)) >= QUIET_MS
+    }
+
+    /// Makes all earlier writes durable, for a caller that is waiting.
+    pub fn sync(&self) -> Result<()> {
+        if self.segments.any_dirty() {
+            self.awaited_ms.store(self.ctx.now_ms(), Ordering::Relaxed);
+        }
+        self.sync_in_background()
+    }
+
+    /// Makes all earlier writes durable, without affecting [`Syncer::is_quiet`].
+    pub fn sync_in_background(&self) -> Result<()> {
+        self.group.run([], |_| self.sync_all())
+    }
+
+    fn sync_all(&self) -> Result<()> {
+        self.ctx.poison.check()?;
+        self.overlay
+            .write_back(|blob| self.ctx.disk.open(&self.ctx.layout.segment(blob)))
+            .map_err(|error| self.ctx.poison.set(error))?;
+        self.unsynced.sync_started();
+        let segments = self.segments.all();
+        if segments.iter().filter(|segment| segment.is_dirty()).nth(1).is_some() {
+            for segment in segments.iter().filter(|segment| segment.is_dirty()) {
+                segment.start_writeback()?;
+            }
+        }
+        let sync = |segment: &Arc<Segment>| match segment.sync(&*self.ctx.disk) {
+            // Deleted since they were listed.
+            Err(Error::NotFound) if !self.segments.contains(segment.id()) => Ok(()),
+            synced => synced.map(drop),
+        };
+        let synced = segments.iter().try_for_each(sync);
+        synced.map_err(|error| self.ctx.poison.set(error))?;
+        self.segments.sync_dir()?;
+        self.unsynced.sync_finished();
+        Ok(())
+    }
+
+    /// Passes all unsynced data to `keep`, to be journaled in the WAL. Returns false if the segments must be synced instead.
+    pub fn journal(
         &self,
         limits: ImageLimits,
         keep: &mut dyn FnMut(Image<'_>) -> Result<()>,
     ) -> Result<bool> {
-        self.poison.check()?;
-        // An image needs a file to go back to.
-        if !self.names.are_durable() {
+        self.ctx.poison.check()?;
+        // Journaled data can only be replayed into a file whose directory entry is durable.
+        if !self.segments.is_dir_durable() {
             return Ok(false);
         }
-        let Some(written) = self.unsynced.give_away(limits.total) else { return Ok(false) };
-        // Something in a segment that was made since may be among it.
-        if !self.names.are_durable() {
-            self.unsynced.not_taken();
+        let Some(written) = self.unsynced.take_for_journal(limits.total) else { return Ok(false) };
+        // The ranges may include a segment that was created since the first check.
+        if !self.segments.is_dir_durable() {
+            self.unsynced.journal_failed();
             return Ok(false);
         }
-        let given = give(&written, limits.each, keep);
-        if !matches!(given, Ok(true)) {
-            self.unsynced.not_taken();
+        let journaled = journal_ranges(&written, limits.each, keep);
+        if !matches!(journaled, Ok(true)) {
+            self.unsynced.journal_failed();
         }
-        given
-    }
-
-    pub(crate) fn take_back(&self, image: Image<'_>) -> Result<()> {
-        // The names of segments are durable before they have images. One that is not there
-        // was sealed, and was durable before that, or was deleted.
-        let Some(segment) = self.segments.read().get(&image.blob).cloned() else { return Ok(()) };
-        segment.reread(&*self.disk);
-        let mut there = vec![0; image.bytes.len()];
-        match self.disk.open(segment.path())?.read_at(&mut there, image.offset) {
-            Ok(()) if there == image.bytes => return Ok(()),
-            Ok(()) | Err(Error::Corrupt(_)) => {}
-            Err(error) => return Err(error),
-        }
-        segment.extend_tail(image.offset.saturating_add(image.bytes.len() as u64));
-        self.patches.add(image.blob, image.offset, image.bytes);
-        Ok(())
+        journaled
     }
 }
 
-/// Whether all could be read; an error is `keep`'s.
-fn give(written: &Written, each: usize, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+/// Passes the ranges to `keep`. Returns false if one could not be read; errors come only from `keep`.
+fn journal_ranges(written: &Written, each: usize, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
     let mut buf = Vec::new();
     for (segment, offset, len) in written.parts(each) {
-        // A segment that lets go of its file is durable.
-        let Some(file) = segment.held_file() else { continue };
+        // A segment whose descriptor was closed is already durable.
+        let Some(file) = segment.open_descriptor() else { continue };
         buf.resize(len, 0);
         if file.read_at(&mut buf, offset).is_err() {
             return Ok(false);

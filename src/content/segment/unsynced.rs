@@ -1,5 +1,5 @@
-//! What was written to segments and is not durable yet, as long as it is little: small
-//! enough to be copied into the log. Beyond that only a sync of the segments helps.
+//! [`Unsynced`]: tracks segment data that is not yet durable, while there is little enough of it to journal in the WAL.
+//! Beyond that, the segments themselves must be synced.
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use smallvec::SmallVec;
 
 use crate::segment::Segment;
 
-/// Most bytes that are kept track of.
+/// Maximum number of bytes tracked.
 const MAX_BYTES: u64 = 4 << 20;
-/// Most ranges in each segment, and most segments.
+/// Maximum number of ranges per segment, and of segments.
 const MAX_RANGES: usize = 128;
 const MAX_SEGMENTS: usize = 64;
 
-/// Ranges of one segment, in no order; neighbours are merged.
+/// The ranges of one segment, unordered. Adjacent ranges are merged.
 type Ranges = SmallVec<[(u64, u64); 4]>;
 
 /// Ranges written, by segment.
@@ -22,28 +22,28 @@ type Ranges = SmallVec<[(u64, u64); 4]>;
 pub struct Written {
     bytes: u64,
     segments: Vec<(Arc<Segment>, Ranges)>,
-    /// More than is kept track of.
-    overflown: bool,
+    /// Set once a limit is exceeded; the ranges are then discarded.
+    overflowed: bool,
 }
 
-/// What is neither durable nor given away to the log.
+/// The ranges that are neither durable nor journaled.
 ///
-/// Invariant: a range that was noted is in `fresh` or `syncing` until it is durable or was
-/// given away, or one of the two is overflown.
+/// Invariant: a recorded range stays in `fresh` or `syncing` until it is durable or has been taken for the WAL, unless
+/// one of the two has overflowed.
 #[derive(Default)]
 pub struct Unsynced(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     fresh: Written,
-    /// What the sync of the segments that runs has taken up.
+    /// The ranges covered by the sync in flight.
     syncing: Written,
 }
 
 impl Written {
     fn add(&mut self, segment: &Arc<Segment>, start: u64, end: u64) {
         self.bytes = self.bytes.saturating_add(end - start);
-        if self.overflown || self.bytes > MAX_BYTES {
+        if self.overflowed || self.bytes > MAX_BYTES {
             return self.overflow();
         }
         if !self.segments.iter().any(|(known, _)| known.id() == segment.id()) {
@@ -68,11 +68,11 @@ impl Written {
     }
 
     fn overflow(&mut self) {
-        *self = Written { overflown: true, ..Written::default() };
+        *self = Written { overflowed: true, ..Written::default() };
     }
 
     fn merge(&mut self, other: Written) {
-        if other.overflown {
+        if other.overflowed {
             return self.overflow();
         }
         for (segment, ranges) in &other.segments {
@@ -82,7 +82,7 @@ impl Written {
         }
     }
 
-    /// The ranges, cut to at most `each` bytes.
+    /// The ranges, split into parts of at most `each` bytes.
     pub fn parts(&self, each: usize) -> impl Iterator<Item = (&Arc<Segment>, u64, usize)> {
         let each = each.max(1);
         self.segments.iter().flat_map(move |(segment, ranges)| {
@@ -95,16 +95,16 @@ impl Written {
 }
 
 impl Unsynced {
-    /// Notes bytes that are in their file by now, and that somebody may be told of next.
+    /// Records a range. Call this after the data is in its file and before the write is acknowledged.
     pub fn note(&self, segment: &Arc<Segment>, start: u64, end: u64) {
         self.0.lock().fresh.add(segment, start, end);
     }
 
-    /// Takes out what a log is to take, if that is at most `limit` bytes.
-    pub fn give_away(&self, limit: u64) -> Option<Written> {
+    /// Removes and returns all ranges for journaling, if they total at most `limit` bytes.
+    pub fn take_for_journal(&self, limit: u64) -> Option<Written> {
         let mut state = self.0.lock();
         let State { fresh, syncing } = &mut *state;
-        if fresh.overflown || syncing.overflown || fresh.bytes.saturating_add(syncing.bytes) > limit {
+        if fresh.overflowed || syncing.overflowed || fresh.bytes.saturating_add(syncing.bytes) > limit {
             return None;
         }
         let mut taken = std::mem::take(fresh);
@@ -112,20 +112,20 @@ impl Unsynced {
         Some(taken)
     }
 
-    /// What was taken out was not taken up: from now on only a sync helps.
-    pub fn not_taken(&self) {
+    /// Reports that the ranges taken were not journaled, so that the segments must be synced.
+    pub fn journal_failed(&self) {
         self.0.lock().fresh.overflow();
     }
 
-    /// A sync of all segments begins, of those that run one after the other.
-    pub fn sync_begins(&self) {
+    /// Reports the start of a sync of all segments. Such syncs must not overlap.
+    pub fn sync_started(&self) {
         let mut state = self.0.lock();
         let fresh = std::mem::take(&mut state.fresh);
         state.syncing.merge(fresh);
     }
 
-    /// It has ended well.
-    pub fn sync_ended(&self) {
+    /// Reports that the sync succeeded.
+    pub fn sync_finished(&self) {
         self.0.lock().syncing = Written::default();
     }
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     fn segment(id: u64) -> Arc<Segment> {
-        Arc::new(Segment::left_over(BlobId(id), PathBuf::from("s"), 0, 0))
+        Arc::new(Segment::inherited(BlobId(id), PathBuf::from("s"), 0, 0))
     }
 
     fn parts(written: &Written) -> Vec<(u64, u64, usize)> {
@@ -149,52 +149,52 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_merged_in_any_order_and_cut_again() {
+    fn adjacent_ranges_merge_in_any_order_and_are_split_into_parts() {
         let unsynced = Unsynced::default();
         let (a, b) = (segment(1), segment(2));
         unsynced.note(&a, 0, 50);
         unsynced.note(&a, 100, 150);
         unsynced.note(&b, 7, 8);
         unsynced.note(&a, 50, 100);
-        let taken = unsynced.give_away(1000).unwrap();
+        let taken = unsynced.take_for_journal(1000).unwrap();
         assert_eq!(parts(&taken), [(1, 0, 100), (1, 100, 50), (2, 7, 1)]);
-        assert!(parts(&unsynced.give_away(1000).unwrap()).is_empty(), "given away once");
+        assert!(parts(&unsynced.take_for_journal(1000).unwrap()).is_empty(), "ranges are taken only once");
     }
 
     #[test]
-    fn what_a_running_sync_has_taken_up_still_counts() {
+    fn ranges_of_a_sync_in_flight_are_still_unsynced() {
         let unsynced = Unsynced::default();
         let a = segment(1);
         unsynced.note(&a, 0, 10);
-        unsynced.sync_begins();
+        unsynced.sync_started();
         unsynced.note(&a, 20, 30);
-        assert!(unsynced.give_away(19).is_none());
-        assert_eq!(parts(&unsynced.give_away(20).unwrap()), [(1, 0, 10), (1, 20, 10)]);
+        assert!(unsynced.take_for_journal(19).is_none());
+        assert_eq!(parts(&unsynced.take_for_journal(20).unwrap()), [(1, 0, 10), (1, 20, 10)]);
         unsynced.note(&a, 30, 40);
-        unsynced.sync_ended();
-        assert_eq!(parts(&unsynced.give_away(20).unwrap()), [(1, 30, 10)]);
+        unsynced.sync_finished();
+        assert_eq!(parts(&unsynced.take_for_journal(20).unwrap()), [(1, 30, 10)]);
     }
 
     #[test]
-    fn too_much_stays_too_much_until_a_sync_that_began_later_has_ended() {
+    fn overflow_lasts_until_a_later_sync_finishes() {
         let a = segment(1);
         let too_much: [&dyn Fn(&Unsynced); 4] = [
             &|unsynced| unsynced.note(&a, 0, MAX_BYTES + 1),
             &|unsynced| (0..=MAX_RANGES as u64).for_each(|i| unsynced.note(&a, i * 10, i * 10 + 1)),
             &|unsynced| (0..=MAX_SEGMENTS as u64).for_each(|i| unsynced.note(&segment(i + 1), 0, 1)),
-            &|unsynced| unsynced.not_taken(),
+            &|unsynced| unsynced.journal_failed(),
         ];
         for (case, make) in too_much.into_iter().enumerate() {
             let unsynced = Unsynced::default();
-            unsynced.sync_begins();
+            unsynced.sync_started();
             make(&unsynced);
-            unsynced.sync_ended();
-            assert!(unsynced.give_away(u64::MAX).is_none(), "case {case}: that sync began before");
-            unsynced.sync_begins();
+            unsynced.sync_finished();
+            assert!(unsynced.take_for_journal(u64::MAX).is_none(), "case {case}: that sync began before");
+            unsynced.sync_started();
             unsynced.note(&a, 0, 1);
-            assert!(unsynced.give_away(u64::MAX).is_none(), "case {case}: still under way");
-            unsynced.sync_ended();
-            assert_eq!(parts(&unsynced.give_away(u64::MAX).unwrap()), [(1, 0, 1)], "case {case}");
+            assert!(unsynced.take_for_journal(u64::MAX).is_none(), "case {case}: still in flight");
+            unsynced.sync_finished();
+            assert_eq!(parts(&unsynced.take_for_journal(u64::MAX).unwrap()), [(1, 0, 1)], "case {case}");
         }
     }
 }

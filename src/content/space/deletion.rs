@@ -1,77 +1,198 @@
-//! Blobs that no file refers to any more, while the newest backup of the metadata may still do. Their objects stay
-//! until there is a newer one, so that a volume that is restored has all of its content.
+//! [`DeletionQueue`]: blobs that no metadata refers to, from being condemned until their files are deleted.
+//!
+//! GC deletes a condemned blob after the zones' next GC barrier. Two things can delay that:
+//!
+//! - A blob left by the previous process may be named by a command that this node lost in a power failure and that
+//!   other members of a zone still have. Such *leftovers* are kept until every zone is up to date.
+//! - The newest metadata backup may still refer to a blob. Its object is *retained* until there is a newer backup, so
+//!   that a restored volume has all of its content.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use nexus_kernel::{BlobId, Error, Result};
+use nexus_kernel::failpoint::reach;
+use nexus_kernel::{BlobId, Error, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
-use crate::store::SegmentStore;
+use crate::store_table::StoreTable;
+use crate::segment::table::SegmentTable;
+use crate::checksum::ChecksumStore;
+use crate::read::BlobReader;
+use crate::space::gc_signal::GcSignal;
 
-/// Which blobs may be deleted: all, as long as nobody makes backups.
-#[derive(Default)]
-pub struct Retained(Mutex<Option<BTreeSet<BlobId>>>);
-
-/// Whether a blob that a backup refers to is where it can be restored from.
+/// Whether a blob that a backup refers to has reached its store, so that it can be restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sent {
-    /// It is.
+    /// It is in its store.
     Yes,
-    /// Not yet.
+    /// Its upload is pending.
     Waits,
-    /// It never will be, or does not stay: nothing refers to it any more.
+    /// It will never be uploaded, or is about to be deleted, because nothing refers to it.
     Never,
 }
 
-impl SegmentStore {
-    /// From now on, objects are deleted only once they are let go of.
-    pub fn retain(&self) {
-        self.retained.0.lock().get_or_insert_default();
+/// Blobs of the previous process that a command not yet applied here may refer to.
+struct Leftovers {
+    /// Blobs that no zone has a record of.
+    unknown: BTreeSet<BlobId>,
+    /// The segments that existed at startup. Any other blob was sealed after all commands naming it had been applied.
+    open: BTreeSet<BlobId>,
+}
+
+impl Leftovers {
+    /// Defers the deletion of a blob that has lost its record, if it was a segment at startup. Returns whether it did.
+    fn keep(&mut self, id: BlobId) -> bool {
+        let kept = self.open.contains(&id);
+        if kept {
+            self.unknown.insert(id);
+        }
+        kept
+    }
+}
+
+/// Decides when an unreferenced blob may be deleted, and deletes it.
+pub struct DeletionQueue {
+    stores: Arc<StoreTable>,
+    segments: Arc<SegmentTable>,
+    checksums: Arc<ChecksumStore>,
+    reader: Arc<BlobReader>,
+    signal: Arc<GcSignal>,
+    /// `None` once resolved. Locked before `condemned`.
+    leftovers: Mutex<Option<Leftovers>>,
+    condemned: Mutex<BTreeSet<BlobId>>,
+    /// Condemned blobs that no backup needs. `None` unless backups are being made.
+    released: Mutex<Option<BTreeSet<BlobId>>>,
+}
+
+impl DeletionQueue {
+    pub fn new(stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, reader: Arc<BlobReader>, signal: Arc<GcSignal>, ) -> DeletionQueue {
+        DeletionQueue { stores, segments, checksums, reader, signal, leftovers: Mutex::default(), condemned: Mutex::default(), released: Mutex::default() }
     }
 
-    /// Blobs that are to be deleted, and stay until they are let go of.
+    /// Queues blobs for deletion.
+    pub fn condemn(&self, blobs: impl IntoIterator<Item = BlobId>) {
+        let mut leftovers = self.leftovers.lock();
+        let mut kept = |id: &BlobId| leftovers.as_mut().is_some_and(|left| left.keep(*id));
+        let condemned: Vec<BlobId> = blobs.into_iter().filter(|id| !kept(id)).collect();
+        self.condemned.lock().extend(condemned);
+    }
+
+    /// Whether a blob is queued for deletion.
+    pub fn is_condemned(&self, blob: BlobId) -> bool {
+        self.condemned.lock().contains(&blob)
+    }
+
+    /// The blobs queued for deletion.
+    pub fn condemned(&self) -> BTreeSet<BlobId> {
+        self.condemned.lock().clone()
+    }
+
+    /// Keeps the `unknown` blobs and all current segments until [`DeletionQueue::resolve_leftovers`].
+    pub fn defer_leftovers(&self, unknown: BTreeSet<BlobId>) {
+        let open = self.segments.ids().into_iter().collect();
+        *self.leftovers.lock() = Some(Leftovers { unknown, open });
+    }
+
+    /// Condemns the leftovers for which `is_garbage` holds, and forgets the others.
+    pub fn resolve_leftovers(&self, is_garbage: impl Fn(BlobId) -> bool) {
+        let Some(Leftovers { mut unknown, .. }) = self.leftovers.lock().take() else { return };
+        unknown.retain(|id| is_garbage(*id));
+        self.condemn(unknown);
+    }
+
+    /// Whether the leftovers of the previous process still await [`DeletionQueue::resolve_leftovers`].
+    pub fn has_leftovers(&self) -> bool {
+        self.leftovers.lock().is_some()
+    }
+
+    /// Whether this is an unresolved leftover that no zone knew at startup.
+    fn is_unknown_leftover(&self, id: BlobId) -> bool {
+        self.leftovers.lock().as_ref().is_some_and(|left| left.unknown.contains(&id))
+    }
+
+    /// From now on, remote blobs are deleted only after [`DeletionQueue::release`].
+    pub fn retain(&self) {
+        self.released.lock().get_or_insert_default();
+    }
+
+    /// Condemned blobs that have not been released.
     pub fn retained(&self) -> BTreeSet<BlobId> {
         let mut blobs = self.condemned();
         blobs.retain(|id| !self.may_delete(*id));
         blobs
     }
 
-    /// Has blobs that [`SegmentStore::retained`] told of deleted: no backup that counts refers to them any more.
-    pub fn let_go(&self, blobs: BTreeSet<BlobId>) {
-        if let Some(free) = &mut *self.retained.0.lock() {
-            free.extend(blobs);
+    /// Allows retained blobs to be deleted.
+    pub fn release(&self, blobs: BTreeSet<BlobId>) {
+        if let Some(released) = &mut *self.released.lock() {
+            released.extend(blobs);
         }
-        self.wake.work();
+        self.signal.work();
     }
 
-    /// Whether a blob that nothing refers to may go now. What is only on this disk is in no backup.
-    pub(crate) fn may_delete(&self, blob: BlobId) -> bool {
-        match &*self.retained.0.lock() {
-            Some(free) => free.contains(&blob) || !self.is_far(blob) || self.segments.read().contains_key(&blob),
+    /// Whether no backup needs a condemned blob. A blob that is only on this disk is in no backup.
+    pub fn may_delete(&self, blob: BlobId) -> bool {
+        match &*self.released.lock() {
+            Some(released) => released.contains(&blob) || !self.stores.is_remote(blob) || self.segments.contains(blob),
             None => true,
         }
     }
 
-    /// Blobs that were let go of and are deleted now.
-    pub(crate) fn forget_retained(&self, blobs: &[BlobId]) {
-        if let Some(free) = &mut *self.retained.0.lock() {
-            blobs.iter().for_each(|id| _ = free.remove(id));
-        }
-    }
-
-    /// Whether the first `len` bytes of a blob are in its store.
+    /// Whether the first `len` bytes of a blob are in its store to stay.
     pub fn sent(&self, blob: BlobId, len: u64) -> Result<Sent> {
-        // One that is on its way out may have checksums still, though no store ever had it.
+        // A condemned blob may still have a checksum file although it was never uploaded.
         if self.is_condemned(blob) {
             return Ok(Sent::Never);
         }
-        if self.segments.read().contains_key(&blob) {
-            return Ok(if self.is_left_over(blob) { Sent::Never } else { Sent::Waits });
+        if self.segments.contains(blob) {
+            return Ok(if self.is_unknown_leftover(blob) { Sent::Never } else { Sent::Waits });
         }
-        match self.len_as_sealed(blob) {
-            Ok(there) if there >= len => Ok(Sent::Yes),
+        match self.reader.len_as_sealed(blob) {
+            Ok(stored) if stored >= len => Ok(Sent::Yes),
             Ok(_) | Err(Error::NotFound | Error::NoStore) => Ok(Sent::Never),
             Err(error) => Err(error),
         }
+    }
+
+    /// Deletes blobs of one store with all their local files, and returns the bytes freed. Nothing may refer to them,
+    /// and no recovery may need them.
+    pub fn delete_blobs(&self, id: StoreId, blobs: &[BlobId]) -> Result<u64> {
+        let mut freed = 0;
+        for blob in blobs {
+            freed += self.delete_segment(*blob)?;
+        }
+        reach("delete.began");
+        match self.stores.get(id) {
+            Ok(store) => block_on(store.objects.delete_all(blobs))?,
+            // The store was removed, which requires it to be empty.
+            Err(Error::NoStore) => {}
+            Err(error) => return Err(error),
+        }
+        reach("delete.stored");
+        for blob in blobs {
+            self.checksums.remove(*blob)?;
+            self.segments.close_file(*blob);
+            self.condemned.lock().remove(blob);
+        }
+        if let Some(released) = &mut *self.released.lock() {
+            blobs.iter().for_each(|id| _ = released.remove(id));
+        }
+        Ok(freed)
+    }
+
+    /// Deletes a blob's segment, if it has one, and returns the blob's length.
+    fn delete_segment(&self, blob: BlobId) -> Result<u64> {
+        let len = match self.segments.local_file(blob) {
+            Ok(file) => file.len(),
+            Err(Error::NotFound) => self.reader.len_as_sealed(blob),
+            Err(error) => Err(error),
+        };
+        let len = match len {
+            Ok(len) => len,
+            Err(Error::NotFound | Error::NoStore) => 0,
+            Err(error) => return Err(error),
+        };
+        self.segments.delete(blob)?;
+        Ok(len)
     }
 }

@@ -1,5 +1,6 @@
-//! Whether there is room: part of the medium is kept free, so that the log and the metastore
-//! can go on, and space can be given back, when content has filled the rest.
+//! [`SpaceGauge`]: measures free disk space and enforces the reserve.
+//!
+//! Part of the disk is kept free so that the WAL, the metastore and GC can still work when content has filled the rest.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,24 +13,24 @@ use parking_lot::Mutex;
 use crate::time::now_ms;
 
 const MIB: u64 = 1 << 20;
-/// Age at which a measurement is taken anew.
-const FRESH_MS: u64 = 1_000;
+/// Maximum age of a measurement.
+const MAX_AGE_MS: u64 = 1_000;
 
-/// Who asks for room.
+/// The kind of write that needs space, which determines how much of the reserve it may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asker {
-    /// A writer.
+pub enum SpaceClass {
+    /// New data. It may not use the reserve.
     Writer,
-    /// A writer that replaces data. It may borrow a quarter of the reserve, which the collector gets back from the old data.
-    Overwriter,
-    /// A writer in a range that fallocate(2) has reserved, where no placeholder holds the space.
+    /// An overwrite. It may borrow a quarter of the reserve, which GC recovers from the old data.
+    Overwrite,
+    /// A write to a range that fallocate(2) has reserved, where no placeholder holds the space.
     Reserved,
-    /// The collector, which gives more back than it takes. It may use most of the reserve: where
-    /// a restart has let the log grow on a full disk, there would else be no way out.
-    Collector,
+    /// A copy made by GC, which frees more than it uses. It may use most of the reserve; otherwise a full disk on which
+    /// a restart has grown the WAL could never recover.
+    Gc,
 }
 
-/// Measures the medium below, not at every write.
+/// Tracks free disk space without calling statfs for every write.
 pub struct SpaceGauge {
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
@@ -45,7 +46,7 @@ pub struct SpaceGauge {
 /// The part of the reserve that placeholders may hold as their margin.
 const MARGIN_PARTS: u64 = 16;
 
-/// What a medium of `total` bytes keeps free unless told otherwise.
+/// The default reserve for a disk of `total` bytes.
 pub fn default_reserve(total: u64) -> u64 {
     (total / 100).clamp(64 * MIB, 512 * MIB).min(total / 20)
 }
@@ -59,7 +60,7 @@ struct Measured {
 }
 
 impl SpaceGauge {
-    /// A gauge for the medium that holds `dir`.
+    /// A gauge for the disk that holds `dir`.
     pub fn new(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: PathBuf, reserve: Option<u64>) -> SpaceGauge {
         SpaceGauge {
             disk,
@@ -72,7 +73,8 @@ impl SpaceGauge {
         }
     }
 
-    /// Notes how placeholders differ from what is promised. They may have changed size, so the next check measures again.
+    /// Records how placeholders differ from the promised space. They may have changed size, so the next check measures
+    /// again.
     pub fn set_reserved(&self, unheld_bytes: u64, surplus_bytes: u64) {
         let mut last = self.last.lock();
         self.unheld_bytes.store(unheld_bytes, Ordering::Relaxed);
@@ -85,31 +87,31 @@ impl SpaceGauge {
         self.measure().map_or(0, |space| self.reserve(&space) / MARGIN_PARTS)
     }
 
-    /// Bytes that `asker` may take now.
-    pub fn headroom(&self, asker: Asker) -> Result<u64> {
+    /// Bytes that a write of this class may use now.
+    pub fn headroom(&self, class: SpaceClass) -> Result<u64> {
         let space = self.measure()?;
-        Ok(space.available.saturating_sub(self.floor(&space, asker)))
+        Ok(space.available.saturating_sub(self.floor(&space, class)))
     }
 
-    /// Refuses with [`Error::NoSpace`] if `len` more bytes would eat into the reserve.
-    pub fn check(&self, len: u64, asker: Asker) -> Result<()> {
-        self.take(len, asker, false)
+    /// Fails with [`Error::NoSpace`] if a write of this class may not use `len` more bytes.
+    pub fn check(&self, len: u64, class: SpaceClass) -> Result<()> {
+        self.take(len, class, false)
     }
 
-    /// As [`SpaceGauge::check`], and counts the bytes as written.
-    pub fn charge(&self, len: u64, asker: Asker) -> Result<()> {
-        self.take(len, asker, true)
+    /// Like [`SpaceGauge::check`], and also counts the bytes as written.
+    pub fn charge(&self, len: u64, class: SpaceClass) -> Result<()> {
+        self.take(len, class, true)
     }
 
-    fn take(&self, len: u64, asker: Asker, charge: bool) -> Result<()> {
+    fn take(&self, len: u64, class: SpaceClass, charge: bool) -> Result<()> {
         let mut last = self.last.lock();
         let now = now_ms(&*self.clock);
         let stale = match *last {
             Some(measured) => {
-                let headroom = measured.space.available.saturating_sub(self.floor(&measured.space, Asker::Writer));
-                // What is written takes more than its bytes, so the closer the end, the oftener.
+                let headroom = measured.space.available.saturating_sub(self.floor(&measured.space, SpaceClass::Writer));
+                // Writes use more space than their length, so measure more often as the disk fills.
                 let drifted = measured.charged > headroom / 8;
-                drifted || now.abs_diff(measured.at_ms) > FRESH_MS || !self.fits(&measured, len, asker)
+                drifted || now.abs_diff(measured.at_ms) > MAX_AGE_MS || !self.fits(&measured, len, class)
             }
             None => true,
         };
@@ -117,7 +119,7 @@ impl SpaceGauge {
             *last = Some(Measured { space: self.measure()?, at_ms: now, charged: 0 });
         }
         match last.as_mut() {
-            Some(measured) if self.fits(measured, len, asker) => {
+            Some(measured) if self.fits(measured, len, class) => {
                 measured.charged += if charge { len } else { 0 };
                 Ok(())
             }
@@ -125,39 +127,39 @@ impl SpaceGauge {
         }
     }
 
-    /// Bytes that have to go before `len` more fit.
-    pub fn lacking(&self, len: u64, asker: Asker) -> u64 {
-        self.measure().map_or(0, |space| self.lack(&Measured { space, at_ms: 0, charged: 0 }, len, asker))
+    /// Bytes that must be freed before `len` more fit.
+    pub fn shortfall(&self, len: u64, class: SpaceClass) -> u64 {
+        self.measure().map_or(0, |space| self.lack(&Measured { space, at_ms: 0, charged: 0 }, len, class))
     }
 
-    fn fits(&self, measured: &Measured, len: u64, asker: Asker) -> bool {
-        self.lack(measured, len, asker) == 0
+    fn fits(&self, measured: &Measured, len: u64, class: SpaceClass) -> bool {
+        self.lack(measured, len, class) == 0
     }
 
-    fn lack(&self, measured: &Measured, len: u64, asker: Asker) -> u64 {
-        let floor = self.floor(&measured.space, asker);
+    fn lack(&self, measured: &Measured, len: u64, class: SpaceClass) -> u64 {
+        let floor = self.floor(&measured.space, class);
         floor.saturating_add(len).saturating_sub(measured.space.available.saturating_sub(measured.charged))
     }
 
-    /// Bytes that `asker` must leave free. Between the lowest writer and the collector lies half of the reserve, which is
+    /// Bytes that a write of this class must leave free. GC can use half the reserve more than any writer, and that is
     /// the size of the largest segment.
-    fn floor(&self, space: &DiskSpace, asker: Asker) -> u64 {
+    fn floor(&self, space: &DiskSpace, class: SpaceClass) -> u64 {
         let (reserve, unheld) = (self.reserve(space), self.unheld_bytes.load(Ordering::Relaxed));
         let margin = self.surplus_bytes.load(Ordering::Relaxed).min(reserve / MARGIN_PARTS);
-        match asker {
-            Asker::Writer => (reserve - margin).saturating_add(unheld),
-            Asker::Overwriter => (reserve / 4 * 3 - margin).saturating_add(unheld),
-            Asker::Reserved => reserve / 8 * 5,
-            Asker::Collector => reserve / 8,
+        match class {
+            SpaceClass::Writer => (reserve - margin).saturating_add(unheld),
+            SpaceClass::Overwrite => (reserve / 4 * 3 - margin).saturating_add(unheld),
+            SpaceClass::Reserved => reserve / 8 * 5,
+            SpaceClass::Gc => reserve / 8,
         }
     }
 
-    /// What a medium keeps free.
+    /// The size of the reserve.
     fn reserve(&self, space: &DiskSpace) -> u64 {
         self.reserve.unwrap_or_else(|| default_reserve(space.total))
     }
 
-    /// What the medium has. A folder that has gone is not the file that somebody writes to.
+    /// Calls statfs. A missing directory is an I/O error: `NotFound` would suggest that the caller's file is missing.
     fn measure(&self) -> Result<DiskSpace> {
         self.disk.space(&self.dir).map_err(|error| match error {
             Error::NotFound => Error::Io(format!("{} is gone", self.dir.display())),
@@ -165,10 +167,10 @@ impl SpaceGauge {
         })
     }
 
-    /// Space for content: what the medium has, less the reserve and what is promised.
+    /// The space available to content: the disk's, less the reserve and the promised space.
     pub fn space(&self) -> Result<DiskSpace> {
         let space = self.measure()?;
-        let floor = self.floor(&space, Asker::Writer);
+        let floor = self.floor(&space, SpaceClass::Writer);
         Ok(DiskSpace {
             free: space.free.saturating_sub(floor),
             available: space.available.saturating_sub(floor),
@@ -185,9 +187,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_has_gone_is_no_missing_file() {
-        let gauge = SpaceGauge::new(Arc::new(RealDisk::new()), Arc::new(SystemClock), "/no/such/folder".into(), None);
-        assert!(matches!(gauge.charge(1, Asker::Writer), Err(Error::Io(_))));
+    fn a_missing_directory_is_an_io_error() {
+        let gauge = SpaceGauge::new(Arc::new(RealDisk::new()), Arc::new(SystemClock), "/no/such/directory".into(), None);
+        assert!(matches!(gauge.charge(1, SpaceClass::Writer), Err(Error::Io(_))));
         assert!(matches!(gauge.space(), Err(Error::Io(_))));
     }
 }

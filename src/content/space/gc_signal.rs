@@ -1,20 +1,23 @@
-//! The bell between writers and the collector's thread: segments to seal, or no room left.
+//! [`GcSignal`]: wake-ups between writers and the GC thread.
+//!
+//! Writers signal that there is work, or request a *space pass* when the disk is full. The GC thread reports the result
+//! of each space pass.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// What the collector's thread is to do next.
+/// Why the GC thread woke up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Call {
-    /// Nothing was asked for; it is simply time.
-    Time,
-    /// There is something to do.
+pub enum WakeReason {
+    /// The interval elapsed.
+    Timeout,
+    /// There is work, such as a segment to seal.
     Work,
-    /// Writers wait for room.
-    Room,
-    /// End.
+    /// Writers are waiting for disk space.
+    LowSpace,
+    /// The thread must exit.
     Stop,
 }
 
@@ -25,18 +28,18 @@ pub struct Changes {
     pub allocated_bytes: u64,
 }
 
-/// A pass for room that achieved nothing. Another one would not either, until files change or some time has passed.
+/// A space pass that achieved nothing. Another would fail too, until files change or some time has passed.
 #[derive(Clone, Copy)]
-pub struct Barren {
+pub struct FutilePass {
     pub until_ms: u64,
-    /// As they were before the pass.
+    /// The counters before the pass.
     pub changes: Changes,
     /// Whether it also tried the blobs that are nearly all live.
     pub squeezed: bool,
 }
 
 /// Counts as a writer that waits for disk space, until it is dropped.
-pub struct Waiter(Arc<Wake>);
+pub struct Waiter(Arc<GcSignal>);
 
 impl Drop for Waiter {
     fn drop(&mut self) {
@@ -44,9 +47,9 @@ impl Drop for Waiter {
     }
 }
 
-/// The bell.
+/// The state shared by writers and the GC thread.
 #[derive(Default)]
-pub struct Wake {
+pub struct GcSignal {
     state: Mutex<State>,
     to_thread: Condvar,
     to_writers: Condvar,
@@ -54,57 +57,57 @@ pub struct Wake {
 
 #[derive(Default)]
 struct State {
-    listening: bool,
+    running: bool,
     stop: bool,
     work: bool,
-    room: bool,
-    /// Passes for room that started and ended.
+    request_space: bool,
+    /// The number of space passes started and ended.
     started: u64,
     ended: u64,
     /// Set if the last of them achieved nothing.
-    barren: Option<Barren>,
+    futile: Option<FutilePass>,
     waiters: usize,
     /// When blobs were last deleted.
     freed_at: Option<Instant>,
 }
 
-impl Wake {
-    /// Tells that there is something to do soon.
+impl GcSignal {
+    /// Wakes the GC thread for a regular pass.
     pub fn work(&self) {
         self.state.lock().work = true;
         self.to_thread.notify_one();
     }
 
-    /// Asks for room without waiting. Returns whether there is a collector.
-    pub fn room(&self) -> bool {
+    /// Requests a space pass without waiting. Returns whether a GC thread is running.
+    pub fn request_space(&self) -> bool {
         self.request_pass().is_some()
     }
 
-    /// Asks for a pass for room and returns its number; `None` if there is no collector.
+    /// Requests a space pass and returns its number, or `None` if no GC thread is running.
     pub fn request_pass(&self) -> Option<u64> {
         let mut state = self.state.lock();
-        state.room = true;
+        state.request_space = true;
         self.to_thread.notify_one();
-        (state.listening && !state.stop).then_some(state.started + 1)
+        (state.running && !state.stop).then_some(state.started + 1)
     }
 
-    /// Waits until that pass has ended, space is freed or `timeout` is over. Once it has ended, returns whether it achieved
-    /// anything.
+    /// Waits until `pass` ends, space is freed or `timeout` expires. If the pass has ended, returns whether it made
+    /// progress.
     pub fn await_pass(&self, pass: u64, timeout: Duration) -> Option<bool> {
         let mut state = self.state.lock();
-        if state.ended < pass && state.listening && !state.stop {
+        if state.ended < pass && state.running && !state.stop {
             self.to_writers.wait_for(&mut state, timeout);
         }
-        if !state.listening || state.stop {
+        if !state.running || state.stop {
             return Some(false);
         }
-        (state.ended >= pass).then_some(state.barren.is_none())
+        (state.ended >= pass).then_some(state.futile.is_none())
     }
 
-    /// Whether a pass for room is known to be in vain.
-    pub fn is_barren(&self, now_ms: u64, changes: Changes, needs_space: bool) -> bool {
-        let barren = self.state.lock().barren;
-        barren.is_some_and(|last| now_ms < last.until_ms && changes == last.changes && (last.squeezed || !needs_space))
+    /// Whether a space pass is known to be futile.
+    pub fn is_futile(&self, now_ms: u64, changes: Changes, needs_space: bool) -> bool {
+        let futile = self.state.lock().futile;
+        futile.is_some_and(|last| now_ms < last.until_ms && changes == last.changes && (last.squeezed || !needs_space))
     }
 
     /// Registers a writer that waits for disk space.
@@ -129,75 +132,75 @@ impl Wake {
         self.state.lock().freed_at.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Waits until a pass for room ends, or for `time`; false if there is no collector that would make some.
+    /// Waits until a space pass ends, for at most `time`. Returns false if no GC thread is running.
     pub fn pause(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
         let ended = state.ended;
         self.to_writers.wait_while_for(
             &mut state,
-            |state| state.ended == ended && state.listening && !state.stop,
+            |state| state.ended == ended && state.running && !state.stop,
             time,
         );
-        state.listening && !state.stop
+        state.running && !state.stop
     }
 
-    /// The thread's side: it takes calls from now on.
-    pub fn listen(&self) {
-        self.state.lock().listening = true;
+    /// Marks the GC thread as running.
+    pub fn thread_started(&self) {
+        self.state.lock().running = true;
     }
 
-    /// The thread's side: waits for a call, at most `timeout`.
-    pub fn next(&self, timeout: Duration) -> Call {
+    /// For the GC thread: waits for the next wake-up, for at most `timeout`.
+    pub fn next(&self, timeout: Duration) -> WakeReason {
         let mut state = self.state.lock();
-        if !state.stop && !state.work && !state.room {
+        if !state.stop && !state.work && !state.request_space {
             self.to_thread.wait_for(&mut state, timeout);
         }
         if state.stop {
-            return Call::Stop;
+            return WakeReason::Stop;
         }
         let work = std::mem::take(&mut state.work);
-        if std::mem::take(&mut state.room) {
+        if std::mem::take(&mut state.request_space) {
             state.started += 1;
-            return Call::Room;
+            return WakeReason::LowSpace;
         }
-        if work { Call::Work } else { Call::Time }
+        if work { WakeReason::Work } else { WakeReason::Timeout }
     }
 
-    /// The thread's side: rests, at most `timeout`; calls other than stop and room wait.
-    pub fn rest(&self, timeout: Duration) {
+    /// For the GC thread: sleeps for `timeout`. Only a stop or a request for space ends the sleep early.
+    pub fn sleep(&self, timeout: Duration) {
         let mut state = self.state.lock();
-        self.to_thread.wait_while_for(&mut state, |state| !state.stop && !state.room, timeout);
+        self.to_thread.wait_while_for(&mut state, |state| !state.stop && !state.request_space, timeout);
     }
 
-    /// The thread's side: a pass for room has ended.
-    pub fn room_made(&self, barren: Option<Barren>) {
+    /// For the GC thread: reports the end of a space pass.
+    pub fn space_pass_ended(&self, futile: Option<FutilePass>) {
         let mut state = self.state.lock();
         state.ended = state.started;
-        state.barren = barren;
+        state.futile = futile;
         self.to_writers.notify_all();
     }
 
-    /// Whether somebody waits for a pass that makes room.
-    pub fn is_wanted(&self) -> bool {
-        self.state.lock().room
+    /// Whether a space pass has been requested and not yet started.
+    pub fn is_space_requested(&self) -> bool {
+        self.state.lock().request_space
     }
 
-    /// Whether the thread is to end.
+    /// Whether the GC thread has been asked to exit.
     pub fn is_stopped(&self) -> bool {
         self.state.lock().stop
     }
 
-    /// Ends the thread.
+    /// Asks the GC thread to exit.
     pub fn stop(&self) {
         self.state.lock().stop = true;
         self.to_thread.notify_all();
         self.to_writers.notify_all();
     }
 
-    /// The thread's side: it has ended.
-    pub fn gone(&self) {
+    /// Marks the GC thread as exited.
+    pub fn thread_exited(&self) {
         let mut state = self.state.lock();
-        state.listening = false;
+        state.running = false;
         state.stop = false;
         self.to_writers.notify_all();
     }

@@ -1,113 +1,125 @@
-//! Whether a write or a reservation fits on the disk, and how much space could still be freed for it.
-
-use std::cell::Cell;
-use std::sync::Arc;
-
-use nexus_kernel::content::{Audience, WriteHint};
-use nexus_kernel::coverage::Coverage;
-use nexus_kernel::scan::orphans;
-use nexus_kernel::{Error, Ino, Result, Zone};
-
-use crate::store::SegmentStore;
-use crate::space::gauge::Asker;
-use crate::metadata::known_blobs;
-use crate::zones::is_own;
-
-/// Deleted files that are looked at in each zone.
-const ORPHANS: usize = 256;
-
-/// Deleted files that still hold space, because they are open or about to be freed.
-#[derive(Clone, PartialEq, Eq, Default)]
-pub(crate) struct Orphans {
-    pub inos: Vec<Ino>,
-    pub bytes: u64,
-    /// Whether other nodes have to agree before some of them are freed.
-    pub replicated: bool,
-}
-
-impl SegmentStore {
-    /// The zones that have content here and are open.
-    pub(crate) fn zones(&self) -> Vec<Arc<dyn Zone>> {
-        self.zone_set.read().all()
-    }
-
-    /// Whether a zone has content here that is not open.
-    pub(crate) fn has_closed_zones(&self) -> bool {
-        self.zone_set.read().holds_anything()
-    }
-
-    /// Takes disk space for a write. When there is none for new data, a write can still use the space that is reserved for
-    /// its range, and an overwrite can borrow what it is about to free. `is_retry` is set after a first refusal, which may
-    /// have come from a quota that the gauge does not see. `has_drawn` keeps a retry from paying twice.
-    pub(crate) fn admit(&self, hint: WriteHint, len: u64, is_retry: bool, has_drawn: &Cell<bool>) -> Result<()> {
-        if !is_retry {
-            match self.charge(len, Asker::Writer) {
-                Err(Error::NoSpace) => {}
-                charged => return charged,
-            }
-        }
-        let zones = self.zones();
-        let Some(zone) = zones.iter().find(|zone| Audience::of(&***zone) == hint.audience) else {
-            return self.charge(len, Asker::Writer);
-        };
-        let coverage = Coverage::of(&**zone, hint.ino, hint.offset..hint.offset.saturating_add(len))?;
-        if coverage.reserved_bytes < len {
-            self.recount_reservations()?;
-        }
-        for (bytes, asker) in [(coverage.hole_bytes, Asker::Writer), (coverage.data_bytes, Asker::Overwriter)] {
-            if bytes > 0 {
-                self.charge(bytes, asker)?;
-            }
-        }
-        if coverage.reserved_bytes > 0 {
-            has_drawn.set(self.draw_reserved(&**zone, if has_drawn.get() { 0 } else { coverage.reserved_bytes })?);
-            if !has_drawn.get() {
-                self.charge(coverage.reserved_bytes, Asker::Reserved)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails unless `len` bytes of new data fit now.
-    pub(crate) fn check_free(&self, len: u64) -> Result<()> {
-        let check = || self.beside_copies(len, Asker::Writer, &|| self.gauge.check(len, Asker::Writer));
-        check().or_else(|_| self.recount_reservations().and_then(|()| check()))
-    }
-
-    /// Bytes that the collector may copy now.
-    pub(crate) fn copy_headroom(&self) -> Result<u64> {
-        self.gauge.headroom(Asker::Collector)
-    }
-
-    /// Dead bytes in those blobs on this disk of which less than `percent` is live.
-    pub(crate) fn garbage_bytes(&self, percent: u64) -> Result<u64> {
-        let known = known_blobs(&self.zones())?;
-        let local = known.iter().filter(|(id, _)| is_own(self.config.writer, **id) && !self.is_far(**id));
-        Ok(local.filter(|(_, blob)| blob.is_below(percent)).map(|(_, blob)| blob.len.saturating_sub(blob.live)).sum())
-    }
-
-    /// Bytes of all files in all zones.
-    pub(crate) fn allocated_bytes(&self) -> u64 {
-        self.zones().iter().filter_map(|zone| zone.usage().ok()).fold(0, |sum, usage| sum.wrapping_add(usage.allocated))
-    }
-
-    pub(crate) fn orphans(&self) -> Result<Orphans> {
-        let mut found = Orphans::default();
-        for zone in self.zones() {
-            for ino in orphans(&*zone, Ino(0), ORPHANS)? {
-                if let Some(inode) = zone.inode(ino)?.filter(|inode| inode.allocated > 0) {
-                    found.inos.push(ino);
-                    found.bytes = found.bytes.saturating_add(inode.allocated);
-                    found.replicated |= zone.is_replicated();
-                }
-            }
-        }
-        Ok(found)
-    }
-}
+//! Disk space: whether a write or reservation fits, and what happens when it does not.
+//!
+//! [`SpaceManager`] admits writes. It draws on the free space ([`budget`], [`gauge`]) and on space set aside by
+//! fallocate(2) ([`reservations`]). A write that does not fit waits ([`waiter`]) while GC, woken through [`gc_signal`],
+//! deletes blobs ([`deletion`]).
 
 pub(crate) mod deletion;
 pub(crate) mod gauge;
 pub(crate) mod gc_signal;
 pub(crate) mod reservations;
 pub(crate) mod waiter;
+pub(crate) mod budget;
+pub(crate) mod zones;
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use nexus_kernel::content::{Audience, WriteHint};
+use nexus_kernel::coverage::Coverage;
+use nexus_kernel::disk::DiskSpace;
+use nexus_kernel::{Error, Result, Zone};
+
+use budget::DiskBudget;
+use gauge::SpaceClass;
+use gc_signal::GcSignal;
+use reservations::Reservations;
+use waiter::{WaitState, SpaceWaiter, WaitFor};
+use zones::ZoneRegistry;
+
+/// When disk space is short, a blob is compacted if less than this percentage of it is live.
+pub const LOW_SPACE_LIVE_PERCENT: u64 = 80;
+/// The compaction threshold when a write would otherwise fail. Above it the disk counts as full, since freeing one byte
+/// would mean copying more than 32.
+pub const LAST_RESORT_LIVE_PERCENT: u64 = 97;
+
+/// Admission control for writes and reservations.
+pub struct SpaceManager {
+    pub budget: Arc<DiskBudget>,
+    pub reservations: Arc<Reservations>,
+    pub waiter: Arc<SpaceWaiter>,
+    zones: Arc<ZoneRegistry>,
+    signal: Arc<GcSignal>,
+}
+
+impl SpaceManager {
+    pub fn new(budget: Arc<DiskBudget>, reservations: Arc<Reservations>, waiter: Arc<SpaceWaiter>, zones: Arc<ZoneRegistry>, signal: Arc<GcSignal>, ) -> SpaceManager {
+        SpaceManager { budget, reservations, waiter, zones, signal,  }
+    }
+
+    /// Charges disk space for a write. When there is none for new data, a write can still use the space that is
+    /// reserved for its range, and an overwrite can borrow what it is about to free. `is_retry` is set after a first
+    /// failure, which may have come from a quota that the gauge does not see. `has_drawn` keeps a retry from being
+    /// charged twice.
+    pub fn admit(&self, hint: WriteHint, len: u64, is_retry: bool, has_drawn: &Cell<bool>) -> Result<()> {
+        if !is_retry {
+            match self.budget.charge(len, SpaceClass::Writer) {
+                Err(Error::NoSpace) => {}
+                charged => return charged,
+            }
+        }
+        let zones = self.zones.all();
+        let Some(zone) = zones.iter().find(|zone| Audience::of(&***zone) == hint.audience) else {
+            return self.budget.charge(len, SpaceClass::Writer);
+        };
+        let coverage = Coverage::of(&**zone, hint.ino, hint.offset..hint.offset.saturating_add(len))?;
+        if coverage.reserved_bytes < len {
+            self.reservations.recount()?;
+        }
+        for (bytes, class) in [(coverage.hole_bytes, SpaceClass::Writer), (coverage.data_bytes, SpaceClass::Overwrite)] {
+            if bytes > 0 {
+                self.budget.charge(bytes, class)?;
+            }
+        }
+        if coverage.reserved_bytes > 0 {
+            has_drawn.set(self.reservations.draw(&**zone, if has_drawn.get() { 0 } else { coverage.reserved_bytes })?);
+            if !has_drawn.get() {
+                self.budget.charge(coverage.reserved_bytes, SpaceClass::Reserved)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless `len` bytes of new data fit now.
+    pub fn check_free(&self, len: u64) -> Result<()> {
+        let check = || self.budget.with_eviction(len, SpaceClass::Writer, &|| self.budget.gauge.check(len, SpaceClass::Writer));
+        check().or_else(|_| self.reservations.recount().and_then(|()| check()))
+    }
+
+    /// Bytes that GC may copy now.
+    pub fn copy_headroom(&self) -> Result<u64> {
+        self.budget.gauge.headroom(SpaceClass::Gc)
+    }
+
+    /// Fails unless `len` bytes fit now, or will once GC has run.
+    pub fn check_space(&self, len: u64) -> Result<()> {
+        let Err(error) = self.check_free(len) else { return Ok(()) };
+        // A disk that garbage has filled is not full: the caller may borrow what GC is about to free.
+        let is_freed_soon = self.signal.request_space()
+            && self.budget.gauge.check(len, SpaceClass::Overwrite).is_ok()
+            && self.waiter.garbage_bytes(LOW_SPACE_LIVE_PERCENT)? >= self.budget.gauge.shortfall(len, SpaceClass::Writer);
+        if is_freed_soon { Ok(()) } else { Err(error) }
+    }
+
+    /// Sets `len` bytes aside for a zone, waiting for GC if that can help. Hold the result until the extents are committed.
+    pub fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        let mut wait = WaitState::without_policy();
+        loop {
+            match self.reservations.try_reserve(zone, len) {
+                Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
+                    // Rewriting the whole disk for a request that can't fit anyway would only delay the error.
+                    let freeable = self.zones.orphans()?.bytes.saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
+                    let may_fit = self.budget.gauge.shortfall(len, SpaceClass::Writer) <= freeable;
+                    self.waiter.wait(&mut wait, if may_fit { WaitFor::Space } else { WaitFor::Uploads }, full)?;
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// The disk space available to content.
+    pub fn space(&self) -> Result<DiskSpace> {
+        self.reservations.recount()?;
+        self.budget.gauge.space()
+    }
+}

@@ -19,17 +19,17 @@ use nexus_kernel::scan::pages;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 use parking_lot::Mutex;
 
-use crate::store::SegmentStore;
-use crate::space::gauge::Asker;
+use crate::context::Context;
+use crate::space::budget::DiskBudget;
+use crate::space::zones::ZoneRegistry;
+use crate::space::deletion::DeletionQueue;
+use crate::space::gauge::SpaceClass;
 
 /// How often lost content is counted again while there is some.
 const LOST_RECOUNT_MS: u64 = 60_000;
 
 type ZoneId = [u8; 16];
 
-/// The reservations of all zones that have any.
-#[derive(Default)]
-pub struct Reservations(Mutex<BTreeMap<ZoneId, Holding>>);
 
 /// What this node holds for one zone.
 #[derive(Default)]
@@ -41,7 +41,7 @@ struct Holding {
     pending_bytes: u64,
     /// Space that the placeholder occupies.
     held_bytes: u64,
-    /// Space that the placeholder has given up for writes that have not used it yet.
+    /// Space that the placeholder has released for writes that have not used it yet.
     credit_bytes: u64,
     /// Content that a repair found lost, which has no blob either but needs no space.
     lost_bytes: u64,
@@ -51,15 +51,15 @@ struct Holding {
 
 /// Keeps a reservation counted until its extents are in the metadata.
 struct Pending {
-    store: Weak<SegmentStore>,
+    owner: Weak<Reservations>,
     zone: ZoneId,
     bytes: u64,
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        let Some(store) = self.store.upgrade() else { return };
-        let mut holdings = store.reservations.0.lock();
+        let Some(owner) = self.owner.upgrade() else { return };
+        let mut holdings = owner.holdings.lock();
         let holding = holdings.entry(self.zone).or_default();
         holding.pending_bytes -= self.bytes;
         holding.owed_bytes = holding.owed_bytes.saturating_add(self.bytes);
@@ -83,21 +83,34 @@ impl Holding {
     }
 }
 
-impl SegmentStore {
-    /// Finds the reservations that an earlier run made.
-    pub(crate) fn load_reservations(&self) -> Result<()> {
-        let mut holdings = self.reservations.0.lock();
-        let files = match self.disk.list(&self.layout.reserved) {
+/// The reservations of all zones that have any.
+pub struct Reservations {
+    ctx: Arc<Context>,
+    budget: Arc<DiskBudget>,
+    zones: Arc<ZoneRegistry>,
+    deletions: Arc<DeletionQueue>,
+    holdings: Mutex<BTreeMap<ZoneId, Holding>>,
+}
+
+impl Reservations {
+    pub fn new(ctx: Arc<Context>, budget: Arc<DiskBudget>, zones: Arc<ZoneRegistry>, deletions: Arc<DeletionQueue>, ) -> Reservations {
+        Reservations { ctx, budget, zones, deletions, holdings: Mutex::default() }
+    }
+
+    /// Loads the reservations that a previous process made.
+    pub fn load(&self) -> Result<()> {
+        let mut holdings = self.holdings.lock();
+        let files = match self.ctx.disk.list(&self.ctx.layout.reserved) {
             Err(Error::NotFound) => Vec::new(),
             files => files?,
         };
         for (name, len) in files {
             let Some(id) = parse_zone(&name) else { continue };
-            let file = self.disk.open(&self.placeholder_path(id))?;
+            let file = self.ctx.disk.open(&self.placeholder_path(id))?;
             let held_bytes = file.allocated_bytes()?;
             holdings.insert(id, Holding { placeholder: Some(file), owed_bytes: len, held_bytes, ..Holding::default() });
         }
-        for zone in self.zones().iter().filter(|zone| !zone.is_replicated()) {
+        for zone in self.zones.all().iter().filter(|zone| !zone.is_replicated()) {
             let owed_bytes = blobless_bytes(&**zone)?;
             if owed_bytes > 0 {
                 let holding = holdings.entry(zone.info().id).or_default();
@@ -109,15 +122,15 @@ impl SegmentStore {
     }
 
     /// Sets `len` more bytes aside for a zone, if they fit now.
-    pub(crate) fn try_reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
-        self.may_write()?;
-        if len > 0 && self.gauge.check(len, Asker::Writer).is_err() {
-            self.recount_reservations()?;
+    pub fn try_reserve(self: &Arc<Self>, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        self.ctx.check_writable()?;
+        if len > 0 && self.budget.gauge.check(len, SpaceClass::Writer).is_err() {
+            self.recount()?;
         }
         let id = zone.info().id;
-        let mut holdings = self.reservations.0.lock();
+        let mut holdings = self.holdings.lock();
         if len > 0 {
-            self.charge(len, Asker::Writer)?;
+            self.budget.charge(len, SpaceClass::Writer)?;
         }
         let holding = holdings.entry(id).or_default();
         holding.pending_bytes += len;
@@ -126,16 +139,16 @@ impl SegmentStore {
             holding.pending_bytes -= len;
         }
         self.publish(&holdings);
-        grown.map(|()| Box::new(Pending { store: self.this.clone(), zone: id, bytes: len }) as Box<dyn Send>)
+        grown.map(|()| Box::new(Pending { owner: Arc::downgrade(self), zone: id, bytes: len }) as Box<dyn Send>)
     }
 
     /// Takes the space for a write of `len` reserved bytes from the zone's placeholder. Returns whether it had enough.
     /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for a
     /// write that has drawn its bytes and still did not fit.
-    pub(crate) fn draw_reserved(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
-        let mut holdings = self.reservations.0.lock();
+    pub fn draw(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
+        let mut holdings = self.holdings.lock();
         let Some(holding) = holdings.get_mut(&zone.info().id) else { return Ok(false) };
-        let (before, slack) = (holding.held_bytes, self.gauge.margin_bytes() / 4);
+        let (before, slack) = (holding.held_bytes, self.budget.gauge.margin_bytes() / 4);
         let release = if len == 0 { slack } else { len + slack.saturating_sub(holding.credit_bytes) };
         if before > 0 {
             holding.shrink_to(before.saturating_sub(release))?;
@@ -148,13 +161,13 @@ impl SegmentStore {
     }
 
     /// Frees the space of reserved ranges that have been written, truncated, punched or deleted.
-    pub(crate) fn recount_reservations(&self) -> Result<()> {
-        let mut holdings = self.reservations.0.lock();
+    pub fn recount(&self) -> Result<()> {
+        let mut holdings = self.holdings.lock();
         if holdings.is_empty() {
             return Ok(());
         }
         // A member that has just started may not have applied its own reservations yet.
-        let (zones, may_be_behind) = (self.zones(), self.is_undecided());
+        let (zones, may_be_behind) = (self.zones.all(), self.deletions.has_leftovers());
         let recounted = holdings.iter_mut().try_for_each(|(id, holding)| {
             match zones.iter().find(|zone| zone.info().id == *id) {
                 Some(zone) if !zone.is_replicated() => {
@@ -162,32 +175,32 @@ impl SegmentStore {
                 }
                 _ if may_be_behind => {}
                 Some(zone) => holding.owed_bytes = holding.owed_bytes.min(blobless_bytes(&**zone)?),
-                None if self.has_closed_zones() => {}
+                None if self.zones.has_closed() => {}
                 None => holding.owed_bytes = 0,
             }
             holding.credit_bytes = holding.credit_bytes.min(self.placeholder_bytes(holding));
-            if self.config.look_only { Ok(()) } else { holding.shrink_to(self.placeholder_bytes(holding)) }
+            if self.ctx.config.look_only { Ok(()) } else { holding.shrink_to(self.placeholder_bytes(holding)) }
         });
         self.publish(&holdings);
         recounted
     }
 
-    /// The collector's part: recounts, deletes the placeholders that are no longer needed, and fills those that are short.
-    pub(crate) fn maintain_reservations(&self) -> Result<()> {
+    /// Periodic maintenance, run by GC: recounts, deletes unneeded placeholders and grows those that are too small.
+    pub fn maintain(&self) -> Result<()> {
         self.count_lost()?;
-        self.recount_reservations()?;
-        let mut holdings = self.reservations.0.lock();
-        if holdings.is_empty() || self.config.look_only {
+        self.recount()?;
+        let mut holdings = self.holdings.lock();
+        if holdings.is_empty() || self.ctx.config.look_only {
             return Ok(());
         }
         for id in holdings.keys().copied().collect::<Vec<_>>() {
             let Some(holding) = holdings.get_mut(&id) else { continue };
-            if holding.promised_bytes() > holding.held_bytes && self.gauge.check(0, Asker::Writer).is_ok() {
+            if holding.promised_bytes() > holding.held_bytes && self.budget.gauge.check(0, SpaceClass::Writer).is_ok() {
                 let grown = self.grow(id, holding, false);
                 self.publish(&holdings);
                 grown?;
             } else if holding.promised_bytes() == 0 && holding.lost_bytes == 0 {
-                self.remove_file(&self.placeholder_path(id))?;
+                self.ctx.remove_file(&self.placeholder_path(id))?;
                 holdings.remove(&id);
             }
         }
@@ -196,9 +209,9 @@ impl SegmentStore {
 
     /// Scans for lost content. Only volumes that were opened with extents without a blob can have any.
     fn count_lost(&self) -> Result<()> {
-        for zone in self.zones() {
-            let (id, now_ms) = (zone.info().id, self.now_ms());
-            let due_ms = self.reservations.0.lock().get(&id).and_then(|holding| holding.lost_due_ms);
+        for zone in self.zones.all() {
+            let (id, now_ms) = (zone.info().id, self.ctx.now_ms());
+            let due_ms = self.holdings.lock().get(&id).and_then(|holding| holding.lost_due_ms);
             if due_ms.is_none_or(|due_ms| now_ms < due_ms) {
                 continue;
             }
@@ -208,7 +221,7 @@ impl SegmentStore {
                 lost_bytes = lost_bytes.saturating_add(if extent.blob == BlobId::LOST { extent.len } else { 0 });
                 Ok(ControlFlow::Continue(()))
             })?;
-            if let Some(holding) = self.reservations.0.lock().get_mut(&id) {
+            if let Some(holding) = self.holdings.lock().get_mut(&id) {
                 holding.lost_bytes = lost_bytes;
                 holding.lost_due_ms = (lost_bytes > 0).then_some(now_ms + LOST_RECOUNT_MS);
             }
@@ -221,9 +234,9 @@ impl SegmentStore {
         let file = match &holding.placeholder {
             Some(file) => Arc::clone(file),
             None => {
-                self.disk.create_dir_all(&self.layout.reserved)?;
-                let file = Arc::clone(holding.placeholder.insert(self.disk.create(&self.placeholder_path(id))?));
-                self.disk.sync_dir(&self.layout.reserved)?;
+                self.ctx.disk.create_dir_all(&self.ctx.layout.reserved)?;
+                let file = Arc::clone(holding.placeholder.insert(self.ctx.disk.create(&self.placeholder_path(id))?));
+                self.ctx.disk.sync_dir(&self.ctx.layout.reserved)?;
                 file
             }
         };
@@ -242,21 +255,21 @@ impl SegmentStore {
     /// What is promised, and a margin for the checksums and metadata that writing it adds.
     fn placeholder_bytes(&self, holding: &Holding) -> u64 {
         let promised = holding.promised_bytes();
-        promised.saturating_add(promised.min(self.gauge.margin_bytes()))
+        promised.saturating_add(promised.min(self.budget.gauge.margin_bytes()))
     }
 
-    /// Tells the gauge how the placeholders differ from what is promised.
+    /// Reports to the gauge how far the placeholders differ from the promised space.
     fn publish(&self, holdings: &BTreeMap<ZoneId, Holding>) {
         let (mut unheld, mut surplus) = (0u64, 0u64);
         for holding in holdings.values() {
             unheld = unheld.saturating_add(holding.promised_bytes().saturating_sub(holding.held_bytes));
             surplus = surplus.saturating_add(holding.held_bytes.saturating_sub(holding.promised_bytes()));
         }
-        self.gauge.set_reserved(unheld, surplus);
+        self.budget.gauge.set_reserved(unheld, surplus);
     }
 
     fn placeholder_path(&self, id: ZoneId) -> PathBuf {
-        self.layout.reserved.join(format!("{:032x}", u128::from_be_bytes(id)))
+        self.ctx.layout.reserved.join(format!("{:032x}", u128::from_be_bytes(id)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Content of a node that leaves, taken over by another.
+//! Taking over the content of a node that leaves a zone.
 
 use nexus_kernel::Error;
 
@@ -7,7 +7,7 @@ use crate::ContentConfig;
 use crate::testing::Random;
 
 #[test]
-fn what_can_not_be_read_leaves_nothing_else_behind() {
+fn adoption_copies_everything_except_unreadable_blobs() {
     let first = Rig::new();
     let (gone, stays) = (first.config.writer, 0xdef);
     let mut random = Random::new(9);
@@ -19,7 +19,7 @@ fn what_can_not_be_read_leaves_nothing_else_behind() {
     }
     first.collect().unwrap();
     let rig = Rig::open(first.disk.fork(), first.metadata.clone(), ContentConfig { writer: stays, ..small() }).unwrap();
-    // Not the last one.
+    // Damage a blob other than the last.
     let damaged = rig.extents(files[1].0).unwrap()[0].1;
     let name = format!("{:016x}", damaged.blob.0);
     let (path, _) = rig.disk.files().into_iter().find(|(path, _)| path.ends_with(&name)).unwrap();

@@ -1,4 +1,4 @@
-//! A zone that takes no changes, as too few of its members are there, beside one of this volume alone.
+//! A replicated zone without a quorum, sharing a content store with a local zone.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use crate::{Reclaimer, SegmentStore, ZoneSet};
 
 struct Shared {
     zone: DirectZone,
-    is_away: AtomicBool,
-    /// Its files claim bytes that were never its own.
+    is_unreachable: AtomicBool,
+    /// Its files refer to data that the zone may not read.
     is_forged: bool,
 }
 
 impl Zone for Shared {
     fn propose(&self, command: &Command) -> Result<Outcome> {
-        match self.is_away.load(Ordering::SeqCst) {
-            true => Err(Error::NoMajority("the others are away".into())),
+        match self.is_unreachable.load(Ordering::SeqCst) {
+            true => Err(Error::NoMajority("the other members are unreachable".into())),
             false => self.zone.propose(command),
         }
     }
@@ -91,11 +91,11 @@ impl Zone for Shared {
 }
 
 #[test]
-fn what_is_deleted_beside_it_gives_its_space_back() {
+fn an_unavailable_zone_does_not_block_gc_of_other_zones() {
     let rig = Rig::new();
     let zone =
         DirectZone::open_or_format(Arc::new(MemoryMetastore::new()), rig.store.clone(), rig.clock.clone(), (0, 0));
-    let shared = Arc::new(Shared { zone: zone.unwrap(), is_away: AtomicBool::new(false), is_forged: false });
+    let shared = Arc::new(Shared { zone: zone.unwrap(), is_unreachable: AtomicBool::new(false), is_forged: false });
     let zones: Vec<Arc<dyn Zone>> = vec![shared.clone(), rig.zone.clone()];
     let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(zones), rig.clock.clone(), eager()));
     let over = |zone: Arc<dyn Zone>| Rig {
@@ -107,30 +107,30 @@ fn what_is_deleted_beside_it_gives_its_space_back() {
         reclaimer: reclaimer.clone(),
         config: rig.config.clone(),
     };
-    let (beside, local) = (over(shared.clone()), over(rig.zone.clone()));
-    // Files of one number would share a segment.
+    let (replicated, local) = (over(shared.clone()), over(rig.zone.clone()));
+    // Files with the same inode number would share a segment.
     local.create().unwrap();
-    for rig in [&beside, &local] {
+    for rig in [&replicated, &local] {
         let ino = rig.create().unwrap();
         rig.write(ino, 0, &[7; 100_000]).unwrap();
         rig.unlink(ino).unwrap();
     }
-    shared.is_away.store(true, Ordering::SeqCst);
+    shared.is_unreachable.store(true, Ordering::SeqCst);
     let freed = local.collect().unwrap().freed_bytes;
-    assert!(freed >= 100_000 && local.blobs().is_empty(), "{freed} bytes came back");
-    assert!(!beside.blobs().is_empty());
-    shared.is_away.store(false, Ordering::SeqCst);
-    let freed = beside.collect().unwrap().freed_bytes;
-    assert!(freed >= 100_000 && beside.blobs().is_empty(), "{freed} bytes came back");
+    assert!(freed >= 100_000 && local.blobs().is_empty(), "{freed} bytes freed");
+    assert!(!replicated.blobs().is_empty());
+    shared.is_unreachable.store(false, Ordering::SeqCst);
+    let freed = replicated.collect().unwrap().freed_bytes;
+    assert!(freed >= 100_000 && replicated.blobs().is_empty(), "{freed} bytes freed");
 }
 
 #[test]
-fn nothing_is_copied_for_a_zone_that_is_not_entitled_to_it() {
+fn gc_copies_no_data_that_the_zone_may_not_read() {
     for (is_forged, copied) in [(false, 1000), (true, 0)] {
         let rig = Rig::new();
         let (metastore, clock) = (Arc::new(MemoryMetastore::new()), rig.clock.clone());
         let zone = DirectZone::open_or_format(metastore, rig.store.clone(), clock.clone(), (0, 0)).unwrap();
-        let zone: Arc<dyn Zone> = Arc::new(Shared { zone, is_away: AtomicBool::new(false), is_forged });
+        let zone: Arc<dyn Zone> = Arc::new(Shared { zone, is_unreachable: AtomicBool::new(false), is_forged });
         let reclaimer = Arc::new(Reclaimer::new(rig.store.clone(), ZoneSet::new(vec![zone.clone()]), clock, eager()));
         let rig = Rig { zone, reclaimer, ..rig };
         let ino = rig.create().unwrap();
@@ -140,8 +140,8 @@ fn nothing_is_copied_for_a_zone_that_is_not_entitled_to_it() {
     }
 }
 
-/// A start of `rig`'s volume after its power went, of which another zone has `metadata`; others of its members
-/// are away.
+/// Restarts `rig`'s volume after a power failure, with a second, replicated zone in `metadata` whose other members are
+/// unreachable.
 fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc<Shared>) {
     let (disk, clock) = (rig.disk.fork(), rig.clock.clone());
     let blobs = LocalDiskStore::open(Arc::new(disk.clone()), &Path::new(ROOT).join("blobs")).unwrap();
@@ -150,12 +150,12 @@ fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc
     let open = |metastore: &MemoryMetastore| {
         DirectZone::open_or_format(Arc::new(metastore.clone()), store.clone(), clock.clone(), (0, 0)).unwrap()
     };
-    let Metadata::Memory(local) = &rig.metadata else { panic!("it is in memory") };
-    let shared = Arc::new(Shared { zone: open(metadata), is_away: AtomicBool::new(true), is_forged: false });
+    let Metadata::Memory(local) = &rig.metadata else { panic!("the metadata must be in memory") };
+    let shared = Arc::new(Shared { zone: open(metadata), is_unreachable: AtomicBool::new(true), is_forged: false });
     let zones: [Arc<dyn Zone>; 2] = [Arc::new(open(local)), shared.clone()];
-    store.attach(&zones).unwrap();
+    store.recover(&zones).unwrap();
     let reclaimer = Arc::new(Reclaimer::new(store.clone(), ZoneSet::new(zones.to_vec()), clock.clone(), eager()));
-    let [local, beside] = zones.map(|zone| Rig {
+    let [local, replicated] = zones.map(|zone| Rig {
         disk: disk.clone(),
         clock: clock.clone(),
         metadata: rig.metadata.clone(),
@@ -164,11 +164,11 @@ fn start_without_others(rig: &Rig, metadata: &MemoryMetastore) -> (Rig, Rig, Arc
         reclaimer: reclaimer.clone(),
         config: rig.config.clone(),
     });
-    (local, beside, shared)
+    (local, replicated, shared)
 }
 
 #[test]
-fn what_only_a_change_names_that_is_not_applied_yet_stays_until_the_others_are_back() {
+fn leftovers_are_kept_until_the_zone_is_up_to_date() {
     let (rig, metadata) = (Rig::new(), MemoryMetastore::new());
     let (deleted, data) = (rig.create().unwrap(), vec![5; 3000]);
     rig.write(deleted, 0, &[7; 3000]).unwrap();
@@ -178,25 +178,25 @@ fn what_only_a_change_names_that_is_not_applied_yet_stays_until_the_others_are_b
     let blob = rig.extents(deleted).unwrap()[0].1.blob;
     assert_eq!(staged.pieces[0].blob, blob, "small files share a segment");
 
-    let (local, beside, shared) = start_without_others(&rig, &metadata);
+    let (local, replicated, shared) = start_without_others(&rig, &metadata);
     local.unlink(deleted).unwrap();
     local.collect().unwrap();
     assert!(local.blobs().is_empty());
-    // What is written from now on is in nobody's log, and its space comes back.
+    // No earlier command can refer to new data, so its space is reclaimed.
     let new = local.create().unwrap();
     local.write(new, 0, &[8; 50_000]).unwrap();
     local.unlink(new).unwrap();
     assert!(local.collect().unwrap().freed_bytes >= 50_000);
 
-    // They are back, and with them what this node had not heard of when its power went.
-    shared.is_away.store(false, Ordering::SeqCst);
-    let file = beside.create().unwrap();
+    // The other members return, with a command that this node had not applied before the power failure.
+    shared.is_unreachable.store(false, Ordering::SeqCst);
+    let file = replicated.create().unwrap();
     let (pieces, store, now) = (staged.pieces.clone(), StoreId(0), rig.clock.now());
     let write = Command::Write { ino: file, offset: 0, pieces, store, kill_privileges: false, now };
     shared.propose(&write).unwrap();
-    beside.collect().unwrap();
-    assert_eq!(beside.read(file).unwrap(), data);
-    beside.unlink(file).unwrap();
-    beside.collect().unwrap();
-    assert!(beside.content_files().is_empty(), "{:?}", beside.content_files());
+    replicated.collect().unwrap();
+    assert_eq!(replicated.read(file).unwrap(), data);
+    replicated.unlink(file).unwrap();
+    replicated.collect().unwrap();
+    assert!(replicated.content_files().is_empty(), "{:?}", replicated.content_files());
 }

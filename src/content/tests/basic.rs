@@ -1,4 +1,4 @@
-//! Layout, reading back, sealing, starting again, limits on open files.
+//! Segment layout, reads, sealing, restarts and the limit on open files.
 
 use nexus_kernel::content::{Audience, ContentStore, ContentSync, WriteHint};
 use nexus_kernel::disk::Disk;
@@ -23,7 +23,7 @@ fn a_sequential_file_has_few_extents() {
     let mut model = Model::default();
     let mut random = Random::new(1);
     for piece in 0..64u64 {
-        // Another file's small writes come between.
+        // Interleave small writes to another file.
         let data = random.bytes(8 << 10);
         rig.write(big, piece * (8 << 10), &data).unwrap();
         model.write(big, piece * (8 << 10), &data);
@@ -32,13 +32,13 @@ fn a_sequential_file_has_few_extents() {
     }
     model.assert_same(&rig, "written");
     let extents = rig.extents(big).unwrap();
-    // Three pieces until it counts as a stream, then one for each segment of 256 KiB.
+    // Three pieces before the file gets a stream, then one per 256 KiB segment.
     assert!(extents.len() <= 3 + 3, "{extents:?}");
-    rig.assert_sound("written");
+    rig.assert_consistent("written");
 }
 
 #[test]
-fn requests_that_overtake_each_other_still_lie_in_order() {
+fn reordered_writes_are_stored_in_file_order() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     let mut model = Model::default();
@@ -77,7 +77,7 @@ fn pieces_carry_checksums_that_verify() {
 }
 
 #[test]
-fn what_is_staged_keeps_its_segment_open() {
+fn a_staged_write_prevents_sealing() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     rig.write(ino, 0, b"kept").unwrap();
@@ -95,11 +95,11 @@ fn what_is_staged_keeps_its_segment_open() {
     let done = rig.collect().unwrap();
     assert_eq!((done.sealed, rig.blobs()[&blob].state), (1, BlobState::Sealed));
     assert_eq!(rig.read(ino).unwrap(), b"keptlate");
-    rig.assert_sound("sealed");
+    rig.assert_consistent("sealed");
 }
 
 #[test]
-fn sealed_content_reads_the_same_and_survives_a_start() {
+fn sealed_content_is_unchanged_and_survives_a_restart() {
     let rig = Rig::new();
     let mut model = Model::default();
     let mut random = Random::new(4);
@@ -115,14 +115,14 @@ fn sealed_content_reads_the_same_and_survives_a_start() {
     model.assert_same(&rig, "sealed");
     let again = rig.killed().unwrap();
     model.assert_same(&again, "started again");
-    again.assert_sound("started again");
+    again.assert_consistent("started again");
     for (id, blob) in again.blobs() {
-        assert_eq!(again.store.sealed_len(id), Ok(blob.len));
+        assert_eq!(again.store.stores.sealed_len(id), Ok(blob.len));
     }
 }
 
 #[test]
-fn an_open_segment_goes_on_after_a_kill() {
+fn an_open_segment_is_reused_after_a_kill() {
     let mut rig = Rig::new();
     let ino = rig.create().unwrap();
     for round in 0..5u8 {
@@ -130,8 +130,8 @@ fn an_open_segment_goes_on_after_a_kill() {
         rig = rig.killed().unwrap();
     }
     assert_eq!(rig.read(ino).unwrap(), [0, 1, 2, 3, 4]);
-    assert_eq!(rig.blobs().len(), 1, "one start, one segment would waste files");
-    rig.assert_sound("after five kills");
+    assert_eq!(rig.blobs().len(), 1, "a restart must reuse the open segment");
+    rig.assert_consistent("after five kills");
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn ids_are_never_used_twice() {
     }
 }
 
-/// A blob remembers every file that ever had something in it.
+/// A blob keeps a back reference to every file that ever had data in it.
 #[test]
-fn what_is_live_is_found_behind_any_number_of_files_that_are_gone() {
+fn live_extents_are_found_past_stale_back_references() {
     let rig = Rig::new();
     let files: Vec<_> = (0..20).map(|_| rig.create().unwrap()).collect();
     files.iter().for_each(|ino| rig.write(*ino, 0, b"small").unwrap());
@@ -163,7 +163,7 @@ fn what_is_live_is_found_behind_any_number_of_files_that_are_gone() {
         (extents.iter().map(|extent| extent.ino).collect::<Vec<_>>(), complete)
     };
     assert_eq!(find(4), (files[17..].to_vec(), true));
-    assert_eq!(find(2), (files[17..19].to_vec(), false), "the rest comes once these were moved");
+    assert_eq!(find(2), (files[17..19].to_vec(), false), "the rest is listed after these are relocated");
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn open_files_are_bounded() {
         let data = random.bytes(50_000);
         rig.write(ino, 0, &data).unwrap();
         model.write(ino, 0, &data);
-        // Lanes, closed segments, and the cache.
+        // Write streams, closed segments and the file cache.
         assert!(rig.store.open_files() <= 4 + 3 + 4, "{}", rig.store.open_files());
     }
     model.assert_same(&rig, "not sealed");
@@ -187,7 +187,7 @@ fn open_files_are_bounded() {
 }
 
 #[test]
-fn a_missing_or_short_blob_refuses_the_start() {
+fn a_missing_or_truncated_blob_fails_recovery() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     rig.write(ino, 0, &[1; 5000]).unwrap();
@@ -230,11 +230,11 @@ fn damage_to_a_sealed_blob_is_found_by_a_deep_check() {
     assert_eq!(rig.findings(false), [], "only contents are damaged");
     let found = rig.findings(true);
     assert!(found.len() == 1 && found[0].text.contains(&format!("{:016x}", id.0)), "{found:?}");
-    assert!(found[0].text.ends_with(&format!("(`find -inum` names them): {}", ino.0)), "{found:?}");
+    assert!(found[0].text.ends_with(&format!("(use `find -inum` to get their paths): {}", ino.0)), "{found:?}");
 }
 
 #[test]
-fn writes_wait_for_the_metadata() {
+fn writes_fail_before_recovery() {
     let rig = Rig::new();
     let disk = std::sync::Arc::new(rig.disk.fork());
     let blobs = std::sync::Arc::new(nexus_drivers::object_store::MemoryStore::new());
@@ -257,9 +257,9 @@ fn after_a_failed_sync_writes_are_refused() {
     assert_eq!(rig.read(ino).unwrap(), b"before");
 }
 
-/// The collector deletes segments that an earlier run left, and that nobody has open, while all are being synced.
+/// GC deletes inherited segments, which have no open descriptor, during a sync of all segments.
 #[test]
-fn a_segment_that_is_deleted_during_a_sync_is_no_failure() {
+fn deleting_a_segment_does_not_fail_a_concurrent_sync() {
     let rig = Rig::new();
     let mut random = Random::new(8);
     for _ in 0..12 {
@@ -280,7 +280,7 @@ fn a_segment_that_is_deleted_during_a_sync_is_no_failure() {
     });
     assert_eq!(store.sync(), Ok(()));
     disk.clear_hook();
-    assert_eq!(store.sync(), Ok(()), "nothing is refused");
+    assert_eq!(store.sync(), Ok(()), "the store must not be poisoned");
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn a_sync_makes_every_segment_durable_with_its_name() {
     assert_eq!(rig.disk.sync_points(), points, "nothing new, nothing to sync");
 }
 
-/// The checksums of a large file are taken as it is written: what the disk changed before it was sealed is found.
+/// A large file is checksummed at write time, so corruption that happens before sealing is detected.
 #[test]
 fn damage_to_an_open_segment_is_found_once_it_is_sealed() {
     let config = ContentConfig { segment_bytes: 2 << 20, stream_segment_bytes: 8 << 20, ..small() };
@@ -328,18 +328,18 @@ fn damage_to_an_open_segment_is_found_once_it_is_sealed() {
         assert_eq!(rig.findings(true).len(), usize::from(damaged.is_some()));
         assert_eq!(rig.read(ino).is_ok_and(|read| read == data), damaged.is_none());
         rig.unlink(ino).unwrap();
-        rig.assert_sound("no file has anything in it");
+        rig.assert_consistent("the blob is unreferenced");
     }
 }
 
 #[test]
-fn no_blob_has_content_of_two_audiences() {
+fn no_blob_mixes_security_domains() {
     let rig = Rig::new();
     let audiences = [Audience::Private, Audience::Zone([1; 16]), Audience::Zone([2; 16])];
     let mut seen = std::collections::BTreeMap::new();
     for (round, (ino, audience)) in (0..40).flat_map(|round| (1..).zip(audiences).map(move |each| (round, each))) {
         let written = rig.store.write(WriteHint { audience, ..hint(ino, round * 4096) }, &[1; 4096]).unwrap();
-        let copied = rig.store.write_copy(StoreId(0), audience, &[2; 100]).unwrap();
+        let copied = rig.store.writer.write_copy(StoreId(0), audience, &[2; 100]).unwrap();
         for piece in written.pieces.iter().chain(&copied.pieces) {
             assert_eq!(*seen.entry(piece.blob).or_insert(audience), audience);
         }

@@ -1,4 +1,4 @@
-//! Kills and power cuts at every step of sealing, dropping, compacting and gathering.
+//! Kills and power cuts at every step of sealing, dropping, compaction and defragmentation.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,7 +9,7 @@ use super::rig::{Metadata, Model, Rig, memory, small};
 use crate::ContentConfig;
 use crate::testing::Random;
 
-/// A volume with segments to seal, blobs to drop and blobs to compact, and a file to gather.
+/// A volume with segments to seal, blobs to drop and to compact, and a file to defragment.
 fn prepared(rig: &Rig, random: &mut Random) -> Model {
     let mut model = Model::default();
     let mut files = Vec::new();
@@ -44,7 +44,7 @@ fn prepared(rig: &Rig, random: &mut Random) -> Model {
 }
 
 #[test]
-fn a_kill_at_any_step_leaves_nothing_that_the_next_pass_does_not_finish() {
+fn the_next_pass_finishes_the_work_after_a_kill_at_any_step() {
     let mut steps = 0;
     for step in 0.. {
         let rig = Rig::new();
@@ -55,10 +55,10 @@ fn a_kill_at_any_step_leaves_nothing_that_the_next_pass_does_not_finish() {
         let again = rig.killed().unwrap();
         let context = format!("killed at step {step}");
         model.assert_same(&again, &context);
-        again.assert_sound(&context);
+        again.assert_consistent(&context);
         again.collect().unwrap();
         model.assert_same(&again, &context);
-        again.assert_sound(&context);
+        again.assert_consistent(&context);
         let blobs: Vec<_> = again.blobs().keys().copied().collect();
         let mut files = again.content_files();
         files.retain(|path| !blobs.iter().any(|id| path.to_string_lossy().contains(&format!("{:016x}", id.0))));
@@ -68,7 +68,7 @@ fn a_kill_at_any_step_leaves_nothing_that_the_next_pass_does_not_finish() {
             break;
         }
     }
-    assert!(steps > 30, "only {steps} steps: the test does not reach what it is for");
+    assert!(steps > 30, "only {steps} steps: the test does not exercise enough of a pass");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_failure_at_any_step_is_survived_without_a_restart_or_refuses_writes() {
             Ok(()) => {
                 model.write(ino, 7, b"afterwards");
                 rig.collect().unwrap();
-                rig.assert_sound(&context);
+                rig.assert_consistent(&context);
             }
             Err(Error::Unavailable(_)) => {}
             Err(error) => panic!("{context}: {error}"),
@@ -95,7 +95,7 @@ fn a_failure_at_any_step_is_survived_without_a_restart_or_refuses_writes() {
     }
 }
 
-/// A segment may be in its store by then, and its own file closed.
+/// The failure can come after the segment is in its store and its descriptor is closed.
 #[test]
 fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
     for step in 0..60 {
@@ -111,7 +111,7 @@ fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
         let _ = rig.collect();
         rig.disk.heal();
         match rig.collect() {
-            // After a failed sync nothing is taken any more.
+            // A failed sync poisons the store.
             Ok(_) | Err(Error::Unavailable(_)) => {}
             Err(error) => panic!("failed at step {step}: {error}"),
         }
@@ -119,7 +119,8 @@ fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
     }
 }
 
-/// I2, I3 and I5 under power cuts, with metadata on the same disk.
+/// With the metadata on the same disk: synced data survives, metadata never refers to lost data, and no blob is deleted
+/// early.
 #[test]
 fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
     for seed in 0..3 {
@@ -143,12 +144,12 @@ fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
                 let cut =
                     Rig::open(image, Metadata::Logged, small()).unwrap_or_else(|error| panic!("{context}: {error}"));
                 model.assert_same(&cut, &context);
-                cut.assert_sound(&context);
+                cut.assert_consistent(&context);
                 cut.collect().unwrap();
                 model.assert_same(&cut, &context);
-                cut.assert_sound(&context);
+                cut.assert_consistent(&context);
             }
-            // Go on from a cut, too.
+            // Continue from a power cut, too.
             rig.zone.sync().unwrap();
             let image = rig.disk.power_cut(seed * 31 + round);
             rig = Rig::open(image, Metadata::Logged, small()).unwrap();
@@ -157,8 +158,8 @@ fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
     }
 }
 
-/// A log holds what it does not know to be durable against the content. That content may be
-/// gone by then, with all that referred to it.
+/// WAL replay verifies the data of records that are not known to be durable. That data may have been deleted since,
+/// with the files that referred to it.
 #[test]
 fn no_recovery_misses_content_that_was_dropped() {
     for seed in 0..30 {
@@ -166,33 +167,33 @@ fn no_recovery_misses_content_that_was_dropped() {
         let mut random = Random::new(seed);
         let mut model = Model::default();
         let (kept, gone) = (rig.create().unwrap(), rig.create().unwrap());
-        // In a segment of its own, and nobody syncs.
+        // Fill a separate segment, without syncing.
         for piece in 0..12 {
             rig.write(gone, piece * 8192, &random.bytes(8192)).unwrap();
         }
         rig.unlink(gone).unwrap();
-        // I1: this was acknowledged, and comes behind in the log.
+        // This write is acknowledged and comes later in the WAL, so it must survive.
         let data = random.bytes(5000);
         rig.write(kept, 0, &data).unwrap();
         model.write(kept, 0, &data);
         let before = rig.content_files().len();
-        rig.reclaimer.make_room().unwrap();
+        rig.reclaimer.collect_all().unwrap();
         assert!(rig.content_files().len() < before);
         let images = [rig.killed(), Rig::open(rig.disk.power_cut(seed), Metadata::Logged, small())];
         for (image, how) in images.into_iter().zip(["killed", "power cut"]) {
             let (image, context) = (image.unwrap(), format!("seed {seed}, {how}"));
             model.assert_same(&image, &context);
-            image.assert_sound(&context);
+            image.assert_consistent(&context);
             assert_eq!(image.zone.inode(gone).unwrap(), None, "{context}");
         }
     }
 }
 
 #[test]
-fn what_no_metadata_knows_is_deleted_and_nothing_else() {
+fn only_unreferenced_content_is_deleted() {
     let rig = Rig::new();
     let model = prepared(&rig, &mut Random::new(23));
-    // The content of a volume whose last commands were lost: here, all of them.
+    // Simulate a volume that has lost all of its commands.
     let other = Rig::open(rig.disk.fork(), memory(), small()).unwrap();
     other.collect().unwrap();
     assert!(other.content_files().is_empty(), "{:?}", other.content_files());

@@ -1,4 +1,4 @@
-//! What an earlier run wrote, and the disk has lost with its power.
+//! Segment data lost in a power failure.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use super::rig::{ROOT, Rig};
 use crate::testing::Random;
 use crate::{Held, SegmentStore, ZoneSet};
 
-/// The store as the next run finds it, while nothing is decided of what was left over.
+/// Reopens the store with a hold, so that its leftovers stay unresolved.
 fn next(rig: &Rig) -> Arc<SegmentStore> {
     let disk = Arc::new(rig.disk.clone());
     let blobs = Arc::new(LocalDiskStore::open(disk.clone(), &Path::new(ROOT).join("blobs")).unwrap());
     let store = SegmentStore::open(disk, blobs, rig.clock.clone(), Path::new(ROOT), rig.config.clone()).unwrap();
     let zones = ZoneSet::new(vec![rig.zone.clone()]);
     zones.hold("another", Held::Everything);
-    store.attach_held(&zones).unwrap();
+    store.recover_zone_set(&zones).unwrap();
     store
 }
 
 #[test]
-fn it_is_neither_read_nor_sealed_until_it_is_back() {
+fn a_damaged_range_is_neither_read_nor_sealed_until_restored() {
     let rig = Rig::new();
     let (first, second) = (rig.create().unwrap(), rig.create().unwrap());
     let data = Random::new(3).bytes(9000);
@@ -43,7 +43,7 @@ fn it_is_neither_read_nor_sealed_until_it_is_back() {
     for run in 0..3 {
         let store = next(&rig);
         if run == 0 {
-            // Until somebody looks, it is what the disk has.
+            // Before verification, a read returns whatever is on disk.
             store.read(lost.blob, lost.blob_offset, &mut buf).unwrap();
             assert_ne!(buf, data[..buf.len()]);
             store.doubt(&lost).unwrap();
@@ -53,12 +53,12 @@ fn it_is_neither_read_nor_sealed_until_it_is_back() {
         assert!(matches!(store.read(lost.blob, lost.blob_offset + 8000, &mut buf[..1]), Err(Error::Corrupt(_))));
         store.read(whole.blob, whole.blob_offset, &mut buf).unwrap();
         assert_eq!(buf, data[..buf.len()]);
-        assert!(matches!(store.seal(lost.blob), Err(Error::Unavailable(_))));
-        assert!(store.settled().iter().all(|(blob, _)| *blob != lost.blob));
+        assert!(matches!(store.sealer.seal(lost.blob), Err(Error::Unavailable(_))));
+        assert!(store.segments.settled().iter().all(|(blob, _)| *blob != lost.blob));
     }
     let store = next(&rig);
-    assert!(matches!(store.mend(&lost, Some(&vec![1; buf.len()])), Err(Error::Corrupt(_))));
-    store.mend(&lost, Some(&buf)).unwrap();
+    assert!(matches!(store.restore_damaged(&lost, Some(&vec![1; buf.len()])), Err(Error::Corrupt(_))));
+    store.restore_damaged(&lost, Some(&buf)).unwrap();
     for store in [store, next(&rig)] {
         assert!(store.damaged().is_empty());
         buf.fill(0);
@@ -66,5 +66,5 @@ fn it_is_neither_read_nor_sealed_until_it_is_back() {
         assert_eq!(buf, data[..buf.len()]);
     }
     let store = next(&rig);
-    store.seal(lost.blob).unwrap();
+    store.sealer.seal(lost.blob).unwrap();
 }

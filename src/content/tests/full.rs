@@ -1,4 +1,4 @@
-//! A full disk: writers are told, nothing is lost, and space that is given back is used again.
+//! A full disk: writes fail cleanly, no data is lost, and freed space is reused.
 
 use std::sync::Arc;
 
@@ -41,22 +41,22 @@ fn a_full_disk_refuses_writes_and_keeps_a_reserve() {
     model.assert_same(&rig, "full");
     rig.collect().unwrap();
     model.assert_same(&rig, "full, and sealed");
-    rig.assert_sound("full");
+    rig.assert_consistent("full");
 }
 
 #[test]
-fn deleting_makes_room() {
+fn deleting_files_frees_space() {
     let (rig, mut model) = full_rig();
-    // Every other file: no blob dies as a whole, so all of it has to be compacted.
+    // Delete every other file, so that no blob is entirely dead and all need compaction.
     let victims: Vec<_> = model.files.keys().copied().step_by(2).collect();
     for ino in victims {
         rig.unlink(ino).unwrap();
         model.files.remove(&ino);
     }
     for _ in 0..3 {
-        rig.reclaimer.make_room().unwrap();
+        rig.reclaimer.collect_all().unwrap();
     }
-    model.assert_same(&rig, "room made");
+    model.assert_same(&rig, "space freed");
     let mut written = 0;
     let mut random = Random::new(32);
     let ino = rig.create().unwrap();
@@ -68,11 +68,11 @@ fn deleting_makes_room() {
     }
     assert!(written > CAPACITY / 4, "only {written} bytes could be written again");
     model.assert_same(&rig, "full again");
-    rig.assert_sound("full again");
+    rig.assert_consistent("full again");
 }
 
 #[test]
-fn a_writer_waits_for_the_collector_to_make_room() {
+fn a_writer_waits_for_gc_to_free_space() {
     let (rig, mut model) = full_rig();
     let patient = ContentConfig { full_wait_ms: 60_000, ..small() };
     let rig = Rig::open(rig.disk.fork(), rig.metadata.clone(), patient).unwrap();
@@ -90,8 +90,8 @@ fn a_writer_waits_for_the_collector_to_make_room() {
     rig.write(ino, 0, &data).unwrap();
     model.write(ino, 0, &data);
     thread.stop();
-    model.assert_same(&rig, "room was made");
-    rig.assert_sound("room was made");
+    model.assert_same(&rig, "space freed");
+    rig.assert_consistent("space freed");
 }
 
 #[test]
@@ -103,15 +103,15 @@ fn compaction_on_a_full_disk_gives_up_without_harm() {
         rig.unlink(ino).unwrap();
         model.files.remove(&ino);
     }
-    // Somebody else takes all that is left.
+    // Another program takes all remaining space.
     rig.disk.set_capacity(Some(rig.disk.used_bytes()));
     rig.clock.advance_ms(10_000);
-    rig.reclaimer.make_room().unwrap();
-    model.assert_same(&rig, "no room for copies");
+    rig.reclaimer.collect_all().unwrap();
+    model.assert_same(&rig, "no space for copies");
     rig.disk.set_capacity(Some(CAPACITY));
     rig.clock.advance_ms(10_000);
-    let done = rig.reclaimer.make_room().unwrap();
+    let done = rig.reclaimer.collect_all().unwrap();
     assert!(done.freed_bytes > CAPACITY / 8, "{done:?}");
     model.assert_same(&rig, "compacted");
-    rig.assert_sound("compacted");
+    rig.assert_consistent("compacted");
 }

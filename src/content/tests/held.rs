@@ -1,4 +1,4 @@
-//! Content of zones that are not open.
+//! Holds on the content of zones that are not open.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,16 +14,16 @@ use super::rig::{ROOT, Rig, TestClock, eager, small};
 use crate::testing::Random;
 use crate::{Held, Reclaimer, SegmentStore, ZoneSet};
 
-/// A start at which the zone that has the content is not open, but another one.
-struct Without {
+/// A restart in which the zone that owns the content stays closed and another is open.
+struct Restarted {
     disk: SimDisk,
     clock: Arc<TestClock>,
     zones: ZoneSet,
     reclaimer: Reclaimer,
 }
 
-impl Without {
-    fn new(rig: &Rig, held: Held) -> Without {
+impl Restarted {
+    fn new(rig: &Rig, held: Held) -> Restarted {
         let (disk, clock) = (rig.disk.clone(), Arc::new(TestClock::default()));
         let blobs = LocalDiskStore::open(Arc::new(disk.clone()), &Path::new(ROOT).join("blobs")).unwrap();
         let opened =
@@ -34,9 +34,9 @@ impl Without {
             Arc::new(DirectZone::open_or_format(metastore, store.clone(), clock.clone(), (0, 0)).unwrap());
         let zones = ZoneSet::new(vec![zone]);
         zones.hold("other", held);
-        store.attach_held(&zones).unwrap();
+        store.recover_zone_set(&zones).unwrap();
         let reclaimer = Reclaimer::new(store, zones.clone(), clock.clone(), eager());
-        Without { disk, clock, zones, reclaimer }
+        Restarted { disk, clock, zones, reclaimer }
     }
 
     fn collect(&self) -> u64 {
@@ -44,7 +44,7 @@ impl Without {
         for _ in 0..5 {
             self.clock.advance_ms(1_000_000);
             deleted += self.reclaimer.run_once().unwrap().deleted;
-            deleted += self.reclaimer.make_room().unwrap().deleted;
+            deleted += self.reclaimer.collect_all().unwrap().deleted;
         }
         deleted
     }
@@ -63,7 +63,7 @@ fn rig_with_files() -> (Rig, Vec<(nexus_kernel::Ino, Vec<u8>)>) {
         rig.write(ino, 0, &data).unwrap();
         files.push((ino, data));
         if round == 5 {
-            // Some of it in sealed blobs, some in a segment that is open.
+            // Leave some data in sealed blobs and some in an open segment.
             rig.collect().unwrap();
         }
     }
@@ -71,37 +71,37 @@ fn rig_with_files() -> (Rig, Vec<(nexus_kernel::Ino, Vec<u8>)>) {
 }
 
 #[test]
-fn nothing_is_deleted_while_a_zone_that_may_have_anything_is_not_open() {
+fn a_hold_on_everything_prevents_all_deletion() {
     let (rig, files) = rig_with_files();
     let before = rig.content_files();
-    let without = Without::new(&rig, Held::Everything);
+    let without = Restarted::new(&rig, Held::Everything);
     assert_eq!(without.collect(), 0);
     assert_eq!(rig.content_files(), before);
     assert!(without.zones.holds(BlobId(77)) && without.zones.holds_everything());
-    // It is open again at the next start, and has all.
+    // At the next start the zone is open again and has all its data.
     without.killed();
     let again = rig.killed().unwrap();
     again.collect().unwrap();
     for (ino, data) in &files {
         assert_eq!(again.read(*ino).unwrap(), *data);
     }
-    again.assert_sound("open again");
+    again.assert_consistent("open again");
 }
 
 #[test]
-fn of_a_zone_whose_blobs_are_known_those_stay_and_no_others() {
+fn a_hold_on_blobs_protects_only_those() {
     let (rig, _) = rig_with_files();
     let blobs: Vec<BlobId> = rig.blobs().keys().copied().collect();
     let (kept, gone) = blobs.split_at(1);
-    let without = Without::new(&rig, Held::Blobs(BTreeSet::from_iter(kept.iter().copied())));
+    let without = Restarted::new(&rig, Held::Blobs(BTreeSet::from_iter(kept.iter().copied())));
     assert_eq!(without.collect(), gone.len() as u64);
     let left =
         |id: &BlobId| rig.content_files().iter().any(|path| path.to_string_lossy().contains(&format!("{:016x}", id.0)));
     assert!(kept.iter().all(left) && !gone.iter().any(left));
-    // Given up, they are garbage as any at the next start.
-    let Some(Held::Blobs(held)) = without.zones.let_go("other") else { panic!("it was held") };
+    // Once the hold is released, they are ordinary garbage at the next start.
+    let Some(Held::Blobs(held)) = without.zones.release("other") else { panic!("it was held") };
     assert_eq!(held.iter().copied().collect::<Vec<_>>(), kept);
-    let last = Without::new(&rig, Held::Blobs(BTreeSet::new()));
+    let last = Restarted::new(&rig, Held::Blobs(BTreeSet::new()));
     assert_eq!(last.collect(), 1);
     assert!(!kept.iter().any(left));
 }

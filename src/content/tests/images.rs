@@ -1,4 +1,4 @@
-//! Little content is synced by the log alone: what that must not break.
+//! Small writes that are made durable by journaling them in the WAL.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ fn watch(disk: &SimDisk) -> Arc<Mutex<Vec<PathBuf>>> {
 }
 
 #[test]
-fn a_small_write_is_synced_by_one_sync_of_the_log() {
+fn a_small_write_needs_only_one_wal_sync() {
     let rig = open(SimDisk::new(), "new");
     let ino = rig.create().unwrap();
     rig.write(ino, 0, b"the first write makes a segment").unwrap();
@@ -30,7 +30,7 @@ fn a_small_write_is_synced_by_one_sync_of_the_log() {
     let take = || std::mem::take(&mut *synced.lock().unwrap());
     rig.zone.sync().unwrap();
     let segments = Path::new(ROOT).join("segments");
-    assert!(take().contains(&segments), "the name of a segment is durable before it has images");
+    assert!(take().contains(&segments), "a segment's directory entry must be durable before its data is journaled");
     for round in 0..5u64 {
         rig.write(ino, round * 4096, &[round as u8; 4096]).unwrap();
         rig.zone.sync().unwrap();
@@ -45,11 +45,11 @@ fn a_small_write_is_synced_by_one_sync_of_the_log() {
     rig.write(ino, 0, &[7; 20_000]).unwrap();
     rig.zone.sync().unwrap();
     let paths = take();
-    assert!(paths.iter().any(|path| path.starts_with(&segments)), "too much for the log: {paths:?}");
+    assert!(paths.iter().any(|path| path.starts_with(&segments)), "too large to journal: {paths:?}");
 }
 
-/// Small synced writes, with sealing, dropping and checkpoints in between. The power is cut
-/// after each sync, at every sync of the recovery from that, and once more.
+/// Small synced writes, interleaved with sealing, dropping and checkpoints. Power is cut after each sync, at every sync
+/// of the following recovery, and once more afterwards.
 #[test]
 fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
     for seed in 0..3 {
@@ -83,15 +83,15 @@ fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
             cut.clear_hook();
             recoveries.lock().unwrap().truncate(12);
             model.assert_same(&once, &context);
-            once.assert_sound(&context);
+            once.assert_consistent(&context);
             for (point, again) in recoveries.lock().unwrap().drain(..) {
                 let context = format!("{context}, cut again at {point:?}");
                 let again = open(again, &context);
                 model.assert_same(&again, &context);
-                again.assert_sound(&context);
+                again.assert_consistent(&context);
             }
             if random.below(4) == 0 {
-                // Places that nobody knows are used anew; then on from a second cut.
+                // Reuse the unreferenced ranges, then continue from a second power cut.
                 let ino = once.create().unwrap();
                 let data = random.bytes(5000);
                 once.write(ino, 0, &data).unwrap();
@@ -105,7 +105,7 @@ fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
 }
 
 #[test]
-fn a_volume_that_is_only_looked_at_shows_images_and_is_not_changed() {
+fn a_read_only_volume_sees_journaled_data_and_is_not_modified() {
     let mut seen = 0;
     for seed in 0..20 {
         let rig = open(SimDisk::new(), "new");
@@ -128,8 +128,8 @@ fn a_volume_that_is_only_looked_at_shows_images_and_is_not_changed() {
         };
         let before = segments(&left);
         let found = Rig::open(left.clone(), Metadata::LoggedReadOnly, small()).unwrap();
-        model.assert_same(&found, "looked at");
-        found.assert_sound("looked at");
+        model.assert_same(&found, "read-only");
+        found.assert_consistent("read-only");
         assert!(segments(&left) == before, "seed {seed}: a segment was changed");
         let recovered = open(left.clone(), "recovered");
         model.assert_same(&recovered, "recovered");
@@ -138,9 +138,9 @@ fn a_volume_that_is_only_looked_at_shows_images_and_is_not_changed() {
     assert!(seen > 5, "hardly any cut lost content: {seen} of 20");
 }
 
-/// The disk fails for a moment, and the volume is mounted again without a restart of the machine.
+/// The disk fails briefly, and the volume is remounted without a reboot.
 #[test]
-fn what_was_synced_by_the_log_alone_survives_a_failed_sync_of_its_segment() {
+fn journaled_data_survives_a_failed_segment_sync() {
     let rig = open(SimDisk::new(), "new");
     let (ino, mut model) = (rig.create().unwrap(), Model::default());
     for data in [&b"the first write makes a segment"[..], b"the second is synced by the log"] {

@@ -1,11 +1,11 @@
-//! Tests of store, collector and checker together, on a simulated disk.
+//! Tests of the store, GC and the checker together, on a simulated disk.
 
 mod adopted;
-mod away;
+mod unreachable;
 mod basic;
 mod crash;
 mod damaged;
-mod far;
+mod remote;
 mod full;
 mod held;
 mod images;

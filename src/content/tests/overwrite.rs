@@ -1,4 +1,4 @@
-//! Overwriting on a nearly full disk: a write waits while the collector can free space, and fails once it can't.
+//! Overwriting on a nearly full disk: a write waits while GC can free space, and fails once it cannot.
 
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::ContentStore;
@@ -66,18 +66,18 @@ fn several_writers_overwrite_files_that_fill_nine_tenths_of_the_free_space() {
         }
     });
     thread.stop();
-    rig.assert_sound("overwritten");
+    rig.assert_consistent("overwritten");
 }
 
 #[test]
-fn overwriting_goes_on_when_the_log_shares_the_disk() {
+fn overwrites_succeed_when_the_wal_shares_the_disk() {
     let rig = small_disk(Metadata::Logged);
     let file = fill(&rig, rig.store.space().unwrap().available * 2 / 3 / BLOCK);
     rig.collect().unwrap();
     let thread = collector(&rig);
     overwrite(&rig, file, 2 * file.1);
     thread.stop();
-    rig.assert_sound("overwritten");
+    rig.assert_consistent("overwritten");
 }
 
 #[test]
@@ -96,5 +96,5 @@ fn a_full_disk_refuses_new_data_but_takes_overwrites_and_writes_after_a_deletion
     rig.unlink(large).unwrap();
     assert_eq!(fill(&rig, blocks / 2).1, blocks / 2, "the first writes after the deletion");
     thread.stop();
-    rig.assert_sound("full");
+    rig.assert_consistent("full");
 }

@@ -1,5 +1,4 @@
-//! What goes to a store that is far away need not come to this disk. Power cuts while it is on its way, with metadata
-//! on the same disk.
+//! Power cuts during uploads of data that was never synced to the local disk, with the metadata on that disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,57 +16,58 @@ use parking_lot::Mutex;
 use super::rig::{Metadata, Model, Rig, memory, small};
 use crate::testing::Random;
 
-/// The power is cut at each of these, and at each sync.
+/// The points of an upload at which power is cut, in addition to every sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Moment {
-    /// The store has all bytes, and nobody was told.
+    /// The store has the object, but has not responded.
     Arrived,
-    /// It was given some, and has nothing.
-    UnderWay,
+    /// The store has received data, but has no object yet.
+    InFlight,
 }
 
 type Cut = (Moment, Vec<(BlobId, Bytes)>, SimDisk);
 
-/// A store whose objects can be copied as they are.
+/// A store whose objects can be captured at any point.
 #[derive(Default)]
-struct Far {
+struct RemoteStore {
     blobs: MemoryStore,
-    /// It does not answer.
-    away: AtomicBool,
-    /// With the disk to cut, and the seed to do it by.
+    /// Whether it is unreachable.
+    unreachable: AtomicBool,
+    /// The disk to cut, the seed for the next cut, and the cuts so far.
     cuts: Mutex<Option<(SimDisk, u64, Vec<Cut>)>>,
 }
 
-impl Far {
+impl RemoteStore {
     fn objects(&self) -> Vec<(BlobId, Bytes)> {
         let listed = block_on(self.blobs.list(BlobId::BEFORE_CONTENT, usize::MAX)).unwrap();
         let whole = |line: &Listed| block_on(self.blobs.get(line.id, 0..line.len.unwrap())).unwrap();
         listed.iter().map(|line| (line.id, whole(line))).collect()
     }
 
-    fn with(objects: &[(BlobId, Bytes)]) -> Arc<Far> {
-        let far = Far::default();
+    fn with(objects: &[(BlobId, Bytes)]) -> Arc<RemoteStore> {
+        let remote = RemoteStore::default();
         for (id, bytes) in objects {
-            block_on(far.blobs.put(*id, &mut Memory::new(bytes.to_vec()))).unwrap();
+            block_on(remote.blobs.put(*id, &mut Memory::new(bytes.to_vec()))).unwrap();
         }
-        Arc::new(far)
+        Arc::new(remote)
     }
 
     fn answers(&self) -> Result<()> {
-        if self.away.load(Ordering::SeqCst) { Err(Error::Unavailable("away".into())) } else { Ok(()) }
+        if self.unreachable.load(Ordering::SeqCst) { Err(Error::Unavailable("away".into())) } else { Ok(()) }
     }
 
     fn cut(&self, moment: Moment) {
         if let Some((disk, seed, cuts)) = &mut *self.cuts.lock() {
             *seed += 1;
-            // First: others may be sending, and what they have given up here must be there.
+            // Capture the disk first: a concurrent upload may delete its segment, and its object must then be in the
+            // captured store.
             let image = disk.power_cut(*seed);
             cuts.push((moment, self.objects(), image));
         }
     }
 }
 
-impl ObjectStore for Far {
+impl ObjectStore for RemoteStore {
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.answers()?;
@@ -79,7 +79,7 @@ impl ObjectStore for Far {
                 }
                 all.extend_from_slice(&piece);
             }
-            self.cut(Moment::UnderWay);
+            self.cut(Moment::InFlight);
             self.blobs.put(id, &mut Memory::new(all)).await?;
             self.cut(Moment::Arrived);
             Ok(())
@@ -116,27 +116,27 @@ impl ObjectStore for Far {
     }
 }
 
-fn open(disk: SimDisk, far: &Arc<Far>) -> Result<Rig> {
-    Rig::over(disk, Metadata::Logged, far.clone(), small())
+fn open(disk: SimDisk, remote: &Arc<RemoteStore>) -> Result<Rig> {
+    Rig::over(disk, Metadata::Logged, remote.clone(), small())
 }
 
-/// Runs a pass; the disk and the store as a power cut leaves them at any moment of it.
-fn cuts_of(rig: &Rig, far: &Arc<Far>, seed: u64) -> Vec<Cut> {
+/// Runs GC, and returns the disk and store as a power cut at each point would leave them.
+fn cuts_of(rig: &Rig, remote: &Arc<RemoteStore>, seed: u64) -> Vec<Cut> {
     let cuts = Arc::new(Mutex::new(Vec::new()));
-    let (sink, store) = (cuts.clone(), far.clone());
+    let (sink, store) = (cuts.clone(), remote.clone());
     rig.disk.on_sync(move |disk, point| {
         let image = disk.power_cut(seed ^ point.number);
-        sink.lock().push((Moment::UnderWay, store.objects(), image));
+        sink.lock().push((Moment::InFlight, store.objects(), image));
     });
-    *far.cuts.lock() = Some((rig.disk.clone(), seed << 20, Vec::new()));
+    *remote.cuts.lock() = Some((rig.disk.clone(), seed << 20, Vec::new()));
     rig.collect().unwrap();
     rig.disk.clear_hook();
-    let (_, _, mut all) = far.cuts.lock().take().unwrap();
+    let (_, _, mut all) = remote.cuts.lock().take().unwrap();
     all.append(&mut cuts.lock());
     all
 }
 
-/// Files that were synced, and one that was not, of which only what lies at its end may be lost.
+/// Synced files, and one unsynced file that may lose only its tail.
 struct Expected {
     model: Model,
     unsynced: (Ino, Vec<u8>),
@@ -148,19 +148,19 @@ impl Expected {
         let (ino, written) = &self.unsynced;
         if rig.zone.inode(*ino).unwrap().is_some() {
             let left = rig.read(*ino).unwrap_or_else(|error| panic!("{context}: {error}"));
-            assert!(written.starts_with(&left), "{context}: other bytes than were written");
+            assert!(written.starts_with(&left), "{context}: the data differs from what was written");
         }
-        rig.assert_sound(context);
+        rig.assert_consistent(context);
     }
 }
 
 #[test]
-fn a_power_cut_while_content_is_sent_loses_nothing_that_was_synced() {
+fn a_power_cut_during_an_upload_loses_no_synced_data() {
     let (mut cuts, mut again) = (0, 0);
     for seed in 0..3 {
         let mut random = Random::new(seed);
-        let mut far = Arc::<Far>::default();
-        let mut rig = open(SimDisk::new(), &far).unwrap();
+        let mut remote = Arc::<RemoteStore>::default();
+        let mut rig = open(SimDisk::new(), &remote).unwrap();
         let mut model = Model::default();
         for round in 0..3 {
             for _ in 0..40 {
@@ -175,20 +175,20 @@ fn a_power_cut_while_content_is_sent_loses_nothing_that_was_synced() {
                 written.extend_from_slice(&data);
             }
             let expected = Expected { model, unsynced: (ino, written) };
-            for (at, (moment, objects, disk)) in cuts_of(&rig, &far, seed * 100 + round).into_iter().enumerate() {
+            for (at, (moment, objects, disk)) in cuts_of(&rig, &remote, seed * 100 + round).into_iter().enumerate() {
                 let context = format!("seed {seed}, round {round}, cut {at} ({moment:?})");
-                let far = Far::with(&objects);
-                // It then has what it is sent once more.
-                far.away.store(moment == Moment::Arrived && at % 2 == 0, Ordering::SeqCst);
-                let cut = open(disk, &far).unwrap_or_else(|error| panic!("{context}: {error}"));
-                far.away.store(false, Ordering::SeqCst);
+                let remote = RemoteStore::with(&objects);
+                // If the store is unreachable at startup, the object is uploaded again although it exists.
+                remote.unreachable.store(moment == Moment::Arrived && at % 2 == 0, Ordering::SeqCst);
+                let cut = open(disk, &remote).unwrap_or_else(|error| panic!("{context}: {error}"));
+                remote.unreachable.store(false, Ordering::SeqCst);
                 expected.check(&cut, &format!("{context}, found"));
-                let more = cuts_of(&cut, &far, seed + at as u64);
+                let more = cuts_of(&cut, &remote, seed + at as u64);
                 expected.check(&cut, &format!("{context}, sent"));
                 (cuts, again) = (cuts + 1, again + usize::from(!more.is_empty()));
                 for (moment, objects, disk) in more.into_iter().skip(at % 7).step_by(7) {
                     let context = format!("{context}, and again ({moment:?})");
-                    let twice = open(disk, &Far::with(&objects)).unwrap_or_else(|error| panic!("{context}: {error}"));
+                    let twice = open(disk, &RemoteStore::with(&objects)).unwrap_or_else(|error| panic!("{context}: {error}"));
                     expected.check(&twice, &format!("{context}, found"));
                     twice.collect().unwrap();
                     expected.check(&twice, &format!("{context}, sent"));
@@ -198,15 +198,15 @@ fn a_power_cut_while_content_is_sent_loses_nothing_that_was_synced() {
             model = expected.model;
             model.files.insert(ino, expected.unsynced.1);
             let image = rig.disk.power_cut(seed * 31 + round);
-            far = Far::with(&far.objects());
-            rig = open(image, &far).unwrap();
+            remote = RemoteStore::with(&remote.objects());
+            rig = open(image, &remote).unwrap();
             model.assert_same(&rig, &format!("seed {seed}, round {round}, cut after it"));
         }
     }
     assert!(cuts > 100 && again > 50, "{cuts} cuts, {again} of them with something left to send");
 }
 
-/// A large file, of which several segments are full.
+/// Writes a file large enough to fill several segments.
 fn stream(rig: &Rig, random: &mut Random) -> (Ino, Vec<u8>) {
     let (ino, data) = (rig.create().unwrap(), random.bytes(800_000));
     for (at, piece) in data.chunks(65_536).enumerate() {
@@ -216,11 +216,11 @@ fn stream(rig: &Rig, random: &mut Random) -> (Ino, Vec<u8>) {
 }
 
 #[test]
-fn a_large_file_is_sent_without_a_sync_and_puts_others_off_unless_somebody_waits() {
+fn a_large_file_is_uploaded_unsynced_and_is_transient_unless_a_caller_syncs() {
     for awaited in [false, true] {
-        let rig = Rig::over(SimDisk::new(), memory(), Arc::<Far>::default(), small()).unwrap();
+        let rig = Rig::over(SimDisk::new(), memory(), Arc::<RemoteStore>::default(), small()).unwrap();
         rig.clock.advance_ms(10_000);
-        // Of one that has nothing to do nobody would notice that it takes long.
+        // A sync with nothing to write does not count as a waiting caller.
         rig.store.sync().unwrap();
         if awaited {
             rig.write(rig.create().unwrap(), 0, b"little").unwrap();
@@ -240,15 +240,15 @@ fn a_large_file_is_sent_without_a_sync_and_puts_others_off_unless_somebody_waits
 }
 
 #[test]
-fn bytes_that_are_not_what_was_written_are_not_sent() {
-    let far = Arc::<Far>::default();
-    let rig = Rig::over(SimDisk::new(), memory(), far.clone(), small()).unwrap();
+fn corrupt_data_is_not_uploaded() {
+    let remote = Arc::<RemoteStore>::default();
+    let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
     let (ino, _) = stream(&rig, &mut Random::new(8));
     let extent = rig.extents(ino).unwrap()[2].1;
     let name = format!("{:016x}.seg", extent.blob.0);
     let (path, _) = rig.disk.files().into_iter().find(|(path, _)| path.ends_with(&name)).unwrap();
     rig.disk.damage(&path, extent.blob_offset + 70_000, 1).unwrap();
     assert!(rig.collect().is_err());
-    assert!(far.objects().iter().all(|(id, _)| *id != extent.blob));
-    assert!(matches!(rig.write(ino, 0, b"more"), Err(Error::Unavailable(_))), "this disk is not to be trusted");
+    assert!(remote.objects().iter().all(|(id, _)| *id != extent.blob));
+    assert!(matches!(rig.write(ino, 0, b"more"), Err(Error::Unavailable(_))), "the store must be poisoned");
 }

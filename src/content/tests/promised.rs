@@ -1,5 +1,5 @@
-//! What is in a store that is far away stays there: copying out of sparse blobs, merging small ones and
-//! migrating may be cut short anywhere, and this disk's own copies be lost, and whatever was sent is there.
+//! Uploaded data stays durable in its remote store. Compaction, merging and migration may be interrupted at any point,
+//! and all local segments lost, without losing any of it.
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,27 +16,27 @@ use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Ino, ObjectStore
 use parking_lot::Mutex;
 
 use super::rig::{Metadata, Model, ROOT, Rig, eager, small};
-use crate::store::StoreShape;
+use crate::StoreShape;
 use crate::testing::Random;
 use crate::{ContentConfig, ReclaimConfig, Reclaimer};
 
-/// The disk and the store at some moment.
+/// The state of the disk and the store at one point in time.
 struct Moment {
     what: String,
     disk: SimDisk,
     blobs: Vec<(BlobId, Bytes)>,
 }
 
-/// A bucket that remembers how things stood before and after each change of it.
+/// A bucket that captures the state before and after each change to it.
 struct Bucket {
     blobs: MemoryStore,
     disk: SimDisk,
     moments: Mutex<Vec<Moment>>,
     watching: Mutex<bool>,
-    /// Takes nothing, but says so only after it looked at all of it.
+    /// Whether puts fail.
     refuses: Mutex<bool>,
     puts: Mutex<usize>,
-    /// What somebody else does before the next blob is there.
+    /// A hook that runs before the next put.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -70,7 +70,7 @@ impl ObjectStore for Bucket {
         self.note(format!("before {id} is put"));
         *self.puts.lock() += 1;
         if *self.refuses.lock() {
-            return Box::pin(std::future::ready(Err(Error::Unavailable("it takes nothing".into()))));
+            return Box::pin(std::future::ready(Err(Error::Unavailable("puts are rejected".into()))));
         }
         let meanwhile = self.meanwhile.lock().take();
         meanwhile.into_iter().for_each(|meanwhile| meanwhile());
@@ -109,7 +109,7 @@ fn volume() -> (Rig, Arc<Bucket>) {
     (Rig::over(disk, Metadata::Logged, bucket.clone(), small()).unwrap(), bucket)
 }
 
-/// What fsync of a file does that waits for its store.
+/// Does what an fsync that waits for the upload does.
 fn sync(rig: &Rig, ino: Ino) {
     rig.zone.sync().unwrap();
     let blobs: Vec<_> = rig.extents(ino).unwrap().iter().map(|(_, extent)| extent.blob).collect();
@@ -117,7 +117,7 @@ fn sync(rig: &Rig, ino: Ino) {
     assert!(blobs.iter().all(|blob| !rig.store.is_only_here(*blob)));
 }
 
-/// Every moment, as the next start finds it if what this disk alone had of content is gone.
+/// Restarts from each captured state with all local segments deleted, and asserts that the model's files survive.
 fn assert_kept(moments: Vec<Moment>, model: &Model) {
     assert!(!moments.is_empty());
     for Moment { what, disk, blobs } in moments {
@@ -133,11 +133,11 @@ fn assert_kept(moments: Vec<Moment>, model: &Model) {
         let rig =
             Rig::over(disk, Metadata::Logged, store.clone(), small()).unwrap_or_else(|error| panic!("{what}: {error}"));
         model.assert_same(&rig, &what);
-        rig.assert_sound(&what);
+        rig.assert_consistent(&what);
         rig.collect().unwrap();
         model.assert_same(&rig, &what);
-        let there: Vec<_> = store.all().into_iter().map(|(id, _)| id).collect();
-        assert_eq!(there, rig.blobs().into_keys().collect::<Vec<_>>(), "{what}: what is in the bucket");
+        let stored: Vec<_> = store.all().into_iter().map(|(id, _)| id).collect();
+        assert_eq!(stored, rig.blobs().into_keys().collect::<Vec<_>>(), "{what}: what is in the bucket");
     }
 }
 
@@ -149,7 +149,7 @@ fn write_and_sync(rig: &Rig, model: &mut Model, seed: u64, bytes: usize) -> Ino 
     ino
 }
 
-fn far_shape() -> StoreShape {
+fn remote_shape() -> StoreShape {
     StoreShape {
         segment_bytes: 64 << 10,
         stream_segment_bytes: 64 << 10,
@@ -161,10 +161,10 @@ fn far_shape() -> StoreShape {
 }
 
 #[test]
-fn what_was_synced_stays_in_the_store_while_sparse_blobs_are_emptied() {
+fn uploaded_data_stays_in_the_store_during_compaction() {
     let (rig, bucket) = volume();
     let mut model = Model::default();
-    // Each blob has one file that stays, and three that go.
+    // Each blob holds one file that stays and three that are deleted.
     for round in 0..6 {
         let inos: Vec<_> = (0..4).map(|_| rig.create().unwrap()).collect();
         for (n, ino) in inos.iter().enumerate() {
@@ -201,13 +201,13 @@ fn many_small_syncs_leave_few_objects() {
     rig.collect().unwrap();
     assert!(bucket.all().len() < eager().merge_blobs + 4, "{} objects", bucket.all().len());
     assert!(*bucket.puts.lock() <= 50 + 50 / eager().merge_blobs + 1, "{} puts", bucket.puts.lock());
-    assert_eq!(rig.collect().unwrap().copied_bytes, 0, "it goes on copying");
+    assert_eq!(rig.collect().unwrap().copied_bytes, 0, "merging never ends");
     model.assert_same(&rig, "merged");
-    rig.assert_sound("merged");
+    rig.assert_consistent("merged");
 }
 
 #[test]
-fn a_merge_may_be_cut_short_anywhere() {
+fn a_merge_can_be_interrupted_at_any_point() {
     let (rig, bucket) = volume();
     let mut model = Model::default();
     for seed in 0..16 {
@@ -223,30 +223,30 @@ fn a_merge_may_be_cut_short_anywhere() {
 }
 
 #[test]
-fn a_file_that_moves_to_another_store_is_there_before_it_leaves_the_first() {
+fn migration_uploads_to_the_target_before_deleting_the_source() {
     let (rig, bucket) = volume();
     let second = Bucket::new(&rig.disk);
     let target = StoreId(1);
-    rig.store.mount_store(target, second.clone(), far_shape()).unwrap();
+    rig.store.mount_store(target, second.clone(), remote_shape()).unwrap();
     let mut model = Model::default();
     let inos: Vec<_> = (0..4).map(|seed| write_and_sync(&rig, &mut model, seed, 50_000)).collect();
     let moved = rig.reclaimer.migrate(&rig.zone, &inos, target, 1 << 30).unwrap();
     assert_eq!((moved.bytes, moved.more), (200_000, false));
     assert!(inos.iter().all(|ino| rig.extents(*ino).unwrap().iter().all(|(_, e)| e.blob.store() == target)));
-    let there: usize = second.all().iter().map(|(_, bytes)| bytes.len()).sum();
-    assert_eq!(there, 200_000, "all of it is in the second store, nothing on this disk");
+    let stored: usize = second.all().iter().map(|(_, bytes)| bytes.len()).sum();
+    assert_eq!(stored, 200_000, "all of it is in the second store, nothing on this disk");
     rig.collect().unwrap();
     assert!(bucket.all().is_empty());
     model.assert_same(&rig, "moved");
 }
 
-/// As the collector does, which puts together what a file has in many small pieces.
+/// GC can move data during a migration, for example by defragmenting it.
 #[test]
-fn what_somebody_else_moves_meanwhile_comes_along() {
+fn migration_follows_data_that_moves_concurrently() {
     let (rig, _) = volume();
     let (second, third) = (Bucket::new(&rig.disk), Bucket::new(&rig.disk));
     for (id, bucket) in [(1, &second), (2, &third)] {
-        rig.store.mount_store(StoreId(id), bucket.clone(), far_shape()).unwrap();
+        rig.store.mount_store(StoreId(id), bucket.clone(), remote_shape()).unwrap();
     }
     let mut model = Model::default();
     let ino = write_and_sync(&rig, &mut model, 1, 50_000);
@@ -261,9 +261,9 @@ fn what_somebody_else_moves_meanwhile_comes_along() {
     model.assert_same(&rig, "moved");
 }
 
-/// Each try reads what it copies, which costs: so it is not tried with each pass.
+/// Each attempt pays to read the data that it copies, so it is not repeated on every pass.
 #[test]
-fn a_store_that_takes_nothing_is_left_alone_for_a_while() {
+fn compaction_backs_off_from_a_store_that_rejects_puts() {
     let (rig, bucket) = volume();
     let mut model = Model::default();
     let inos: Vec<_> = (0..3).map(|_| rig.create().unwrap()).collect();
@@ -293,7 +293,7 @@ fn a_store_that_takes_nothing_is_left_alone_for_a_while() {
             })
             .count()
     };
-    assert_eq!(segments(), 0, "the copies are of no use");
+    assert_eq!(segments(), 0, "unused copies must be deleted");
     model.assert_same(&rig, "refused");
     *bucket.refuses.lock() = false;
     rig.collect().unwrap();
@@ -301,12 +301,12 @@ fn a_store_that_takes_nothing_is_left_alone_for_a_while() {
     model.assert_same(&rig, "taken");
 }
 
-/// One store that does not answer holds up nothing of another: neither what is sent nor what is deleted.
+/// An unreachable store delays neither uploads to nor deletions from another store.
 #[test]
-fn a_store_that_is_away_holds_up_no_other() {
+fn an_unreachable_store_does_not_block_other_stores() {
     let (rig, bucket) = volume();
     let second = Bucket::new(&rig.disk);
-    rig.store.mount_store(StoreId(1), second.clone(), far_shape()).unwrap();
+    rig.store.mount_store(StoreId(1), second.clone(), remote_shape()).unwrap();
     let mut model = Model::default();
     let stays = write_and_sync(&rig, &mut model, 1, 9_000);
     rig.reclaimer.migrate(&rig.zone, &[stays], StoreId(1), 1 << 20).unwrap();
@@ -324,13 +324,12 @@ fn a_store_that_is_away_holds_up_no_other() {
     *bucket.refuses.lock() = true;
     rig.clock.advance_ms(1_000_000);
     assert!(matches!(rig.reclaimer.run_once(), Err(Error::Unavailable(_))));
-    assert!(!rig.store.is_only_here(rig.extents(ino).unwrap()[0].1.blob), "the other store was not asked");
+    assert!(!rig.store.is_only_here(rig.extents(ino).unwrap()[0].1.blob), "nothing was uploaded to the other store");
     assert!(rig.store.is_only_here(rig.extents(waits).unwrap()[0].1.blob));
 }
 
-/// What is to be copied a second has a bound.
 #[test]
-fn copying_takes_its_time() {
+fn remote_compaction_is_rate_limited() {
     let (rig, bucket) = volume();
     let mut model = Model::default();
     for seed in 0..40 {
@@ -340,7 +339,7 @@ fn copying_takes_its_time() {
     let slow =
         Reclaimer::new(rig.store.clone(), crate::ZoneSet::new(vec![rig.zone.clone()]), rig.clock.clone(), config);
     let mut copied = slow.run_once().unwrap().copied_bytes;
-    assert_eq!(copied, 6_000, "what was saved up");
+    assert_eq!(copied, 6_000, "the initial burst");
     for _ in 0..10 {
         rig.clock.advance_ms(1_000);
         copied += slow.run_once().unwrap().copied_bytes;
@@ -350,9 +349,9 @@ fn copying_takes_its_time() {
     model.assert_same(&rig, "half way");
 }
 
-/// A copy of a data folder has a segment that its store got later, and longer, from the folder that it is a copy of.
+/// A copy of a data directory has a segment that the original later extended and uploaded.
 #[test]
-fn a_copy_reads_what_was_sent_after_it_was_made() {
+fn a_copied_data_directory_reads_objects_uploaded_after_the_copy() {
     let (rig, bucket) = volume();
     let (ino, data) = (rig.create().unwrap(), Random::new(43).bytes(20_000));
     rig.write(ino, 0, &data).unwrap();
@@ -366,7 +365,7 @@ fn a_copy_reads_what_was_sent_after_it_was_made() {
     let looked = Rig::over(copy.clone(), Metadata::LoggedReadOnly, bucket.clone(), looks).unwrap();
     assert_eq!(looked.read(ino).unwrap(), data);
     drop(looked);
-    assert_eq!(copy.files(), files, "a look changes nothing");
+    assert_eq!(copy.files(), files, "a read-only open must change nothing");
 
     let goes_on = Rig::over(copy, Metadata::Logged, bucket, small()).unwrap();
     assert_eq!(goes_on.read(ino).unwrap(), data);
@@ -375,5 +374,5 @@ fn a_copy_reads_what_was_sent_after_it_was_made() {
     goes_on.collect().unwrap();
     assert_eq!(goes_on.read(ino).unwrap(), data);
     assert_eq!(goes_on.read(late).unwrap(), data[..5_000]);
-    goes_on.assert_sound("going on");
+    goes_on.assert_consistent("going on");
 }

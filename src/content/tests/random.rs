@@ -1,4 +1,4 @@
-//! Random files against a model, while the collector seals, drops and compacts.
+//! Random file operations checked against a model, while GC seals, drops and compacts.
 
 use nexus_kernel::disk::Disk;
 use nexus_kernel::{ContentStore, Error};
@@ -7,7 +7,7 @@ use super::rig::{Model, Rig};
 use crate::testing::Random;
 
 #[test]
-fn files_stay_as_they_are_whatever_is_collected() {
+fn gc_never_changes_file_contents() {
     for seed in 0..25 {
         let mut random = Random::new(seed);
         let mut rig = Rig::new();
@@ -19,7 +19,7 @@ fn files_stay_as_they_are_whatever_is_collected() {
                     rig.collect().unwrap();
                 }
                 1 => {
-                    rig.reclaimer.make_room().unwrap();
+                    rig.reclaimer.collect_all().unwrap();
                 }
                 2 => {
                     rig.reclaimer.run_once().unwrap();
@@ -30,13 +30,13 @@ fn files_stay_as_they_are_whatever_is_collected() {
             }
             if step % 25 == 0 {
                 model.assert_same(&rig, &context);
-                rig.assert_sound(&context);
+                rig.assert_consistent(&context);
             }
         }
         rig.collect().unwrap();
         model.assert_same(&rig, &format!("seed {seed}, end"));
-        rig.assert_sound(&format!("seed {seed}, end"));
-        // I5, the other half: what is dead does not stay.
+        rig.assert_consistent(&format!("seed {seed}, end"));
+        // Dead blobs must be deleted, and sparse ones compacted.
         for (id, blob) in rig.blobs() {
             assert!(blob.live > 0, "seed {seed}: blob {id} is dead: {blob:?}");
             let sparse = blob.live * 2 < blob.len;
@@ -54,7 +54,7 @@ fn files_stay_as_they_are_whatever_is_collected() {
 }
 
 #[test]
-fn what_was_written_at_random_and_is_read_in_order_is_gathered() {
+fn a_randomly_written_file_is_defragmented_once_reported() {
     const BLOCK: usize = 1000;
     let rig = Rig::new();
     let mut random = Random::new(14);
@@ -73,18 +73,18 @@ fn what_was_written_at_random_and_is_read_in_order_is_gathered() {
     }
     rig.collect().unwrap();
     assert_eq!(rig.extents(ino).unwrap().len(), 200, "nobody has read it");
-    // Blocks 50 to 59 are another file's, too.
+    // Share blocks 50 to 59 with another file.
     let other = rig.create().unwrap();
     rig.clone_range(ino, 50 * BLOCK as u64, other, 0, 10 * BLOCK as u64).unwrap();
     rig.store.scattered(ino, 0..200 * BLOCK as u64);
     let done = rig.collect().unwrap();
-    // What is shared was copied as well, once for both, as the blobs that it was left in were sparse.
+    // The shared blocks were copied too, once for both files, because their blobs had become sparse.
     assert_eq!((done.copied_bytes, done.moved_bytes), (200 * BLOCK as u64, 210 * BLOCK as u64));
     let extents = rig.extents(ino).unwrap();
     assert!(extents.len() <= 10 + 200 * BLOCK / (64 << 10) + 2, "{extents:?}");
     assert_eq!(rig.extents(other).unwrap().len(), 10);
-    model.assert_same(&rig, "gathered");
-    rig.assert_sound("gathered");
+    model.assert_same(&rig, "defragmented");
+    rig.assert_consistent("defragmented");
     rig.store.scattered(ino, 0..200 * BLOCK as u64);
     assert_eq!(rig.collect().unwrap().copied_bytes, 0, "once is enough");
     model.assert_same(&rig.killed().unwrap(), "after a kill");
@@ -123,7 +123,7 @@ fn compaction_keeps_shared_content_shared() {
     assert_eq!(after[2].blob_offset, after[0].blob_offset + 100);
     assert_eq!(rig.read(keep).unwrap(), data);
     assert_eq!(rig.read(clones[1]).unwrap(), data[100..5_100]);
-    rig.assert_sound("compacted");
+    rig.assert_consistent("compacted");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_blob_that_cannot_be_read_does_not_hold_up_the_others() {
     for ino in files.iter().enumerate().filter(|(n, _)| n % 6 != 0).map(|(_, ino)| ino) {
         rig.unlink(*ino).unwrap();
     }
-    assert!(matches!(rig.reclaimer.run_once(), Err(Error::Corrupt(_))), "it is told");
+    assert!(matches!(rig.reclaimer.run_once(), Err(Error::Corrupt(_))), "the error is reported");
     let done = rig.collect().unwrap();
     assert_eq!(done.copied_bytes, 0, "the others were compacted at once");
     let blobs = rig.blobs();
@@ -158,10 +158,10 @@ fn a_blob_that_cannot_be_read_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn damage_is_not_copied_to_where_checksums_would_hide_it() {
+fn compaction_does_not_copy_corrupt_data() {
     let rig = Rig::new();
     let mut random = Random::new(13);
-    // One segment has them all.
+    // All six files fit in one segment.
     let files: Vec<_> = (0..6)
         .map(|_| {
             let ino = rig.create().unwrap();
@@ -177,7 +177,7 @@ fn damage_is_not_copied_to_where_checksums_would_hide_it() {
     for ino in &files[1..] {
         rig.unlink(*ino).unwrap();
     }
-    assert!(matches!(rig.reclaimer.run_once(), Err(Error::Corrupt(_))), "it is told");
+    assert!(matches!(rig.reclaimer.run_once(), Err(Error::Corrupt(_))), "the error is reported");
     rig.collect().unwrap();
     assert_eq!(rig.extents(files[0]).unwrap()[0].1.blob, damaged.blob);
     let found = rig.findings(true);

@@ -1,4 +1,4 @@
-//! Space that fallocate(2) reserves: nobody else gets it, and it comes back with the range.
+//! Space reserved by fallocate(2): other writes cannot use it, and it is freed with its range.
 
 use nexus_kernel::command::RangeOp;
 use nexus_kernel::content::ContentStore;
@@ -9,7 +9,7 @@ use super::rig::{Rig, memory};
 
 const MIB: u64 = 1 << 20;
 
-/// Changes a range as builds before reservations did: in the metadata alone.
+/// Changes a range in the metadata only, as builds without reservations did.
 fn change_range(rig: &Rig, ino: Ino, op: RangeOp, len: u64) {
     let now = rig.clock.now();
     rig.zone.propose(&Command::Range { ino, op, offset: 0, len, kill_privileges: false, now }).unwrap();

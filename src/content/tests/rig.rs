@@ -21,7 +21,7 @@ use crate::metadata::zone_blobs;
 use crate::testing::Random;
 use crate::{ContentConfig, Finding, Progress, ReclaimConfig, Reclaimer, SegmentStore, Severity, check};
 
-/// Time that stands still until it is moved.
+/// A clock that advances only when a test moves it.
 #[derive(Default)]
 pub struct TestClock(AtomicI64);
 
@@ -38,7 +38,7 @@ impl Clock for TestClock {
     }
 }
 
-/// Sizes small enough that a test meets every limit.
+/// Sizes small enough for tests to reach every limit.
 pub fn small() -> ContentConfig {
     ContentConfig {
         writer: 0xabc,
@@ -74,11 +74,11 @@ pub struct Rig {
 /// Where the metadata is.
 #[derive(Clone)]
 pub enum Metadata {
-    /// In memory, from where no kill takes it.
+    /// In memory, where it survives a simulated kill.
     Memory(MemoryMetastore),
-    /// On the same disk: a log, and a redb file that it is drained into.
+    /// On the same disk, in a WAL and a redb file.
     Logged,
-    /// As `Logged`, only to be looked at.
+    /// On the same disk, opened read-only.
     LoggedReadOnly,
 }
 
@@ -136,12 +136,12 @@ impl Rig {
             Metadata::LoggedReadOnly => logged_zone(&disk, store.clone(), clock.clone(), Access::ReadOnly)?,
         };
         let zones: Vec<Arc<dyn Zone>> = vec![zone.clone()];
-        store.attach(&zones)?;
+        store.recover(&zones)?;
         let reclaimer = Arc::new(Reclaimer::new(store.clone(), crate::ZoneSet::new(zones), clock.clone(), eager()));
         Ok(Rig { disk, clock, metadata, store, zone, reclaimer, config })
     }
 
-    /// The volume as another process finds it after this one was killed.
+    /// Reopens the volume as if the process had been killed.
     pub fn killed(&self) -> Result<Rig> {
         Rig::open(self.disk.fork(), self.metadata.clone(), self.config.clone())
     }
@@ -199,7 +199,7 @@ impl Rig {
         Ok(found)
     }
 
-    /// A file's content, as a reader gets it that starts over when a blob is gone.
+    /// Reads a whole file, retrying if a blob is deleted during the read.
     pub fn read(&self, ino: Ino) -> Result<Vec<u8>> {
         for _ in 0..100 {
             let mut inode = None;
@@ -232,7 +232,7 @@ impl Rig {
         zone_blobs(&*self.zone).unwrap()
     }
 
-    /// Passes until nothing is left to do.
+    /// Runs GC passes until there is no work left.
     pub fn collect(&self) -> Result<Progress> {
         let mut sum = Progress::default();
         for _ in 0..100 {
@@ -248,7 +248,7 @@ impl Rig {
             sum.copied_bytes += pass.copied_bytes;
             sum.moved_bytes += pass.moved_bytes;
         }
-        panic!("the collector never comes to an end: {sum:?}");
+        panic!("GC never finishes: {sum:?}");
     }
 
     pub fn findings(&self, deep: bool) -> Vec<Finding> {
@@ -257,12 +257,12 @@ impl Rig {
         findings
     }
 
-    pub fn assert_sound(&self, context: &str) {
+    pub fn assert_consistent(&self, context: &str) {
         let damage: Vec<_> = self.findings(true).into_iter().filter(|f| f.severity == Severity::Damage).collect();
         assert!(damage.is_empty(), "{context}: {damage:?}");
     }
 
-    /// Files of segments, blobs and sums, by folder.
+    /// The paths of all segment, blob and checksum files.
     pub fn content_files(&self) -> Vec<PathBuf> {
         let files = self.disk.files().into_iter().map(|(path, _)| path);
         files
@@ -299,7 +299,7 @@ impl Model {
         }
     }
 
-    /// A random change, made in both. An error leaves the model as it was.
+    /// Applies a random change to both the volume and the model. On error the model is unchanged.
     pub fn step(&mut self, rig: &Rig, random: &mut Random) -> Result<()> {
         let inos: Vec<_> = self.files.keys().copied().collect();
         let pick = |random: &mut Random| inos.get(random.below(inos.len().max(1) as u64) as usize).copied();
@@ -329,7 +329,7 @@ impl Model {
                 }
             }
             (10..13, Some(ino)) => {
-                // Sequential: a stream, once it is long enough.
+                // Sequential writes, which get their own stream once the run is long enough.
                 for _ in 0..1 + random.below(12) {
                     let data = random.bytes(8192);
                     let at = self.files[&ino].len() as u64;
@@ -339,8 +339,8 @@ impl Model {
             }
             (_, Some(ino)) => {
                 let offset = random.below(self.files[&ino].len() as u64 + 5000);
-                let most = random.pick(&[50, 6000, 30_000]);
-                let data = random.some_bytes(most);
+                let max = random.pick(&[50, 6000, 30_000]);
+                let data = random.some_bytes(max);
                 rig.write(ino, offset, &data)?;
                 self.write(ino, offset, &data);
             }

@@ -1,4 +1,4 @@
-//! Many threads at once: every reader sees what some writer wrote, while the collector works.
+//! Concurrent writers and readers see consistent data while GC runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use crate::{ReclaimConfig, Reclaimer};
 const WRITERS: u64 = 4;
 
 #[test]
-fn writers_readers_and_the_collector_do_not_disturb_each_other() {
+fn writers_readers_and_gc_run_concurrently() {
     let rig = Arc::new(Rig::new());
     let zones: Vec<Arc<dyn Zone>> = vec![rig.zone.clone()];
     let config = ReclaimConfig { interval_ms: 1, rest_percent: 0, drop_grace_ms: 0, ..super::rig::eager() };
@@ -54,11 +54,11 @@ fn writers_readers_and_the_collector_do_not_disturb_each_other() {
     for (writer, model) in models.iter().enumerate() {
         model.assert_same(&rig, &format!("seed {seed:#x}, writer {writer}, end"));
     }
-    rig.assert_sound("after all");
+    rig.assert_consistent("after all");
     let again = rig.killed().unwrap();
     for model in &models {
         model.assert_same(&again, "after a kill");
     }
     again.collect().unwrap();
-    again.assert_sound("after a kill");
+    again.assert_consistent("after a kill");
 }

@@ -1,38 +1,40 @@
-//! [`Width`]: how many segments go to a store at once. A long line is only full with many on their way; on one that is
-//! full, more would only have each wait longer, and whoever else needs it.
+//! [`UploadConcurrency`]: how many segments are uploaded to a store at once.
+//!
+//! A high-latency link needs many uploads in flight to fill it. On a saturated link, more uploads only delay each other
+//! and all other traffic.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Segments at once while they arrive within [`QUICK`].
-pub const MANY: usize = 12;
-/// Else.
-const FEW: usize = 3;
-/// Until one has arrived. Of twelve that share 1 Mbit/s, some stand still for so long that they are given up.
-const AT_FIRST: usize = 6;
-const QUICK: Duration = Duration::from_secs(4);
-/// That fewer bytes arrive soon tells nothing of a line.
-const TELLING: u64 = 4 << 20;
+/// Concurrency while uploads finish within [`FAST_UPLOAD`].
+pub const MAX_CONCURRENCY: usize = 12;
+/// Concurrency while they take longer.
+const SLOW_CONCURRENCY: usize = 3;
+/// Concurrency until the first measurement. With twelve uploads sharing 1 Mbit/s, some stall long enough to time out.
+const INITIAL_CONCURRENCY: usize = 6;
+const FAST_UPLOAD: Duration = Duration::from_secs(4);
+/// A fast upload smaller than this says nothing about the link.
+const MIN_SAMPLE_BYTES: u64 = 4 << 20;
 
-/// What is known of the line to a store.
-pub struct Width(AtomicUsize);
+/// The adaptive upload concurrency of one store.
+pub struct UploadConcurrency(AtomicUsize);
 
-impl Default for Width {
-    fn default() -> Width {
-        Width(AtomicUsize::new(AT_FIRST))
+impl Default for UploadConcurrency {
+    fn default() -> UploadConcurrency {
+        UploadConcurrency(AtomicUsize::new(INITIAL_CONCURRENCY))
     }
 }
 
-impl Width {
-    /// How many at present.
+impl UploadConcurrency {
+    /// The current limit.
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// A request has brought so many bytes there in that time; none if it has failed.
-    pub fn sent(&self, bytes: u64, took: Duration) {
-        if took >= QUICK || bytes >= TELLING {
-            self.0.store(if took < QUICK { MANY } else { FEW }, Ordering::Relaxed);
+    /// Records an upload's size and duration. `bytes` is 0 if it failed.
+    pub fn record(&self, bytes: u64, took: Duration) {
+        if took >= FAST_UPLOAD || bytes >= MIN_SAMPLE_BYTES {
+            self.0.store(if took < FAST_UPLOAD { MAX_CONCURRENCY } else { SLOW_CONCURRENCY }, Ordering::Relaxed);
         }
     }
 }
@@ -42,12 +44,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_line_is_narrow_until_much_arrives_soon() {
-        let width = Width::default();
-        let after = [(1, QUICK / 9), (0, QUICK), (1, QUICK / 9), (TELLING, QUICK / 2)].map(|(bytes, took)| {
-            width.sent(bytes, took);
-            width.get()
+    fn concurrency_stays_low_until_a_large_upload_is_fast() {
+        let concurrency = UploadConcurrency::default();
+        let after = [(1, FAST_UPLOAD / 9), (0, FAST_UPLOAD), (1, FAST_UPLOAD / 9), (MIN_SAMPLE_BYTES, FAST_UPLOAD / 2)].map(|(bytes, took)| {
+            concurrency.record(bytes, took);
+            concurrency.get()
         });
-        assert_eq!(after, [AT_FIRST, FEW, FEW, MANY]);
+        assert_eq!(after, [INITIAL_CONCURRENCY, SLOW_CONCURRENCY, SLOW_CONCURRENCY, MAX_CONCURRENCY]);
     }
 }

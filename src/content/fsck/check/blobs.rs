@@ -1,4 +1,4 @@
-//! Checks of the content that is there against the blobs that the metadata knows.
+//! Checks the stored content against the blob records.
 
 use std::collections::BTreeSet;
 
@@ -7,40 +7,41 @@ use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
 use nexus_kernel::{BlobId, Error, Result, Table};
 
 use super::Checker;
-use crate::store::{SegmentStore, Where};
+use crate::SegmentStore;
+use crate::segment::table::BlobPhase;
 
-/// The end of a note on a blob that the zone's files have nothing in. Where content of several
-/// zones is kept, it may be another's.
+/// The suffix of a note about a blob that this zone does not refer to. If several zones share the store, the blob may
+/// belong to another.
 pub const NO_FILE: &str = "belongs to no file and will be deleted";
 
-/// Most files that are named for one damaged blob.
-const MOST_NAMED: usize = 20;
+/// Maximum number of inodes listed for one damaged blob.
+const MAX_LISTED_INODES: usize = 20;
 
 impl Checker<'_> {
     pub(super) fn check_content(&mut self, store: &SegmentStore) -> Result<()> {
         let records: Vec<_> = self.blobs.iter().map(|(id, (blob, _))| (*id, *blob)).collect();
-        // A list tells of a thousand objects for the price of asking for one.
-        let files = store.list_files()?;
+        // One list request covers a thousand objects, which is much cheaper than a request for each.
+        let files = store.recovery.list_files()?;
         for (id, blob) in records {
-            // The node that has written it has it, and those that keep copies.
+            // Such a blob is on the node that wrote it and on its replicas.
             if self.scope.writer.is_some_and(|writer| id.origin().0 != writer) {
                 continue;
             }
-            let listed = files.get(&id).filter(|_| store.is_far(id) && store.place_of(id) == Where::Elsewhere);
+            let listed = files.get(&id).filter(|_| store.stores.is_remote(id) && store.segments.phase_of(id) == BlobPhase::NotASegment);
             let len = match listed {
-                // How much is in a compressed one, it does not tell.
+                // The listing does not give the uncompressed length of a compressed object.
                 Some(len) if *len != u64::MAX => Ok(*len),
-                _ => store.blob_len(id),
+                _ => store.reader.blob_len(id),
             };
-            let there = self.check_file(store, id, &blob, len)?;
-            if !there || !self.scope.deep {
+            let present = self.check_file(store, id, &blob, len)?;
+            if !present || !self.scope.deep {
                 continue;
             }
-            if blob.state != BlobState::Sealed || store.place_of(id) != Where::Elsewhere {
+            if blob.state != BlobState::Sealed || store.segments.phase_of(id) != BlobPhase::NotASegment {
                 self.summary.unsealed_bytes += blob.live;
                 continue;
             }
-            match store.scrub(id) {
+            match store.reader.scrub(id) {
                 Ok(bytes) => self.summary.verified_bytes += bytes,
                 Err(Error::Corrupt(_)) if blob.live == 0 => {
                     self.note(format_args!("blob {:016x} is damaged, and {NO_FILE}", id.0));
@@ -59,35 +60,35 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Finds the files that have bytes where blobs on this disk are damaged.
+    /// Finds the files with data in the corrupt ranges of local blobs.
     pub(super) fn find_damaged(&mut self, state: &dyn MetaRead, store: &SegmentStore) -> Result<()> {
         self.each(state, Table::Extent, |checker, key, value| {
             let (ino, _) = keys::parse_pair(key)?;
             let extent: Extent = model::decode("extent", value)?;
             let Some((_, inodes)) = checker.damaged.get_mut(&extent.blob) else { return Ok(()) };
             let range = extent.blob_offset..extent.blob_offset.saturating_add(extent.len);
-            if !inodes.contains(&ino) && matches!(store.check_here(extent.blob, range), Err(Error::Corrupt(_))) {
+            if !inodes.contains(&ino) && matches!(store.reader.verify_local(extent.blob, range), Err(Error::Corrupt(_))) {
                 inodes.insert(ino);
             }
             Ok(())
         })
     }
 
-    /// Tells of damaged blobs, and which files are to be had from a backup.
-    pub(super) fn tell_damaged(&mut self) {
+    /// Reports the corrupt blobs and the files to restore from a backup.
+    pub(super) fn report_damaged(&mut self) {
         for (text, inodes) in std::mem::take(&mut self.damaged).into_values() {
             if inodes.is_empty() {
                 self.damage(text);
                 continue;
             }
-            let named: Vec<_> = inodes.iter().take(MOST_NAMED).map(u64::to_string).collect();
-            let more = if inodes.len() > MOST_NAMED { ", ..." } else { "" };
+            let named: Vec<_> = inodes.iter().take(MAX_LISTED_INODES).map(u64::to_string).collect();
+            let more = if inodes.len() > MAX_LISTED_INODES { ", ..." } else { "" };
             let named = named.join(", ");
-            self.damage(format_args!("{text}, with bytes of these inodes (`find -inum` names them): {named}{more}"));
+            self.damage(format_args!("{text}; affected inodes (use `find -inum` to get their paths): {named}{more}"));
         }
     }
 
-    /// Whether all that the metadata needs of a blob is there, which has `len` bytes.
+    /// Checks a blob's actual length `len` against its record. Returns whether the blob exists and is long enough.
     fn check_file(&mut self, store: &SegmentStore, id: BlobId, blob: &Blob, len: Result<u64>) -> Result<bool> {
         match len {
             Ok(len) if len < blob.len && blob.live > 0 => {
@@ -98,17 +99,17 @@ impl Checker<'_> {
                 Ok(false)
             }
             Ok(len) => {
-                if blob.state == BlobState::Sealed && store.place_of(id) == Where::Elsewhere && len != blob.len {
+                if blob.state == BlobState::Sealed && store.segments.phase_of(id) == BlobPhase::NotASegment && len != blob.len {
                     self.damage(format_args!("blob {:016x}: was sealed with {} bytes, has {len}", id.0, blob.len));
                 }
                 Ok(true)
             }
             Err(Error::NotFound) if blob.live == 0 => {
-                self.note(format_args!("blob {:016x}: is gone, with nothing in it", id.0));
+                self.note(format_args!("blob {:016x}: is missing, but has no live data", id.0));
                 Ok(false)
             }
             Err(Error::NotFound) => {
-                self.damage(format_args!("blob {:016x}: is missing, with {} bytes of files", id.0, blob.live));
+                self.damage(format_args!("blob {:016x}: is missing, with {} bytes of live data", id.0, blob.live));
                 Ok(false)
             }
             Err(error) => Err(error),

@@ -1,4 +1,4 @@
-//! Checks of extents against inodes and blobs.
+//! Checks extents against inodes and blob records.
 
 use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::{self, Blob, Extent, FileKind, Inode, MAX_FILE_BYTES, keys};
@@ -23,7 +23,7 @@ impl Checker<'_> {
             let id = BlobId(keys::parse_one(key)?);
             let blob: Blob = model::decode("blob", value)?;
             if !id.is_some() {
-                checker.damage("a blob has the number 0");
+                checker.damage("a blob record has the invalid id 0");
             }
             checker.summary.blobs += 1;
             checker.blobs.insert(id, (blob, 0));
@@ -45,21 +45,21 @@ impl Checker<'_> {
             let place = format!("inode {ino}, extent at {at}");
             let end = at.checked_add(extent.len).filter(|end| extent.len > 0 && *end <= MAX_FILE_BYTES);
             let Some(end) = end else {
-                checker.damage(format_args!("{place}: can't be {} bytes long", extent.len));
+                checker.damage(format_args!("{place}: has an invalid length of {} bytes", extent.len));
                 return Ok(());
             };
             match &file.inode {
                 None => checker.damage(format_args!("{place}: there is no such inode")),
                 Some(inode) if inode.kind != FileKind::Regular => {
-                    checker.damage(format_args!("{place}: the inode is no regular file"));
+                    checker.damage(format_args!("{place}: the inode is not a regular file"));
                 }
                 Some(inode) if extent.blob.is_some() && end > inode.size => {
-                    checker.damage(format_args!("{place}: goes beyond the file's {} bytes", inode.size));
+                    checker.damage(format_args!("{place}: extends beyond the file's {} bytes", inode.size));
                 }
                 Some(_) => {}
             }
             if at < file.end {
-                checker.damage(format_args!("{place}: overlaps the one before, which ends at {}", file.end));
+                checker.damage(format_args!("{place}: overlaps the previous extent, which ends at {}", file.end));
             }
             file.end = end;
             file.allocated = file.allocated.saturating_add(extent.len);
@@ -78,18 +78,18 @@ impl Checker<'_> {
         }
         let blob = extent.blob;
         let Some((record, live)) = self.blobs.get_mut(&blob) else {
-            self.damage(format_args!("{place}: blob {:016x} is not known", blob.0));
+            self.damage(format_args!("{place}: blob {:016x} has no record", blob.0));
             return Ok(());
         };
         *live = live.saturating_add(extent.len);
         let len = record.len;
         if extent.blob_offset.checked_add(extent.len).is_none_or(|end| end > len) {
-            self.damage(format_args!("{place}: goes beyond the {len} bytes of blob {:016x}", blob.0));
+            self.damage(format_args!("{place}: extends beyond the {len} bytes of blob {:016x}", blob.0));
         }
         if file.noted != Some(blob) {
             file.noted = Some(blob);
             if state.get(Table::BlobRef, &keys::blob_ref(blob, file.ino))?.is_none() {
-                self.damage(format_args!("{place}: blob {:016x} does not know of the file", blob.0));
+                self.damage(format_args!("{place}: blob {:016x} has no back reference to the file", blob.0));
             }
         }
         Ok(())
@@ -121,7 +121,7 @@ impl Checker<'_> {
             let (blob, ino) = keys::parse_pair(key)?;
             if !checker.blobs.contains_key(&BlobId(blob)) {
                 checker
-                    .damage(format_args!("blob {blob:016x}, which is not known, is said to hold bytes of inode {ino}"));
+                    .damage(format_args!("blob {blob:016x} has no record, but has a back reference to inode {ino}"));
             }
             Ok(())
         })

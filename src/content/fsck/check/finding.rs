@@ -1,11 +1,11 @@
-//! What the checker tells.
+//! The results of a check.
 
 use std::fmt;
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
-    /// Nothing is lost and it goes away by itself, such as a file that waits to be deleted.
+    /// Harmless and temporary, such as a file that is waiting to be deleted.
     Note,
     /// The volume is damaged.
     Damage,
@@ -14,9 +14,9 @@ pub enum Severity {
 /// Something that the checker found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// How bad.
+    /// Its severity.
     pub severity: Severity,
-    /// What is wrong, on what.
+    /// A description of the problem and the object affected.
     pub text: String,
 }
 
@@ -30,18 +30,18 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What the checker looked at.
+/// Totals of what a check examined and found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CheckSummary {
     /// Inodes.
     pub inodes: u64,
-    /// Names.
+    /// Directory entries.
     pub dentries: u64,
     /// Extents.
     pub extents: u64,
     /// Blobs.
     pub blobs: u64,
-    /// Bytes held against checksums.
+    /// Bytes verified against checksums.
     pub verified_bytes: u64,
     /// Bytes of files that have no checksums yet, as their segments are not sealed.
     pub unsealed_bytes: u64,

@@ -1,4 +1,4 @@
-//! What the checker remembers of each inode.
+//! Compact per-inode state for the checker.
 
 use std::collections::HashMap;
 
@@ -7,22 +7,22 @@ use nexus_kernel::model::FileKind;
 
 const PAGE: u64 = 512;
 
-/// What is known of an inode.
+/// What the checker has learned about an inode.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Mark {
     /// Its kind, once it was listed.
     pub kind: Option<FileKind>,
-    /// Names seen.
+    /// The number of directory entries seen for it.
     pub links: u32,
     /// A directory whose entries were counted, or a file whose extents were.
     pub counted: bool,
-    /// A directory from which the way up leads to the root.
+    /// A directory whose chain of parents reaches the root.
     pub rooted: bool,
-    /// It waits to be reaped.
+    /// Whether it is on the orphan list.
     pub orphan: bool,
 }
 
-/// Marks by inode number; numbers in use lie close together.
+/// Marks by inode number, stored in pages because numbers in use are dense.
 #[derive(Default)]
 pub struct Marks {
     pages: HashMap<u64, Vec<Mark>>,

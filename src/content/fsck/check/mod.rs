@@ -1,6 +1,7 @@
-//! The checker: metadata against itself (`names`, `files`), and against the content that is
-//! there (`blobs`). It changes nothing. It holds a few bytes for each inode, and nothing else
-//! that grows with the volume but the list of blobs.
+//! The consistency check. It changes nothing.
+//!
+//! `names` and `files` check the metadata against itself, and `blobs` checks it against the stored content. Memory use
+//! is a few bytes per inode plus the list of blobs.
 
 mod blobs;
 mod files;
@@ -18,15 +19,15 @@ use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::Blob;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 
-use crate::store::SegmentStore;
+use crate::SegmentStore;
 use marks::Marks;
 
 pub use blobs::NO_FILE;
 pub use finding::{CheckSummary, Finding, Severity};
 
-/// Checks a zone and its content; `deep` also holds sealed blobs against their checksums.
-/// Each thing found is reported as it is found. The zone is read in one go, so that nobody
-/// should be changing it. An error means that the check could not be carried through.
+/// Checks a zone and its content, passing each finding to `report`. With `deep`, also verifies the checksums of sealed
+/// blobs. The zone is read in one transaction and should not change meanwhile. An error means that the check could not
+/// be completed.
 pub fn check(
     zone: &dyn Zone,
     store: &SegmentStore,
@@ -36,19 +37,19 @@ pub fn check(
     check_state(&mut |read| zone.read(read), store, Scope { deep, writer: None }, report)
 }
 
-/// How much is looked at.
+/// What a check covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// Sealed blobs are held against their checksums, too.
+    /// Whether to verify the checksums of sealed blobs.
     pub deep: bool,
-    /// Only blobs of this writer must be here: others have theirs.
+    /// If set, only this writer's blobs must be present; other nodes hold the rest.
     pub writer: Option<u32>,
 }
 
-/// Runs what it is given on one state of a zone.
+/// Runs a closure in a read transaction on a zone.
 pub type Reading<'a> = dyn FnMut(&mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> + 'a;
 
-/// As [`check`], on the state that `reading` gives.
+/// Like [`check`], but reads the metadata through `reading`.
 pub fn check_state(
     reading: &mut Reading<'_>,
     store: &SegmentStore,
@@ -76,20 +77,20 @@ pub fn check_state(
     checker.check_content(store)?;
     if !checker.damaged.is_empty() {
         reading(&mut |state| checker.find_damaged(state, store))?;
-        checker.tell_damaged();
+        checker.report_damaged();
     }
     Ok(checker.summary)
 }
 
-/// A check at work.
+/// The state of a check in progress.
 struct Checker<'a> {
     report: &'a mut dyn FnMut(Finding),
     scope: Scope,
     summary: CheckSummary,
     marks: Marks,
-    /// Blobs as recorded, with the live bytes that the extents have.
+    /// Each blob's record, and the live bytes counted from its extents.
     blobs: BTreeMap<BlobId, (Blob, u64)>,
-    /// What is wrong with a blob's bytes, and the inodes that have some there.
+    /// Each corrupt blob's error message, and the inodes affected.
     damaged: BTreeMap<BlobId, (String, BTreeSet<u64>)>,
 }
 
@@ -104,7 +105,7 @@ impl Checker<'_> {
         (self.report)(Finding { severity: Severity::Note, text: text.to_string() });
     }
 
-    /// Visits all of a table. A record that can't be read is damage, and the visit goes on.
+    /// Scans a table. A record that cannot be decoded is reported as damage, and the scan continues.
     fn each(
         &mut self,
         state: &dyn MetaRead,

@@ -1,4 +1,4 @@
-//! Checks of inodes, names and attributes.
+//! Checks inodes, directory entries and extended attributes.
 
 use std::ops::ControlFlow;
 
@@ -11,12 +11,12 @@ use nexus_kernel::{Ino, Name, Result, Table};
 
 use super::Checker;
 
-/// Entries of one directory, as they are counted.
+/// Running counts for one directory's entries.
 #[derive(Default)]
-struct Folder {
+struct DirectoryCounts {
     ino: Ino,
     entries: u64,
-    folders: u32,
+    subdirectories: u32,
     displaced: bool,
 }
 
@@ -28,16 +28,16 @@ impl Checker<'_> {
             checker.summary.inodes += 1;
             checker.marks.change(ino, |mark| mark.kind = Some(inode.kind));
             if ino.0 == 0 || ino > Ino::MAX {
-                checker.damage(format_args!("inode {ino}: no file can have this number"));
+                checker.damage(format_args!("inode {ino}: invalid inode number"));
             }
             if inode.kind == FileKind::Mount {
-                checker.damage(format_args!("inode {ino}: mounts have no inodes"));
+                checker.damage(format_args!("inode {ino}: a mount is not a valid inode type"));
             }
             if inode.mode & !model::mode::PERMISSIONS != 0 {
                 checker.damage(format_args!("inode {ino}: mode {:o} has unknown bits", inode.mode));
             }
             if inode.size > MAX_FILE_BYTES {
-                checker.damage(format_args!("inode {ino}: {} bytes are more than a file can have", inode.size));
+                checker.damage(format_args!("inode {ino}: size {} exceeds the maximum file size", inode.size));
             }
             Ok(())
         })?;
@@ -53,94 +53,94 @@ impl Checker<'_> {
 
     pub(super) fn check_dentries(&mut self, state: &dyn MetaRead) -> Result<()> {
         let seed = state.zone_info()?.map(|info| info.hash_seed);
-        let mut folder = Folder::default();
+        let mut directory = DirectoryCounts::default();
         self.each(state, Table::Dentry, |checker, key, value| {
             let (parent, position) = keys::parse_pair(key)?;
             let parent = Ino(parent);
-            if parent != folder.ino {
-                let done = std::mem::replace(&mut folder, Folder { ino: parent, ..Folder::default() });
-                checker.check_folder(state, &done)?;
+            if parent != directory.ino {
+                let done = std::mem::replace(&mut directory, DirectoryCounts { ino: parent, ..DirectoryCounts::default() });
+                checker.check_entries(state, &done)?;
             }
             checker.summary.dentries += 1;
-            folder.entries += 1;
+            directory.entries += 1;
             let dentry: Dentry = model::decode("dentry", value)?;
             let name = format!("{:?} in directory {parent}", String::from_utf8_lossy(&dentry.name));
             if Name::new(&dentry.name).is_err() {
-                checker.damage(format_args!("{name}: not a name"));
+                checker.damage(format_args!("{name}: invalid name"));
             }
             if let Some(seed) = seed {
                 let first = name_hash(seed, &dentry.name);
                 if position < first || position >= first + (1 << SLOT_BITS) {
-                    checker.damage(format_args!("{name}: stands at a position that look-ups do not find"));
+                    checker.damage(format_args!("{name}: stored at a position that lookups do not search"));
                 }
-                folder.displaced |= position != first;
-                if position > first && checker.has_twin(state, parent, (first, position), &dentry)? {
-                    checker.damage(format_args!("{name}: is there twice"));
+                directory.displaced |= position != first;
+                if position > first && checker.has_duplicate(state, parent, (first, position), &dentry)? {
+                    checker.damage(format_args!("{name}: duplicate entry"));
                 }
             }
-            // A zone is mounted on a directory, which is here whatever becomes of the zone.
+            // A mount point is a directory of this zone, whatever happens to the mounted zone.
             let is_dir = matches!(dentry.kind, FileKind::Directory | FileKind::Mount);
             let wanted = if is_dir { FileKind::Directory } else { dentry.kind };
             let mark = checker.marks.get(dentry.ino);
             match mark.kind {
-                None => checker.damage(format_args!("{name}: inode {} is not there", dentry.ino)),
+                None => checker.damage(format_args!("{name}: inode {} does not exist", dentry.ino)),
                 Some(kind) if kind != wanted => {
-                    checker.damage(format_args!("{name}: inode {} is of another kind", dentry.ino));
+                    checker.damage(format_args!("{name}: inode {} has a different file type", dentry.ino));
                 }
                 Some(_) => {}
             }
             if is_dir {
                 let is_mount = dentry.kind == FileKind::Mount;
                 if state.inode(dentry.ino)?.is_some_and(|child| child.flags.has(InodeFlags::MOUNT) != is_mount) {
-                    checker.damage(format_args!("{name}: the entry and its directory disagree on a zone"));
+                    checker.damage(format_args!("{name}: the entry and its directory disagree on whether it is a mount point"));
                 }
-                folder.folders += 1;
+                directory.subdirectories += 1;
                 if let Some(child) = state.inode(dentry.ino)?.filter(|child| child.parent != parent) {
-                    checker.damage(format_args!("{name}: inode {} says it stands in {}", dentry.ino, child.parent));
+                    checker.damage(format_args!("{name}: inode {} records its parent as {}", dentry.ino, child.parent));
                 }
             }
             checker.marks.change(dentry.ino, |mark| mark.links = mark.links.saturating_add(1));
             Ok(())
         })?;
-        self.check_folder(state, &folder)
+        self.check_entries(state, &directory)
     }
 
-    /// Whether the same name stands before this one among those of its hash.
-    fn has_twin(
+    /// Whether the same name occurs at an earlier position in its hash slot.
+    fn has_duplicate(
         &self,
         state: &dyn MetaRead,
         parent: Ino,
         (first, position): (u64, u64),
         dentry: &Dentry,
     ) -> Result<bool> {
-        let mut twin = false;
+        let mut duplicate = false;
         let (start, end) = (keys::dentry(parent, first), keys::dentry(parent, position));
         state.scan(Table::Dentry, &start, &end, &mut |_, value| {
-            twin |= model::decode::<Dentry>("dentry", value).is_ok_and(|other| other.name == dentry.name);
-            if twin { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            duplicate |= model::decode::<Dentry>("dentry", value).is_ok_and(|other| other.name == dentry.name);
+            if duplicate { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        Ok(twin)
+        Ok(duplicate)
     }
 
-    /// A directory against its entries.
-    fn check_folder(&mut self, state: &dyn MetaRead, folder: &Folder) -> Result<()> {
-        let ino = folder.ino;
+    /// Checks a directory's inode against its entries.
+    fn check_entries(&mut self, state: &dyn MetaRead, directory: &DirectoryCounts) -> Result<()> {
+        let ino = directory.ino;
         if ino.0 == 0 {
             return Ok(());
         }
         let Some(inode) = state.inode(ino)?.filter(Inode::is_dir) else {
-            self.damage(format_args!("directory {ino}: has {} entries, but is not there", folder.entries));
+            self.damage(format_args!("directory {ino}: has {} entries, but does not exist", directory.entries));
             return Ok(());
         };
         self.marks.change(ino, |mark| mark.counted = true);
-        if inode.size != folder.entries {
-            self.damage(format_args!("directory {ino}: counts {} entries, has {}", inode.size, folder.entries));
+        if inode.size != directory.entries {
+            self.damage(format_args!("directory {ino}: counts {} entries, has {}", inode.size, directory.entries));
         }
-        if inode.nlink != folder.folders.saturating_add(2) {
-            self.damage(format_args!("directory {ino}: {} links for {} subdirectories", inode.nlink, folder.folders));
+        if inode.nlink != directory.subdirectories.saturating_add(2) {
+            self.damage(format_args!("directory {ino}: {} links for {} subdirectories", inode.nlink, directory.subdirectories));
         }
-        if folder.displaced && !inode.flags.has(InodeFlags::COLLIDED) {
-            self.damage(format_args!("directory {ino}: names of equal hash are not noted"));
+        if directory.displaced && !inode.flags.has(InodeFlags::COLLIDED) {
+            self.damage(format_args!("directory {ino}: has hash collisions, but its collision flag is not set"));
         }
         Ok(())
     }
@@ -159,14 +159,14 @@ impl Checker<'_> {
             let mark = checker.marks.get(ino);
             if mark.orphan != (inode.nlink == 0) {
                 let text =
-                    if mark.orphan { "waits to be reaped, but has names" } else { "has no name, but is no orphan" };
+                    if mark.orphan { "is an orphan, but has links" } else { "has no links, but is not an orphan" };
                 checker.damage(format_args!("inode {ino}: {text}"));
             }
             if inode.is_dir() {
                 checker.check_directory(state, ino, &inode)?;
             } else {
                 if mark.links != inode.nlink {
-                    checker.damage(format_args!("inode {ino}: counts {} names, has {}", inode.nlink, mark.links));
+                    checker.damage(format_args!("inode {ino}: link count is {}, but it has {} names", inode.nlink, mark.links));
                 }
                 if !mark.counted && inode.allocated != 0 {
                     checker.damage(format_args!("inode {ino}: counts {} bytes, but has none", inode.allocated));
@@ -175,8 +175,8 @@ impl Checker<'_> {
             if inode.kind == FileKind::Symlink {
                 match state.get(Table::Symlink, &keys::ino(ino))? {
                     Some(target) if target.len() as u64 == inode.size => {}
-                    Some(_) => checker.damage(format_args!("symlink {ino}: its target has another length")),
-                    None => checker.damage(format_args!("symlink {ino}: has lost its target")),
+                    Some(_) => checker.damage(format_args!("symlink {ino}: its size differs from its target's length")),
+                    None => checker.damage(format_args!("symlink {ino}: its target is missing")),
                 }
             }
             Ok(())
@@ -210,26 +210,26 @@ impl Checker<'_> {
         if inode.nlink == 0 {
             return Ok(());
         }
-        // The way up, as far as it is not known to lead to the root.
-        let mut way = vec![ino];
+        // Walk up until reaching the root or a directory known to lead to it.
+        let mut ancestors = vec![ino];
         let mut at = ino;
         while at != Ino::ROOT && !self.marks.get(at).rooted {
             let parent = state.inode(at)?.filter(Inode::is_dir).map(|inode| inode.parent);
             match parent {
-                Some(parent) if (way.len() as u64) <= self.summary.inodes => at = parent,
+                Some(parent) if (ancestors.len() as u64) <= self.summary.inodes => at = parent,
                 Some(_) => {
-                    self.damage(format_args!("directory {ino}: lies in a loop"));
+                    self.damage(format_args!("directory {ino}: is part of a cycle"));
                     break;
                 }
                 None => {
-                    self.damage(format_args!("directory {ino}: a directory above it, {at}, is not there"));
+                    self.damage(format_args!("directory {ino}: its ancestor {at} does not exist"));
                     break;
                 }
             }
-            way.push(at);
+            ancestors.push(at);
         }
-        // Told once for all that lie below.
-        for ino in way {
+        // Mark the whole path, so that a problem is reported once and not for every descendant.
+        for ino in ancestors {
             self.marks.change(ino, |mark| mark.rooted = true);
         }
         Ok(())
@@ -240,7 +240,7 @@ impl Checker<'_> {
             let ino = Ino(keys::parse_one(key)?);
             let is_mount = state.inode(ino)?.is_some_and(|inode| inode.flags.has(InodeFlags::MOUNT));
             if checker.marks.get(ino).kind != Some(FileKind::Symlink) && !is_mount {
-                checker.damage(format_args!("a symlink's target belongs to inode {ino}, which is none"));
+                checker.damage(format_args!("a symlink target belongs to inode {ino}, which is not a symlink"));
             }
             Ok(())
         })?;
@@ -249,7 +249,7 @@ impl Checker<'_> {
             let ino = Ino(keys::parse_one(key.get(..8).unwrap_or_default())?);
             let shown = String::from_utf8_lossy(name).into_owned();
             let Some(inode) = state.inode(ino)? else {
-                checker.damage(format_args!("attribute {shown:?} belongs to inode {ino}, which is not there"));
+                checker.damage(format_args!("attribute {shown:?} belongs to inode {ino}, which does not exist"));
                 return Ok(());
             };
             let flag = match name {
@@ -259,12 +259,12 @@ impl Checker<'_> {
                 _ => InodeFlags::XATTR,
             };
             if !inode.flags.has(flag) {
-                checker.damage(format_args!("inode {ino}: its attribute {shown:?} is not noted"));
+                checker.damage(format_args!("inode {ino}: has attribute {shown:?}, but not the flag for it"));
             }
             if (flag == InodeFlags::ACL_ACCESS || flag == InodeFlags::ACL_DEFAULT)
                 && !matches!(Acl::parse(value), Ok(Some(_)))
             {
-                checker.damage(format_args!("inode {ino}: {shown} can't be read"));
+                checker.damage(format_args!("inode {ino}: {shown} is not a valid ACL"));
             }
             Ok(())
         })?;
@@ -275,7 +275,7 @@ impl Checker<'_> {
                 [(InodeFlags::ACL_ACCESS, XATTR_ACL_ACCESS), (InodeFlags::ACL_DEFAULT, XATTR_ACL_DEFAULT)]
             {
                 if inode.flags.has(flag) && state.get(Table::Xattr, &keys::xattr(ino, name))?.is_none() {
-                    checker.damage(format_args!("inode {ino}: has lost its {}", String::from_utf8_lossy(name)));
+                    checker.damage(format_args!("inode {ino}: is missing its {}", String::from_utf8_lossy(name)));
                 }
             }
             Ok(())
@@ -284,7 +284,7 @@ impl Checker<'_> {
 
     pub(super) fn check_settings(&mut self, state: &dyn MetaRead) -> Result<()> {
         if state.get(Table::Sys, &keys::sys(ZoneInfo::KEY))?.is_none() {
-            self.damage("the zone does not know its own id");
+            self.damage("the zone's id record is missing");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Every kind of damage is found, each alone, and a sound volume has none.
+//! The checker finds each kind of damage in isolation, and none in a healthy volume.
 
 use nexus_kernel::command::{NewKind, RangeOp, XattrMode};
 use nexus_kernel::metastore::{Durability, Key, Metastore, WriteBatch};
@@ -99,51 +99,51 @@ impl Volume {
 
 pub type Damage = (&'static str, fn(&Volume));
 
-/// What the checker must say, and the damage done.
+/// Each expected message, with the damage that causes it.
 pub const DAMAGES: &[Damage] = &[
     ("the root directory is missing", |v| v.set(Table::Inode, keys::ino(Ino::ROOT), None)),
-    ("does not know its own id", |v| v.set(Table::Sys, keys::sys(ZoneInfo::KEY), None)),
+    ("id record is missing", |v| v.set(Table::Sys, keys::sys(ZoneInfo::KEY), None)),
     ("counts 9 entries", |v| v.inode(v.sub, |inode| inode.size = 9)),
     ("5 links", |v| v.inode(v.dir, |inode| inode.nlink = 5)),
-    ("counts 3 names, has 2", |v| v.inode(v.file, |inode| inode.nlink = 3)),
-    ("has no name, but is no orphan", |v| v.set(Table::Orphan, keys::ino(v.orphan), None)),
-    ("waits to be reaped, but has names", |v| v.set(Table::Orphan, keys::ino(v.file), Some(bytes::Bytes::new()))),
+    ("link count is 3, but it has 2 names", |v| v.inode(v.file, |inode| inode.nlink = 3)),
+    ("has no links, but is not an orphan", |v| v.set(Table::Orphan, keys::ino(v.orphan), None)),
+    ("is an orphan, but has links", |v| v.set(Table::Orphan, keys::ino(v.file), Some(bytes::Bytes::new()))),
     ("orphan 999", |v| v.set(Table::Orphan, keys::ino(Ino(999)), Some(bytes::Bytes::new()))),
     ("unknown bits", |v| v.inode(v.file, |inode| inode.mode |= 1 << 20)),
-    ("mounts have no inodes", |v| v.inode(v.link, |inode| inode.kind = FileKind::Mount)),
-    ("more than a file can have", |v| v.inode(v.file, |inode| inode.size = u64::MAX)),
-    ("can have this number", |v| {
+    ("a mount is not a valid inode type", |v| v.inode(v.link, |inode| inode.kind = FileKind::Mount)),
+    ("exceeds the maximum file size", |v| v.inode(v.file, |inode| inode.size = u64::MAX)),
+    ("invalid inode number", |v| {
         let inode = v.rig.zone.inode(v.file).unwrap().unwrap();
         v.set(Table::Inode, keys::ino(Ino(1 << 50)), Some(model::encode(&inode).unwrap()));
     }),
     ("table inode", |v| v.set(Table::Inode, keys::ino(v.link), Some(bytes::Bytes::from_static(&[1, 200, 3])))),
     ("value format 9", |v| v.set(Table::Inode, keys::ino(v.link), Some(bytes::Bytes::from_static(&[9, 0])))),
-    ("is not there", |v| v.set(Table::Inode, keys::ino(v.link), None)),
-    ("of another kind", |v| {
+    ("does not exist", |v| v.set(Table::Inode, keys::ino(v.link), None)),
+    ("has a different file type", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.put_dentry(v.sub, at, &Dentry { kind: FileKind::Socket, ..dentry });
     }),
-    ("position that look-ups do not find", |v| {
+    ("position that lookups do not search", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.set(Table::Dentry, keys::dentry(v.sub, at), None);
         v.put_dentry(v.sub, at + 256, &dentry);
     }),
-    ("names of equal hash are not noted", |v| {
+    ("its collision flag is not set", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.set(Table::Dentry, keys::dentry(v.sub, at), None);
         v.put_dentry(v.sub, at + 3, &dentry);
     }),
-    ("is there twice", |v| {
+    ("duplicate entry", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.put_dentry(v.sub, at + 1, &dentry);
     }),
-    ("not a name", |v| {
+    ("invalid name", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.put_dentry(v.sub, at, &Dentry { name: bytes::Bytes::from_static(b"a/b"), ..dentry });
     }),
-    ("says it stands in", |v| v.inode(v.sub, |inode| inode.parent = Ino::ROOT)),
-    ("lies in a loop", |v| {
-        // Both directories stand in each other, and nowhere else.
+    ("records its parent as", |v| v.inode(v.sub, |inode| inode.parent = Ino::ROOT)),
+    ("is part of a cycle", |v| {
+        // Each directory is the other's only parent.
         let (at, dentry) = v.dentry(Ino::ROOT, "dir");
         v.set(Table::Dentry, keys::dentry(Ino::ROOT, at), None);
         v.put_dentry(v.sub, at, &dentry);
@@ -154,7 +154,7 @@ pub const DAMAGES: &[Damage] = &[
         let name = bytes::Bytes::from_static(b"second");
         v.put_dentry(v.dir, 1 << 20, &Dentry { name, ..dentry });
     }),
-    ("but is not there", |v| {
+    ("but does not exist", |v| {
         let (at, dentry) = v.dentry(v.sub, "link");
         v.put_dentry(Ino(777), at, &dentry);
     }),
@@ -162,12 +162,12 @@ pub const DAMAGES: &[Damage] = &[
         let empty = make(&v.rig, Ino::ROOT, "empty", NewKind::Directory);
         v.inode(empty, |inode| inode.nlink = 7);
     }),
-    ("has lost its target", |v| v.set(Table::Symlink, keys::ino(v.link), None)),
-    ("target has another length", |v| v.inode(v.link, |inode| inode.size = 7)),
-    ("which is none", |v| v.set(Table::Symlink, keys::ino(v.file), Some(bytes::Bytes::from_static(b"x")))),
-    ("is not noted", |v| v.inode(v.file, |inode| inode.flags.set(InodeFlags::XATTR, false))),
-    ("has lost its system.posix_acl_default", |v| v.set(Table::Xattr, keys::xattr(v.dir, XATTR_ACL_DEFAULT), None)),
-    ("can't be read", |v| {
+    ("its target is missing", |v| v.set(Table::Symlink, keys::ino(v.link), None)),
+    ("differs from its target's length", |v| v.inode(v.link, |inode| inode.size = 7)),
+    ("which is not a symlink", |v| v.set(Table::Symlink, keys::ino(v.file), Some(bytes::Bytes::from_static(b"x")))),
+    ("but not the flag for it", |v| v.inode(v.file, |inode| inode.flags.set(InodeFlags::XATTR, false))),
+    ("is missing its system.posix_acl_default", |v| v.set(Table::Xattr, keys::xattr(v.dir, XATTR_ACL_DEFAULT), None)),
+    ("is not a valid ACL", |v| {
         v.set(Table::Xattr, keys::xattr(v.dir, XATTR_ACL_DEFAULT), Some(bytes::Bytes::from_static(&[2, 0, 0, 0, 9])));
     }),
     ("belongs to inode 555", |v| v.set(Table::Xattr, keys::xattr(Ino(555), b"user.y"), Some(bytes::Bytes::new()))),
@@ -176,16 +176,16 @@ pub const DAMAGES: &[Damage] = &[
         v.set(Table::Extent, keys::extent(v.orphan, 0), None);
     }),
     ("there is no such inode", |v| v.put_extent(Ino(888), 0, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
-    ("no regular file", |v| v.put_extent(v.link, 0, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
-    ("can't be 0 bytes long", |v| v.put_extent(v.file, 15_000, Extent { len: 0, blob: BlobId::NONE, blob_offset: 0 })),
-    ("overlaps the one before", |v| v.put_extent(v.file, 9_999, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
-    ("goes beyond the file's", |v| v.put_extent(v.file, 24_000, Extent { len: 5_000, blob: v.blob, blob_offset: 0 })),
-    ("goes beyond the 1", |v| v.put_extent(v.file, 0, Extent { len: 10_000, blob: v.blob, blob_offset: 9_000 })),
-    ("blob 0000000000000309 is not known", |v| {
+    ("not a regular file", |v| v.put_extent(v.link, 0, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
+    ("invalid length of 0 bytes", |v| v.put_extent(v.file, 15_000, Extent { len: 0, blob: BlobId::NONE, blob_offset: 0 })),
+    ("overlaps the previous extent", |v| v.put_extent(v.file, 9_999, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
+    ("extends beyond the file's", |v| v.put_extent(v.file, 24_000, Extent { len: 5_000, blob: v.blob, blob_offset: 0 })),
+    ("extends beyond the 1", |v| v.put_extent(v.file, 0, Extent { len: 10_000, blob: v.blob, blob_offset: 9_000 })),
+    ("blob 0000000000000309 has no record", |v| {
         v.put_extent(v.file, 0, Extent { len: 10_000, blob: BlobId(0x309), blob_offset: 0 });
     }),
-    ("does not know of the file", |v| v.set(Table::BlobRef, keys::blob_ref(v.blob, v.other), None)),
-    ("is said to hold bytes", |v| v.set(Table::BlobRef, keys::blob_ref(BlobId(5), v.other), Some(bytes::Bytes::new()))),
+    ("has no back reference to the file", |v| v.set(Table::BlobRef, keys::blob_ref(v.blob, v.other), None)),
+    ("but has a back reference to inode", |v| v.set(Table::BlobRef, keys::blob_ref(BlobId(5), v.other), Some(bytes::Bytes::new()))),
     ("live bytes, extents have", |v| v.blob(|blob| blob.live -= 1)),
     ("files refer to bytes up to", |v| v.blob(|blob| blob.len += 1 << 20)),
     ("was sealed with", |v| {
@@ -207,7 +207,7 @@ pub const DAMAGES: &[Damage] = &[
 ];
 
 #[test]
-fn a_sound_volume_has_no_findings() {
+fn a_healthy_volume_has_no_findings() {
     let volume = volume();
     assert_eq!(volume.rig.findings(true), []);
     volume.rig.collect().unwrap();
@@ -226,7 +226,7 @@ fn every_damage_is_found() {
 }
 
 #[test]
-fn a_file_that_waits_to_be_deleted_is_only_noted() {
+fn an_unreferenced_segment_is_only_a_note() {
     let volume = volume();
     let path = std::path::Path::new(crate::tests::rig::ROOT).join("segments/000abc000000ffff.seg");
     nexus_kernel::disk::Disk::create(&volume.rig.disk, &path).unwrap();
@@ -235,7 +235,7 @@ fn a_file_that_waits_to_be_deleted_is_only_noted() {
 }
 
 #[test]
-fn the_summary_counts_what_was_looked_at() {
+fn the_summary_counts_what_was_checked() {
     let volume = volume();
     let mut none = |finding| panic!("{finding}");
     let unsealed = super::check(&*volume.rig.zone, &volume.rig.store, true, &mut none).unwrap();

@@ -1,13 +1,13 @@
-//! Targets of symlinks, extended attributes and ACLs.
+//! Repairs symlink targets, extended attributes and ACLs.
 
 use bytes::Bytes;
 use nexus_kernel::model::{Acl, FileKind, InodeFlags, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT};
 
 use super::Repair;
 
-/// What a symlink leads to whose target is lost.
+/// The replacement for a lost symlink target.
 const LOST_TARGET: &[u8] = b"#lost";
-/// Bits of the mode that an access ACL's mask is, and that would be the group's without it.
+/// The mode bits that hold an access ACL's mask. Without the ACL they would become the group's permissions.
 const GROUP_BITS: u32 = 0o070;
 
 impl Repair {
@@ -24,7 +24,7 @@ impl Repair {
         for ino in stray {
             if let Some(target) = self.model.symlinks.remove(&ino) {
                 let shown = String::from_utf8_lossy(&target).into_owned();
-                self.say(format_args!("inode {ino}: is no symlink; the target {shown:?} goes"));
+                self.report(format_args!("inode {ino}: not a symlink; removed its target {shown:?}"));
             }
         }
         for ino in links {
@@ -32,7 +32,7 @@ impl Repair {
                 Some(target) => target.len(),
                 None => {
                     self.model.symlinks.insert(ino, Bytes::from_static(LOST_TARGET));
-                    self.say(format_args!("{}: its target is lost, and is \"#lost\" now", self.path(ino)));
+                    self.report(format_args!("{}: its target is lost; set it to \"#lost\"", self.path(ino)));
                     LOST_TARGET.len()
                 }
             };
@@ -40,7 +40,7 @@ impl Repair {
                 && inode.size != len as u64
             {
                 inode.size = len as u64;
-                self.say(format_args!("symlink {ino}: its target has {len} bytes"));
+                self.report(format_args!("symlink {ino}: set its size to the target's length, {len} bytes"));
             }
         }
     }
@@ -60,16 +60,16 @@ impl Repair {
             let readable = self.model.xattrs.get(&key).is_some_and(|value| matches!(Acl::parse(value), Ok(Some(_))));
             let Some(inode) = self.model.inodes.get_mut(&ino) else {
                 self.model.xattrs.remove(&key);
-                self.say(format_args!("attribute {shown:?} of inode {ino}, which is not there, goes"));
+                self.report(format_args!("removed attribute {shown:?} of inode {ino}, which does not exist"));
                 continue;
             };
             if is_acl && !readable {
-                // The flag goes below.
+                // The flag is cleared below.
                 self.model.xattrs.remove(&key);
-                self.say(format_args!("inode {ino}: {shown} can't be read, and goes"));
+                self.report(format_args!("inode {ino}: removed {shown}, which is not a valid ACL"));
             } else if !inode.flags.has(flag) {
                 inode.flags.set(flag, true);
-                self.say(format_args!("inode {ino}: its attribute {shown:?} is noted"));
+                self.report(format_args!("inode {ino}: set the flag for its attribute {shown:?}"));
             }
         }
         let acls = [(InodeFlags::ACL_ACCESS, XATTR_ACL_ACCESS), (InodeFlags::ACL_DEFAULT, XATTR_ACL_DEFAULT)];
@@ -78,7 +78,7 @@ impl Repair {
             for (flag, name) in acls {
                 if inode.flags.has(flag) && !self.model.xattrs.contains_key(&(*ino, Bytes::from_static(name))) {
                     inode.flags.set(flag, false);
-                    // Nobody gets more than before.
+                    // Losing the ACL must not grant anyone more access.
                     if flag == InodeFlags::ACL_ACCESS {
                         inode.mode &= !GROUP_BITS;
                     }
@@ -87,7 +87,7 @@ impl Repair {
             }
         }
         for (ino, name) in lost {
-            self.say(format_args!("{}: has no {name} any more; see who may use it", self.path(ino)));
+            self.report(format_args!("{}: lost its {name}; review its permissions", self.path(ino)));
         }
     }
 }

@@ -1,56 +1,57 @@
-//! Extents and blobs, against the content that is there.
+//! Repairs extents and blob records to match the stored content.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use nexus_kernel::model::{Blob, BlobState, Extent, FileKind, MAX_FILE_BYTES};
-use nexus_kernel::{BlobId, Error, Ino, Result};
+use nexus_kernel::{BlobId, ContentStore, Error, Ino, Result};
 
 use super::model::Unreadable;
 use super::{Repair, has_data};
-use crate::store::{SegmentStore, Where};
+use crate::SegmentStore;
+use crate::segment::table::BlobPhase;
 
-/// What is there of blobs; each is asked for once.
-pub(super) struct Facts<'a> {
+/// Looks up the actual state of blobs, once each.
+pub(super) struct BlobLookup<'a> {
     store: &'a SegmentStore,
-    known: RefCell<BTreeMap<BlobId, Option<Fact>>>,
+    known: RefCell<BTreeMap<BlobId, Option<StoredBlob>>>,
 }
 
-/// A blob that is there.
+/// The state of a blob that exists.
 #[derive(Clone, Copy)]
-struct Fact {
+struct StoredBlob {
     len: u64,
     sealed: bool,
 }
 
-impl Facts<'_> {
-    pub fn new(store: &SegmentStore) -> Facts<'_> {
-        Facts { store, known: RefCell::default() }
+impl BlobLookup<'_> {
+    pub fn new(store: &SegmentStore) -> BlobLookup<'_> {
+        BlobLookup { store, known: RefCell::default() }
     }
 
-    /// `None` if it is certain that the blob is not there.
-    fn of(&self, blob: BlobId) -> Result<Option<Fact>> {
+    /// Returns `None` only if the blob definitely does not exist.
+    fn of(&self, blob: BlobId) -> Result<Option<StoredBlob>> {
         if let Some(known) = self.known.borrow().get(&blob) {
             return Ok(*known);
         }
         if !self.store.has_store(blob.store()) {
             return Err(Error::Corrupt(format!(
-                "files have content in store {}, which the data folder does not know any more: put its list of stores \
-                 back",
+                "files have content in store {}, which is missing from the data directory's list of stores; restore \
+                 that list",
                 blob.store()
             )));
         }
-        let fact = match self.store.blob_len(blob) {
-            Ok(len) => Some(Fact { len, sealed: self.store.place_of(blob) == Where::Elsewhere }),
+        let stored = match self.store.reader.blob_len(blob) {
+            Ok(len) => Some(StoredBlob { len, sealed: self.store.segments.phase_of(blob) == BlobPhase::NotASegment }),
             Err(Error::NotFound) => None,
             Err(error) => return Err(error),
         };
-        self.known.borrow_mut().insert(blob, fact);
-        Ok(fact)
+        self.known.borrow_mut().insert(blob, stored);
+        Ok(stored)
     }
 }
 
-/// What extents need of a blob.
+/// What the extents require of a blob.
 #[derive(Clone, Copy, Default)]
 struct Need {
     live: u64,
@@ -58,8 +59,8 @@ struct Need {
 }
 
 impl Repair {
-    /// Extents that can't be, or whose bytes are not there, then the records of blobs.
-    pub(super) fn extents(&mut self, unreadable: &Unreadable, facts: &Facts<'_>) -> Result<()> {
+    /// Repairs extents that are invalid or whose data is missing, and then the blob records.
+    pub(super) fn extents(&mut self, unreadable: &Unreadable, lookup: &BlobLookup<'_>) -> Result<()> {
         self.mark_unreadable(unreadable);
         let mut inos: Vec<u64> = self.model.extents.keys().map(|(ino, _)| *ino).collect();
         inos.dedup();
@@ -72,24 +73,24 @@ impl Repair {
                     let home = self.next_ino()?;
                     let inode = self.blank(FileKind::Regular);
                     self.model.inodes.insert(home, inode);
-                    self.say(format_args!("inode {ino}: is no regular file; its bytes become inode {home}"));
+                    self.report(format_args!("inode {ino}: not a regular file; moved its data to inode {home}"));
                     self.adopt(home)?;
-                    self.model.note_names();
+                    self.model.index_names();
                     home
                 }
                 _ => {
-                    self.say(format_args!("inode {ino}: is no regular file; what is reserved for it is let go"));
+                    self.report(format_args!("inode {ino}: not a regular file; released its reserved space"));
                     self.forget_extents(ino);
                     continue;
                 }
             };
             self.forget_extents(ino);
-            self.file(home, &extents, facts)?;
+            self.file(home, &extents, lookup)?;
         }
-        self.blobs(facts)
+        self.blobs(lookup)
     }
 
-    /// A range whose record can't be read ends where the next begins, or the file.
+    /// Marks the range of each undecodable extent as lost, up to the next extent or the end of the file.
     fn mark_unreadable(&mut self, unreadable: &Unreadable) {
         for (ino, at) in &unreadable.extents {
             let next = self.model.extents.range((*ino, *at)..=(*ino, u64::MAX)).next().map(|((_, next), _)| *next);
@@ -98,14 +99,14 @@ impl Repair {
             if end > *at {
                 let lost = Extent { len: end - at, blob: BlobId::LOST, blob_offset: 0 };
                 self.model.extents.insert((*ino, *at), lost);
-                self.say(format_args!("inode {ino}: {} bytes at {at} are lost, as their record is", end - at));
+                self.report(format_args!("inode {ino}: {} bytes at {at} are lost because their extent record is unreadable", end - at));
                 self.lose(*ino, end - at);
             }
         }
     }
 
-    /// One file's extents, put back as far as they can be.
-    fn file(&mut self, ino: u64, extents: &[(u64, Extent)], facts: &Facts<'_>) -> Result<()> {
+    /// Reinserts the valid parts of one file's extents.
+    fn file(&mut self, ino: u64, extents: &[(u64, Extent)], lookup: &BlobLookup<'_>) -> Result<()> {
         let mut end = 0u64;
         let mut data_end = 0u64;
         for (at, extent) in extents {
@@ -113,12 +114,12 @@ impl Repair {
             let place = format!("inode {ino}, extent at {at}");
             let stop = at.checked_add(extent.len).filter(|stop| extent.len > 0 && *stop <= MAX_FILE_BYTES);
             let Some(stop) = stop else {
-                self.say(format_args!("{place}: can't be {} bytes long, and goes", extent.len));
+                self.report(format_args!("{place}: removed, as its length of {} bytes is invalid", extent.len));
                 continue;
             };
             if at < end {
                 let cut = end.min(stop) - at;
-                self.say(format_args!("{place}: gives up {cut} bytes, which the one before it has"));
+                self.report(format_args!("{place}: trimmed {cut} bytes that overlap the previous extent"));
                 if cut == extent.len {
                     continue;
                 }
@@ -128,32 +129,32 @@ impl Repair {
             if has_data(extent.blob) {
                 data_end = stop;
             }
-            self.bytes(ino, at, extent, facts)?;
+            self.bytes(ino, at, extent, lookup)?;
         }
         if let Some(inode) = self.model.inodes.get_mut(&ino)
             && data_end > inode.size
         {
             let old = std::mem::replace(&mut inode.size, data_end);
-            self.say(format_args!("inode {ino}: has {data_end} bytes, not {old}"));
+            self.report(format_args!("inode {ino}: corrected its size from {old} to {data_end} bytes"));
         }
         Ok(())
     }
 
-    /// Keeps of an extent what is there, and marks the rest.
-    fn bytes(&mut self, ino: u64, at: u64, extent: Extent, facts: &Facts<'_>) -> Result<()> {
-        let there = match extent.blob.is_some() {
-            true => facts.of(extent.blob)?.map_or(0, |fact| fact.len),
+    /// Keeps the part of an extent that its blob contains, and marks the rest as lost.
+    fn bytes(&mut self, ino: u64, at: u64, extent: Extent, lookup: &BlobLookup<'_>) -> Result<()> {
+        let present = match extent.blob.is_some() {
+            true => lookup.of(extent.blob)?.map_or(0, |stored| stored.len),
             false => u64::MAX,
         };
-        let kept = there.saturating_sub(extent.blob_offset).min(extent.len);
+        let kept = present.saturating_sub(extent.blob_offset).min(extent.len);
         if kept > 0 {
             self.model.extents.insert((ino, at), extent.part(0, kept));
         }
         if kept < extent.len {
             let lost = Extent { len: extent.len - kept, blob: BlobId::LOST, blob_offset: 0 };
             self.model.extents.insert((ino, at + kept), lost);
-            self.say(format_args!(
-                "{}: {} bytes at {} are lost, as blob {:016x} has {there}; reading them fails from now on",
+            self.report(format_args!(
+                "{}: {} bytes at {} are lost, as blob {:016x} has only {present} bytes; reading them will fail",
                 self.path(ino),
                 lost.len,
                 at + kept,
@@ -164,8 +165,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Records of blobs, as extents and content have them.
-    fn blobs(&mut self, facts: &Facts<'_>) -> Result<()> {
+    /// Rebuilds blob records and back references from the extents and the stored content.
+    fn blobs(&mut self, lookup: &BlobLookup<'_>) -> Result<()> {
         let mut needs: BTreeMap<BlobId, Need> = BTreeMap::new();
         let mut missing = Vec::new();
         for ((ino, _), extent) in self.model.extents.iter().filter(|(_, extent)| extent.blob.is_some()) {
@@ -179,16 +180,16 @@ impl Repair {
         missing.dedup();
         for (blob, ino) in missing {
             if self.model.refs.insert((blob, ino)) {
-                self.say(format_args!("blob {blob:016x}: knows of inode {ino} again"));
+                self.report(format_args!("blob {blob:016x}: restored the back reference to inode {ino}"));
             }
         }
         if self.model.blobs.remove(&BlobId::NONE).is_some() {
-            self.say("the record of a blob with the number 0 goes");
+            self.report("removed a blob record with the invalid id 0");
         }
         let known: Vec<BlobId> = self.model.blobs.keys().copied().collect();
         for blob in known.into_iter().chain(needs.keys().copied()).collect::<std::collections::BTreeSet<_>>() {
             let need = needs.get(&blob).copied().unwrap_or_default();
-            self.blob(blob, need, facts)?;
+            self.blob(blob, need, lookup)?;
         }
         let stray: Vec<(u64, u64)> = self
             .model
@@ -199,43 +200,43 @@ impl Repair {
             .collect();
         for (blob, ino) in stray {
             self.model.refs.remove(&(blob, ino));
-            self.say(format_args!("blob {blob:016x}: is not known, and knows of inode {ino} no more"));
+            self.report(format_args!("blob {blob:016x}: has no record; removed its back reference to inode {ino}"));
         }
         Ok(())
     }
 
-    fn blob(&mut self, id: BlobId, need: Need, facts: &Facts<'_>) -> Result<()> {
-        let fact = if need.live > 0 || self.model.blobs.contains_key(&id) { facts.of(id)? } else { None };
+    fn blob(&mut self, id: BlobId, need: Need, lookup: &BlobLookup<'_>) -> Result<()> {
+        let stored = if need.live > 0 || self.model.blobs.contains_key(&id) { lookup.of(id)? } else { None };
         let old = self.model.blobs.get(&id).copied();
-        let state = match (old, fact) {
+        let state = match (old, stored) {
             (Some(old), _) => old.state,
-            (None, Some(Fact { sealed: true, .. })) => BlobState::Sealed,
+            (None, Some(StoredBlob { sealed: true, .. })) => BlobState::Sealed,
             (None, _) => BlobState::Open,
         };
         let recorded = old.map_or(0, |old| old.len);
-        let len = match fact {
-            Some(fact) if fact.sealed && state == BlobState::Sealed => fact.len,
-            Some(fact) => recorded.max(need.end).min(fact.len),
+        let len = match stored {
+            Some(stored) if stored.sealed && state == BlobState::Sealed => stored.len,
+            Some(stored) => recorded.max(need.end).min(stored.len),
             None => recorded,
         };
         let new = Blob { store: old.map_or(id.store(), |old| old.store), state, len, live: need.live };
         match old {
-            None => self.say(format_args!("blob {:016x}: is known again, with {} live bytes", id.0, new.live)),
+            None => self.report(format_args!("blob {:016x}: recreated its record, with {} live bytes", id.0, new.live)),
             Some(old) if old.live != new.live => {
-                self.say(format_args!("blob {:016x}: counts {} live bytes, not {}", id.0, new.live, old.live));
+                self.report(format_args!("blob {:016x}: set its live bytes to {} (was {})", id.0, new.live, old.live));
             }
             Some(_) => {}
         }
         if let Some(old) = old
             && old.len != new.len
         {
-            self.say(format_args!("blob {:016x}: has {} bytes, not {}", id.0, new.len, old.len));
+            self.report(format_args!("blob {:016x}: set its length to {} bytes (was {})", id.0, new.len, old.len));
         }
         self.model.blobs.insert(id, new);
         Ok(())
     }
 
-    /// Bytes that a file's extents cover.
+    /// The bytes covered by each file's extents.
     pub(super) fn allocated(&self) -> BTreeMap<u64, u64> {
         let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
         for ((ino, _), extent) in &self.model.extents {

@@ -1,10 +1,13 @@
-//! Puts metadata right that contradicts itself or the content that is there. It only plans: what
-//! to change, and a sentence for each thing, so that a dry run and a repair are the same.
+//! Plans the repair of metadata that is inconsistent with itself or with the stored content.
 //!
-//! Nothing that may be somebody's data goes: what has lost its name gets one in `/lost+found`, what
-//! has lost its inode gets a new one, and a range whose bytes are gone is marked with
-//! [`BlobId::LOST`](nexus_kernel::BlobId::LOST), so that reading it fails instead of giving zeros.
-//! Blobs are neither written nor deleted. All of the metadata is held in memory meanwhile.
+//! The result is a list of changes and a message for each, so a dry run and a real repair share all their logic. All
+//! metadata is held in memory meanwhile.
+//!
+//! Nothing that may be user data is discarded, and no blob is written or deleted:
+//!
+//! - An inode without a name is linked into `/lost+found`.
+//! - Data without an inode gets a new one.
+//! - A range whose data is gone is marked with [`BlobId::LOST`], so that reading it fails instead of returning zeros.
 
 mod attributes;
 mod content;
@@ -23,48 +26,47 @@ use nexus_kernel::metastore::Key;
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Timestamp, Zone};
 
-use crate::store::SegmentStore;
-use content::Facts;
+use crate::SegmentStore;
+use content::BlobLookup;
 use model::Model;
 
-/// What is to be done.
+/// The changes that repair a zone.
 #[derive(Clone, Default, Debug)]
 pub struct RepairPlan {
-    /// Changes of the metastore, to be made at once.
+    /// Metastore writes, to be committed atomically.
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
-    /// What they put right, a sentence each.
+    /// One message for each repair.
     pub repairs: Vec<String>,
-    /// Paths of files that have lost bytes, in order.
+    /// Sorted paths of the files that have lost data.
     pub lossy: Vec<String>,
 }
 
-/// Plans the repair of a zone that nobody changes meanwhile. An error means that nothing can be
-/// said, such as [`Error::Unavailable`] where a store does not answer: what can't be asked for is
-/// never taken for lost.
+/// Plans the repair of a zone, which must not change meanwhile. Fails with [`Error::Unavailable`] if a store does not
+/// respond: data that cannot be checked is never treated as lost.
 pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> {
     let mut plan = RepairPlan::default();
     let now = zone.now();
     zone.read(&mut |state| {
         let (model, unreadable) = Model::load(state)?;
-        let facts = Facts::new(store);
-        let mut repair = Repair { model, now, said: Vec::new(), lost_found: None, lossy: BTreeMap::new() };
+        let lookup = BlobLookup::new(store);
+        let mut repair = Repair { model, now, messages: Vec::new(), lost_found: None, lossy: BTreeMap::new() };
         for text in &unreadable.texts {
-            repair.say(text);
+            repair.report(text);
         }
         repair.numbers()?;
         repair.inodes(&unreadable)?;
         repair.missing_inodes(&unreadable)?;
         repair.dentries()?;
         repair.directories();
-        repair.nameless()?;
-        repair.extents(&unreadable, &facts)?;
+        repair.unnamed_inodes()?;
+        repair.extents(&unreadable, &lookup)?;
         repair.attributes();
         repair.counts();
         repair.model.put_mounts_back();
         let lossy: std::collections::BTreeSet<String> = repair.lossy.keys().map(|ino| repair.path(*ino)).collect();
         plan = RepairPlan {
             writes: repair.model.changes(state)?,
-            repairs: repair.said,
+            repairs: repair.messages,
             lossy: lossy.into_iter().collect(),
         };
         Ok(())
@@ -72,22 +74,22 @@ pub fn plan_repair(zone: &dyn Zone, store: &SegmentStore) -> Result<RepairPlan> 
     Ok(plan)
 }
 
-/// A repair at work.
+/// The state of a repair being planned.
 struct Repair {
     model: Model,
     now: Timestamp,
-    said: Vec<String>,
+    messages: Vec<String>,
     lost_found: Option<u64>,
     /// Bytes lost, by inode.
     lossy: BTreeMap<u64, u64>,
 }
 
 impl Repair {
-    fn say(&mut self, text: impl fmt::Display) {
-        self.said.push(text.to_string());
+    fn report(&mut self, text: impl fmt::Display) {
+        self.messages.push(text.to_string());
     }
 
-    /// An inode in the place of one that is gone: nobody's but root's.
+    /// A replacement for a lost inode, accessible only to root.
     fn blank(&self, kind: FileKind) -> Inode {
         let directory = kind == FileKind::Directory;
         Inode {
@@ -118,7 +120,7 @@ impl Repair {
         Ok(next)
     }
 
-    /// The path of an inode's first name, as far as it leads up.
+    /// The path of an inode's first name, or its number if it is not reachable from the root.
     fn path(&self, ino: u64) -> String {
         let mut parts = Vec::new();
         let mut at = ino;
@@ -139,7 +141,7 @@ impl Repair {
     }
 }
 
-/// Whether an extent stands for bytes that somebody wrote.
+/// Whether an extent represents written data, as opposed to reserved space.
 fn has_data(blob: BlobId) -> bool {
     blob != BlobId::NONE
 }

@@ -1,4 +1,4 @@
-//! The metadata of a zone in memory, and how it differs from what is stored.
+//! An in-memory copy of a zone's metadata, and its difference from the stored state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::mounts::Mounts;
 
-/// All that a zone knows.
+/// All of a zone's metadata.
 pub(super) struct Model {
     pub seed: u64,
     pub inodes: BTreeMap<u64, Inode>,
@@ -20,16 +20,16 @@ pub(super) struct Model {
     pub symlinks: BTreeMap<u64, Bytes>,
     pub xattrs: BTreeMap<(u64, Bytes), Bytes>,
     pub blobs: BTreeMap<BlobId, Blob>,
-    /// Blob and inode.
+    /// Back references, as (blob, inode).
     pub refs: BTreeSet<(u64, u64)>,
     pub orphans: BTreeSet<u64>,
     pub usage: Usage,
-    /// First name of each inode; filled once names are settled.
+    /// The position of each inode's first name; filled in once the directory entries are repaired.
     pub named: BTreeMap<u64, (u64, u64)>,
     mounts: Mounts,
 }
 
-/// Records that can't be read. They are not in the model.
+/// Records that cannot be decoded. They are left out of the model.
 #[derive(Default)]
 pub(super) struct Unreadable {
     pub texts: Vec<String>,
@@ -40,7 +40,7 @@ pub(super) struct Unreadable {
 impl Model {
     pub fn load(state: &dyn MetaRead) -> Result<(Model, Unreadable)> {
         let seed = state.zone_info()?.map(|info| info.hash_seed).ok_or_else(|| {
-            Error::Corrupt("the zone does not know its own id: restore the data folder from a backup".into())
+            Error::Corrupt("the zone's id record is missing: restore the data directory from a backup".into())
         })?;
         let mut bad = Unreadable::default();
         let mut model = Model {
@@ -90,14 +90,14 @@ impl Model {
         Ok(())
     }
 
-    /// Has zones stand again where they stood, once all else is settled.
+    /// Restores the mount points. Call this after all other repairs.
     pub fn put_mounts_back(&mut self) {
         let mut mounts = std::mem::take(&mut self.mounts);
         mounts.put_back(self);
         self.mounts = mounts;
     }
 
-    /// What has to be written so that `state` becomes this.
+    /// The writes that turn `state` into this model.
     pub fn changes(&self, state: &dyn MetaRead) -> Result<Vec<(Table, Key, Option<Bytes>)>> {
         let mut changes = Vec::new();
         for table in Table::ALL.into_iter().filter(|table| *table != Table::Sys) {
@@ -143,12 +143,12 @@ impl Model {
         }
     }
 
-    /// First position that a name can have.
+    /// The first position of a name's hash slot.
     pub fn first_position(&self, name: &[u8]) -> u64 {
         name_hash(self.seed, name)
     }
 
-    /// Whether look-ups find a name at `position`.
+    /// Whether a lookup of `name` searches `position`.
     pub fn is_findable(&self, name: &[u8], position: u64) -> bool {
         let first = self.first_position(name);
         (first..first + (1 << SLOT_BITS)).contains(&position)
@@ -161,7 +161,7 @@ impl Model {
         self.dentries.range(range).any(|(_, dentry)| dentry.name == name)
     }
 
-    /// Puts an entry where look-ups find it; `false` if there is no room for that name.
+    /// Inserts an entry in its name's hash slot. Returns false if the slot is full.
     pub fn place(&mut self, parent: u64, dentry: Dentry) -> bool {
         let first = self.first_position(&dentry.name);
         let free = (first..first + (1 << SLOT_BITS)).find(|at| !self.dentries.contains_key(&(parent, *at)));
@@ -178,8 +178,8 @@ impl Model {
         self.extents.range((ino, 0)..=(ino, u64::MAX)).map(|((_, at), extent)| (*at, *extent)).collect()
     }
 
-    /// Notes the first name of each inode.
-    pub fn note_names(&mut self) {
+    /// Indexes the first name of each inode.
+    pub fn index_names(&mut self) {
         let names = self.dentries.iter().filter(|(_, dentry)| dentry.kind != FileKind::Mount);
         let mut named = BTreeMap::new();
         for (at, dentry) in names {
@@ -188,7 +188,7 @@ impl Model {
         self.named = named;
     }
 
-    /// Directory and name, if it has one.
+    /// The parent and name of an inode's first directory entry, if it has one.
     pub fn first_name(&self, ino: u64) -> Option<(u64, &[u8])> {
         let at = self.named.get(&ino)?;
         self.dentries.get(at).map(|dentry| (at.0, &*dentry.name))
@@ -202,7 +202,7 @@ impl Unreadable {
             _ => keys::parse_one(key).ok().map(|one| (one, 0)),
         };
         let shown = place.map_or_else(|| "?".to_owned(), |(one, two)| format!("{one}/{two}"));
-        self.texts.push(format!("table {}: the record at {shown} can't be read ({error}) and goes", table.name()));
+        self.texts.push(format!("table {}: removed the unreadable record at {shown} ({error})", table.name()));
         match (table, place) {
             (Table::Inode, Some((ino, _))) => drop(self.inodes.insert(ino)),
             (Table::Extent, Some(place)) => drop(self.extents.insert(place)),

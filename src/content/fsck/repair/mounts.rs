@@ -1,5 +1,4 @@
-//! Places where other zones stand. To a repair they are directories like any other; only once names are
-//! settled do zones stand there again.
+//! Mount points of other zones. The repair treats them as plain directories, and restores them at the end.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,13 +11,13 @@ use nexus_kernel::{Result, Table};
 
 use super::model::Model;
 
-/// Zones in a zone.
+/// The mount points of a zone.
 #[derive(Default)]
 pub(super) struct Mounts {
-    /// What stands at which directory.
+    /// The encoded mount target of each directory.
     targets: BTreeMap<u64, Bytes>,
-    /// In which directory those are: as it is noted, and as it is to be.
-    noted: BTreeMap<String, Bytes>,
+    /// The `sys` records that give each mount point's parent: as stored, and as they should be.
+    stored: BTreeMap<String, Bytes>,
     wanted: BTreeMap<String, Bytes>,
 }
 
@@ -27,15 +26,15 @@ impl Mounts {
         let mut mounts = Mounts::default();
         let end = MOUNT_PREFIX.replace('/', "0");
         state.scan(Table::Sys, MOUNT_PREFIX.as_bytes(), end.as_bytes(), &mut |key, value| {
-            mounts.noted.insert(String::from_utf8_lossy(key).into_owned(), Bytes::copy_from_slice(value));
+            mounts.stored.insert(String::from_utf8_lossy(key).into_owned(), Bytes::copy_from_slice(value));
             ControlFlow::Continue(())
         })?;
         Ok(mounts)
     }
 
-    /// Makes them directories; what is wrong with some, a sentence each.
+    /// Turns the mount points into plain directories. Returns a message for each inconsistency.
     pub fn take_out(&mut self, model: &mut Model) -> Vec<String> {
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         for (ino, inode) in model.inodes.iter_mut().filter(|(_, inode)| inode.flags.has(InodeFlags::MOUNT)) {
             inode.flags.set(InodeFlags::MOUNT, false);
             let target = model.symlinks.get(ino).filter(|target| model::decode::<MountTarget>("", target).is_ok());
@@ -44,9 +43,9 @@ impl Mounts {
                     model.symlinks.remove(ino);
                     self.targets.insert(*ino, target);
                 }
-                None => said.push(format!(
-                    "inode {ino}: nothing tells which zone stood there, and it is a directory; `nexus-fuse zone mount` has \
-                     one stand there again"
+                None => messages.push(format!(
+                    "inode {ino}: its mount target is lost, so it is now a plain directory; mount the zone again \
+                     with `nexus-fuse zone mount`"
                 )),
             }
         }
@@ -54,17 +53,17 @@ impl Mounts {
             let is_mount = self.targets.contains_key(&dentry.ino.0);
             if is_mount != (dentry.kind == FileKind::Mount) {
                 let name = String::from_utf8_lossy(&dentry.name).into_owned();
-                let what = if is_mount { "a zone stands there, which is noted" } else { "no zone stands there" };
-                said.push(format!("{name:?}, inode {}: {what}", dentry.ino));
+                let what = if is_mount { "marked as a mount point" } else { "not a mount point" };
+                messages.push(format!("{name:?}, inode {}: {what}", dentry.ino));
             }
             if is_mount || dentry.kind == FileKind::Mount {
                 dentry.kind = FileKind::Directory;
             }
         }
-        said
+        messages
     }
 
-    /// Has them stand where their directories are.
+    /// Restores the mount points, wherever their directories now are.
     pub fn put_back(&mut self, model: &mut Model) {
         for ((parent, _), dentry) in &mut model.dentries {
             if self.targets.contains_key(&dentry.ino.0) {
@@ -81,11 +80,11 @@ impl Mounts {
         }
     }
 
-    /// What has to be written of where they are.
+    /// The writes that update the mount points' `sys` records.
     pub fn changes(&self) -> Vec<(Table, Key, Option<Bytes>)> {
-        let gone = self.noted.keys().filter(|key| !self.wanted.contains_key(*key));
+        let gone = self.stored.keys().filter(|key| !self.wanted.contains_key(*key));
         let gone = gone.map(|key| (Table::Sys, keys::sys(key), None));
-        let new = self.wanted.iter().filter(|(key, place)| self.noted.get(*key) != Some(*place));
+        let new = self.wanted.iter().filter(|(key, place)| self.stored.get(*key) != Some(*place));
         gone.chain(new.map(|(key, place)| (Table::Sys, keys::sys(key), Some(place.clone())))).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Inodes and their names.
+//! Repairs inodes and directory entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +9,17 @@ use nexus_kernel::{Error, Ino, Name, Result};
 use super::model::Unreadable;
 use super::{Repair, has_data};
 
-/// Where what has lost its name goes.
+/// The directory for inodes that have lost their names.
 const LOST_FOUND: &str = "lost+found";
 
 impl Repair {
-    /// Gives inodes with impossible numbers possible ones, with all that is theirs.
+    /// Renumbers inodes with invalid numbers, along with all records that refer to them.
     pub(super) fn numbers(&mut self) -> Result<()> {
         let bad: Vec<u64> = self.model.inodes.keys().copied().filter(|ino| *ino == 0 || *ino > Ino::MAX.0).collect();
         for old in bad {
             let Some(inode) = self.model.inodes.remove(&old) else { continue };
             let new = self.next_ino()?;
-            self.say(format_args!("inode {old}: no file can have this number; it gets {new}"));
+            self.report(format_args!("inode {old}: invalid inode number; renumbered to {new}"));
             self.model.inodes.insert(new, inode);
             self.move_extents(old, new);
             if let Some(target) = self.model.symlinks.remove(&old) {
@@ -46,7 +46,7 @@ impl Repair {
         }
     }
 
-    /// Kinds, modes and sizes that can't be.
+    /// Repairs invalid file types, modes and sizes, and a missing root.
     pub(super) fn inodes(&mut self, unreadable: &Unreadable) -> Result<()> {
         let inos: Vec<u64> = self.model.inodes.keys().copied().collect();
         for ino in inos {
@@ -57,17 +57,17 @@ impl Repair {
             let mut texts = Vec::new();
             if inode.kind == FileKind::Mount {
                 inode.kind = kind.unwrap_or(FileKind::Regular);
-                texts.push(format!("inode {ino}: is no mount, but a {:?}", inode.kind));
+                texts.push(format!("inode {ino}: a mount is not a valid inode type; changed to {:?}", inode.kind));
             }
             if inode.mode & !mode::PERMISSIONS != 0 {
-                texts.push(format!("inode {ino}: mode {:o} loses its unknown bits", inode.mode));
+                texts.push(format!("inode {ino}: cleared the unknown bits of mode {:o}", inode.mode));
                 inode.mode &= mode::PERMISSIONS;
             }
             if inode.size > MAX_FILE_BYTES {
-                texts.push(format!("inode {ino}: {} bytes can't be; its content has {end}", inode.size));
+                texts.push(format!("inode {ino}: replaced its invalid size {} with {end}", inode.size));
                 inode.size = end;
             }
-            texts.into_iter().for_each(|text| self.say(text));
+            texts.into_iter().for_each(|text| self.report(text));
         }
         if !self.model.inodes.get(&Ino::ROOT.0).is_some_and(Inode::is_dir) {
             let root = Inode { mode: 0o755, ..self.blank(FileKind::Directory) };
@@ -76,12 +76,12 @@ impl Repair {
                 self.model.inodes.insert(ino, other);
                 self.move_extents(Ino::ROOT.0, ino);
             }
-            self.say("the root directory is made anew, as root's and with mode 755");
+            self.report("recreated the root directory, owned by root with mode 755");
         }
         Ok(())
     }
 
-    /// Makes inodes anew that are missing, or can't be read, where something of them is left.
+    /// Recreates missing or unreadable inodes from the records that remain.
     pub(super) fn missing_inodes(&mut self, unreadable: &Unreadable) -> Result<()> {
         let mut missing: BTreeSet<u64> = unreadable.inodes.clone();
         missing.extend(self.model.extents.iter().filter(|(_, extent)| has_data(extent.blob)).map(|((ino, _), _)| *ino));
@@ -97,12 +97,12 @@ impl Repair {
             };
             let inode = Inode { size, ..self.blank(kind) };
             self.model.inodes.insert(ino, inode);
-            self.say(format_args!("inode {ino}: was gone, and is a {kind:?} of root's now, of {size} bytes"));
+            self.report(format_args!("inode {ino}: missing; recreated as {kind:?}, owned by root, with {size} bytes"));
         }
         Ok(())
     }
 
-    /// What kind of file an inode was, by what is left of it.
+    /// Infers an inode's file type from the records that remain.
     fn guess_kind(&self, ino: u64, unreadable: &Unreadable) -> Option<FileKind> {
         if self.model.entries(ino).next().is_some() {
             return Some(FileKind::Directory);
@@ -116,12 +116,12 @@ impl Repair {
             return Some(FileKind::Regular);
         }
         let named = self.model.dentries.values().find(|dentry| dentry.ino.0 == ino && dentry.kind != FileKind::Mount);
-        // A symlink without its target, or a device without its number, would be something else.
+        // A symlink without its target or a device without its number cannot be recreated.
         let kinds = [FileKind::Regular, FileKind::Directory, FileKind::Fifo, FileKind::Socket];
         named.map(|dentry| dentry.kind).filter(|kind| kinds.contains(kind))
     }
 
-    /// End of the last extent with bytes of a file.
+    /// The end of a file's last data extent.
     fn data_end(&self, ino: u64) -> u64 {
         let ends = self.model.extents.range((ino, 0)..=(ino, u64::MAX)).filter(|(_, extent)| has_data(extent.blob));
         ends.filter_map(|((_, at), extent)| at.checked_add(extent.len))
@@ -130,7 +130,7 @@ impl Repair {
             .unwrap_or(0)
     }
 
-    /// Entries that lead nowhere, that nobody can find or that are there twice.
+    /// Repairs directory entries that are dangling, misplaced or duplicated.
     pub(super) fn dentries(&mut self) -> Result<()> {
         let old = std::mem::take(&mut self.model.dentries);
         let mut displaced = Vec::new();
@@ -141,31 +141,31 @@ impl Repair {
                 names = (parent, BTreeSet::new());
             }
             if !self.model.inodes.get(&parent).is_some_and(Inode::is_dir) {
-                self.say(format_args!("{shown}: that is no directory; the name goes"));
+                self.report(format_args!("{shown}: removed, as its parent is not a directory"));
                 continue;
             }
             if Name::new(&dentry.name).is_err() {
-                self.say(format_args!("{shown}: is no name, and goes"));
+                self.report(format_args!("{shown}: removed, as the name is invalid"));
                 continue;
             }
             if dentry.kind != FileKind::Mount {
                 let Some(child) = self.model.inodes.get(&dentry.ino.0).copied() else {
-                    self.say(format_args!("{shown}: nothing is left of inode {}; the name goes", dentry.ino));
+                    self.report(format_args!("{shown}: removed, as inode {} does not exist", dentry.ino));
                     continue;
                 };
                 if child.kind != dentry.kind {
-                    self.say(format_args!("{shown}: is noted as the {:?} that it is", child.kind));
+                    self.report(format_args!("{shown}: corrected its file type to {:?}", child.kind));
                     dentry.kind = child.kind;
                 }
             }
             if !names.1.insert(dentry.name.clone()) {
-                self.say(format_args!("{shown}: is there twice; the second one goes"));
+                self.report(format_args!("{shown}: removed a duplicate entry"));
                 continue;
             }
             if self.model.is_findable(&dentry.name, position) {
                 self.model.dentries.insert((parent, position), dentry);
             } else {
-                self.say(format_args!("{shown}: moves to where look-ups find it"));
+                self.report(format_args!("{shown}: moved to a position that lookups search"));
                 displaced.push((parent, dentry));
             }
         }
@@ -177,7 +177,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Each directory stands in one other, and the way up leads to the root.
+    /// Gives each directory at most one parent, and breaks cycles.
     pub(super) fn directories(&mut self) {
         let mut places: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
         for (at, dentry) in self.model.dentries.iter().filter(|(_, dentry)| dentry.kind == FileKind::Directory) {
@@ -185,25 +185,25 @@ impl Repair {
         }
         let mut parents: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for (ino, at) in places {
-            let said = self.model.inodes.get(&ino).map_or(0, |inode| inode.parent.0);
-            let kept = at.iter().find(|(parent, _)| *parent == said).or(at.first()).copied();
+            let recorded = self.model.inodes.get(&ino).map_or(0, |inode| inode.parent.0);
+            let kept = at.iter().find(|(parent, _)| *parent == recorded).or(at.first()).copied();
             let kept = kept.filter(|_| ino != Ino::ROOT.0);
             for other in at.iter().filter(|other| kept != Some(**other)) {
                 self.model.dentries.remove(other);
-                self.say(format_args!(
-                    "directory {ino}: has more than one name; the one in directory {} goes",
+                self.report(format_args!(
+                    "directory {ino}: has more than one name; removed the one in directory {}",
                     other.0
                 ));
             }
             let Some(kept) = kept else { continue };
             parents.insert(ino, kept);
         }
-        // Directories from which the way up was seen to end somewhere.
+        // Directories whose chain of parents is known to end.
         let mut settled: BTreeSet<u64> = BTreeSet::from([Ino::ROOT.0]);
         let inos: Vec<u64> = parents.keys().copied().collect();
         for ino in inos {
-            let (mut way, mut at) = (BTreeSet::new(), ino);
-            while !settled.contains(&at) && way.insert(at) {
+            let (mut ancestors, mut at) = (BTreeSet::new(), ino);
+            while !settled.contains(&at) && ancestors.insert(at) {
                 match parents.get(&at) {
                     Some((parent, _)) => at = *parent,
                     None => break,
@@ -214,26 +214,26 @@ impl Repair {
             {
                 self.model.dentries.remove(&place);
                 parents.remove(&at);
-                self.say(format_args!("directory {at}: lies in a loop, and is taken out of directory {}", place.0));
+                self.report(format_args!("directory {at}: is part of a cycle; unlinked it from directory {}", place.0));
             }
-            settled.extend(way);
+            settled.extend(ancestors);
         }
         for (ino, (parent, _)) in parents {
-            self.stand(ino, parent);
+            self.set_parent(ino, parent);
         }
-        self.stand(Ino::ROOT.0, Ino::ROOT.0);
+        self.set_parent(Ino::ROOT.0, Ino::ROOT.0);
     }
 
-    fn stand(&mut self, ino: u64, parent: u64) {
+    fn set_parent(&mut self, ino: u64, parent: u64) {
         let Some(inode) = self.model.inodes.get_mut(&ino) else { return };
         let old = std::mem::replace(&mut inode.parent, Ino(parent));
         if old.0 != parent {
-            self.say(format_args!("directory {ino}: stands in directory {parent}, not in {old}"));
+            self.report(format_args!("directory {ino}: corrected its parent from {old} to {parent}"));
         }
     }
 
-    /// What has no name and does not wait to be reaped gets one.
-    pub(super) fn nameless(&mut self) -> Result<()> {
+    /// Repairs the orphan list, and links every other unnamed inode into `lost+found`.
+    pub(super) fn unnamed_inodes(&mut self) -> Result<()> {
         let mut links: BTreeMap<u64, u32> = BTreeMap::new();
         for dentry in self.model.dentries.values().filter(|dentry| dentry.kind != FileKind::Mount) {
             let count = links.entry(dentry.ino.0).or_default();
@@ -243,7 +243,7 @@ impl Repair {
             self.model.orphans.iter().copied().filter(|ino| !self.model.inodes.contains_key(ino)).collect();
         for ino in gone {
             self.model.orphans.remove(&ino);
-            self.say(format_args!("orphan {ino}: there is no such inode; it need not be reaped"));
+            self.report(format_args!("orphan {ino}: there is no such inode; removed it from the orphan list"));
         }
         let inos: Vec<u64> = self.model.inodes.keys().copied().filter(|ino| *ino != Ino::ROOT.0).collect();
         for ino in inos {
@@ -251,7 +251,7 @@ impl Repair {
             match (links.contains_key(&ino), self.model.orphans.contains(&ino)) {
                 (true, true) => {
                     self.model.orphans.remove(&ino);
-                    self.say(format_args!("inode {ino}: has names, and is not reaped"));
+                    self.report(format_args!("inode {ino}: has links; removed it from the orphan list"));
                 }
                 (false, true) if has_entries => {
                     self.model.orphans.remove(&ino);
@@ -261,21 +261,21 @@ impl Repair {
                 (true, false) | (false, true) => {}
             }
         }
-        self.model.note_names();
+        self.model.index_names();
         Ok(())
     }
 
-    /// Gives an inode a name in the directory for what was lost.
+    /// Links an inode into `lost+found`.
     pub(super) fn adopt(&mut self, ino: u64) -> Result<()> {
         let parent = self.lost_found()?;
         let Some(kind) = self.model.inodes.get(&ino).map(|inode| inode.kind) else { return Ok(()) };
         let name = self.free_name(parent, &format!("#{ino}"));
-        self.say(format_args!("inode {ino}: has no name any more; it is /{}/{name} now", self.name_of(parent)));
+        self.report(format_args!("inode {ino}: has no name; linked it as /{}/{name}", self.name_of(parent)));
         if !self.model.place(parent, Dentry { ino: Ino(ino), kind, name: Bytes::from(name) }) {
             return Err(Error::NoSpace);
         }
         if kind == FileKind::Directory {
-            self.stand(ino, parent);
+            self.set_parent(ino, parent);
         }
         Ok(())
     }
@@ -284,8 +284,8 @@ impl Repair {
         if let Some(ino) = self.lost_found {
             return Ok(ino);
         }
-        let there = self.model.entries(Ino::ROOT.0).find(|(_, dentry)| dentry.name == LOST_FOUND.as_bytes());
-        let found = there.filter(|(_, dentry)| dentry.kind == FileKind::Directory).map(|(_, dentry)| dentry.ino.0);
+        let present = self.model.entries(Ino::ROOT.0).find(|(_, dentry)| dentry.name == LOST_FOUND.as_bytes());
+        let found = present.filter(|(_, dentry)| dentry.kind == FileKind::Directory).map(|(_, dentry)| dentry.ino.0);
         let ino = match found {
             Some(ino) => ino,
             None => {
@@ -293,7 +293,7 @@ impl Repair {
                 let inode = self.blank(FileKind::Directory);
                 self.model.inodes.insert(ino, inode);
                 let name = self.free_name(Ino::ROOT.0, LOST_FOUND);
-                self.say(format_args!("directory /{name} is made, for root alone"));
+                self.report(format_args!("created directory /{name}, accessible only to root"));
                 let dentry = Dentry { ino: Ino(ino), kind: FileKind::Directory, name: Bytes::from(name) };
                 if !self.model.place(Ino::ROOT.0, dentry) {
                     return Err(Error::NoSpace);

@@ -1,4 +1,4 @@
-//! Every kind of damage that the checker knows is put right, and nothing else changes.
+//! Repair fixes every kind of damage that the checker finds, and changes nothing else.
 
 use bytes::Bytes;
 use nexus_kernel::command::NewKind;
@@ -13,14 +13,14 @@ use crate::Severity;
 use crate::fsck::check::tests::{DAMAGES, Volume, make, volume};
 use crate::tests::rig::Metadata;
 
-/// The one damage that nothing can be made of: the seed of all positions is gone.
-const HOPELESS: &str = "does not know its own id";
+/// The only unrepairable damage: the hash seed that positions all names is lost.
+const UNREPAIRABLE: &str = "id record is missing";
 
 fn plan(volume: &Volume) -> RepairPlan {
     plan_repair(&*volume.rig.zone, &volume.rig.store).unwrap()
 }
 
-/// Plans, makes the changes, and sees that the checker finds nothing any more.
+/// Plans and applies a repair, and asserts that the checker then finds no damage.
 fn repair(volume: &Volume, context: &str) -> RepairPlan {
     let plan = plan(volume);
     let Metadata::Memory(memory) = &volume.rig.metadata else { panic!("not in memory") };
@@ -29,7 +29,7 @@ fn repair(volume: &Volume, context: &str) -> RepairPlan {
     let damage: Vec<_> = volume.rig.findings(true).into_iter().filter(|f| f.severity == Severity::Damage).collect();
     assert!(damage.is_empty(), "{context}: still {damage:?} after {:#?}", plan.repairs);
     let again = self::plan(volume);
-    assert!(again.writes.is_empty() && again.repairs.is_empty(), "{context}: it is not at rest: {:?}", again.repairs);
+    assert!(again.writes.is_empty() && again.repairs.is_empty(), "{context}: a second repair is not a no-op: {:?}", again.repairs);
     plan
 }
 
@@ -45,7 +45,7 @@ fn read(volume: &Volume, ino: Ino) -> Vec<u8> {
 }
 
 #[test]
-fn a_sound_volume_needs_no_repair() {
+fn a_healthy_volume_needs_no_repair() {
     let volume = volume();
     let one = plan(&volume);
     assert!(one.writes.is_empty() && one.repairs.is_empty() && one.lossy.is_empty(), "{one:?}");
@@ -55,7 +55,7 @@ fn a_sound_volume_needs_no_repair() {
 }
 
 #[test]
-fn every_damage_is_put_right() {
+fn every_kind_of_damage_is_repaired() {
     let mut repaired = 0;
     for (number, (what, damage)) in DAMAGES.iter().enumerate() {
         let volume = volume();
@@ -64,7 +64,7 @@ fn every_damage_is_put_right() {
         volume.rig.write(quiet, 0, &[9; 3000]).unwrap();
         let before = volume.rig.zone.inode(quiet).unwrap();
         damage(&volume);
-        if *what == HOPELESS {
+        if *what == UNREPAIRABLE {
             assert!(matches!(plan_repair(&*volume.rig.zone, &volume.rig.store), Err(Error::Corrupt(_))));
             continue;
         }
@@ -80,9 +80,9 @@ fn every_damage_is_put_right() {
     assert_eq!(repaired, DAMAGES.len() - 1);
 }
 
-/// A zone stands at `sub`, beside damage; and so it does after the repair, wherever its directory came to be.
+/// A mount point survives a repair, even if its directory is moved.
 #[test]
-fn zones_stand_where_they_stood() {
+fn mount_points_survive_a_repair() {
     let mounted = || {
         let volume = volume();
         let outer = make(&volume.rig, Ino::ROOT, "outer", NewKind::Directory);
@@ -113,7 +113,7 @@ fn zones_stand_where_they_stood() {
     let (_, dentry) = volume.dentry(find(&volume, &["lost+found"]).unwrap(), &format!("#{}", place.0));
     assert_eq!(dentry.kind, FileKind::Mount);
 
-    // Which zone it was is lost.
+    // Its mount target is lost.
     let (volume, outer, place) = mounted();
     volume.set(Table::Symlink, keys::ino(place), None);
     repair(&volume, "its target");
@@ -122,10 +122,10 @@ fn zones_stand_where_they_stood() {
 }
 
 #[test]
-fn what_has_no_name_is_found_again() {
+fn unnamed_inodes_are_linked_into_lost_and_found() {
     let volume = volume();
     let content = read(&volume, volume.file);
-    // The directory of the link and the pipe is named nowhere; the file loses both of its names.
+    // Unlink the directory that holds the symlink and the pipe, and both names of the file.
     let (at, _) = volume.dentry(volume.dir, "sub");
     volume.set(Table::Dentry, keys::dentry(volume.dir, at), None);
     let name = format!("f{}", volume.file.0);
@@ -156,9 +156,9 @@ fn a_file_keeps_its_bytes_without_its_inode() {
 }
 
 #[test]
-fn bytes_that_are_gone_are_never_zeros() {
+fn lost_data_never_reads_as_zeros() {
     let volume = volume();
-    // Of the file's two extents the first points into a blob that is nowhere.
+    // The first of the file's two extents refers to a blob that does not exist.
     let lost = Extent { len: 10_000, blob: BlobId(0x77), blob_offset: 0 };
     volume.put_extent(volume.file, 0, lost);
     let plan = repair(&volume, "a blob is gone");
@@ -167,30 +167,30 @@ fn bytes_that_are_gone_are_never_zeros() {
     assert_eq!((extents[0].1.blob, extents[0].1.len), (BlobId::LOST, 10_000));
     let notes = volume.rig.findings(false);
     assert!(notes.iter().any(|note| note.text.contains("10000 bytes are lost")), "{notes:?}");
-    // The other extent, and the file that shares the first one's blob, are what they were.
+    // The other extent, and the file that shares the original blob, are unchanged.
     assert_eq!(read(&volume, volume.other)[..4000], [1; 4000]);
     let mut bytes = [0; 5000];
     volume.rig.store_read(&extents[1].1, &mut bytes);
     assert_eq!(bytes, [2; 5000]);
-    // What is written there later is read again.
+    // The lost range can be overwritten and read again.
     volume.rig.write(volume.file, 0, &[5; 10_000]).unwrap();
     assert_eq!(read(&volume, volume.file)[..10_000], [5; 10_000]);
     assert_eq!(volume.rig.findings(true).len(), 0);
 }
 
 #[test]
-fn a_record_of_an_extent_that_cannot_be_read_is_no_hole() {
+fn an_unreadable_extent_record_becomes_a_lost_range() {
     let volume = volume();
     volume.set(Table::Extent, keys::extent(volume.file, 0), Some(Bytes::from_static(&[9])));
     let plan = repair(&volume, "an extent");
     assert_eq!(plan.lossy.len(), 1);
     let extents = volume.rig.extents(volume.file).unwrap();
-    // Up to where the next one begins: how long it was is not known.
+    // Its length is unknown, so the lost range extends to the next extent.
     assert_eq!((extents[0].0, extents[0].1), (0, Extent { len: 20_000, blob: BlobId::LOST, blob_offset: 0 }));
 }
 
 #[test]
-fn a_blob_that_is_not_known_any_more_is_taken_back() {
+fn a_missing_blob_record_is_recreated() {
     let volume = volume();
     let content = read(&volume, volume.file);
     volume.set(Table::Blob, keys::blob(volume.blob), None);
@@ -198,18 +198,18 @@ fn a_blob_that_is_not_known_any_more_is_taken_back() {
     assert!(plan.lossy.is_empty(), "{plan:?}");
     assert_eq!(read(&volume, volume.file), content);
     volume.rig.collect().unwrap();
-    volume.rig.assert_sound("sealed later");
+    volume.rig.assert_consistent("sealed later");
 }
 
 #[test]
-fn several_damages_at_once_are_put_right() {
+fn several_kinds_of_damage_are_repaired_together() {
     for step in [2, 3, 5, 7] {
         let volume = volume();
         let mut made = 0;
         for (what, damage) in DAMAGES.iter().skip(step).step_by(step) {
-            // Some need what another one has destroyed.
-            let alone = ["can't be read", "lies in a loop", "was sealed with", "is missing, with", "there twice"];
-            if *what != HOPELESS && !alone.contains(what) {
+            // These kinds of damage rely on records that others destroy.
+            let alone = ["is not a valid ACL", "is part of a cycle", "was sealed with", "is missing, with", "there twice"];
+            if *what != UNREPAIRABLE && !alone.contains(what) {
                 let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| damage(&volume)));
                 made += usize::from(done.is_ok());
             }
@@ -219,9 +219,9 @@ fn several_damages_at_once_are_put_right() {
     }
 }
 
-/// The syscalls' reader, which users meet.
+/// Reads through `NexusFs`, as a system call would.
 #[test]
-fn reading_what_is_lost_fails() {
+fn reading_a_lost_range_fails() {
     use nexus_kernel::fs::{FsOptions, NexusFs, Seek};
     let volume = volume();
     volume.put_extent(volume.file, 0, Extent { len: 10_000, blob: BlobId(0x77), blob_offset: 0 });
@@ -237,7 +237,7 @@ fn reading_what_is_lost_fails() {
     assert_eq!(buffer, [0; 1000]);
     assert_eq!(fs.read(node, 0, 20_000, &mut buffer), Ok(1000));
     assert_eq!(buffer, [2; 1000]);
-    assert_eq!(fs.seek(node, 0, Seek::Data), Ok(0), "taken for a hole");
+    assert_eq!(fs.seek(node, 0, Seek::Data), Ok(0), "the lost range is treated as a hole");
     let mut state = None;
     volume
         .rig

@@ -1,0 +1,123 @@
+//! The kernel's content ports, implemented by delegating to the parts of a [`SegmentStore`].
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
+use nexus_kernel::disk::DiskSpace;
+use nexus_kernel::model::{Piece, Placement, Receipt};
+use nexus_kernel::{BlobId, Ino, ObjectStore, Result, StoreId, Zone};
+
+use crate::SegmentStore;
+
+impl ContentSync for SegmentStore {
+    fn sync(&self) -> Result<()> {
+        self.syncer.sync()
+    }
+
+    fn sync_behind(&self) -> Result<()> {
+        self.syncer.sync_in_background()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.segments.is_mostly_transient()
+    }
+
+    fn verify(&self, piece: &Piece) -> Result<bool> {
+        self.replay.verify(piece)
+    }
+
+    fn doubt(&self, piece: &Piece) -> Result<()> {
+        self.replay.verify_inherited(piece)
+    }
+
+    fn images(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+        self.syncer.journal(limits, keep)
+    }
+
+    fn restore(&self, image: Image<'_>) -> Result<()> {
+        self.replay.restore(image)
+    }
+}
+
+impl ContentStore for SegmentStore {
+    fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
+        self.writer.write(hint, data)
+    }
+
+    fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        self.reader.read(blob, offset, buf)
+    }
+
+    fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
+        self.reader.read_to_copy(blob, offset, buf)
+    }
+
+    fn is_fetched(&self, blob: BlobId) -> bool {
+        self.reader.is_fetched(blob)
+    }
+
+    fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
+        self.reader.is_cached(blob, range)
+    }
+
+    fn receipt(&self, blob: BlobId) -> Option<Receipt> {
+        self.reader.locator(blob)
+    }
+
+    fn store_at(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
+        self.stores.all().iter().find_map(|store| store.peer_store(address))
+    }
+
+    fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
+        self.reader.prefetch(blob, range)
+    }
+
+    fn depth(&self, blob: BlobId) -> u64 {
+        self.stores.of(blob).map_or(0, |store| store.objects.depth())
+    }
+
+    fn scattered(&self, ino: Ino, range: Range<u64>) {
+        self.fragmented.note(ino, range);
+    }
+
+    fn closed(&self, ino: Ino) {
+        self.stores.closed(ino);
+    }
+
+    fn fsync_uploads(&self, placement: Placement) -> bool {
+        self.stores.fsync_uploads(placement)
+    }
+
+    fn is_only_here(&self, blob: BlobId) -> bool {
+        self.segments.is_pending_upload(blob)
+    }
+
+    fn blobs_made(&self) -> u64 {
+        self.segments.counter().next()
+    }
+
+    fn is_gone(&self, blob: BlobId) -> bool {
+        self.reader.is_gone(blob)
+    }
+
+    fn upload(&self, blobs: &[BlobId]) -> Result<()> {
+        self.uploader.upload(blobs)
+    }
+
+    fn has_store(&self, store: StoreId) -> bool {
+        self.stores.get(store).is_ok()
+    }
+
+    fn check_space(&self, len: u64) -> Result<()> {
+        self.space.check_space(len)
+    }
+
+    fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
+        self.space.reserve(zone, len)
+    }
+
+    fn space(&self) -> Result<DiskSpace> {
+        self.space.space()
+    }
+}
