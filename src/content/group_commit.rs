@@ -59,8 +59,6 @@ impl<T> GroupCommit<T> {
     }
 }
 
-
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

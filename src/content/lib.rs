@@ -35,14 +35,14 @@ mod segment;
 mod segment_store;
 mod space;
 mod store_table;
-mod time;
-mod upload;
-mod write;
-mod zones;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
+mod time;
+mod upload;
+mod write;
+mod zones;
 
 #[allow(deprecated, reason = "the released names stay available")]
 pub use compat::*;

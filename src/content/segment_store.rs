@@ -10,34 +10,34 @@ use nexus_kernel::object_store::Traffic;
 use nexus_kernel::{BlobId, Clock, Ino, ObjectStore, Result, StoreId, Zone};
 use parking_lot::Mutex;
 
+use crate::checksum::ChecksumStore;
 use crate::config::ContentConfig;
+use crate::context::Context;
 use crate::layout::Layout;
+use crate::read::BlobReader;
 use crate::read::fragmented::FragmentedFiles;
 use crate::read::residency::{Cursor, OthersContent, Residency, ResidencyManager};
 use crate::recovery::Recovery;
 use crate::recovery::replay::Replay;
 use crate::segment::counter::BlobCounter;
+use crate::segment::overlay::RecoveryOverlay;
 use crate::segment::streams::StreamSizes;
+use crate::segment::sync::Syncer;
+use crate::segment::table::SegmentTable;
+use crate::space::SpaceManager;
+use crate::space::budget::DiskBudget;
 use crate::space::deletion::{DeletionQueue, Sent};
 use crate::space::gauge::{SpaceGauge, default_reserve};
+use crate::space::gc_signal::GcSignal;
+use crate::space::reservations::Reservations;
 use crate::space::waiter::{DiskFullPolicy, SpaceWaiter};
+use crate::space::zones::ZoneRegistry;
 use crate::store_table::{MountedStore, StoreShape, StoreTable};
 use crate::upload::Uploader;
+use crate::upload::progress::UploadProgress;
+use crate::upload::seal::Sealer;
 use crate::write::SegmentWriter;
 use crate::zones::ZoneSet;
-use crate::context::Context;
-use crate::segment::table::SegmentTable;
-use crate::checksum::ChecksumStore;
-use crate::read::BlobReader;
-use crate::segment::overlay::RecoveryOverlay;
-use crate::upload::seal::Sealer;
-use crate::space::budget::DiskBudget;
-use crate::space::reservations::Reservations;
-use crate::space::zones::ZoneRegistry;
-use crate::space::SpaceManager;
-use crate::space::gc_signal::GcSignal;
-use crate::segment::sync::Syncer;
-use crate::upload::progress::UploadProgress;
 
 /// The content store: implements the kernel's [`nexus_kernel::ContentStore`] port on a local disk and any number of
 /// object stores.
@@ -103,23 +103,69 @@ impl SegmentStore {
         let checksums = Arc::new(ChecksumStore::new(ctx.clone(), stores.clone()));
         let reader = Arc::new(BlobReader::new(stores.clone(), segments.clone(), checksums.clone(), overlay.clone()));
         let syncer = Arc::new(Syncer::new(ctx.clone(), segments.clone(), overlay.clone()));
-        let sealer = Arc::new(Sealer::new(ctx.clone(), stores.clone(), segments.clone(), checksums.clone(), reader.clone(), uploads.clone()));
-        let deletions = Arc::new(DeletionQueue::new(stores.clone(), segments.clone(), checksums.clone(), reader.clone(), signal.clone()));
+        let sealer = Arc::new(Sealer::new(
+            ctx.clone(),
+            stores.clone(),
+            segments.clone(),
+            checksums.clone(),
+            reader.clone(),
+            uploads.clone(),
+        ));
+        let deletions = Arc::new(DeletionQueue::new(
+            stores.clone(),
+            segments.clone(),
+            checksums.clone(),
+            reader.clone(),
+            signal.clone(),
+        ));
 
         let budget = Arc::new(DiskBudget::new(stores.clone(), gauge));
         let reservations = Arc::new(Reservations::new(ctx.clone(), budget.clone(), zones.clone(), deletions.clone()));
-        let waiter = Arc::new(SpaceWaiter::new(ctx.clone(), stores.clone(), segments.clone(), zones.clone(), deletions.clone(), uploads, signal.clone()));
+        let waiter = Arc::new(SpaceWaiter::new(
+            ctx.clone(),
+            stores.clone(),
+            segments.clone(),
+            zones.clone(),
+            deletions.clone(),
+            uploads,
+            signal.clone(),
+        ));
         let space = Arc::new(SpaceManager::new(budget, reservations.clone(), waiter, zones.clone(), signal.clone()));
 
         Ok(Arc::new(SegmentStore {
-            writer: SegmentWriter::new(ctx.clone(), stores.clone(), segments.clone(), syncer.clone(), space.clone(), signal.clone(), sizes.shared),
+            writer: SegmentWriter::new(
+                ctx.clone(),
+                stores.clone(),
+                segments.clone(),
+                syncer.clone(),
+                space.clone(),
+                signal.clone(),
+                sizes.shared,
+            ),
             uploader: Arc::new(Uploader::new(stores.clone(), segments.clone(), sealer.clone(), signal.clone())),
-            recovery: Recovery::new(ctx.clone(), stores.clone(), segments.clone(), checksums, deletions.clone(), zones, reservations, signal.clone()),
+            recovery: Recovery::new(
+                ctx.clone(),
+                stores.clone(),
+                segments.clone(),
+                checksums,
+                deletions.clone(),
+                zones,
+                reservations,
+                signal.clone(),
+            ),
             replay: Replay::new(ctx.clone(), stores.clone(), segments.clone(), reader.clone(), overlay),
             residency: ResidencyManager::new(ctx.clone(), stores.clone(), segments.clone()),
             fragmented: FragmentedFiles::default(),
             gc_lock: Mutex::default(),
-            ctx, stores, segments, reader, syncer, sealer, space, deletions, signal,
+            ctx,
+            stores,
+            segments,
+            reader,
+            syncer,
+            sealer,
+            space,
+            deletions,
+            signal,
         }))
     }
 
@@ -242,7 +288,14 @@ impl SegmentStore {
 
     /// Fetches the data of `inos` that is not on this disk, starting at `from` and covering about `budget` bytes.
     /// Returns the bytes covered and, if there is more, where to resume.
-    pub fn warm(&self, zone: &dyn Zone, others: &dyn OthersContent, inos: &[Ino], from: Cursor, budget: u64) -> Result<(u64, Option<Cursor>)> {
+    pub fn warm(
+        &self,
+        zone: &dyn Zone,
+        others: &dyn OthersContent,
+        inos: &[Ino],
+        from: Cursor,
+        budget: u64,
+    ) -> Result<(u64, Option<Cursor>)> {
         self.residency.warm(zone, others, inos, from, budget)
     }
 

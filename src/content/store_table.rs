@@ -12,9 +12,9 @@ use nexus_kernel::model::{FsyncLevel, Placement};
 use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, StoreId, block_on};
 use parking_lot::{Mutex, RwLock};
 
+use crate::group_commit::GroupCommit;
 use crate::segment::OpenSegment;
 use crate::segment::streams::{StreamSizes, WriteStreams};
-use crate::group_commit::GroupCommit;
 use crate::upload::concurrency::UploadConcurrency;
 
 /// Maximum number of cached peer stores per store.
@@ -166,8 +166,7 @@ impl StoreTable {
 
     /// The idle time and minimum size at which the blob's store wants an open segment sealed.
     pub fn idle_seal(&self, blob: BlobId) -> (u64, u64) {
-        self.of(blob)
-            .map_or((u64::MAX, u64::MAX), |store| (store.shape.idle_seal_ms, store.shape.idle_seal_bytes))
+        self.of(blob).map_or((u64::MAX, u64::MAX), |store| (store.shape.idle_seal_ms, store.shape.idle_seal_bytes))
     }
 
     /// Closes the open segments that `choose` picks.

@@ -8,16 +8,16 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{Error, Result, StoreId};
 use smallvec::SmallVec;
 
+use crate::context::Context;
 use crate::segment::Pin;
 use crate::segment::streams::Origin;
-use crate::space::gauge::SpaceClass;
-use crate::space::waiter::{WaitState, WaitFor};
-use crate::context::Context;
-use crate::store_table::StoreTable;
-use crate::segment::table::SegmentTable;
 use crate::segment::sync::Syncer;
+use crate::segment::table::SegmentTable;
 use crate::space::SpaceManager;
+use crate::space::gauge::SpaceClass;
 use crate::space::gc_signal::GcSignal;
+use crate::space::waiter::{WaitFor, WaitState};
+use crate::store_table::StoreTable;
 
 /// Maximum size of a piece; a longer write is split.
 const MAX_PIECE_BYTES: u64 = 16 << 20;
@@ -37,8 +37,24 @@ pub struct SegmentWriter {
 
 impl SegmentWriter {
     /// `segment_bytes` is the capacity of a shared segment in store 0, which limits the size of a piece.
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, syncer: Arc<Syncer>, space: Arc<SpaceManager>, signal: Arc<GcSignal>, segment_bytes: u64) -> SegmentWriter {
-        SegmentWriter { ctx, stores, segments, syncer, space, signal, piece_bytes: usize::try_from(segment_bytes.min(MAX_PIECE_BYTES)).unwrap_or(usize::MAX).max(1) }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        syncer: Arc<Syncer>,
+        space: Arc<SpaceManager>,
+        signal: Arc<GcSignal>,
+        segment_bytes: u64,
+    ) -> SegmentWriter {
+        SegmentWriter {
+            ctx,
+            stores,
+            segments,
+            syncer,
+            space,
+            signal,
+            piece_bytes: usize::try_from(segment_bytes.min(MAX_PIECE_BYTES)).unwrap_or(usize::MAX).max(1),
+        }
     }
 
     /// The largest write that is stored as one piece.
@@ -54,7 +70,12 @@ impl SegmentWriter {
                 self.space.waiter.wait(&mut wait, WaitFor::Uploads, full)?;
                 continue;
             }
-            match self.stage(hint.store, Origin::File(hint), &|len| self.space.admit(hint, len, is_retry, &has_drawn), data) {
+            match self.stage(
+                hint.store,
+                Origin::File(hint),
+                &|len| self.space.admit(hint, len, is_retry, &has_drawn),
+                data,
+            ) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
                     self.space.waiter.wait(&mut wait, WaitFor::Space, full)?
                 }
@@ -75,7 +96,8 @@ impl SegmentWriter {
         self.ctx.check_writable()?;
         admit(data.len() as u64)?;
         // A large file is read back from the mount's page cache, so its segment needs no caching unless it is uploaded.
-        let is_deep_in_file = |offset: u64| offset.saturating_add(data.len() as u64) >= self.ctx.config.stream_after_bytes;
+        let is_deep_in_file =
+            |offset: u64| offset.saturating_add(data.len() as u64) >= self.ctx.config.stream_after_bytes;
         let is_large =
             matches!(origin, Origin::File(hint) if hint.audience == Audience::Private && is_deep_in_file(hint.offset));
         let is_uncached = mounted.is_local() && is_large;
@@ -116,6 +138,8 @@ impl SegmentWriter {
     /// Whether new data for a store can stay off this disk: it will be uploaded soon, it would not delay callers that
     /// wait for syncs, and the backlog is small.
     fn can_skip_disk(&self, store: StoreId) -> bool {
-        self.stores.is_remote_store(store) && self.syncer.is_quiet() && self.segments.unsealed_bytes_for(store) <= MAX_TRANSIENT_BACKLOG_BYTES
+        self.stores.is_remote_store(store)
+            && self.syncer.is_quiet()
+            && self.segments.unsealed_bytes_for(store) <= MAX_TRANSIENT_BACKLOG_BYTES
     }
 }

@@ -210,7 +210,10 @@ impl FrameChecksums {
         }
         let version = u16::from_be_bytes([v0, v1]);
         if version != COARSE && version != FINE {
-            return Err(Error::UnknownVersion(format!("the checksum file of blob {:016x} has version {version}", id.0)));
+            return Err(Error::UnknownVersion(format!(
+                "the checksum file of blob {:016x} has version {version}",
+                id.0
+            )));
         }
         if crc32c::crc32c(rest) != u32::from_be_bytes(*stored) {
             return Err(bad("damaged"));

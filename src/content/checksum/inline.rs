@@ -9,7 +9,7 @@ use nexus_kernel::checksum::combine;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::checksum::format::{MIN_FRAME_LOG2, MAX_FRAME_LOG2, frame_log2};
+use crate::checksum::format::{MAX_FRAME_LOG2, MIN_FRAME_LOG2, frame_log2};
 
 /// The checksum of each frame of a segment that a single write filled; `None` for the other frames.
 pub struct InlineChecksums {
@@ -85,8 +85,14 @@ mod tests {
         let mut random = Random::new(5);
         let data: Vec<u8> = (0..5 * MAX_FRAME).map(|_| random.below(256) as u8).collect();
         for frame in [MAX_FRAME, 4096] {
-            for (at, len) in [(0, 5 * MAX_FRAME), (MAX_FRAME, 2 * MAX_FRAME + 77), (MAX_FRAME, 100), (4096, 3 * MAX_FRAME), (100, MAX_FRAME), (0, 0)]
-            {
+            for (at, len) in [
+                (0, 5 * MAX_FRAME),
+                (MAX_FRAME, 2 * MAX_FRAME + 77),
+                (MAX_FRAME, 100),
+                (4096, 3 * MAX_FRAME),
+                (100, MAX_FRAME),
+                (0, 0),
+            ] {
                 let frames = InlineChecksums::of(frame as u64);
                 let part = &data[..len];
                 assert_eq!(frames.note(at as u64, part), crc32c::crc32c(part), "{len} bytes at {at}");

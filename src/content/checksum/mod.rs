@@ -32,7 +32,7 @@ pub struct ChecksumStore {
 }
 
 impl ChecksumStore {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, ) -> ChecksumStore {
+    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>) -> ChecksumStore {
         ChecksumStore { ctx, stores, cache: ChecksumCache::default(), rebuild_locks: Default::default() }
     }
 
@@ -117,7 +117,8 @@ impl ChecksumStore {
     pub fn matches_segment(&self, blob: BlobId) -> bool {
         let compare = || -> Result<bool> {
             let (sums, file) = (self.load(blob)?, self.ctx.disk.open(&self.ctx.layout.segment(blob))?);
-            Ok(file.len()? >= sums.len && FrameChecksums::from_file(blob, &*file, sums.len, sums.frame_bytes())? == sums)
+            Ok(file.len()? >= sums.len
+                && FrameChecksums::from_file(blob, &*file, sums.len, sums.frame_bytes())? == sums)
         };
         // An unreadable file proves nothing.
         compare().unwrap_or(false)
@@ -143,7 +144,9 @@ impl ChecksumStore {
     }
 
     fn sync_file(&self, file: &dyn DiskFile) -> Result<()> {
-        file.sync_data().and_then(|()| self.ctx.disk.sync_dir(&self.ctx.layout.sums)).map_err(|error| self.ctx.poison.set(error))
+        file.sync_data()
+            .and_then(|()| self.ctx.disk.sync_dir(&self.ctx.layout.sums))
+            .map_err(|error| self.ctx.poison.set(error))
     }
 
     /// Deletes a blob's checksum file.

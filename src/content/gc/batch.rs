@@ -12,8 +12,8 @@ use nexus_kernel::failpoint::reach;
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Command, Error, Result, StoreId, Zone};
 
-use super::{Progress, Reclaimer};
 use super::writer::CompactionWriter;
+use super::{Progress, Reclaimer};
 
 /// A batch for a local store is committed at this size.
 const COMMAND_BYTES: u64 = 4 << 20;
@@ -84,9 +84,7 @@ impl Reclaimer {
         let max = self.config.moves_per_command.max(1);
         let is_large = match batch.output {
             Some(_) => batch.moves.len() >= MAX_MOVES,
-            None => {
-                blob_ends || batch.bytes >= COMMAND_BYTES || batch.moves.len() >= max || batch.staged.len() >= max
-            }
+            None => blob_ends || batch.bytes >= COMMAND_BYTES || batch.moves.len() >= max || batch.staged.len() >= max,
         };
         if is_large { self.commit(batch, progress) } else { Ok(()) }
     }

@@ -8,7 +8,7 @@
 use nexus_kernel::Result;
 
 use super::state::GcState;
-use super::{Urgency, Reclaimer};
+use super::{Reclaimer, Urgency};
 use crate::metadata::known_blobs;
 use crate::segment::OpenSegment;
 
@@ -29,7 +29,9 @@ impl Reclaimer {
             let sparse = match urgency {
                 Urgency::Routine => false,
                 Urgency::LowSpace | Urgency::Full => live < open.bytes / 2,
-                Urgency::LastResort => live.saturating_mul(100) < open.bytes.saturating_mul(self.compact_below(urgency)),
+                Urgency::LastResort => {
+                    live.saturating_mul(100) < open.bytes.saturating_mul(self.compact_below(urgency))
+                }
             };
             // Uploading a segment frees local disk space.
             let frees_space = urgency == Urgency::LowSpace && open.bytes > 0 && self.store.stores.is_remote(open.id);
@@ -47,7 +49,8 @@ impl Reclaimer {
         let config = &self.config;
         let quiet = now.saturating_sub(open.last_write_ms) >= config.early_seal_ms;
         now.saturating_sub(open.made_ms) >= config.longest_open_ms
-            || quiet && (open.bytes >= open.limit / WORTH_UPLOAD_DIVISOR || state.seal_early(open.id.store(), now, config))
+            || quiet
+                && (open.bytes >= open.limit / WORTH_UPLOAD_DIVISOR || state.seal_early(open.id.store(), now, config))
     }
 
     /// Milliseconds until an open segment may become due for upload, at most `max`.

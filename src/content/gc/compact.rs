@@ -12,7 +12,7 @@ use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
-use super::{GcState, Urgency, Progress, Reclaimer, LAST_RESORT_LIVE_PERCENT};
+use super::{GcState, LAST_RESORT_LIVE_PERCENT, Progress, Reclaimer, Urgency};
 use crate::metadata::{BlobExtent, KnownBlob, blob_extents, find_blob, known_blobs};
 
 /// Maximum bytes copied at a time, and so held in memory.
@@ -69,8 +69,10 @@ impl Reclaimer {
         }
         let now = self.now_ms();
         let remote: BTreeSet<_> = remote.into_iter().chain(self.small(&known, state)?).collect();
-        let mut remote: Vec<_> =
-            remote.into_iter().filter(|id| !state.is_unreachable(id.store()) && !state.is_in_backoff(id.store(), now)).collect();
+        let mut remote: Vec<_> = remote
+            .into_iter()
+            .filter(|id| !state.is_unreachable(id.store()) && !state.is_in_backoff(id.store(), now))
+            .collect();
         remote.sort_unstable_by_key(|id| id.store());
         if urgency == Urgency::Full {
             return self.compact_blobs(&remote, budget, state, progress);
@@ -92,14 +94,21 @@ impl Reclaimer {
     }
 
     /// The sparse blobs, sparsest first.
-    fn sparse(&self, urgency: Urgency, headroom: u64, known: &BTreeMap<BlobId, KnownBlob>, state: &GcState) -> Vec<BlobId> {
+    fn sparse(
+        &self,
+        urgency: Urgency,
+        headroom: u64,
+        known: &BTreeMap<BlobId, KnownBlob>,
+        state: &GcState,
+    ) -> Vec<BlobId> {
         // Older builds made blobs that are larger than the reserve. They are split while their copies still fit.
         let is_oversized = |id: BlobId, len: u64| {
             headroom / OVERSIZED_HEADROOM < len
                 && !self.store.stores.is_remote(id)
                 && len > self.store.stores.largest_segment_bytes(id.store())
         };
-        let percent = |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
+        let percent =
+            |id, len| if is_oversized(id, len) { LAST_RESORT_LIVE_PERCENT } else { self.compact_below(urgency) };
         let mut sparse: Vec<_> = known
             .iter()
             .filter(|(id, blob)| blob.state == BlobState::Sealed && blob.live > 0 && self.may_compact(**id, state))

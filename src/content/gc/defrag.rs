@@ -89,7 +89,8 @@ impl Reclaimer {
             _ => range.end,
         };
         let (now, max) = (self.now_ms(), MAX_RUN_BYTES.min(self.store.writer.piece_bytes()));
-        let mut others = SharedRanges { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: MAX_SHARED_SCAN };
+        let mut others =
+            SharedRanges { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: MAX_SHARED_SCAN };
         let mut may = |blob, piece: &BlobExtent| self.may_defragment(blob, state) && !others.is_shared(blob, piece);
         for run in fragmented_runs(&pieces, max, &mut may) {
             let (Some((first, start)), len) = (run.first(), total(run)) else { continue };

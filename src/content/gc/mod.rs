@@ -13,18 +13,18 @@
 //! | fragmented file that is read sequentially | written at random | copy in file order, then `Relocate` |
 //! | compaction output without a record | `Relocate` was not committed | delete at the next start |
 
-mod unavailable;
 mod adopt;
 mod batch;
 mod close;
 mod compact;
 mod defrag;
-mod state;
 mod merge;
 mod migrate;
-mod seal;
 mod scrub;
+mod seal;
+mod state;
 mod thread;
+mod unavailable;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,16 +35,16 @@ use nexus_kernel::model::{Blob, BlobState};
 use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Interest, Result, StoreId, Zone};
 use parking_lot::Mutex;
 
+use crate::SegmentStore;
 use crate::config::ReclaimConfig;
 use crate::metadata::{find_blob, zone_blobs};
-use crate::SegmentStore;
 use crate::segment::table::BlobPhase;
-use crate::space::{LOW_SPACE_LIVE_PERCENT, LAST_RESORT_LIVE_PERCENT};
+use crate::space::{LAST_RESORT_LIVE_PERCENT, LOW_SPACE_LIVE_PERCENT};
 use crate::time::now_ms;
 use crate::zones::{ZoneSet, is_own};
 
-use unavailable::ZoneBackoff;
 use state::GcState;
+use unavailable::ZoneBackoff;
 
 pub use migrate::Migrated;
 pub use scrub::{Garbage, Scrubbed};
@@ -177,7 +177,9 @@ impl Reclaimer {
         state.end_pass();
         let mut budget = match urgency {
             Urgency::Routine => self.config.pass_bytes,
-            Urgency::LowSpace | Urgency::LastResort | Urgency::Full => self.config.pass_bytes.saturating_mul(URGENT_BUDGET_FACTOR),
+            Urgency::LowSpace | Urgency::LastResort | Urgency::Full => {
+                self.config.pass_bytes.saturating_mul(URGENT_BUDGET_FACTOR)
+            }
         };
         self.resolve_leftovers()?;
         self.condemn_discarded()?;
@@ -198,7 +200,8 @@ impl Reclaimer {
             self.drop_dead(urgency, &mut state, progress)?;
             self.delete_condemned(&mut state, progress)?;
             // Copies need space too, so what was just freed may allow further compaction.
-            let again = matches!(urgency, Urgency::LowSpace | Urgency::Full) && progress.freed_bytes > before && budget > 0;
+            let again =
+                matches!(urgency, Urgency::LowSpace | Urgency::Full) && progress.freed_bytes > before && budget > 0;
             if !again || self.store.signal.is_stopped() {
                 if urgency == Urgency::Routine {
                     self.defragment(&mut budget, &mut state, progress)?;
@@ -262,7 +265,10 @@ impl Reclaimer {
         let mut unreachable = BTreeSet::new();
         for zone in &self.zones.all() {
             for (id, blob) in zone_blobs(&**zone)? {
-                if !self.is_own(id) || blob.state != BlobState::Open || self.store.segments.phase_of(id) != BlobPhase::NotASegment {
+                if !self.is_own(id)
+                    || blob.state != BlobState::Open
+                    || self.store.segments.phase_of(id) != BlobPhase::NotASegment
+                {
                     continue;
                 }
                 if unreachable.contains(&id.store()) {
@@ -343,7 +349,10 @@ impl Reclaimer {
         for id in condemned {
             // Last check of the invariant that a blob is deleted only when no zone has a record of it.
             if !self.records(id)?.is_empty() {
-                return Err(Error::Corrupt(format!("blob {:016x} is queued for deletion, but a zone still refers to it", id.0)));
+                return Err(Error::Corrupt(format!(
+                    "blob {:016x} is queued for deletion, but a zone still refers to it",
+                    id.0
+                )));
             }
             by_store.entry(id.store()).or_default().push(id);
         }

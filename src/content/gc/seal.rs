@@ -12,7 +12,7 @@ use nexus_kernel::model::BlobState;
 use nexus_kernel::{BlobId, Command, Error, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{GcState, Urgency, Progress, Reclaimer};
+use super::{GcState, Progress, Reclaimer, Urgency};
 use crate::upload::concurrency::MAX_CONCURRENCY;
 
 /// How long the step keeps starting new work.
@@ -141,7 +141,8 @@ impl Reclaimer {
             if round.over {
                 return None;
             }
-            while let Some(at) = round.left.iter().position(|id| round.busy < self.store.stores.upload_concurrency(id.store()))
+            while let Some(at) =
+                round.left.iter().position(|id| round.busy < self.store.stores.upload_concurrency(id.store()))
                 && let Some(id) = round.left.remove(at)
             {
                 if !round.state.is_unreachable(id.store()) {
@@ -158,7 +159,13 @@ impl Reclaimer {
                 continue;
             }
             let _ = shared.ended.wait_for(round, POLL_INTERVAL);
-            let closed = self.store.segments.settled().into_iter().map(|(id, _)| id).filter(|id| self.store.stores.is_remote(*id));
+            let closed = self
+                .store
+                .segments
+                .settled()
+                .into_iter()
+                .map(|(id, _)| id)
+                .filter(|id| self.store.stores.is_remote(*id));
             for id in closed {
                 if round.seen.insert(id) {
                     round.left.push_back(id);

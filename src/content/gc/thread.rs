@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use nexus_kernel::{Error, Result};
 
-use super::{Urgency, Progress, Reclaimer};
-use crate::space::gc_signal::{FutilePass, WakeReason, GcSignal};
+use super::{Progress, Reclaimer, Urgency};
+use crate::space::gc_signal::{FutilePass, GcSignal, WakeReason};
 
 /// How long writers stop waiting for GC after it found nothing to free.
 const FUTILE_MS: u64 = 1_000;

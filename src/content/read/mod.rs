@@ -14,9 +14,9 @@ use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
 use crate::checksum::format::{FrameChecksums, MAX_FRAME_BYTES};
 use crate::checksum::{ChecksumStore, REMOTE_READ_BYTES};
-use crate::segment::table::{SegmentTable, BlobPhase};
-use crate::store_table::{StoreTable, check_length};
 use crate::segment::overlay::RecoveryOverlay;
+use crate::segment::table::{BlobPhase, SegmentTable};
+use crate::store_table::{StoreTable, check_length};
 
 /// Read size when verifying a local blob.
 const LOCAL_READ_BYTES: u64 = 16 * MAX_FRAME_BYTES;
@@ -30,8 +30,13 @@ pub struct BlobReader {
 }
 
 impl BlobReader {
-    pub fn new(stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, overlay: Arc<RecoveryOverlay>, ) -> BlobReader {
-        BlobReader { stores, segments, checksums, overlay,  }
+    pub fn new(
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        checksums: Arc<ChecksumStore>,
+        overlay: Arc<RecoveryOverlay>,
+    ) -> BlobReader {
+        BlobReader { stores, segments, checksums, overlay }
     }
 
     /// Fills `buf` from `offset` in a blob.

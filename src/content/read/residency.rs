@@ -7,9 +7,9 @@ use std::sync::Arc;
 use nexus_kernel::{BlobId, Error, Ino, Result, Zone, block_on};
 
 use crate::context::Context;
-use crate::store_table::StoreTable;
-use crate::segment::table::SegmentTable;
 use crate::metadata::{BlobExtent, file_extents};
+use crate::segment::table::SegmentTable;
+use crate::store_table::StoreTable;
 
 /// Maximum size of one fetch.
 const PIECE: u64 = 2 << 20;
@@ -55,8 +55,8 @@ pub struct ResidencyManager {
 }
 
 impl ResidencyManager {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, ) -> ResidencyManager {
-        ResidencyManager { ctx, stores, segments,  }
+    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>) -> ResidencyManager {
+        ResidencyManager { ctx, stores, segments }
     }
 
     fn is_foreign(&self, zone: &dyn Zone, blob: BlobId) -> bool {

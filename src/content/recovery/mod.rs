@@ -2,8 +2,8 @@
 //!
 //! It runs after the zones have replayed their WAL, for which they use [`replay`].
 
-pub(crate) mod stale_copy;
 pub(crate) mod replay;
+pub(crate) mod stale_copy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,23 +12,21 @@ use nexus_kernel::model::BlobState;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, Zone, block_on};
 use parking_lot::Mutex;
 
+use crate::checksum::ChecksumStore;
+use crate::context::Context;
 use crate::layout::parse_name;
 use crate::metadata::{KnownBlob, known_blobs};
 use crate::segment::Segment;
-use crate::zones::{ZoneSet, is_own};
-use crate::context::Context;
-use crate::store_table::StoreTable;
 use crate::segment::table::SegmentTable;
-use crate::checksum::ChecksumStore;
 use crate::space::deletion::DeletionQueue;
-use crate::space::zones::ZoneRegistry;
-use crate::space::reservations::Reservations;
 use crate::space::gc_signal::GcSignal;
+use crate::space::reservations::Reservations;
+use crate::space::zones::ZoneRegistry;
+use crate::store_table::StoreTable;
+use crate::zones::{ZoneSet, is_own};
 
 /// Page size when listing a store.
 const LIST_BLOBS: usize = 1024;
-
-
 
 /// Runs startup recovery, and remembers the blobs that it found missing.
 pub struct Recovery {
@@ -46,8 +44,28 @@ pub struct Recovery {
 
 impl Recovery {
     #[allow(clippy::too_many_arguments, reason = "one argument per dependency")]
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, deletions: Arc<DeletionQueue>, zones: Arc<ZoneRegistry>, reservations: Arc<Reservations>, signal: Arc<GcSignal>, ) -> Recovery {
-        Recovery { ctx, stores, segments, checksums, deletions, zones, reservations, signal, missing: Mutex::default(), never_sent: Mutex::default() }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        checksums: Arc<ChecksumStore>,
+        deletions: Arc<DeletionQueue>,
+        zones: Arc<ZoneRegistry>,
+        reservations: Arc<Reservations>,
+        signal: Arc<GcSignal>,
+    ) -> Recovery {
+        Recovery {
+            ctx,
+            stores,
+            segments,
+            checksums,
+            deletions,
+            zones,
+            reservations,
+            signal,
+            missing: Mutex::default(),
+            never_sent: Mutex::default(),
+        }
     }
 
     /// See [`crate::SegmentStore::recover_zone_set`].
@@ -280,4 +298,3 @@ fn list_sealed(store: &dyn ObjectStore) -> Result<BTreeMap<BlobId, u64>> {
         found.extend(page.iter().map(|object| (object.id, object.len.unwrap_or(u64::MAX))));
     }
 }
-

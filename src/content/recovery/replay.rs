@@ -7,10 +7,10 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{Error, Result};
 
 use crate::context::Context;
-use crate::store_table::StoreTable;
-use crate::segment::table::SegmentTable;
 use crate::read::BlobReader;
 use crate::segment::overlay::RecoveryOverlay;
+use crate::segment::table::SegmentTable;
+use crate::store_table::StoreTable;
 
 /// Read size when verifying a piece.
 const VERIFY_BYTES: usize = 1 << 20;
@@ -25,8 +25,14 @@ pub struct Replay {
 }
 
 impl Replay {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, reader: Arc<BlobReader>, overlay: Arc<RecoveryOverlay>, ) -> Replay {
-        Replay { ctx, stores, segments, reader, overlay,  }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        reader: Arc<BlobReader>,
+        overlay: Arc<RecoveryOverlay>,
+    ) -> Replay {
+        Replay { ctx, stores, segments, reader, overlay }
     }
 
     /// Whether a piece's data survived, so that the WAL record that refers to it may be applied.
@@ -102,7 +108,10 @@ impl Replay {
         let segment = self.segments.get(piece.blob);
         if let (Some(bytes), Some(segment)) = (bytes, segment) {
             if bytes.len() as u64 != piece.len || crc32c::crc32c(bytes) != piece.crc {
-                return Err(Error::Corrupt(format!("the replacement data for blob {:016x} does not match its checksum", piece.blob.0)));
+                return Err(Error::Corrupt(format!(
+                    "the replacement data for blob {:016x} does not match its checksum",
+                    piece.blob.0
+                )));
             }
             let file = self.ctx.disk.open(segment.path())?;
             file.write_at(bytes, piece.blob_offset)?;

@@ -26,7 +26,13 @@ pub struct StaleCopyCheck {
 impl StaleCopyCheck {
     /// Reads the state from `dir`. Call this before anything is written there. For `restored_below`, see
     /// [`crate::ContentConfig`].
-    pub fn read(disk: &dyn Disk, dir: &Path, writer: u32, store: StoreId, restored_below: u64) -> Result<StaleCopyCheck> {
+    pub fn read(
+        disk: &dyn Disk,
+        dir: &Path,
+        writer: u32,
+        store: StoreId,
+        restored_below: u64,
+    ) -> Result<StaleCopyCheck> {
         let layout = Layout::new(dir);
         let blobs = |directory: &Path, suffix| -> Result<BTreeSet<BlobId>> {
             let names = match disk.list(directory) {
@@ -45,7 +51,8 @@ impl StaleCopyCheck {
 
     /// Finds an object that another copy of the data directory has uploaded since.
     pub fn find_foreign_object(&self, objects: &dyn ObjectStore) -> Result<Option<BlobId>> {
-        let is_same_writer_and_store = |id: &BlobId| (id.origin().0, id.store()) == (self.after.origin().0, self.after.store());
+        let is_same_writer_and_store =
+            |id: &BlobId| (id.origin().0, id.store()) == (self.after.origin().0, self.after.store());
         let mut after = self.after;
         loop {
             let page = block_on(objects.list(after, PAGE))?;
@@ -83,10 +90,18 @@ mod tests {
             let known = StaleCopyCheck::read(&RealDisk::new(), dir.path(), 7, StoreId(2), restored_below).unwrap();
             known.find_foreign_object(&objects).unwrap().map(|blob| blob.origin().1)
         };
-        assert_eq!(find_foreign_object(&[3, 4], &[4, 5], 0, &[1, 3, 4]), None, "old garbage, and one that was in flight");
+        assert_eq!(
+            find_foreign_object(&[3, 4], &[4, 5], 0, &[1, 3, 4]),
+            None,
+            "old garbage, and one that was in flight"
+        );
         assert_eq!(find_foreign_object(&[3], &[], 0, &[3, 4]), Some(4));
         assert_eq!(find_foreign_object(&[5], &[4], 0, &[4, 5]), Some(4), "it was open when the directory was copied");
-        assert_eq!(find_foreign_object(&[3, 257], &[257], 0, &[3, 4]), Some(4), "the copy was written to, without its store");
+        assert_eq!(
+            find_foreign_object(&[3, 257], &[257], 0, &[3, 4]),
+            Some(4),
+            "the copy was written to, without its store"
+        );
         assert_eq!(find_foreign_object(&[], &[], 9, &[3, 8]), None, "restored");
         assert_eq!(find_foreign_object(&[], &[], 9, &[3, 9]), Some(9));
     }

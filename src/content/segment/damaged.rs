@@ -51,7 +51,9 @@ impl DamagedRanges {
         let to = offset.saturating_add(len);
         let is_hit = |piece: &Piece| piece.blob == blob && piece.blob_offset < to && end(piece) > offset;
         match self.any.load(Ordering::Acquire) && self.pieces.lock().iter().any(is_hit) {
-            true => Err(Error::Corrupt(format!("blob {:016x} lost data at offset {offset} in a power failure", blob.0))),
+            true => {
+                Err(Error::Corrupt(format!("blob {:016x} lost data at offset {offset} in a power failure", blob.0)))
+            }
             false => Ok(()),
         }
     }
@@ -91,4 +93,3 @@ impl DamagedRanges {
         replace_file(&*self.disk, &self.layout.damaged(), &model::encode(&*pieces)?)
     }
 }
-

@@ -13,8 +13,8 @@ pub(crate) mod overlay;
 pub(crate) mod runs;
 pub(crate) mod streams;
 pub(crate) mod sync;
-pub(crate) mod unsynced;
 pub(crate) mod table;
+pub(crate) mod unsynced;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,9 +24,9 @@ use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::segment::fill::{Fill, Place};
-use crate::checksum::inline::InlineChecksums;
 use crate::checksum::format::MAX_FRAME_BYTES;
+use crate::checksum::inline::InlineChecksums;
+use crate::segment::fill::{Fill, Place};
 
 /// Preallocation step used when the disk has no space for a full step.
 const SMALL_STEP: u64 = 64 << 10;
@@ -428,4 +428,3 @@ impl Drop for Pin {
         }
     }
 }
-

@@ -126,7 +126,14 @@ impl WriteStreams {
 
     fn domain(&mut self, audience: Audience) -> &mut DomainStreams {
         let sizes = self.sizes;
-        let new = || DomainStreams { sizes, shared: None, copies: None, streams: Vec::new(), runs: Runs::default(), writes: 0 };
+        let new = || DomainStreams {
+            sizes,
+            shared: None,
+            copies: None,
+            streams: Vec::new(),
+            runs: Runs::default(),
+            writes: 0,
+        };
         self.domains.entry(audience).or_insert_with(new)
     }
 }

@@ -8,10 +8,10 @@ use nexus_kernel::{Error, Result};
 
 use super::Segment;
 use super::unsynced::{Unsynced, Written};
-use crate::group_commit::GroupCommit;
 use crate::context::Context;
-use crate::segment::table::SegmentTable;
+use crate::group_commit::GroupCommit;
 use crate::segment::overlay::RecoveryOverlay;
+use crate::segment::table::SegmentTable;
 
 /// For this long after a caller waited for a sync of dirty data, more such callers are expected.
 const QUIET_MS: u64 = 1_000;
@@ -28,8 +28,15 @@ pub struct Syncer {
 }
 
 impl Syncer {
-    pub fn new(ctx: Arc<Context>, segments: Arc<SegmentTable>, overlay: Arc<RecoveryOverlay>, ) -> Syncer {
-        Syncer { ctx, segments, overlay, group: GroupCommit::default(), unsynced: Unsynced::default(), awaited_ms: AtomicU64::new(0) }
+    pub fn new(ctx: Arc<Context>, segments: Arc<SegmentTable>, overlay: Arc<RecoveryOverlay>) -> Syncer {
+        Syncer {
+            ctx,
+            segments,
+            overlay,
+            group: GroupCommit::default(),
+            unsynced: Unsynced::default(),
+            awaited_ms: AtomicU64::new(0),
+        }
     }
 
     /// Records a range that has been written and is about to be acknowledged.
@@ -80,11 +87,7 @@ impl Syncer {
     }
 
     /// Passes all unsynced data to `keep`, to be journaled in the WAL. Returns false if the segments must be synced instead.
-    pub fn journal(
-        &self,
-        limits: ImageLimits,
-        keep: &mut dyn FnMut(Image<'_>) -> Result<()>,
-    ) -> Result<bool> {
+    pub fn journal(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
         self.ctx.poison.check()?;
         // Journaled data can only be replayed into a file whose directory entry is durable.
         if !self.segments.is_dir_durable() {

@@ -12,8 +12,8 @@ use super::counter::BlobCounter;
 use super::damaged::DamagedRanges;
 use super::dir_sync::DirSync;
 use super::file_cache::FileCache;
-use crate::layout::parse_name;
 use crate::context::Context;
+use crate::layout::parse_name;
 use crate::store_table::StoreTable;
 
 /// Where a blob is in its life cycle.
@@ -68,8 +68,8 @@ impl SegmentTable {
         let path = self.ctx.layout.segment(id);
         let file = self.ctx.disk.create(&path)?;
         self.dir_sync.changed();
-        let segment =
-            Segment::new(id, path, limit, file, self.ctx.now_ms()).with_block_size(self.stores.get(store)?.objects.grain());
+        let segment = Segment::new(id, path, limit, file, self.ctx.now_ms())
+            .with_block_size(self.stores.get(store)?.objects.grain());
         let segment = Arc::new(if transient { segment.transient() } else { segment });
         self.segments.write().insert(id, Arc::clone(&segment));
         Ok(segment)
@@ -187,7 +187,8 @@ impl SegmentTable {
 
     /// Closes the descriptors of the oldest settled segments if too many are open.
     pub fn park_closed(&self) -> Result<()> {
-        let mut closed: Vec<_> = self.segments
+        let mut closed: Vec<_> = self
+            .segments
             .read()
             .values()
             .filter(|segment| segment.is_settled() && segment.open_descriptor().is_some())
@@ -206,7 +207,8 @@ impl SegmentTable {
 
     /// Makes the creation and removal of segment files durable.
     pub fn sync_dir(&self) -> Result<()> {
-        self.dir_sync.sync(|| self.ctx.disk.sync_dir(&self.ctx.layout.segments).map_err(|error| self.ctx.poison.set(error)))
+        self.dir_sync
+            .sync(|| self.ctx.disk.sync_dir(&self.ctx.layout.segments).map_err(|error| self.ctx.poison.set(error)))
     }
 
     /// Removes a sealed segment, so that reads go to the object store.

@@ -14,11 +14,11 @@ use nexus_kernel::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
-use crate::store_table::StoreTable;
-use crate::segment::table::SegmentTable;
 use crate::checksum::ChecksumStore;
 use crate::read::BlobReader;
+use crate::segment::table::SegmentTable;
 use crate::space::gc_signal::GcSignal;
+use crate::store_table::StoreTable;
 
 /// Whether a blob that a backup refers to has reached its store, so that it can be restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,8 +65,23 @@ pub struct DeletionQueue {
 }
 
 impl DeletionQueue {
-    pub fn new(stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, reader: Arc<BlobReader>, signal: Arc<GcSignal>, ) -> DeletionQueue {
-        DeletionQueue { stores, segments, checksums, reader, signal, leftovers: Mutex::default(), condemned: Mutex::default(), released: Mutex::default() }
+    pub fn new(
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        checksums: Arc<ChecksumStore>,
+        reader: Arc<BlobReader>,
+        signal: Arc<GcSignal>,
+    ) -> DeletionQueue {
+        DeletionQueue {
+            stores,
+            segments,
+            checksums,
+            reader,
+            signal,
+            leftovers: Mutex::default(),
+            condemned: Mutex::default(),
+            released: Mutex::default(),
+        }
     }
 
     /// Queues blobs for deletion.

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_an_io_error() {
-        let gauge = SpaceGauge::new(Arc::new(RealDisk::new()), Arc::new(SystemClock), "/no/such/directory".into(), None);
+        let gauge =
+            SpaceGauge::new(Arc::new(RealDisk::new()), Arc::new(SystemClock), "/no/such/directory".into(), None);
         assert!(matches!(gauge.charge(1, SpaceClass::Writer), Err(Error::Io(_))));
         assert!(matches!(gauge.space(), Err(Error::Io(_))));
     }

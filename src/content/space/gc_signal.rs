@@ -136,11 +136,7 @@ impl GcSignal {
     pub fn pause(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
         let ended = state.ended;
-        self.to_writers.wait_while_for(
-            &mut state,
-            |state| state.ended == ended && state.running && !state.stop,
-            time,
-        );
+        self.to_writers.wait_while_for(&mut state, |state| state.ended == ended && state.running && !state.stop, time);
         state.running && !state.stop
     }
 

@@ -4,12 +4,12 @@
 //! fallocate(2) ([`reservations`]). A write that does not fit waits ([`waiter`]) while GC, woken through [`gc_signal`],
 //! deletes blobs ([`deletion`]).
 
+pub(crate) mod budget;
 pub(crate) mod deletion;
 pub(crate) mod gauge;
 pub(crate) mod gc_signal;
 pub(crate) mod reservations;
 pub(crate) mod waiter;
-pub(crate) mod budget;
 pub(crate) mod zones;
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ use budget::DiskBudget;
 use gauge::SpaceClass;
 use gc_signal::GcSignal;
 use reservations::Reservations;
-use waiter::{WaitState, SpaceWaiter, WaitFor};
+use waiter::{SpaceWaiter, WaitFor, WaitState};
 use zones::ZoneRegistry;
 
 /// When disk space is short, a blob is compacted if less than this percentage of it is live.
@@ -43,8 +43,14 @@ pub struct SpaceManager {
 }
 
 impl SpaceManager {
-    pub fn new(budget: Arc<DiskBudget>, reservations: Arc<Reservations>, waiter: Arc<SpaceWaiter>, zones: Arc<ZoneRegistry>, signal: Arc<GcSignal>, ) -> SpaceManager {
-        SpaceManager { budget, reservations, waiter, zones, signal,  }
+    pub fn new(
+        budget: Arc<DiskBudget>,
+        reservations: Arc<Reservations>,
+        waiter: Arc<SpaceWaiter>,
+        zones: Arc<ZoneRegistry>,
+        signal: Arc<GcSignal>,
+    ) -> SpaceManager {
+        SpaceManager { budget, reservations, waiter, zones, signal }
     }
 
     /// Charges disk space for a write. When there is none for new data, a write can still use the space that is
@@ -66,7 +72,8 @@ impl SpaceManager {
         if coverage.reserved_bytes < len {
             self.reservations.recount()?;
         }
-        for (bytes, class) in [(coverage.hole_bytes, SpaceClass::Writer), (coverage.data_bytes, SpaceClass::Overwrite)] {
+        for (bytes, class) in [(coverage.hole_bytes, SpaceClass::Writer), (coverage.data_bytes, SpaceClass::Overwrite)]
+        {
             if bytes > 0 {
                 self.budget.charge(bytes, class)?;
             }
@@ -82,7 +89,8 @@ impl SpaceManager {
 
     /// Fails unless `len` bytes of new data fit now.
     pub fn check_free(&self, len: u64) -> Result<()> {
-        let check = || self.budget.with_eviction(len, SpaceClass::Writer, &|| self.budget.gauge.check(len, SpaceClass::Writer));
+        let check =
+            || self.budget.with_eviction(len, SpaceClass::Writer, &|| self.budget.gauge.check(len, SpaceClass::Writer));
         check().or_else(|_| self.reservations.recount().and_then(|()| check()))
     }
 
@@ -97,7 +105,8 @@ impl SpaceManager {
         // A disk that garbage has filled is not full: the caller may borrow what GC is about to free.
         let is_freed_soon = self.signal.request_space()
             && self.budget.gauge.check(len, SpaceClass::Overwrite).is_ok()
-            && self.waiter.garbage_bytes(LOW_SPACE_LIVE_PERCENT)? >= self.budget.gauge.shortfall(len, SpaceClass::Writer);
+            && self.waiter.garbage_bytes(LOW_SPACE_LIVE_PERCENT)?
+                >= self.budget.gauge.shortfall(len, SpaceClass::Writer);
         if is_freed_soon { Ok(()) } else { Err(error) }
     }
 
@@ -108,7 +117,11 @@ impl SpaceManager {
             match self.reservations.try_reserve(zone, len) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
                     // Rewriting the whole disk for a request that can't fit anyway would only delay the error.
-                    let freeable = self.zones.orphans()?.bytes.saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
+                    let freeable = self
+                        .zones
+                        .orphans()?
+                        .bytes
+                        .saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
                     let may_fit = self.budget.gauge.shortfall(len, SpaceClass::Writer) <= freeable;
                     self.waiter.wait(&mut wait, if may_fit { WaitFor::Space } else { WaitFor::Uploads }, full)?;
                 }

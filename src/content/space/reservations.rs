@@ -21,15 +21,14 @@ use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::space::budget::DiskBudget;
-use crate::space::zones::ZoneRegistry;
 use crate::space::deletion::DeletionQueue;
 use crate::space::gauge::SpaceClass;
+use crate::space::zones::ZoneRegistry;
 
 /// How often lost content is counted again while there is some.
 const LOST_RECOUNT_MS: u64 = 60_000;
 
 type ZoneId = [u8; 16];
-
 
 /// What this node holds for one zone.
 #[derive(Default)]
@@ -93,7 +92,12 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    pub fn new(ctx: Arc<Context>, budget: Arc<DiskBudget>, zones: Arc<ZoneRegistry>, deletions: Arc<DeletionQueue>, ) -> Reservations {
+    pub fn new(
+        ctx: Arc<Context>,
+        budget: Arc<DiskBudget>,
+        zones: Arc<ZoneRegistry>,
+        deletions: Arc<DeletionQueue>,
+    ) -> Reservations {
         Reservations { ctx, budget, zones, deletions, holdings: Mutex::default() }
     }
 

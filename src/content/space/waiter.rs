@@ -11,16 +11,16 @@ use nexus_kernel::interrupt::is_given_up;
 use nexus_kernel::{Error, Result, StoreId};
 use parking_lot::Mutex;
 
+use super::LAST_RESORT_LIVE_PERCENT;
 use crate::context::Context;
-use crate::store_table::StoreTable;
+use crate::metadata::known_blobs;
 use crate::segment::table::SegmentTable;
 use crate::space::deletion::DeletionQueue;
-use crate::upload::progress::UploadProgress;
-use crate::metadata::known_blobs;
-use crate::zones::is_own;
+use crate::space::gc_signal::{Changes, GcSignal, Waiter};
 use crate::space::zones::{Orphans, ZoneRegistry};
-use crate::space::gc_signal::{Changes, Waiter, GcSignal};
-use super::LAST_RESORT_LIVE_PERCENT;
+use crate::store_table::StoreTable;
+use crate::upload::progress::UploadProgress;
+use crate::zones::is_own;
 
 /// Passes in a row that may free nothing before a write gives up, while others keep changing files.
 const MAX_FUTILE_PASSES: u32 = 3;
@@ -32,7 +32,6 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(1);
 const ZONE_REAP_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a waiting write checks whether its caller was interrupted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 
 /// How long an upload that transfers no bytes still counts as making progress.
 const STALL_TIMEOUT_MS: u64 = 30_000;
@@ -55,12 +54,6 @@ pub enum WhenFull {
     /// It waits until there is space or its caller is killed.
     Wait,
 }
-
-
-
-
-
-
 
 /// What a blocked write is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -115,8 +108,28 @@ pub struct SpaceWaiter {
 }
 
 impl SpaceWaiter {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, zones: Arc<ZoneRegistry>, deletions: Arc<DeletionQueue>, uploads: Arc<UploadProgress>, signal: Arc<GcSignal>, ) -> SpaceWaiter {
-        SpaceWaiter { ctx, stores, segments, zones, deletions, uploads, signal, backlog: AtomicU64::new(u64::MAX), waits: AtomicBool::new(false), writes: AtomicU64::new(0), orphans: Mutex::new(None) }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        zones: Arc<ZoneRegistry>,
+        deletions: Arc<DeletionQueue>,
+        uploads: Arc<UploadProgress>,
+        signal: Arc<GcSignal>,
+    ) -> SpaceWaiter {
+        SpaceWaiter {
+            ctx,
+            stores,
+            segments,
+            zones,
+            deletions,
+            uploads,
+            signal,
+            backlog: AtomicU64::new(u64::MAX),
+            waits: AtomicBool::new(false),
+            writes: AtomicU64::new(0),
+            orphans: Mutex::new(None),
+        }
     }
 
     /// Counts a write, which may have turned older data into garbage.
@@ -168,7 +181,8 @@ impl SpaceWaiter {
         // Other members of a zone may go on deleting files for ever.
         let is_reaping = is_reaping && wait.exhausted_at.get_or_insert_with(Instant::now).elapsed() < ZONE_REAP_TIMEOUT;
         let waits = !wait.ignores_policy && self.waits.load(Ordering::Relaxed);
-        let waits = waits || is_reaping || self.signal.has_freed_within(FREE_DELAY) || self.uploads_are_progressing(wait);
+        let waits =
+            waits || is_reaping || self.signal.has_freed_within(FREE_DELAY) || self.uploads_are_progressing(wait);
         if waits && self.signal.pause(POLL_INTERVAL) { Ok(()) } else { Err(full) }
     }
 
@@ -177,7 +191,8 @@ impl SpaceWaiter {
         let needs_space = wanted == WaitFor::Space;
         wait.waiter = needs_space.then(|| self.signal.waiter());
         if wait.pass.is_none() {
-            if wait.futile_passes >= MAX_FUTILE_PASSES || self.signal.is_futile(self.ctx.now_ms(), self.changes(), needs_space)
+            if wait.futile_passes >= MAX_FUTILE_PASSES
+                || self.signal.is_futile(self.ctx.now_ms(), self.changes(), needs_space)
             {
                 return Ok(false);
             }
@@ -243,7 +258,8 @@ impl SpaceWaiter {
     /// Failed requests to all buckets that have uploads pending, or `None` if there is no such bucket.
     fn failed_tries(&self) -> Option<u64> {
         let stores = self.stores.all().into_iter();
-        let awaited = stores.filter(|store| store.objects.address().is_some() && self.segments.unsealed_bytes_for(store.id) > 0);
+        let awaited =
+            stores.filter(|store| store.objects.address().is_some() && self.segments.unsealed_bytes_for(store.id) > 0);
         awaited.filter_map(|store| Some(store.objects.traffic()?.failed_tries)).reduce(|all, failed| all + failed)
     }
 

@@ -276,7 +276,7 @@ fn deleting_a_segment_does_not_fail_a_concurrent_sync() {
     disk.on_sync(move |_, point| {
         let others: Vec<_> =
             ids.iter().copied().filter(|id| !point.path.ends_with(format!("{:016x}.seg", id.0))).collect();
-        deleting.delete_blobs(StoreId(0), &others).unwrap();
+        deleting.deletions.delete_blobs(StoreId(0), &others).unwrap();
     });
     assert_eq!(store.sync(), Ok(()));
     disk.clear_hook();

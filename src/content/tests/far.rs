@@ -159,8 +159,10 @@ fn fsck_sends_no_head_request_for_a_listed_object() {
     nexus_kernel::block_on(remote.blobs.delete(blobs[1])).unwrap();
     let (cut, bytes) = (blobs[2], b"short");
     nexus_kernel::block_on(remote.blobs.delete(cut)).unwrap();
-    nexus_kernel::block_on(remote.blobs.put(cut, &mut nexus_kernel::conformance::object_store::Memory::new(&bytes[..])))
-        .unwrap();
+    nexus_kernel::block_on(
+        remote.blobs.put(cut, &mut nexus_kernel::conformance::object_store::Memory::new(&bytes[..])),
+    )
+    .unwrap();
     let findings = rig.findings(false);
     assert_eq!((findings.len(), remote.uploads.lock().heads), (2, 1), "{findings:?}");
 }
@@ -325,7 +327,10 @@ fn a_segment_that_may_be_stored_takes_no_more_writes() {
         let ino = rig.create().unwrap();
         rig.write(ino, 0, &old).unwrap();
         rig.clock.advance_ms(1_000_000);
-        assert!(matches!(rig.reclaimer.run_once(), Err(Error::Unavailable(_))), "mute {loses_response} away {unreachable}");
+        assert!(
+            matches!(rig.reclaimer.run_once(), Err(Error::Unavailable(_))),
+            "mute {loses_response} away {unreachable}"
+        );
         drop(rig);
         remote.uploads.lock().unreachable = unreachable;
         let rig = Rig::over(disk, metadata, remote.clone(), small()).unwrap();
@@ -333,7 +338,11 @@ fn a_segment_that_may_be_stored_takes_no_more_writes() {
         *remote.uploads.lock() = Uploads { max: 2, ..Uploads::default() };
         rig.clock.advance_ms(1_000_000);
         rig.collect().unwrap();
-        assert_eq!(rig.store.flush_files(&*rig.zone, &[ino], u64::MAX, false).unwrap(), 0, "mute {loses_response} away {unreachable}");
+        assert_eq!(
+            rig.store.flush_files(&*rig.zone, &[ino], u64::MAX, false).unwrap(),
+            0,
+            "mute {loses_response} away {unreachable}"
+        );
         assert_eq!(rig.read(ino).unwrap(), [old, new].concat(), "mute {loses_response} away {unreachable}");
         rig.assert_consistent("sent by the next");
     }

@@ -1,11 +1,11 @@
 //! Tests of the store, GC and the checker together, on a simulated disk.
 
 mod adopted;
-mod unreachable;
+mod away;
 mod basic;
 mod crash;
 mod damaged;
-mod remote;
+mod far;
 mod full;
 mod held;
 mod images;

@@ -188,7 +188,8 @@ fn a_power_cut_during_an_upload_loses_no_synced_data() {
                 (cuts, again) = (cuts + 1, again + usize::from(!more.is_empty()));
                 for (moment, objects, disk) in more.into_iter().skip(at % 7).step_by(7) {
                     let context = format!("{context}, and again ({moment:?})");
-                    let twice = open(disk, &RemoteStore::with(&objects)).unwrap_or_else(|error| panic!("{context}: {error}"));
+                    let twice =
+                        open(disk, &RemoteStore::with(&objects)).unwrap_or_else(|error| panic!("{context}: {error}"));
                     expected.check(&twice, &format!("{context}, found"));
                     twice.collect().unwrap();
                     expected.check(&twice, &format!("{context}, sent"));

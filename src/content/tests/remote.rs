@@ -20,7 +20,9 @@ fn reads_are_checked_frame_by_frame() {
         model.step(&rig, &mut random).unwrap();
     }
     rig.collect().unwrap();
-    assert!(rig.blobs().keys().all(|id| rig.store.segments.phase_of(*id) == crate::segment::table::BlobPhase::NotASegment));
+    assert!(
+        rig.blobs().keys().all(|id| rig.store.segments.phase_of(*id) == crate::segment::table::BlobPhase::NotASegment)
+    );
     assert!(
         rig.disk.files().iter().all(|(path, _)| path.extension().is_none_or(|e| e != "seg")),
         "local copies are gone"

@@ -46,10 +46,11 @@ mod tests {
     #[test]
     fn concurrency_stays_low_until_a_large_upload_is_fast() {
         let concurrency = UploadConcurrency::default();
-        let after = [(1, FAST_UPLOAD / 9), (0, FAST_UPLOAD), (1, FAST_UPLOAD / 9), (MIN_SAMPLE_BYTES, FAST_UPLOAD / 2)].map(|(bytes, took)| {
-            concurrency.record(bytes, took);
-            concurrency.get()
-        });
+        let after = [(1, FAST_UPLOAD / 9), (0, FAST_UPLOAD), (1, FAST_UPLOAD / 9), (MIN_SAMPLE_BYTES, FAST_UPLOAD / 2)]
+            .map(|(bytes, took)| {
+                concurrency.record(bytes, took);
+                concurrency.get()
+            });
         assert_eq!(after, [INITIAL_CONCURRENCY, SLOW_CONCURRENCY, SLOW_CONCURRENCY, MAX_CONCURRENCY]);
     }
 }

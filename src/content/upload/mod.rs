@@ -3,8 +3,8 @@
 //! [`seal`] moves one segment. GC calls it in the background; [`Uploader`] calls it for an fsync or flush that waits.
 
 pub(crate) mod concurrency;
-pub(crate) mod seal;
 pub(crate) mod progress;
+pub(crate) mod seal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use nexus_kernel::interrupt::let_go_on;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone};
 
 use crate::metadata::file_extents;
-use crate::store_table::{MountedStore, StoreTable};
 use crate::segment::table::SegmentTable;
-use crate::upload::seal::Sealer;
 use crate::space::gc_signal::GcSignal;
+use crate::store_table::{MountedStore, StoreTable};
+use crate::upload::seal::Sealer;
 
 /// Maximum number of extents per file that one flush step examines.
 const EXTENTS: usize = 1 << 16;
@@ -32,8 +32,13 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    pub fn new(stores: Arc<StoreTable>, segments: Arc<SegmentTable>, sealer: Arc<Sealer>, signal: Arc<GcSignal>, ) -> Uploader {
-        Uploader { stores, segments, sealer, signal,  }
+    pub fn new(
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        sealer: Arc<Sealer>,
+        signal: Arc<GcSignal>,
+    ) -> Uploader {
+        Uploader { stores, segments, sealer, signal }
     }
 
     /// Uploads `blobs` and waits for them. If the caller is killed, the upload continues on its own thread: other callers

@@ -10,25 +10,20 @@ use nexus_kernel::failpoint::reach;
 use nexus_kernel::object_store::BlobSource;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
-use crate::checksum::format::{FrameChecksums, StreamVerifier};
-use crate::segment::Segment;
-use crate::context::Context;
-use crate::store_table::StoreTable;
-use crate::segment::table::SegmentTable;
 use crate::checksum::ChecksumStore;
+use crate::checksum::format::{FrameChecksums, StreamVerifier};
+use crate::context::Context;
 use crate::read::BlobReader;
+use crate::segment::Segment;
+use crate::segment::table::SegmentTable;
+use crate::store_table::StoreTable;
 use crate::upload::progress::UploadProgress;
 
 /// Sealing punches holes in unused ranges of at least this size.
 const MIN_PUNCH_BYTES: u64 = 64 << 10;
 
-
 /// A segment up to this size is read into memory once, for both its checksums and its upload.
 const READ_WHOLE_BYTES: u64 = 8 << 20;
-
-
-
-
 
 /// Moves segments into their stores.
 pub struct Sealer {
@@ -41,8 +36,15 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    pub fn new(ctx: Arc<Context>, stores: Arc<StoreTable>, segments: Arc<SegmentTable>, checksums: Arc<ChecksumStore>, reader: Arc<BlobReader>, uploads: Arc<UploadProgress>, ) -> Sealer {
-        Sealer { ctx, stores, segments, checksums, reader, uploads,  }
+    pub fn new(
+        ctx: Arc<Context>,
+        stores: Arc<StoreTable>,
+        segments: Arc<SegmentTable>,
+        checksums: Arc<ChecksumStore>,
+        reader: Arc<BlobReader>,
+        uploads: Arc<UploadProgress>,
+    ) -> Sealer {
+        Sealer { ctx, stores, segments, checksums, reader, uploads }
     }
 
     /// Moves a settled segment into its store and returns the blob's length. An interrupted seal is redone from the
@@ -158,7 +160,11 @@ impl Sealer {
     /// was lost, but a daemon that this one has fenced off may have had an upload with the same id in flight.
     fn confirm_or_replace(&self, store: &dyn ObjectStore, blob: BlobId, source: SegmentSource<'_>) -> Result<u64> {
         let len = source.len;
-        match self.stores.sealed_len(blob).and_then(|stored| if stored == len { self.reader.scrub(blob) } else { Ok(stored) }) {
+        match self
+            .stores
+            .sealed_len(blob)
+            .and_then(|stored| if stored == len { self.reader.scrub(blob) } else { Ok(stored) })
+        {
             Ok(stored) if stored == len => return Ok(len),
             Ok(_) | Err(Error::Corrupt(_)) => {}
             Err(error) => return Err(error),
@@ -169,7 +175,6 @@ impl Sealer {
         block_on(store.put(blob, &mut SegmentSource { at: 0, whole: Bytes::new(), expected, ..source }))?;
         Ok(len)
     }
-
 }
 
 /// Feeds a segment to an object store, making its checksums durable before the first byte.
@@ -211,7 +216,9 @@ struct PendingChecksums {
 impl SegmentSource<'_> {
     /// Computes the checksums and makes them durable, once.
     fn write_checksums(&mut self) -> Result<()> {
-        let Some(PendingChecksums { blob, grain, inherited, known, is_local }) = self.pending.take() else { return Ok(()) };
+        let Some(PendingChecksums { blob, grain, inherited, known, is_local }) = self.pending.take() else {
+            return Ok(());
+        };
         let sums = if is_local || self.is_known {
             let sums = FrameChecksums::from_file_or_known(blob, &*self.file, self.len, grain, &known)?;
             self.expected = (!is_local).then(|| StreamVerifier::of(sums.clone()));

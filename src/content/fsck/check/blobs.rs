@@ -27,7 +27,9 @@ impl Checker<'_> {
             if self.scope.writer.is_some_and(|writer| id.origin().0 != writer) {
                 continue;
             }
-            let listed = files.get(&id).filter(|_| store.stores.is_remote(id) && store.segments.phase_of(id) == BlobPhase::NotASegment);
+            let listed = files
+                .get(&id)
+                .filter(|_| store.stores.is_remote(id) && store.segments.phase_of(id) == BlobPhase::NotASegment);
             let len = match listed {
                 // The listing does not give the uncompressed length of a compressed object.
                 Some(len) if *len != u64::MAX => Ok(*len),
@@ -67,7 +69,8 @@ impl Checker<'_> {
             let extent: Extent = model::decode("extent", value)?;
             let Some((_, inodes)) = checker.damaged.get_mut(&extent.blob) else { return Ok(()) };
             let range = extent.blob_offset..extent.blob_offset.saturating_add(extent.len);
-            if !inodes.contains(&ino) && matches!(store.reader.verify_local(extent.blob, range), Err(Error::Corrupt(_))) {
+            if !inodes.contains(&ino) && matches!(store.reader.verify_local(extent.blob, range), Err(Error::Corrupt(_)))
+            {
                 inodes.insert(ino);
             }
             Ok(())
@@ -99,7 +102,10 @@ impl Checker<'_> {
                 Ok(false)
             }
             Ok(len) => {
-                if blob.state == BlobState::Sealed && store.segments.phase_of(id) == BlobPhase::NotASegment && len != blob.len {
+                if blob.state == BlobState::Sealed
+                    && store.segments.phase_of(id) == BlobPhase::NotASegment
+                    && len != blob.len
+                {
                     self.damage(format_args!("blob {:016x}: was sealed with {} bytes, has {len}", id.0, blob.len));
                 }
                 Ok(true)

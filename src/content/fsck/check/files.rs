@@ -120,8 +120,7 @@ impl Checker<'_> {
         self.each(state, Table::BlobRef, |checker, key, _| {
             let (blob, ino) = keys::parse_pair(key)?;
             if !checker.blobs.contains_key(&BlobId(blob)) {
-                checker
-                    .damage(format_args!("blob {blob:016x} has no record, but has a back reference to inode {ino}"));
+                checker.damage(format_args!("blob {blob:016x} has no record, but has a back reference to inode {ino}"));
             }
             Ok(())
         })

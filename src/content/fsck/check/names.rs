@@ -58,7 +58,8 @@ impl Checker<'_> {
             let (parent, position) = keys::parse_pair(key)?;
             let parent = Ino(parent);
             if parent != directory.ino {
-                let done = std::mem::replace(&mut directory, DirectoryCounts { ino: parent, ..DirectoryCounts::default() });
+                let done =
+                    std::mem::replace(&mut directory, DirectoryCounts { ino: parent, ..DirectoryCounts::default() });
                 checker.check_entries(state, &done)?;
             }
             checker.summary.dentries += 1;
@@ -92,7 +93,9 @@ impl Checker<'_> {
             if is_dir {
                 let is_mount = dentry.kind == FileKind::Mount;
                 if state.inode(dentry.ino)?.is_some_and(|child| child.flags.has(InodeFlags::MOUNT) != is_mount) {
-                    checker.damage(format_args!("{name}: the entry and its directory disagree on whether it is a mount point"));
+                    checker.damage(format_args!(
+                        "{name}: the entry and its directory disagree on whether it is a mount point"
+                    ));
                 }
                 directory.subdirectories += 1;
                 if let Some(child) = state.inode(dentry.ino)?.filter(|child| child.parent != parent) {
@@ -137,7 +140,10 @@ impl Checker<'_> {
             self.damage(format_args!("directory {ino}: counts {} entries, has {}", inode.size, directory.entries));
         }
         if inode.nlink != directory.subdirectories.saturating_add(2) {
-            self.damage(format_args!("directory {ino}: {} links for {} subdirectories", inode.nlink, directory.subdirectories));
+            self.damage(format_args!(
+                "directory {ino}: {} links for {} subdirectories",
+                inode.nlink, directory.subdirectories
+            ));
         }
         if directory.displaced && !inode.flags.has(InodeFlags::COLLIDED) {
             self.damage(format_args!("directory {ino}: has hash collisions, but its collision flag is not set"));
@@ -166,7 +172,10 @@ impl Checker<'_> {
                 checker.check_directory(state, ino, &inode)?;
             } else {
                 if mark.links != inode.nlink {
-                    checker.damage(format_args!("inode {ino}: link count is {}, but it has {} names", inode.nlink, mark.links));
+                    checker.damage(format_args!(
+                        "inode {ino}: link count is {}, but it has {} names",
+                        inode.nlink, mark.links
+                    ));
                 }
                 if !mark.counted && inode.allocated != 0 {
                     checker.damage(format_args!("inode {ino}: counts {} bytes, but has none", inode.allocated));

@@ -177,15 +177,23 @@ pub const DAMAGES: &[Damage] = &[
     }),
     ("there is no such inode", |v| v.put_extent(Ino(888), 0, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
     ("not a regular file", |v| v.put_extent(v.link, 0, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
-    ("invalid length of 0 bytes", |v| v.put_extent(v.file, 15_000, Extent { len: 0, blob: BlobId::NONE, blob_offset: 0 })),
-    ("overlaps the previous extent", |v| v.put_extent(v.file, 9_999, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })),
-    ("extends beyond the file's", |v| v.put_extent(v.file, 24_000, Extent { len: 5_000, blob: v.blob, blob_offset: 0 })),
+    ("invalid length of 0 bytes", |v| {
+        v.put_extent(v.file, 15_000, Extent { len: 0, blob: BlobId::NONE, blob_offset: 0 })
+    }),
+    ("overlaps the previous extent", |v| {
+        v.put_extent(v.file, 9_999, Extent { len: 1, blob: BlobId::NONE, blob_offset: 0 })
+    }),
+    ("extends beyond the file's", |v| {
+        v.put_extent(v.file, 24_000, Extent { len: 5_000, blob: v.blob, blob_offset: 0 })
+    }),
     ("extends beyond the 1", |v| v.put_extent(v.file, 0, Extent { len: 10_000, blob: v.blob, blob_offset: 9_000 })),
     ("blob 0000000000000309 has no record", |v| {
         v.put_extent(v.file, 0, Extent { len: 10_000, blob: BlobId(0x309), blob_offset: 0 });
     }),
     ("has no back reference to the file", |v| v.set(Table::BlobRef, keys::blob_ref(v.blob, v.other), None)),
-    ("but has a back reference to inode", |v| v.set(Table::BlobRef, keys::blob_ref(BlobId(5), v.other), Some(bytes::Bytes::new()))),
+    ("but has a back reference to inode", |v| {
+        v.set(Table::BlobRef, keys::blob_ref(BlobId(5), v.other), Some(bytes::Bytes::new()))
+    }),
     ("live bytes, extents have", |v| v.blob(|blob| blob.live -= 1)),
     ("files refer to bytes up to", |v| v.blob(|blob| blob.len += 1 << 20)),
     ("was sealed with", |v| {

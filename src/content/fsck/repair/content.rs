@@ -99,7 +99,10 @@ impl Repair {
             if end > *at {
                 let lost = Extent { len: end - at, blob: BlobId::LOST, blob_offset: 0 };
                 self.model.extents.insert((*ino, *at), lost);
-                self.report(format_args!("inode {ino}: {} bytes at {at} are lost because their extent record is unreadable", end - at));
+                self.report(format_args!(
+                    "inode {ino}: {} bytes at {at} are lost because their extent record is unreadable",
+                    end - at
+                ));
                 self.lose(*ino, end - at);
             }
         }

@@ -29,7 +29,11 @@ fn repair(volume: &Volume, context: &str) -> RepairPlan {
     let damage: Vec<_> = volume.rig.findings(true).into_iter().filter(|f| f.severity == Severity::Damage).collect();
     assert!(damage.is_empty(), "{context}: still {damage:?} after {:#?}", plan.repairs);
     let again = self::plan(volume);
-    assert!(again.writes.is_empty() && again.repairs.is_empty(), "{context}: a second repair is not a no-op: {:?}", again.repairs);
+    assert!(
+        again.writes.is_empty() && again.repairs.is_empty(),
+        "{context}: a second repair is not a no-op: {:?}",
+        again.repairs
+    );
     plan
 }
 
@@ -208,7 +212,8 @@ fn several_kinds_of_damage_are_repaired_together() {
         let mut made = 0;
         for (what, damage) in DAMAGES.iter().skip(step).step_by(step) {
             // These kinds of damage rely on records that others destroy.
-            let alone = ["is not a valid ACL", "is part of a cycle", "was sealed with", "is missing, with", "there twice"];
+            let alone =
+                ["is not a valid ACL", "is part of a cycle", "was sealed with", "is missing, with", "there twice"];
             if *what != UNREPAIRABLE && !alone.contains(what) {
                 let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| damage(&volume)));
                 made += usize::from(done.is_ok());
