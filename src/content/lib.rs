@@ -36,8 +36,6 @@ mod segment_store;
 mod space;
 mod store_table;
 #[cfg(test)]
-mod testing;
-#[cfg(test)]
 mod tests;
 mod time;
 mod upload;

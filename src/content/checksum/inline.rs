@@ -77,7 +77,7 @@ impl ZeroShift {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Random;
+    use crate::tests::random::Random;
 
     #[test]
     fn checksums_are_correct_for_any_write_alignment() {

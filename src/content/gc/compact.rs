@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn chunks_cover_every_extent_once_and_nothing_else() {
         for seed in 0..300 {
-            let mut random = crate::testing::Random::new(seed);
+            let mut random = crate::tests::random::Random::new(seed);
             let extents: Vec<_> = (0..1 + random.below(40))
                 .map(|ino| {
                     let (offset, blob_offset) = (random.below(1 << 30), random.below(8 << 20));

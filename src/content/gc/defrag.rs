@@ -265,7 +265,7 @@ fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Random;
+    use crate::tests::random::Random;
 
     #[test]
     fn merged_ranges_are_disjoint_and_cover_the_same_bytes() {

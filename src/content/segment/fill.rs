@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn no_byte_is_allocated_twice() {
         let seed = 0x5eed_f111_u64;
-        let mut random = crate::testing::Random::new(seed);
+        let mut random = crate::tests::random::Random::new(seed);
         for round in 0..200 {
             let limit = 1 << 16;
             let mut taken = vec![false; limit as usize];

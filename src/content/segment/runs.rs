@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn random_writes_in_a_small_file_make_no_run() {
         let seed = 0x0da7_aba5;
-        let mut random = crate::testing::Random::new(seed);
+        let mut random = crate::tests::random::Random::new(seed);
         let mut runs = Runs::default();
         for _ in 0..100_000 {
             let bytes = runs.note(Ino(1), random.below(1024) * 4096, 4096);

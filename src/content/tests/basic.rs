@@ -9,7 +9,7 @@ use nexus_drivers::disk::SimDisk;
 
 use super::rig::{Model, Rig, memory, small};
 use crate::metadata::blob_extents;
-use crate::testing::Random;
+use crate::tests::random::Random;
 use crate::{ContentConfig, Cursor, OthersContent};
 
 fn hint(ino: u64, offset: u64) -> WriteHint {

@@ -1,19 +1,9 @@
 //! Tests of the store, GC and the checker together, on a simulated disk.
 
-mod adopted;
-mod away;
 mod basic;
-mod crash;
-mod damaged;
-mod far;
-mod full;
-mod held;
-mod images;
-mod overwrite;
-mod parting;
-mod promised;
-mod random;
+mod gc;
+pub(crate) mod random;
+mod recovery;
 mod remote;
-mod reserved;
 pub(crate) mod rig;
-mod threads;
+mod space;

@@ -18,7 +18,7 @@ use nexus_kernel::{BlobId, Clock, Command, Error, Ino, ObjectStore, Result, Stor
 use nexus_zone::{Access, Background, LocalZone, LogConfig, NewZone, NodeLog, Preallocate, ZoneConfig, ZoneParts};
 
 use crate::metadata::zone_blobs;
-use crate::testing::Random;
+use crate::tests::random::Random;
 use crate::{ContentConfig, Finding, Progress, ReclaimConfig, Reclaimer, SegmentStore, Severity, check};
 
 /// A clock that advances only when a test moves it.

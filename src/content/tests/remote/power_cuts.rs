@@ -13,8 +13,8 @@ use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, block_on};
 use parking_lot::Mutex;
 
-use super::rig::{Metadata, Model, Rig, memory, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// The points of an upload at which power is cut, in addition to every sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

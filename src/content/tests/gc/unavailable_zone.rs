@@ -15,7 +15,7 @@ use nexus_kernel::{
     Zone,
 };
 
-use super::rig::{Metadata, ROOT, Rig, eager, small};
+use crate::tests::rig::{Metadata, ROOT, Rig, eager, small};
 use crate::{Reclaimer, SegmentStore, ZoneSet};
 
 struct Shared {

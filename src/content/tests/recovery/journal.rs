@@ -7,8 +7,8 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::Error;
 use nexus_kernel::content::{ContentStore, ContentSync};
 
-use super::rig::{Metadata, Model, ROOT, Rig, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Metadata, Model, ROOT, Rig, small};
 
 fn open(disk: SimDisk, context: &str) -> Rig {
     Rig::open(disk, Metadata::Logged, small()).unwrap_or_else(|error| panic!("{context}: {error}"))

@@ -4,8 +4,8 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::ContentStore;
 use nexus_kernel::{Error, Ino};
 
-use super::rig::{Metadata, Model, Rig, eager, memory, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Metadata, Model, Rig, eager, memory, small};
 use crate::{ContentConfig, ReclaimConfig, ReclaimHandle, Reclaimer, ZoneSet};
 
 const CAPACITY: u64 = 4 << 20;

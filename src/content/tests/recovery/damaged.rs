@@ -8,8 +8,8 @@ use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::Piece;
 use nexus_kernel::{ContentStore, Error};
 
-use super::rig::{ROOT, Rig};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{ROOT, Rig};
 use crate::{Held, SegmentStore, ZoneSet};
 
 /// Reopens the store with a hold, so that its leftovers stay unresolved.

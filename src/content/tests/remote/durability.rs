@@ -15,9 +15,9 @@ use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Ino, ObjectStore, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
-use super::rig::{Metadata, Model, ROOT, Rig, eager, small};
 use crate::StoreShape;
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Metadata, Model, ROOT, Rig, eager, small};
 use crate::{ContentConfig, ReclaimConfig, Reclaimer};
 
 /// The state of the disk and the store at one point in time.

@@ -6,8 +6,8 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::ContentStore;
 use nexus_kernel::{Error, Zone};
 
-use super::rig::{Model, Rig, eager, memory, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Model, Rig, eager, memory, small};
 use crate::{ContentConfig, ReclaimConfig, Reclaimer};
 
 const CAPACITY: u64 = 4 << 20;

@@ -10,8 +10,8 @@ use nexus_drivers::object_store::LocalDiskStore;
 use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::{BlobId, Zone};
 
-use super::rig::{ROOT, Rig, TestClock, eager, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{ROOT, Rig, TestClock, eager, small};
 use crate::{Held, Reclaimer, SegmentStore, ZoneSet};
 
 /// A restart in which the zone that owns the content stays closed and another is open.

@@ -2,9 +2,9 @@
 
 use nexus_kernel::Error;
 
-use super::rig::{Rig, small};
 use crate::ContentConfig;
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Rig, small};
 
 #[test]
 fn adoption_copies_everything_except_unreadable_blobs() {

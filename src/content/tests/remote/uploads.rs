@@ -15,8 +15,8 @@ use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, ContentStore, Error, Ino, ObjectStore, Result};
 use parking_lot::{Condvar, Mutex};
 
-use super::rig::{ROOT, Rig, memory, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{ROOT, Rig, memory, small};
 
 /// How long an upload waits for a concurrent one, so that the test ends if none comes.
 const TIMEOUT: Duration = Duration::from_secs(20);

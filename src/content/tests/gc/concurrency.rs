@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nexus_kernel::Zone;
 use nexus_kernel::content::{ContentStore, ContentSync};
 
-use super::rig::{Model, Rig};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Model, Rig};
 use crate::{ReclaimConfig, Reclaimer};
 
 const WRITERS: u64 = 4;
@@ -16,7 +16,7 @@ const WRITERS: u64 = 4;
 fn writers_readers_and_gc_run_concurrently() {
     let rig = Arc::new(Rig::new());
     let zones: Vec<Arc<dyn Zone>> = vec![rig.zone.clone()];
-    let config = ReclaimConfig { interval_ms: 1, rest_percent: 0, drop_grace_ms: 0, ..super::rig::eager() };
+    let config = ReclaimConfig { interval_ms: 1, rest_percent: 0, drop_grace_ms: 0, ..crate::tests::rig::eager() };
     let thread =
         Reclaimer::new(rig.store.clone(), crate::ZoneSet::new(zones), rig.clock.clone(), config).spawn().unwrap();
     let seed = 0x7ead_5eed_u64;

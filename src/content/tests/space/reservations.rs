@@ -5,7 +5,7 @@ use nexus_kernel::content::ContentStore;
 use nexus_kernel::{Clock, Command, Error, Ino, Result};
 
 use super::overwrite::{BLOCK, fill, small_disk};
-use super::rig::{Rig, memory};
+use crate::tests::rig::{Rig, memory};
 
 const MIB: u64 = 1 << 20;
 

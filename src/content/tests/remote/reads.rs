@@ -7,8 +7,8 @@ use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::{BlobId, Error, ObjectStore, block_on};
 
-use super::rig::{Model, Rig, memory, small};
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Model, Rig, memory, small};
 
 #[test]
 fn reads_are_checked_frame_by_frame() {
@@ -44,7 +44,7 @@ fn a_wrong_checksum_is_an_error_not_wrong_data() {
     let other = nexus_kernel::disk::Disk::create(&rig.disk, std::path::Path::new("/other")).unwrap();
     other.write_at(&vec![1; len as usize], 0).unwrap();
     let sums = crate::checksum::format::FrameChecksums::from_file(blob, &*other, len, 4096).unwrap().encode();
-    let path = std::path::Path::new(super::rig::ROOT).join(format!("sums/{:016x}.sum", blob.0));
+    let path = std::path::Path::new(crate::tests::rig::ROOT).join(format!("sums/{:016x}.sum", blob.0));
     nexus_kernel::disk::Disk::open(&rig.disk, &path).unwrap().write_at(&sums, 0).unwrap();
     assert!(matches!(rig.read(ino), Err(Error::Corrupt(_))));
     assert_eq!(rig.findings(true).len(), 1);

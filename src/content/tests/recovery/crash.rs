@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::{ContentStore, Error};
 
-use super::rig::{Metadata, Model, Rig, memory, small};
 use crate::ContentConfig;
-use crate::testing::Random;
+use crate::tests::random::Random;
+use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// A volume with segments to seal, blobs to drop and to compact, and a file to defragment.
 fn prepared(rig: &Rig, random: &mut Random) -> Model {

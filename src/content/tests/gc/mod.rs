@@ -1,0 +1,7 @@
+//! Garbage collection.
+
+mod adopt;
+mod compaction;
+mod concurrency;
+mod holds;
+mod unavailable_zone;

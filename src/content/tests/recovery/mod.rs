@@ -1,0 +1,5 @@
+//! Kills, power cuts and WAL replay.
+
+mod crash;
+mod damaged;
+mod journal;

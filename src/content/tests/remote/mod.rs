@@ -1,0 +1,6 @@
+//! Content in remote stores.
+
+mod durability;
+mod power_cuts;
+mod reads;
+mod uploads;

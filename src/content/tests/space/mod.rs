@@ -1,0 +1,5 @@
+//! Full disks and fallocate reservations.
+
+mod full;
+mod overwrite;
+mod reservations;
