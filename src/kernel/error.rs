@@ -1,93 +1,95 @@
-//! The kernel's error type and the one table from error to errno.
+//! The kernel's error type and its mapping to errno.
 
 use std::fmt;
 
-/// What went wrong, in kinds that tell the caller what to do next.
+/// The error of a kernel operation. Each variant corresponds to a different reaction by the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Error {
-    /// No such name in the directory, or no such path.
+    /// The name or path does not exist.
     NotFound,
-    /// The inode is gone: a handle or node id outlived its file.
+    /// The inode no longer exists: a handle or file id has outlived its file.
     Stale,
-    /// The name exists already.
+    /// The name already exists.
     Exists,
-    /// A directory was needed.
+    /// The operation requires a directory.
     NotDirectory,
-    /// Anything but a directory was needed.
+    /// The operation does not apply to a directory.
     IsDirectory,
     /// The directory still has entries.
     NotEmpty,
-    /// An argument is out of its domain.
+    /// An argument is invalid.
     Invalid,
     /// A name is longer than 255 bytes.
     NameTooLong,
-    /// A symlink target is longer than 4,095 bytes, or an attribute than 64 KiB.
+    /// A symlink target is longer than 4,095 bytes, or an attribute value is longer than 64 KiB.
     TooLong,
     /// The file would grow beyond 2^63-1 bytes.
     FileTooLarge,
-    /// The inode has as many links as it can have.
+    /// The inode has the maximum number of links.
     TooManyLinks,
-    /// A zone stands there.
+    /// The directory is the mount point of a zone.
     Busy,
-    /// A zone stands there that this node takes no part in.
+    /// The directory is the mount point of a zone that this node has not joined.
     Remote,
-    /// Source and target lie in different zones.
+    /// The source and target are in different zones.
     CrossZone,
-    /// The extended attribute is not there.
+    /// The extended attribute does not exist.
     NoAttribute,
-    /// A path led through more symbolic links than are followed.
+    /// A path contains too many symbolic links.
     LinkLoop,
-    /// The caller's buffer is too small for the answer.
+    /// The caller's buffer is too small for the result.
     Range,
-    /// The caller may not do this, whatever the mode bits say.
+    /// The operation is forbidden regardless of the mode bits.
     NotPermitted,
-    /// The mode bits or the ACL refuse it.
+    /// The mode bits or the ACL deny access.
     AccessDenied,
-    /// The volume or zone takes no changes now.
+    /// The volume or zone is currently read-only.
     ReadOnly,
-    /// No space: the disk below, or the volume's own limit, is full.
+    /// The underlying disk is full, or the volume has reached its own limit.
     NoSpace,
-    /// The user's quota on the disk below is used up.
+    /// The user's quota on the underlying disk is exhausted.
     QuotaExceeded,
-    /// No data at or after this offset.
+    /// There is no data at or after this offset.
     NoSuchOffset,
-    /// The operation is not offered for this kind of file or volume.
+    /// The operation is not supported for this kind of file or volume.
     NotSupported,
-    /// No store is mounted that could hold content.
+    /// No object store is configured that could hold the content.
     NoStore,
-    /// A device node, fifo or socket was opened through the API.
+    /// A device node, FIFO or socket was opened through the API.
     NoDevice,
-    /// A blob, record or page is damaged; the text names it.
+    /// A blob, record or page is corrupt. The message says which.
     Corrupt(String),
-    /// The disk or the store below failed; the text names what and how.
+    /// The underlying disk or store failed. The message says what failed and how.
     Io(String),
-    /// A precondition of a compare-and-swap did not hold, or somebody has a lock.
+    /// A compare-and-swap precondition failed, or another owner holds a conflicting lock.
     Conflict,
-    /// The zone takes no changes of files for a moment; to be tried again.
+    /// The zone has briefly paused changes to files. Retry the operation.
     Paused,
-    /// To wait for this lock would be for ever: whoever has it waits for one of the caller's.
+    /// Waiting for the lock would deadlock: its holder is waiting for one of the caller's locks.
     Deadlock,
-    /// There are as many locks, or waits for them, as there can be.
+    /// The limit on locks or lock waiters has been reached.
     NoLocks,
-    /// The locks that the file is used under were lost.
+    /// The locks taken through this open file were lost.
     LockLost,
-    /// A needed part is shutting down or has failed before; the text says which.
+    /// A required component is shutting down or has failed. The message says which.
     Unavailable(String),
-    /// No majority of a zone's members has taken a change in time; it may still be made. The text says why.
+    /// No quorum: a majority of the zone's members did not accept the change in time. It may still be applied. The
+    /// message says why.
+    #[doc(alias = "NoQuorum")]
     NoMajority(String),
-    /// A command of a version that this build does not know.
+    /// A command or record has a version that this build does not know.
     UnknownVersion(String),
-    /// Whoever asked got a signal that ends it, and does not wait any more.
+    /// The caller received a fatal signal and is no longer waiting.
     Interrupted,
 }
 
-/// Result of kernel operations.
+/// The result of a kernel operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The errno values that Nexus answers with, by their Linux numbers.
+/// The errno values that Nexus returns, with their Linux numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(i32)]
-#[allow(missing_docs, reason = "the names are errno(3)'s")]
+#[allow(missing_docs, reason = "the names are documented in errno(3)")]
 pub enum Errno {
     EPERM = 1,
     ENOENT = 2,
@@ -122,7 +124,7 @@ pub enum Errno {
 }
 
 impl Error {
-    /// The errno for this error. The only place where errors become numbers.
+    /// Returns the errno for this error. This is the only mapping from errors to numbers.
     pub fn errno(&self) -> Errno {
         match self {
             Error::NotFound => Errno::ENOENT,
@@ -163,12 +165,13 @@ impl Error {
         }
     }
 
-    /// Whether it is not known if a change was made that this is the answer to.
+    /// Returns whether a change that failed with this error may have been applied anyway.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Error::Io(_) | Error::Unavailable(_) | Error::NoMajority(_))
     }
 
-    /// An I/O error with what was being done, keeping "disk full" and "over quota" apart.
+    /// Converts an I/O error, with `what` describing the operation. "Disk full" and "quota exceeded" keep their own
+    /// variants.
     pub fn from_io(what: impl fmt::Display, error: &std::io::Error) -> Error {
         match error.raw_os_error() {
             Some(28) => Error::NoSpace,
@@ -182,8 +185,8 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
             Error::NotFound => "no such file or directory",
-            Error::Stale => "the file is gone",
-            Error::Exists => "the name exists already",
+            Error::Stale => "the file no longer exists",
+            Error::Exists => "the name already exists",
             Error::NotDirectory => "not a directory",
             Error::IsDirectory => "is a directory",
             Error::NotEmpty => "directory not empty",
@@ -205,20 +208,20 @@ impl fmt::Display for Error {
             Error::QuotaExceeded => "disk quota exceeded",
             Error::NoSuchOffset => "no data at or after this offset",
             Error::NotSupported => "operation not supported",
-            Error::NoStore => "no object store is mounted for content",
+            Error::NoStore => "no object store is configured for file data",
             Error::NoDevice => "no such device or address",
             Error::Corrupt(text)
             | Error::Io(text)
             | Error::Unavailable(text)
             | Error::NoMajority(text)
             | Error::UnknownVersion(text) => text,
-            Error::Conflict => "changed by somebody else meanwhile",
+            Error::Conflict => "conflict with a concurrent change or lock; try again",
             Error::Interrupted => "interrupted",
-            Error::Paused => "a directory of the zone is being shared; try again",
-            Error::Deadlock => "whoever has the lock waits for one of this process",
-            Error::NoLocks => "no more locks can be taken",
+            Error::Paused => "the zone is paused while one of its directories is being shared; try again",
+            Error::Deadlock => "deadlock: the lock's holder is waiting for a lock that this process holds",
+            Error::NoLocks => "too many file locks or lock waiters",
             Error::LockLost => {
-                "the lock was lost, as this node was cut off from the zone's others; open the file again"
+                "the lock was lost because this node was disconnected from the zone's other members; reopen the file"
             }
         };
         f.write_str(text)

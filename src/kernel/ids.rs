@@ -1,4 +1,4 @@
-//! Identifiers, each its own type so that one can never be passed for another.
+//! Identifier newtypes, so that one kind of id cannot be passed as another.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::ids::*;
 
-/// Declares a newtype over an unsigned integer, with big-endian key bytes.
+/// Declares a newtype over an unsigned integer.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($int:ty)) => {
         $(#[$doc])*
@@ -23,98 +23,97 @@ macro_rules! id {
 }
 
 id!(
-    /// Inode number within a zone: 1 is the zone's root; numbers are never used twice.
+    /// An inode number within a zone. The root is 1, and numbers are never reused.
     Ino(u64)
 );
 id!(
-    /// A zone's place in this node's mount table; 0 is the root zone. Not stable between nodes.
+    /// A zone's index in this node's router; 0 is the root zone. It differs between nodes.
     ZoneIndex(u16)
 );
 id!(
-    /// A blob of content: writer id in the high 24 bits, then 8 of the store that it is in or
-    /// goes to, then that writer's counter. Zero means "no blob": an extent of reserved zeros.
+    /// The id of a blob: 24 bits of writer id, 8 bits of store id and 32 bits of that writer's counter, from high to
+    /// low. Zero means "no blob" and marks an extent of reserved zeros.
     BlobId(u64)
 );
 id!(
-    /// Position of a record in a node's log; the first record has 1.
+    /// A log sequence number: the position of a record in a node's WAL, starting at 1.
     Lsn(u64)
 );
 id!(
-    /// An object store of a volume; 0 is the one that it was made with.
+    /// The id of one of a volume's object stores; 0 is the store that the volume was created with.
     StoreId(u16)
 );
 id!(
-    /// What the kernel's FUSE client calls a file: zone index in the high 16 bits, inode
-    /// number in the low 48.
+    /// The id of a file on this node: the zone index in the high 16 bits and the inode number in the low 48.
     FileId(u64)
 );
 
 impl Ino {
     /// The root directory of every zone.
     pub const ROOT: Ino = Ino(1);
-    /// Largest inode number that a [`FileId`] can carry.
+    /// The largest inode number that fits in a [`FileId`].
     pub const MAX: Ino = Ino((1 << 48) - 1);
 }
 
 impl StoreId {
-    /// The largest number that a [`BlobId`] can carry.
+    /// The largest store id that fits in a [`BlobId`].
     pub const MAX: StoreId = StoreId(255);
 }
 
 impl BlobId {
-    /// The blob of extents that are reserved but hold no data.
+    /// Marks extents that are reserved but hold no data.
     pub const NONE: BlobId = BlobId(0);
-    /// The blob of extents whose bytes are lost: reading them fails.
+    /// Marks extents whose data is lost. Reading them fails.
     pub const LOST: BlobId = BlobId(u64::MAX);
-    /// The last id that no blob of content has, as no writer has number 0: the objects up to it in a store are
-    /// the volume's own, backups of its metadata.
+    /// The highest id that file data never uses, because no writer has id 0. Objects up to this id hold the volume's
+    /// metadata backups.
     pub const BEFORE_CONTENT: BlobId = BlobId((1 << (Self::COUNTER_BITS + 8)) - 1);
-    /// Bits that count the blobs of one writer.
+    /// The width of the per-writer counter.
     pub const COUNTER_BITS: u32 = 32;
 
-    /// The `counter`th blob of `writer`, in the volume's first store.
+    /// Returns the id of blob number `counter` of `writer` in the volume's first store.
     pub fn new(writer: u32, counter: u64) -> BlobId {
         BlobId::in_store(writer, StoreId(0), counter)
     }
 
-    /// The `counter`th blob of `writer`, in a store up to [`StoreId::MAX`].
+    /// Returns the id of blob number `counter` of `writer` in `store`, which must not exceed [`StoreId::MAX`].
     pub fn in_store(writer: u32, store: StoreId, counter: u64) -> BlobId {
         let counter = counter & ((1 << Self::COUNTER_BITS) - 1);
         let store = u64::from(store.0.min(StoreId::MAX.0)) << Self::COUNTER_BITS;
         BlobId((u64::from(writer) << (Self::COUNTER_BITS + 8)) | store | counter)
     }
 
-    /// The store that it is in, or goes to once it is sealed.
+    /// Returns the store that holds the blob, or that will hold it once it is sealed.
     pub fn store(self) -> StoreId {
         StoreId(((self.0 >> Self::COUNTER_BITS) & 0xff) as u16)
     }
 
-    /// Who counted it, and the number.
+    /// Returns the writer id and the counter.
     pub fn origin(self) -> (u32, u64) {
         ((self.0 >> (Self::COUNTER_BITS + 8)) as u32, self.0 & ((1 << Self::COUNTER_BITS) - 1))
     }
 
-    /// Whether this is a real blob, not the mark of reserved zeros or of what is lost.
+    /// Returns whether this is a real blob, as opposed to [`BlobId::NONE`] or [`BlobId::LOST`].
     pub fn is_some(self) -> bool {
         self != Self::NONE && self != Self::LOST
     }
 }
 
 impl FileId {
-    /// The root of the root zone; equal to FUSE's root id.
+    /// The root directory of the root zone. Equal to FUSE's root node id.
     pub const ROOT: FileId = FileId(1);
 
-    /// The node of `ino` in the zone at `zone`.
+    /// Returns the id of inode `ino` in the zone at index `zone`.
     pub fn new(zone: ZoneIndex, ino: Ino) -> FileId {
         FileId((u64::from(zone.0) << 48) | (ino.0 & Ino::MAX.0))
     }
 
-    /// The zone that this node lives in.
+    /// Returns the index of the file's zone.
     pub fn zone(self) -> ZoneIndex {
         ZoneIndex((self.0 >> 48) as u16)
     }
 
-    /// The inode number inside its zone.
+    /// Returns the inode number within the zone.
     pub fn ino(self) -> Ino {
         Ino(self.0 & Ino::MAX.0)
     }

@@ -1,5 +1,6 @@
-//! `FileMetadataProtocol`: metadata by path, for services and tools that do not hold node ids.
-//! Content is not reached this way.
+//! [`FileMetadataProtocol`]: metadata access by path, for services and tools that hold no file ids.
+//!
+//! It gives no access to file data.
 
 use bytes::Bytes;
 use std::ops::ControlFlow;
@@ -10,52 +11,53 @@ use crate::fs::{Attr, Caller, DirEntry, NexusFs, XattrFlags};
 use crate::ids::FileId;
 use crate::model::FileKind;
 
-/// Symbolic links that are followed on the way of one path, as Linux has it.
+/// The maximum number of symbolic links followed in one path, as in Linux.
 pub const MAX_LINKS_FOLLOWED: usize = 40;
-/// Longest path in bytes, before symbolic links.
+/// The maximum length of a path in bytes, before symbolic links are expanded.
 pub const MAX_PATH_BYTES: usize = 4096;
 
-/// Whether a symbolic link at the end of a path stands for itself.
+/// Whether to follow a symbolic link that is the last component of a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastLink {
-    /// Its target is meant.
+    /// Use the link's target.
     Follow,
-    /// The link is meant.
+    /// Use the link itself.
     Stay,
 }
 
-/// Metadata by path. Paths are bytes, with `/` between components, and start at the root of
-/// the volume, with or without a leading `/`; so do absolute targets of symbolic links.
-/// `..` at the root stays there. No rights are checked: the caller acts as the system.
+/// Metadata access by path.
+///
+/// Paths are byte strings with `/` between components. They start at the root of the volume, with or without a leading
+/// `/`, and so do absolute symlink targets. `..` at the root is the root. Permissions are not checked.
 pub trait FileMetadataProtocol: Send + Sync {
-    /// The node that a path means. [`Error::NotFound`], [`Error::NotDirectory`] where a
-    /// component before the last is no directory, [`Error::LinkLoop`] after
-    /// [`MAX_LINKS_FOLLOWED`] symbolic links, [`Error::NameTooLong`].
+    /// Resolves a path to a file id. Fails with [`Error::NotFound`], with [`Error::NotDirectory`] if an intermediate
+    /// component is not a directory, with [`Error::LinkLoop`] after [`MAX_LINKS_FOLLOWED`] symbolic links, or with
+    /// [`Error::NameTooLong`].
     fn resolve(&self, path: &[u8], last: LastLink) -> Result<FileId>;
 
-    /// Attributes of what a path means.
+    /// Returns the attributes of the file at a path.
     fn stat(&self, path: &[u8], last: LastLink) -> Result<Attr>;
 
-    /// Whether there is anything at the path; a symbolic link counts, whatever it points at.
+    /// Returns whether the path exists. A dangling symbolic link exists.
     fn exists(&self, path: &[u8]) -> Result<bool>;
 
-    /// Entries of a directory after `cookie` (0 for the start), without "." and "..", at
-    /// most `limit`; none at the end. Go on with the last entry's cookie.
+    /// Returns at most `limit` directory entries after `cookie`, without "." and "..". Start with cookie 0 and continue
+    /// with the last entry's cookie. An empty result marks the end.
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<DirEntry>>;
 
-    /// Target of a symbolic link.
+    /// Returns the target of a symbolic link.
     fn read_link(&self, path: &[u8]) -> Result<Bytes>;
 
     /// Changes attributes.
     fn set_attr(&self, path: &[u8], change: &AttrChange) -> Result<Attr>;
 
-    /// Value of an extended attribute.
+    /// Returns the value of an extended attribute.
     fn get_xattr(&self, path: &[u8], name: &[u8]) -> Result<Bytes>;
 
     /// Sets an extended attribute.
     fn set_xattr(&self, path: &[u8], name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()>;
 
-    /// Names of all extended attributes.
+    /// Returns the names of all extended attributes.
     fn list_xattrs(&self, path: &[u8]) -> Result<Vec<Vec<u8>>>;
 
     /// Removes an extended attribute.
@@ -80,13 +82,13 @@ impl FileMetadataProtocol for NexusFs {
     }
 
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<DirEntry>> {
-        let node = self.resolve(path, LastLink::Follow)?;
+        let file = self.resolve(path, LastLink::Follow)?;
         let mut entries = Vec::new();
-        // Past the cookies of "." and "..".
+        // Skip the cookies of "." and "..".
         let mut after = cookie.max(2);
         while entries.len() < limit {
             let before = entries.len();
-            self.readdir(node, after, true, &mut |entry| {
+            self.readdir(file, after, true, &mut |entry| {
                 if entries.len() == limit {
                     return ControlFlow::Break(());
                 }
@@ -127,29 +129,28 @@ impl FileMetadataProtocol for NexusFs {
     }
 }
 
-/// Goes a path from the root, a component at a time.
+/// Resolves a path from the root, one component at a time.
 fn walk(fs: &NexusFs, path: &[u8], last: LastLink) -> Result<Attr> {
     if path.len() > MAX_PATH_BYTES {
         return Err(Error::NameTooLong);
     }
-    let mut at = fs.getattr(FileId::ROOT)?;
+    let mut current = fs.getattr(FileId::ROOT)?;
     let mut followed = 0;
-    // What is still to be gone, the next component last. Bounded, as each link adds at most
-    // the components of one target.
-    let mut ahead: Vec<Vec<u8>> = Vec::new();
-    push_components(&mut ahead, path);
-    while let Some(component) = ahead.pop() {
-        if !at.inode.is_dir() {
+    // A stack of unresolved components. It is bounded, because each link adds only the components of one target.
+    let mut pending: Vec<Vec<u8>> = Vec::new();
+    push_components(&mut pending, path);
+    while let Some(component) = pending.pop() {
+        if !current.inode.is_dir() {
             return Err(Error::NotDirectory);
         }
         if component.is_empty() {
-            // What a trailing slash leaves: it asks for a directory, which `at` is.
+            // A trailing slash only requires a directory, which was just checked.
             continue;
         }
-        let found = fs.lookup(at.node, &component)?;
-        let stands_last = ahead.is_empty() && last == LastLink::Stay;
-        if found.inode.kind != FileKind::Symlink || stands_last {
-            at = found;
+        let found = fs.lookup(current.node, &component)?;
+        let keep_link = pending.is_empty() && last == LastLink::Stay;
+        if found.inode.kind != FileKind::Symlink || keep_link {
+            current = found;
             continue;
         }
         followed += 1;
@@ -158,19 +159,18 @@ fn walk(fs: &NexusFs, path: &[u8], last: LastLink) -> Result<Attr> {
         }
         let target = fs.readlink(found.node)?;
         if target.starts_with(b"/") {
-            at = fs.getattr(FileId::ROOT)?;
+            current = fs.getattr(FileId::ROOT)?;
         }
-        push_components(&mut ahead, &target);
+        push_components(&mut pending, &target);
     }
-    Ok(at)
+    Ok(current)
 }
 
-/// Puts the components of `path` on the stack, the first on top; a trailing slash becomes
-/// an empty component.
-fn push_components(ahead: &mut Vec<Vec<u8>>, path: &[u8]) {
+/// Pushes the components of `path` so that the first is on top. A trailing slash becomes an empty component.
+fn push_components(pending: &mut Vec<Vec<u8>>, path: &[u8]) {
     if path.ends_with(b"/") {
-        ahead.push(Vec::new());
+        pending.push(Vec::new());
     }
     let components = path.split(|byte| *byte == b'/').rev();
-    ahead.extend(components.filter(|component| !component.is_empty()).map(<[u8]>::to_vec));
+    pending.extend(components.filter(|component| !component.is_empty()).map(<[u8]>::to_vec));
 }

@@ -1,56 +1,30 @@
-//! The typed commands that change a zone, and what applying one answers.
+//! [`Command`]: the typed changes to a zone, and the [`Outcome`] of applying one.
 //!
-//! Everything that a command needs travels in it: time, inode numbers, the caller's ids.
-//! Its encoding is a version byte and postcard; variants and fields are only ever added at
-//! the end, under a new version, and golden fixtures hold each version that ever landed.
+//! A command carries everything that applying it needs: the time, new inode numbers and the caller's ids.
 
+mod encoding;
+mod read_set;
 #[cfg(test)]
 mod tests;
-use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-#[doc(hidden)]
-pub use crate::compat::command::*;
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::Error;
 use crate::ids::{BlobId, Ino, StoreId};
 use crate::model::{BlobSlice, FileLock, Inode, InodeFlags, LockChange, LockSession, Placement, Protection, mode};
 use crate::ports::clock::Timestamp;
 
-/// Newest version of commands that this build knows. A command is written under the oldest
-/// version that has it, so that older builds read on as long as they can. No command came with 8 to 10: who knows
-/// 8 knows that a zone may have witnesses, who knows 9 keeps pledges (`nexus-zone`, `raft/pledges.rs`), and who knows 10
-/// leaves a zone to a member that has it to itself (`raft/delegation`).
-pub const COMMAND_VERSION: u8 = 11;
-/// Holds a process at an older version, for tests; only in builds with debug assertions.
-const VERSION_VARIABLE: &str = "NEXUS_COMMAND_VERSION";
+#[doc(hidden)]
+pub use crate::compat::command::*;
+pub use encoding::{COMMAND_VERSION, known_version};
+pub use read_set::ReadSet;
 
-/// Newest version of commands that this process takes and makes.
-pub fn known_version() -> u8 {
-    static KNOWN: OnceLock<u8> = OnceLock::new();
-    *KNOWN.get_or_init(|| {
-        let held = cfg!(debug_assertions).then(|| std::env::var(VERSION_VARIABLE).ok()).flatten();
-        let held = held.and_then(|text| text.parse().ok()).unwrap_or(COMMAND_VERSION);
-        held.clamp(1, COMMAND_VERSION)
-    })
-}
-
-/// What a reader is about to rely on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReadSet<'a> {
-    /// Whatever there is.
-    Anything,
-    /// What a name in a directory stands for, but not the state of that.
-    Name(Ino, &'a [u8]),
-    /// A file with its content, or a directory with its entries.
-    Inode(Ino),
-}
-
-/// Bytes of a name or attribute.
+/// The bytes of a file name or attribute name.
 pub type SmallBytes = SmallVec<[u8; 32]>;
 
-/// What to create.
+/// The type of file to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NewKind {
     /// Regular file.
@@ -69,48 +43,47 @@ pub enum NewKind {
     BlockDevice(u32),
 }
 
-/// How a rename treats what stands at the target.
+/// How a rename treats an existing target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RenameMode {
-    /// Replaces it, if kinds allow.
+    /// Replace it, if the file types are compatible.
     Replace,
-    /// Fails if there is anything.
+    /// Fail if it exists.
     NoReplace,
-    /// Swaps the two names; both must exist.
+    /// Swap the two names. Both must exist.
     Exchange,
 }
 
-/// Changes of attributes; `None` leaves as is.
+/// A change of attributes. `None` leaves an attribute unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AttrChange {
     /// Permission bits.
     pub mode: Option<u32>,
-    /// Owner. Setting owner or group of anything but a directory clears setuid and setgid.
+    /// Owner. Setting the owner or group of a non-directory clears setuid and setgid.
     pub uid: Option<u32>,
     /// Group.
     pub gid: Option<u32>,
     /// Size in bytes; regular files only. Also sets mtime.
     pub size: Option<u64>,
-    /// Last read.
+    /// Access time.
     pub atime: Option<Timestamp>,
-    /// Last change of content.
+    /// Modification time.
     pub mtime: Option<Timestamp>,
-    /// Clear setuid, setgid (where group-executable) and `security.capability`, as a write
-    /// by somebody unprivileged does.
+    /// Clear setuid, setgid (if group-executable) and `security.capability`, as an unprivileged write does.
     pub kill_privileges: bool,
 }
 
 impl AttrChange {
-    /// Whether it certainly succeeds, and leaves all of an inode as it is but `ctime`.
+    /// Returns whether the change is certain to succeed and to modify nothing in `inode` except `ctime`.
     pub fn changes_only_ctime(&self, inode: &Inode) -> bool {
-        let kills = self.kill_privileges || ((self.uid.is_some() || self.gid.is_some()) && !inode.is_dir());
+        let clears_privileges = self.kill_privileges || ((self.uid.is_some() || self.gid.is_some()) && !inode.is_dir());
         let has_privileges =
             inode.mode & (mode::S_ISUID | mode::S_ISGID) != 0 || inode.flags.has(InodeFlags::CAPABILITY);
         let keeps_mode = self.mode.is_none_or(|bits| bits == inode.mode && !inode.flags.has(InodeFlags::ACL_ACCESS));
         self.size.is_none()
             && !inode.protection().is_set()
             && keeps_mode
-            && !(kills && has_privileges)
+            && !(clears_privileges && has_privileges)
             && self.uid.is_none_or(|uid| uid == inode.uid)
             && self.gid.is_none_or(|gid| gid == inode.gid)
             && self.atime.is_none_or(|atime| atime == inode.atime)
@@ -118,57 +91,57 @@ impl AttrChange {
     }
 }
 
-/// A change of a file's ranges; offsets and lengths in bytes.
+/// An fallocate(2) operation on a byte range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RangeOp {
-    /// Reserve what is a hole; grow the size to cover the range.
+    /// Reserve space for holes, and extend the file to cover the range.
     Allocate,
-    /// Reserve what is a hole; keep the size.
+    /// Reserve space for holes without changing the size.
     AllocateKeepSize,
-    /// Make a hole; keep the size.
+    /// Deallocate the range without changing the size.
     PunchHole,
-    /// Make reserved zeros; grow the size to cover the range.
+    /// Replace the range with reserved zeros, and extend the file to cover it.
     ZeroRange,
-    /// Make reserved zeros; keep the size.
+    /// Replace the range with reserved zeros without changing the size.
     ZeroRangeKeepSize,
-    /// Remove the range, move what follows down. Offset and length multiples of 4,096.
+    /// Remove the range and shift later data down. Offset and length must be multiples of 4,096.
     Collapse,
-    /// Insert a hole, move what follows up. Offset and length multiples of 4,096.
+    /// Insert a hole and shift later data up. Offset and length must be multiples of 4,096.
     Insert,
 }
 
-/// Whether setting an attribute may make or replace it.
+/// Whether setting an extended attribute may create or replace it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum XattrMode {
-    /// Either.
+    /// Create or replace.
     Set,
-    /// Only make.
+    /// Fail if the attribute exists.
     Create,
-    /// Only replace.
+    /// Fail if the attribute does not exist.
     Replace,
 }
 
-/// One extent's move by compaction.
+/// The move of one extent by compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Relocation {
     /// The file.
     pub ino: Ino,
-    /// Where in the file.
+    /// The offset in the file.
     pub offset: u64,
-    /// Offset in the blob that is being emptied.
+    /// The offset in the blob that is being compacted.
     pub from_offset: u64,
-    /// The new place, of the same length.
+    /// The new location, which has the same length.
     pub to: BlobSlice,
 }
 
-/// A change of a zone.
+/// A change to a zone's metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "fields are named as in the model")]
 pub enum Command {
-    /// Makes an empty zone with its root directory. The first command of every zone.
+    /// Creates an empty zone with its root directory. It is the first command of every zone.
     Format { id: [u8; 16], hash_seed: u64, mode: u32, uid: u32, gid: u32, now: Timestamp },
-    /// Makes an inode and its first name. Set-group-id and default ACLs of the parent are
-    /// inherited here; `umask` counts only where there is no default ACL.
+    /// Creates an inode and its first name. The inode inherits the parent's setgid bit and default ACL; `umask` applies
+    /// only if there is no default ACL.
     Create {
         parent: Ino,
         name: SmallBytes,
@@ -180,15 +153,15 @@ pub enum Command {
         gid: u32,
         now: Timestamp,
     },
-    /// Gives an inode one more name.
+    /// Adds a hard link.
     Link { ino: Ino, parent: Ino, name: SmallBytes, now: Timestamp },
-    /// Takes a name from anything but a directory. With `keep`, an inode without names
-    /// stays as an orphan until it is reaped; else it goes at once if it is small.
+    /// Removes a name of a non-directory. With `keep`, an inode that loses its last name stays as an orphan until it is
+    /// reaped. Without it, a small file is freed at once.
     Unlink { parent: Ino, name: SmallBytes, keep: bool, now: Timestamp },
     /// Removes an empty directory.
     RemoveDir { parent: Ino, name: SmallBytes, keep: bool, now: Timestamp },
-    /// Moves a name. `whiteout` is the inode number of a character device 0:0 to leave at
-    /// the source. `keep` as in `Unlink`, for what is replaced.
+    /// Renames an entry. `whiteout` is the inode number for a 0:0 character device to leave at the source. `keep`
+    /// applies to a replaced file, as in `Unlink`.
     Rename {
         parent: Ino,
         name: SmallBytes,
@@ -201,10 +174,9 @@ pub enum Command {
     },
     /// Changes attributes; ctime becomes `now`.
     SetAttr { ino: Ino, change: AttrChange, now: Timestamp },
-    /// Notes a read, without touching ctime.
+    /// Updates atime without changing ctime.
     SetAtime { ino: Ino, atime: Timestamp },
-    /// Makes bytes that are in blobs the content from `offset` on. Blobs seen for the first
-    /// time become known, in `store`.
+    /// Maps the file range that starts at `offset` to the given blob slices. Unknown blobs are registered in `store`.
     Write {
         ino: Ino,
         offset: u64,
@@ -213,141 +185,99 @@ pub enum Command {
         kill_privileges: bool,
         now: Timestamp,
     },
-    /// Changes ranges without new content.
+    /// Applies an fallocate(2) operation.
     Range { ino: Ino, op: RangeOp, offset: u64, len: u64, kill_privileges: bool, now: Timestamp },
-    /// Makes a range share the content of another (copy_file_range); cut at the source's end.
+    /// Makes one range share the data of another, for copy_file_range(2). The length is clamped to the end of the
+    /// source.
     Clone { from: Ino, from_offset: u64, to: Ino, to_offset: u64, len: u64, kill_privileges: bool, now: Timestamp },
-    /// Sets an extended attribute. An ACL changes the mode bits too; `kill_setgid` then
-    /// clears set-group-id, as a caller outside the group makes it.
+    /// Sets an extended attribute. An access ACL also changes the mode bits, and `kill_setgid` then clears setgid, as
+    /// required for a caller outside the file's group.
     SetXattr { ino: Ino, name: SmallBytes, value: Vec<u8>, mode: XattrMode, kill_setgid: bool, now: Timestamp },
     /// Removes an extended attribute.
     RemoveXattr { ino: Ino, name: SmallBytes, now: Timestamp },
-    /// Frees orphans, at most `budget` extents in all.
+    /// Frees orphans, removing at most `budget` extents in total.
     Reap { inos: Vec<Ino>, budget: u32 },
-    /// An open blob has got its last byte.
+    /// Marks an open blob as complete, with its final length.
     SealBlob { blob: BlobId, len: u64 },
-    /// Forgets a sealed blob that nothing refers to; its bytes may go once this is durable.
+    /// Removes the record of a sealed, unreferenced blob. Its data can be deleted once this command is durable.
     DropBlob { blob: BlobId },
-    /// Moves extents out of `from`; those that changed meanwhile are left alone.
+    /// Moves extents out of blob `from`, for compaction. Extents that have changed in the meantime are skipped.
     Relocate { from: BlobId, store: StoreId, moves: Vec<Relocation> },
-    /// Sets or removes a setting.
+    /// Sets or removes a key in the `sys` table.
     SetSys { key: String, value: Option<Vec<u8>> },
-    /// Makes a regular file without a name, as O_TMPFILE does: an orphan until it is linked.
-    /// `parent` is only what set-group-id and default ACLs are inherited from.
+    /// Creates an unnamed regular file, for O_TMPFILE. It is an orphan until it is linked. `parent` only supplies the
+    /// setgid bit and default ACL.
     CreateUnnamed { parent: Ino, ino: Ino, mode: u32, umask: u32, uid: u32, gid: u32, now: Timestamp },
-    /// Says where new content goes: of the file, or of what is made in the directory from now
-    /// on. Since version 2.
+    /// Sets the placement of a file's new data, or the placement that a directory's new entries inherit. Since version
+    /// 2.
     Place { ino: Ino, placement: Placement, now: Timestamp },
-    /// Sets inode numbers aside that only the proposer will give to files. The outcome's count
-    /// is the first. Since version 3, as all that follow.
+    /// Reserves inode numbers for the proposer's exclusive use. The outcome's count is the first of them. Since version
+    /// 3.
     ReserveInos { count: u64 },
-    /// Sets or removes a setting if it is `expect`; [`Error::Conflict`] if it is not.
+    /// Sets or removes a `sys` key if its value is `expect`, and otherwise fails with [`Error::Conflict`]. Since
+    /// version 3.
     CompareSys { key: String, expect: Option<Vec<u8>>, value: Option<Vec<u8>> },
-    /// Makes pairs of tables' numbers, keys and values a part of the state, in a zone that is
-    /// still being filled; [`Error::Invalid`] in any other.
+    /// Inserts raw (table number, key, value) records into a zone that is still being filled. Fails with
+    /// [`Error::Invalid`] in any other zone. Since version 3.
     Import { pairs: Vec<(u8, Vec<u8>, Vec<u8>)>, done: bool },
-    /// Puts a zone in place of an empty directory, or, with `replace`, of one with everything
-    /// in it, which waits out of sight to be removed. `target` is an encoded
-    /// [`crate::model::MountTarget`].
+    /// Mounts a zone on an empty directory. With `replace`, the directory may have entries, which are hidden and
+    /// removed later. `target` is an encoded [`crate::model::MountTarget`]. Since version 3.
     MountZone { parent: Ino, name: SmallBytes, replace: bool, target: Vec<u8>, now: Timestamp },
-    /// Takes a zone out of its place, which becomes an empty directory.
+    /// Unmounts a zone, leaving an empty directory. Since version 3.
     UnmountZone { parent: Ino, name: SmallBytes, now: Timestamp },
-    /// As `Write`, at the end of the file, wherever that is by then: O_APPEND of several nodes.
-    /// Since version 4.
+    /// Writes at the end of the file as it is when the command is applied, for O_APPEND across nodes. Since version 4.
     Append { ino: Ino, pieces: SmallVec<[BlobSlice; 2]>, store: StoreId, kill_privileges: bool, now: Timestamp },
-    /// Sets or removes the mark at [`crate::machine::PAUSED_KEY`] if it is `expect`;
-    /// [`Error::Conflict`] if it is not. While there is one, a replicated zone answers
-    /// [`Error::Paused`] to what changes files. Since version 5.
+    /// Sets or removes the pause marker at [`crate::machine::PAUSED_KEY`] if its value is `expect`, and otherwise fails
+    /// with [`Error::Conflict`]. While the marker exists, a replicated zone rejects changes to files with
+    /// [`Error::Paused`]. Since version 5.
     Pause { expect: Option<Vec<u8>>, mark: Option<Vec<u8>> },
-    /// As `MountZone` with `replace`, in a zone that is paused by just this mark, which goes. Since version 5.
+    /// Atomically removes the pause marker, which must equal `mark`, and mounts a zone like `MountZone` with `replace`.
+    /// Since version 5.
     MountFilled { parent: Ino, name: SmallBytes, mark: Vec<u8>, target: Vec<u8>, now: Timestamp },
-    /// Takes a lock of a file or gives one back. Since version 6, as all that follow.
+    /// Acquires, releases or cancels a file lock. Since version 6.
     SetLock { ino: Ino, lock: FileLock, change: LockChange },
-    /// Ends all locks of the session and of earlier ones of its member.
+    /// Releases all locks of the session and of its member's earlier sessions. Since version 6.
     EndLocks { session: LockSession },
-    /// Does this while the session's locks hold; [`Error::LockLost`] if they do not. Never one within another.
+    /// Applies `command` only while the session's locks are valid, and otherwise fails with [`Error::LockLost`]. It
+    /// cannot be nested. Since version 6.
     Fenced { session: LockSession, command: Box<Command> },
-    /// As `Write`, several one after the other, each at its offset. Since version 7.
+    /// Applies several writes to one file, in order. Since version 7.
     WriteMany { ino: Ino, writes: Vec<FileRange>, store: StoreId, kill_privileges: bool, now: Timestamp },
     /// Sets the immutable and append-only attributes of a file or directory. Since version 11.
     SetProtection { ino: Ino, protection: Protection, now: Timestamp },
 }
 
-/// Content of a file from an offset on, as [`Command::WriteMany`] carries it.
+/// One write in a [`Command::WriteMany`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileRange {
-    /// Where in the file it begins.
+    /// The offset in the file.
     pub offset: u64,
-    /// Where it is.
+    /// The blob slices that hold the data, in order.
     pub pieces: SmallVec<[BlobSlice; 2]>,
 }
 
 /// An inode that lost a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Removed {
-    /// Which.
+    /// The inode's number.
     pub ino: Ino,
-    /// Whether it has no name left and waits to be reaped.
+    /// Whether it has no names left and is waiting to be reaped.
     pub orphaned: bool,
 }
 
-/// What applying a command answers.
+/// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// The inode that the command was about, as it is now.
+    /// The new state of the command's main inode.
     pub inode: Option<(Ino, Inode)>,
-    /// For commands that take or replace a name.
+    /// The inode that lost a name, for commands that remove or replace one.
     pub removed: Option<Removed>,
-    /// Bytes cloned, orphans left over, or extents moved.
+    /// A command-specific number, such as bytes cloned, bytes relocated or orphans still to be freed.
     pub count: u64,
 }
 
 impl Command {
-    /// Bytes for the log.
-    pub fn encode(&self) -> Result<Vec<u8>> {
-        let mut out = Vec::with_capacity(128);
-        out.push(self.version());
-        postcard::to_extend(self, out).map_err(|error| Error::Io(format!("cannot encode a command: {error}")))
-    }
-
-    /// The version that it came with.
-    pub fn version(&self) -> u8 {
-        match self {
-            Command::Place { .. } => 2,
-            Command::ReserveInos { .. }
-            | Command::CompareSys { .. }
-            | Command::Import { .. }
-            | Command::MountZone { .. }
-            | Command::UnmountZone { .. } => 3,
-            Command::Append { .. } => 4,
-            Command::Pause { .. } | Command::MountFilled { .. } => 5,
-            Command::SetLock { .. } | Command::EndLocks { .. } => 6,
-            Command::Fenced { command, .. } => command.version().max(6),
-            Command::WriteMany { .. } => 7,
-            Command::SetProtection { .. } => crate::machine::PROTECTION_VERSION,
-            _ => 1,
-        }
-    }
-
-    /// A command from the log or the network.
-    pub fn decode(bytes: &[u8]) -> Result<Command> {
-        let known = known_version();
-        match bytes.split_first() {
-            Some((&version, _)) if version == 0 || version > known => {
-                Err(Error::UnknownVersion(format!("command version {version} is not known; this build knows {known}")))
-            }
-            Some((_, rest)) if is_nested(rest) => Err(Error::Corrupt("command: one fence within another".into())),
-            Some((&version, rest)) => match postcard::take_from_bytes::<Command>(rest) {
-                Ok((command, [])) if command.version() <= version => Ok(command),
-                Ok((_, [])) => Err(Error::Corrupt(format!("command: not one of version {version}"))),
-                Ok((_, more)) => Err(Error::Corrupt(format!("command: {} bytes too many", more.len()))),
-                Err(error) => Err(Error::Corrupt(format!("command: {error}"))),
-            },
-            None => Err(Error::Corrupt("command: empty".into())),
-        }
-    }
-
-    /// Whether the command gives space back, so that it must work on a full disk.
+    /// Returns whether the command frees space, and must therefore be admitted on a full disk.
     pub fn frees_space(&self) -> bool {
         match self {
             Command::Unlink { .. }
@@ -385,7 +315,7 @@ impl Command {
         }
     }
 
-    /// The command itself, without the condition that it is under.
+    /// Returns the command inside a [`Command::Fenced`], or the command itself.
     pub fn unfenced(&self) -> &Command {
         match self {
             Command::Fenced { command, .. } => command,
@@ -393,7 +323,7 @@ impl Command {
         }
     }
 
-    /// Whether the command is applied in a zone that is paused, as it changes no file.
+    /// Returns whether the command is applied even in a paused zone, because it changes no file.
     pub fn passes_pause(&self) -> bool {
         matches!(
             self,
@@ -406,7 +336,7 @@ impl Command {
         )
     }
 
-    /// The files and directories that the command names.
+    /// Returns the inodes that the command names explicitly.
     pub fn inodes(&self) -> SmallVec<[Ino; 2]> {
         match self {
             Command::Create { parent, .. }
@@ -445,37 +375,7 @@ impl Command {
         }
     }
 
-    /// Whether it is certain, whatever the state, that applying the command changes nothing of `interest`.
-    pub fn is_disjoint_from(&self, interest: ReadSet<'_>) -> bool {
-        match (self, interest) {
-            (_, ReadSet::Anything) => false,
-            (Command::Fenced { command, .. }, _) => command.is_disjoint_from(interest),
-            (Command::ReserveInos { .. }, _) => true,
-            (Command::Create { parent, name, .. }, ReadSet::Name(dir, looked)) => {
-                *parent != dir || name.as_slice() != looked
-            }
-            (Command::Create { parent, ino, .. }, ReadSet::Inode(looked)) => *parent != looked && *ino != looked,
-            (
-                Command::SetAttr { .. }
-                | Command::SetAtime { .. }
-                | Command::Write { .. }
-                | Command::Append { .. }
-                | Command::WriteMany { .. },
-                ReadSet::Name(..),
-            ) => true,
-            (
-                Command::SetAttr { ino, .. }
-                | Command::SetAtime { ino, .. }
-                | Command::Write { ino, .. }
-                | Command::Append { ino, .. }
-                | Command::WriteMany { ino, .. },
-                ReadSet::Inode(looked),
-            ) => *ino != looked,
-            _ => false,
-        }
-    }
-
-    /// Whether the command may take a name from one of the inodes that it changes, or give it to another.
+    /// Returns whether the command may remove a name from an inode or point it at another inode.
     pub fn takes_names(&self) -> bool {
         match self.unfenced() {
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::Rename { .. } | Command::Import { .. } => {
@@ -485,7 +385,7 @@ impl Command {
         }
     }
 
-    /// Whether the command changes where a zone stands.
+    /// Returns whether the command may change where zones are mounted.
     pub fn moves_mounts(&self) -> bool {
         matches!(
             self,
@@ -496,12 +396,12 @@ impl Command {
         )
     }
 
-    /// Whether the command looks after content, which is done again later if it is refused now.
+    /// Returns whether the command is blob maintenance, which is retried later if it is rejected.
     pub fn is_maintenance(&self) -> bool {
         matches!(self, Command::SealBlob { .. } | Command::DropBlob { .. } | Command::Relocate { .. })
     }
 
-    /// The pieces of new content that the command makes the metadata point at.
+    /// Returns the blob slices that the command adds references to.
     pub fn pieces(&self) -> impl Iterator<Item = &BlobSlice> {
         let (written, ranges, moved): (&[BlobSlice], &[FileRange], &[Relocation]) = match self.unfenced() {
             Command::Write { pieces, .. } | Command::Append { pieces, .. } => (pieces, &[], &[]),
@@ -512,13 +412,4 @@ impl Command {
         let ranges = ranges.iter().flat_map(|range| range.pieces.iter());
         written.iter().chain(ranges).chain(moved.iter().map(|relocation| &relocation.to))
     }
-}
-
-/// Number of [`Command::Fenced`] in the encoding.
-const FENCED: u32 = 30;
-
-/// Whether an encoded command, without its version, is a fence within a fence: found before it is
-/// decoded, so that no depth of them is ever gone into.
-fn is_nested(bytes: &[u8]) -> bool {
-    matches!(postcard::take_from_bytes::<(u32, u64, u64, u32)>(bytes), Ok(((FENCED, _, _, FENCED), _)))
 }

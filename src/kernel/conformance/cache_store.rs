@@ -1,5 +1,6 @@
-//! Suite of [`crate::ports::cache_store::CacheStore`]. Any value may vanish early, so a store that
-//! keeps nothing passes what [`run`] asks; [`run_keeping`] is for those that keep.
+//! The conformance suite for [`CacheStore`].
+//!
+//! Any value may be evicted early, so even a store that keeps nothing passes [`run`]. Real stores use [`run_keeping`].
 
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::ports::cache_store::{CacheStore, SUBSCRIBER_QUEUE};
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// What every store promises, whatever it forgets.
+/// Checks the guarantees of every store, however early it evicts values.
 pub fn run(store: &dyn CacheStore) {
     assert_eq!(store.get(b"never set").unwrap(), None);
     store.delete(b"never set").unwrap();
@@ -34,11 +35,11 @@ pub fn run(store: &dyn CacheStore) {
     assert_eq!(taken, 0);
     let receiver = store.subscribe("c").unwrap();
     store.publish("other", Bytes::from_static(b"x")).unwrap();
-    assert!(receiver.try_recv().is_err(), "a message of another channel");
+    assert!(receiver.try_recv().is_err(), "received a message from another channel");
 }
 
-/// What stores that keep values and carry messages promise as well. `advance` moves the time
-/// that the store's values live by.
+/// Also checks the guarantees of a store that retains values and delivers messages. `advance` moves the store's clock
+/// forward.
 pub fn run_keeping(store: &dyn CacheStore, advance: &dyn Fn(Duration)) {
     run(store);
     time_to_live(store, advance);
@@ -53,11 +54,11 @@ fn time_to_live(store: &dyn CacheStore, advance: &dyn Fn(Duration)) {
     advance(9 * second);
     assert_eq!(store.get(b"short").unwrap().unwrap(), "s");
     advance(second);
-    assert_eq!(store.get(b"short").unwrap(), None, "a value outlived its time");
+    assert_eq!(store.get(b"short").unwrap(), None, "a value outlived its TTL");
     assert_eq!(store.get(b"long").unwrap().unwrap(), "l");
     store.set(b"long", Bytes::from_static(b"again"), 5 * second).unwrap();
     advance(5 * second);
-    assert_eq!(store.get(b"long").unwrap(), None, "setting anew sets the time anew");
+    assert_eq!(store.get(b"long").unwrap(), None, "set resets the TTL");
     store.set(b"forever", Bytes::from_static(b"f"), Duration::MAX).unwrap();
     advance(second);
     assert_eq!(store.get(b"forever").unwrap().unwrap(), "f");
@@ -76,7 +77,7 @@ fn channels(store: &dyn CacheStore) {
     }
     assert_eq!(other.try_recv(), Err(TryRecvError::Empty));
     drop(first);
-    assert_eq!(store.publish("news", Bytes::from_static(b"x")).unwrap(), 1, "who went away takes nothing");
+    assert_eq!(store.publish("news", Bytes::from_static(b"x")).unwrap(), 1, "a dropped subscriber receives nothing");
     assert_eq!(second.try_recv().unwrap(), "x");
 }
 
@@ -88,7 +89,7 @@ fn slow_subscriber(store: &dyn CacheStore) {
     assert_eq!(taken, SUBSCRIBER_QUEUE, "the queue of a subscriber is bounded");
     let got: Vec<Bytes> = slow.try_iter().collect();
     let expected: Vec<Bytes> = (0..SUBSCRIBER_QUEUE).map(|n| Bytes::copy_from_slice(&n.to_be_bytes())).collect();
-    assert_eq!(got, expected, "the newest are lost, the others come in order");
+    assert_eq!(got, expected, "the newest messages are dropped and the rest arrive in order");
     assert_eq!(store.publish("flood", Bytes::from_static(b"y")).unwrap(), 1);
     assert_eq!(slow.try_recv().unwrap(), "y");
 }

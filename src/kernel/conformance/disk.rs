@@ -1,4 +1,4 @@
-//! Suite of [`crate::ports::disk::Disk`], without power cuts.
+//! The conformance suite for [`Disk`]. It does not simulate power loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,25 +6,25 @@ use std::sync::Arc;
 use crate::error::Error;
 use crate::ports::disk::{Disk, DiskFile};
 
-/// Runs the suite in `folder`, which exists and is empty.
-pub fn run(disk: &dyn Disk, folder: &Path) {
-    names(disk, &folder.join("names"));
-    renames(disk, &folder.join("renames"));
-    content(disk, &folder.join("content"));
-    lengths(disk, &folder.join("lengths"));
-    holes(disk, &folder.join("holes"));
-    in_place(disk, &folder.join("in place"));
-    threads(disk, &folder.join("threads"));
-    let space = disk.space(folder).unwrap();
+/// Runs the suite in `root`, which must be an empty directory.
+pub fn run(disk: &dyn Disk, root: &Path) {
+    names(disk, &root.join("names"));
+    renames(disk, &root.join("renames"));
+    content(disk, &root.join("content"));
+    lengths(disk, &root.join("lengths"));
+    holes(disk, &root.join("holes"));
+    in_place(disk, &root.join("in place"));
+    threads(disk, &root.join("threads"));
+    let space = disk.space(root).unwrap();
     assert!(space.total > 0 && space.available <= space.total && space.free <= space.total);
 }
 
 fn names(disk: &dyn Disk, dir: &Path) {
     let (file, deep) = (dir.join("f"), dir.join("deep"));
-    assert_eq!(disk.open(&file).err(), Some(Error::NotFound), "open without a folder");
-    assert_eq!(disk.create(&file).err(), Some(Error::NotFound), "create without a folder");
-    assert_eq!(disk.list(dir).err(), Some(Error::NotFound), "list without a folder");
-    assert_eq!(disk.sync_dir(dir).err(), Some(Error::NotFound), "sync without a folder");
+    assert_eq!(disk.open(&file).err(), Some(Error::NotFound), "open in a missing directory");
+    assert_eq!(disk.create(&file).err(), Some(Error::NotFound), "create in a missing directory");
+    assert_eq!(disk.list(dir).err(), Some(Error::NotFound), "list of a missing directory");
+    assert_eq!(disk.sync_dir(dir).err(), Some(Error::NotFound), "sync of a missing directory");
     disk.create_dir_all(&deep).unwrap();
     disk.create_dir_all(&deep).unwrap();
     assert_eq!(disk.open(&file).err(), Some(Error::NotFound));
@@ -33,7 +33,7 @@ fn names(disk: &dyn Disk, dir: &Path) {
     assert_eq!(disk.create_dir_all(&file.join("x")).err(), Some(Error::NotDirectory));
     disk.create(&dir.join("b")).unwrap().write_at(b"12345", 0).unwrap();
     disk.create(&deep.join("below")).unwrap();
-    assert_eq!(disk.list(dir).unwrap(), [("b".to_owned(), 5), ("f".to_owned(), 0)], "sorted, folders left out");
+    assert_eq!(disk.list(dir).unwrap(), [("b".to_owned(), 5), ("f".to_owned(), 0)], "sorted, without directories");
     disk.sync_dir(dir).unwrap();
     disk.remove(&file).unwrap();
     assert_eq!(disk.remove(&file), Err(Error::NotFound));
@@ -87,7 +87,7 @@ fn content(disk: &dyn Disk, dir: &Path) {
     file.write_at(b"not synced", 5000).unwrap();
     let before = read_all(&*file);
     file.reread();
-    assert!(read_all(&*file) == before, "nothing that is there, or on its way, is forgotten");
+    assert!(read_all(&*file) == before, "reread loses neither synced nor dirty data");
 }
 
 fn lengths(disk: &dyn Disk, dir: &Path) {
@@ -99,12 +99,12 @@ fn lengths(disk: &dyn Disk, dir: &Path) {
     let bytes = read_all(&*file);
     assert_eq!(bytes.len(), 9000);
     assert!(bytes[..5000].iter().all(|b| *b == 7));
-    assert!(bytes[5000..].iter().all(|b| *b == 0), "bytes that were cut do not come back");
+    assert!(bytes[5000..].iter().all(|b| *b == 0), "truncated bytes do not reappear");
     file.allocate(8000, 12_000).unwrap();
     assert_eq!(file.len().unwrap(), 20_000);
     file.allocate(0, 100).unwrap();
-    assert_eq!(file.len().unwrap(), 20_000, "allocating within the file leaves its length");
-    assert!(read_all(&*file)[..5000].iter().all(|b| *b == 7), "allocating leaves the content");
+    assert_eq!(file.len().unwrap(), 20_000, "allocating within the file keeps its length");
+    assert!(read_all(&*file)[..5000].iter().all(|b| *b == 7), "allocating keeps the content");
     file.set_len(0).unwrap();
     assert!(file.is_empty().unwrap());
 }
@@ -115,7 +115,7 @@ fn holes(disk: &dyn Disk, dir: &Path) {
     file.write_at(&[9; 5 * 4096], 0).unwrap();
     file.punch_hole(1000, 10_000).unwrap();
     let bytes = read_all(&*file);
-    assert_eq!(bytes.len(), 5 * 4096, "a hole leaves the length");
+    assert_eq!(bytes.len(), 5 * 4096, "punching a hole keeps the length");
     for (at, byte) in bytes.iter().enumerate() {
         assert_eq!(*byte, if (1000..11_000).contains(&at) { 0 } else { 9 }, "byte {at}");
     }
@@ -128,7 +128,7 @@ fn in_place(disk: &dyn Disk, dir: &Path) {
     let path = dir.join("f");
     assert_eq!(disk.open_in_place(&path).err(), Some(Error::NotFound));
     let made = disk.create(&path).unwrap();
-    // An odd length: the last page is not whole.
+    // An odd length, so that the last page is partial.
     let mut expected = vec![0; 3 * 4096 + 10];
     made.write_at(&expected, 0).unwrap();
     made.sync_data().unwrap();
@@ -145,8 +145,8 @@ fn in_place(disk: &dyn Disk, dir: &Path) {
     for (at, len) in [(3 * 4096, 11), (3 * 4096 + 10, 1), (u64::MAX, 1), (u64::MAX - 5, 20)] {
         assert_eq!(file.write_at(&vec![9; len], at), Err(Error::Invalid), "{len} bytes at {at} would grow the file");
     }
-    assert_eq!(read_all(&*file), expected, "a refused write changes nothing");
-    // Again and again: a page that is on its way to the medium takes writes too.
+    assert_eq!(read_all(&*file), expected, "a rejected write changes nothing");
+    // A page under writeback must accept writes too.
     for round in 0..20u64 {
         for write in 0..round {
             file.write_at(&[write as u8; 16], 4096 + 16 * write).unwrap();
@@ -161,14 +161,14 @@ fn in_place(disk: &dyn Disk, dir: &Path) {
     drop(file);
     expected[..7].copy_from_slice(b"renamed");
     assert_eq!(read_all(&*other), expected, "what was written outlives the handle");
-    // An empty file has no room at all.
+    // An empty file accepts no in-place writes.
     disk.create(&dir.join("empty")).unwrap();
     let empty = disk.open_in_place(&dir.join("empty")).unwrap();
     assert_eq!(empty.write_at(&[1], 0), Err(Error::Invalid));
     empty.sync_data().unwrap();
 }
 
-/// Threads write and read their own stripes of one file.
+/// Each thread writes and reads its own stripes of one file.
 fn threads(disk: &dyn Disk, dir: &Path) {
     disk.create_dir_all(dir).unwrap();
     let file: Arc<dyn DiskFile> = disk.create(&dir.join("f")).unwrap();

@@ -1,34 +1,37 @@
-//! Suite of [`crate::ports::metastore::Metastore`]. A durable driver gives media that can be opened
-//! again, killed and cut off from power; any other gives a fresh store each time.
+//! The conformance suite for [`Metastore`].
+//!
+//! A durable driver supplies media that can be reopened, killed and cut off from power. Any other driver returns a
+//! fresh store each time.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fastrand::Rng;
 
 use crate::error::Error;
 use crate::ports::metastore::{Durability, Key, MetaRead, Metastore, Table, WriteBatch};
 
-/// Where a store lives. Each medium is one store's own.
+/// The storage behind one metastore.
 pub trait Medium {
-    /// Opens the store, making it if there is none.
+    /// Opens the store, creating it if necessary.
     fn open(&self) -> Arc<dyn Metastore>;
 
-    /// What the next process finds when this one is killed now; `None` if nothing outlives
-    /// the process.
+    /// Returns the state that a new process would find if this one were killed now, or `None` if nothing outlives the
+    /// process.
     fn killed(&self) -> Option<Box<dyn Medium>> {
         None
     }
 
-    /// What a power cut now leaves, one of several possible outcomes for each seed; `None` if
-    /// the medium can't tell.
+    /// Returns one state that a power loss could leave now, chosen by `seed`, or `None` if the medium cannot simulate
+    /// that.
     fn power_cut(&self, seed: u64) -> Option<Box<dyn Medium>> {
         let _ = seed;
         None
     }
 
-    /// Fills the medium, or gives the space back; false if it can't.
+    /// Makes the medium full, or frees the space again. Returns `false` if that is unsupported.
     fn set_full(&self, full: bool) -> bool {
         let _ = full;
         false
@@ -38,7 +41,7 @@ pub trait Medium {
 type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 type NewMedium<'a> = &'a dyn Fn() -> Box<dyn Medium>;
 
-/// Runs the suite on media from `new`, which are empty.
+/// Runs the suite. `new` must return an empty medium on each call.
 pub fn run(new: NewMedium<'_>) {
     values(&*new().open());
     order_within_a_batch(&*new().open());
@@ -73,7 +76,7 @@ fn get(store: &dyn Metastore, table: Table, key: impl AsRef<[u8]>) -> Option<Byt
     store.snapshot().unwrap().get(table, key.as_ref()).unwrap()
 }
 
-/// Everything in all tables.
+/// Returns the contents of all tables.
 fn content(read: &dyn MetaRead) -> Model {
     let mut all = Model::new();
     for table in Table::ALL {
@@ -111,7 +114,7 @@ fn values(store: &dyn Metastore) {
         store.commit(&batch(writes), Durability::Buffered).unwrap();
     }
     for table in Table::ALL {
-        assert_eq!(get(store, table, "name").unwrap(), table.name(), "tables are key spaces of their own");
+        assert_eq!(get(store, table, "name").unwrap(), table.name(), "tables are separate key spaces");
         assert_eq!(get(store, table, "empty"), Some(Bytes::new()), "an empty value is a value");
         assert_eq!(get(store, table, long).unwrap(), large);
         assert_eq!(get(store, table, [0u8]).unwrap(), "zero");
@@ -145,7 +148,7 @@ fn order_within_a_batch(store: &dyn Metastore) {
 fn keys(read: &dyn MetaRead, range: (&[u8], &[u8]), back: bool, limit: usize) -> Vec<Vec<u8>> {
     let mut seen = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
-        assert_eq!(key, value, "a value came with another key");
+        assert_eq!(key, value, "a value was returned with the wrong key");
         seen.push(key.to_vec());
         if seen.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
@@ -188,7 +191,7 @@ fn scans(store: &dyn Metastore) {
         ControlFlow::Continue(())
     };
     read.scan(Table::Dentry, b"", b"\xff\xff\xff", &mut visit).unwrap();
-    assert_eq!(nested, 6 + 5 + 4 + 3 + 2 + 1, "a visitor may read the same snapshot");
+    assert_eq!(nested, 6 + 5 + 4 + 3 + 2 + 1, "a visitor may read in the same read transaction");
 }
 
 fn scans_across_many_pages(store: &dyn Metastore) {
@@ -225,7 +228,7 @@ fn conditions(store: &dyn Metastore) {
         Err(Error::Conflict),
         "all must hold"
     );
-    assert_eq!(swap(vec![put(Table::Sys, "k", "cc")], "d"), Err(Error::Conflict), "the whole value counts");
+    assert_eq!(swap(vec![put(Table::Sys, "k", "cc")], "d"), Err(Error::Conflict), "the whole value is compared");
     assert_eq!(get(store, Table::Sys, "k").unwrap(), "c");
     assert_eq!(get(store, Table::Sys, "d"), None);
 }
@@ -242,14 +245,14 @@ fn snapshots(store: &dyn Metastore) {
         apply(&mut model, &batch);
         store.commit(&batch, if round % 8 == 0 { Durability::Durable } else { Durability::Buffered }).unwrap();
         let snapshot = store.snapshot().unwrap();
-        assert_eq!(content(&*snapshot), model, "a snapshot sees the commit before it");
+        assert_eq!(content(&*snapshot), model, "a read transaction sees the preceding commit");
         held.push((snapshot, model.clone()));
         if round % 3 == 0 {
             held.swap_remove(held.len() / 2);
         }
     }
     for (snapshot, model) in &held {
-        assert_eq!(content(&**snapshot), *model, "a snapshot changed");
+        assert_eq!(content(&**snapshot), *model, "the state of a read transaction changed");
     }
 }
 
@@ -279,29 +282,16 @@ fn concurrent_swaps(store: &dyn Metastore) {
     assert_eq!(read(), 3 * EACH, "two swaps of one value both succeeded");
 }
 
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
-
-fn random_batch(random: &mut Random) -> WriteBatch {
-    let count = 1 + random.below(30);
+fn random_batch(random: &mut Rng) -> WriteBatch {
+    let count = 1 + random.u64(..30);
     batch(
         (0..count)
             .map(|_| {
-                let table = Table::ALL[random.below(9) as usize];
-                let key = random.below(200).to_be_bytes();
-                match random.below(4) {
+                let table = Table::ALL[random.u64(..9) as usize];
+                let key = random.u64(..200).to_be_bytes();
+                match random.u64(..4) {
                     0 => delete(table, key),
-                    _ => put(table, key, vec![random.below(256) as u8; random.below(500) as usize]),
+                    _ => put(table, key, vec![random.u64(..256) as u8; random.u64(..500) as usize]),
                 }
             })
             .collect(),
@@ -309,12 +299,12 @@ fn random_batch(random: &mut Random) -> WriteBatch {
 }
 
 fn random_against_model(store: &dyn Metastore, seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Rng::with_seed(seed);
     let mut model = Model::new();
     for _ in 0..60 {
         let batch = random_batch(&mut random);
         apply(&mut model, &batch);
-        store.commit(&batch, if random.below(5) == 0 { Durability::Durable } else { Durability::Buffered }).unwrap();
+        store.commit(&batch, if random.u64(..5) == 0 { Durability::Durable } else { Durability::Buffered }).unwrap();
     }
     assert_eq!(content(&*store.snapshot().unwrap()), model, "seed {seed}");
 }
@@ -325,7 +315,7 @@ fn reopening(new: NewMedium<'_>) {
         return;
     }
     let mut model = Model::new();
-    let mut random = Random(99);
+    let mut random = Rng::with_seed(99);
     for round in 0..5 {
         let store = medium.open();
         assert_eq!(
@@ -347,21 +337,21 @@ fn survives_closing(new: NewMedium<'_>) -> bool {
     get(&*medium.open(), Table::Sys, "k").is_some()
 }
 
-/// Kills and power cuts after each commit of a random run: what is found is what some prefix
-/// of the commits made, with every durable one in it.
+/// Simulates kills and power losses after each commit of a random run. The recovered state must match a prefix of the
+/// commits that includes every durable one.
 fn crashes(new: NewMedium<'_>, seed: u64) {
     let medium = new();
     if medium.open().commit(&WriteBatch::default(), Durability::Durable).is_err() || medium.killed().is_none() {
         return;
     }
     let store = medium.open();
-    let mut random = Random(seed);
+    let mut random = Rng::with_seed(seed);
     let mut models = vec![Model::new()];
     let mut durable = 0;
     for number in 1..=40u64 {
         let mut batch = random_batch(&mut random);
         batch.writes.push(put(Table::Sys, "number", number.to_be_bytes()));
-        let durability = if random.below(4) == 0 { Durability::Durable } else { Durability::Buffered };
+        let durability = if random.u64(..4) == 0 { Durability::Durable } else { Durability::Buffered };
         store.commit(&batch, durability).unwrap();
         let mut model = models.last().unwrap().clone();
         apply(&mut model, &batch);
@@ -379,9 +369,9 @@ fn crashes(new: NewMedium<'_>, seed: u64) {
             assert!((durable..=number).contains(&at), "seed {seed}: {at} of {number} commits, {durable} durable");
             assert!(
                 state == models[at as usize],
-                "seed {seed}: the state is no prefix of the commits ({at} of {number})"
+                "seed {seed}: the state is not a prefix of the commits ({at} of {number})"
             );
-            recovered.commit(&random_batch(&mut Random(seed)), Durability::Durable).unwrap();
+            recovered.commit(&random_batch(&mut Rng::with_seed(seed)), Durability::Durable).unwrap();
         }
     }
 }
@@ -408,7 +398,7 @@ fn full_medium(new: NewMedium<'_>) {
         let (error, model) = commit(large(round), Durability::Durable).unwrap_err();
         assert_eq!(error, Error::NoSpace);
         assert!(content(&*store.snapshot().unwrap()) == model, "a commit without space changed something");
-        // Whether a small change still fits is the driver's affair, but it must be one or the other.
+        // The driver may accept or reject a small change, but must do so atomically.
         let (Ok(model) | Err((_, model))) = commit(vec![put(Table::Sys, "small", [round])], Durability::Buffered);
         assert!(content(&*store.snapshot().unwrap()) == model);
     }
@@ -417,6 +407,9 @@ fn full_medium(new: NewMedium<'_>) {
     let model = commit(vec![put(Table::Sys, "end", "1")], Durability::Durable).unwrap();
     assert!(content(&*store.snapshot().unwrap()) == model);
     for left in medium.killed().into_iter().chain((0..5).filter_map(|seed| medium.power_cut(seed))) {
-        assert!(content(&*left.open().snapshot().unwrap()) == model, "buffered commits before the full disk are lost");
+        assert!(
+            content(&*left.open().snapshot().unwrap()) == model,
+            "buffered commits from before the disk filled were lost"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Suites that every driver of a trait runs in its own tests: what the trait's documentation
-//! promises, as assertions. A suite panics with what is broken.
+//! Conformance suites, which check the documented guarantees of each trait.
+//!
+//! Every driver runs its trait's suite in its own tests. A suite panics with a description of the violation.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

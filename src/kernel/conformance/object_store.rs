@@ -1,4 +1,4 @@
-//! Suite of [`crate::ports::object_store::ObjectStore`].
+//! The conformance suite for [`ObjectStore`].
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::ids::BlobId;
 use crate::ports::object_store::{BlobInfo, BlobSource, Listed, ObjectStore};
 
-/// A source of bytes in memory, which may fail half way.
+/// An in-memory blob source that can fail midway.
 pub struct Memory {
     bytes: Bytes,
     fail_at: Option<usize>,
@@ -17,12 +17,12 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// A source of `bytes`.
+    /// Creates a source that yields `bytes`.
     pub fn new(bytes: impl Into<Bytes>) -> Memory {
         Memory { bytes: bytes.into(), fail_at: None, given: 0 }
     }
 
-    /// A source that fails once `at` bytes were given.
+    /// Creates a source that fails after it has yielded `at` bytes.
     pub fn failing(bytes: impl Into<Bytes>, at: usize) -> Memory {
         Memory { bytes: bytes.into(), fail_at: Some(at), given: 0 }
     }
@@ -44,7 +44,7 @@ impl BlobSource for Memory {
     }
 }
 
-/// A source that is a local file.
+/// A blob source backed by a local file.
 pub struct LocalFile {
     path: PathBuf,
     len: u64,
@@ -52,7 +52,7 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// The file at `path`.
+    /// Creates a source for the file at `path`.
     pub fn new(path: &Path) -> LocalFile {
         LocalFile { path: path.to_owned(), len: std::fs::metadata(path).unwrap().len(), at: 0 }
     }
@@ -76,8 +76,8 @@ impl BlobSource for LocalFile {
     }
 }
 
-/// Runs the suite on `store`, which is empty. `scratch` is a folder for local files, on the
-/// store's own disk if it has one.
+/// Runs the suite on `store`, which must be empty. `scratch` is a directory for local files, on the store's own file
+/// system if it has one.
 pub fn run(store: &dyn ObjectStore, scratch: &Path) {
     absent(store);
     round_trips(store);
@@ -124,7 +124,7 @@ fn round_trips(store: &dyn ObjectStore) {
         }
         assert_eq!(block_on(store.get(id, 0..len + 1)), Err(Error::Invalid), "beyond the end");
         assert_eq!(block_on(store.get(id, len + 1..len + 2)), Err(Error::Invalid));
-        #[allow(clippy::reversed_empty_ranges, reason = "a caller's mistake is what is tried")]
+        #[allow(clippy::reversed_empty_ranges, reason = "the test passes an invalid range on purpose")]
         let reversed = block_on(store.get(id, 1..0));
         assert_eq!(reversed, Err(Error::Invalid));
         block_on(store.delete(id)).unwrap();
@@ -150,7 +150,7 @@ fn several_are_deleted_at_once(store: &dyn ObjectStore) {
 fn put_is_atomic(store: &dyn ObjectStore) {
     let id = BlobId::new(3, 1);
     assert!(block_on(store.put(id, &mut Memory::failing(vec![1; 50_000], 20_000))).is_err());
-    assert_eq!(block_on(store.head(id)), Err(Error::NotFound), "half a blob is there");
+    assert_eq!(block_on(store.head(id)), Err(Error::NotFound), "a partial blob is visible");
     put(store, id, "first").unwrap();
     assert_eq!(put(store, id, "second"), Err(Error::Exists));
     assert_eq!(all(store, id).unwrap(), "first");
@@ -168,7 +168,7 @@ fn local_files(store: &dyn ObjectStore, scratch: &Path) {
     }
     std::fs::write(&path, b"another").unwrap();
     assert_eq!(block_on(store.put(id, &mut LocalFile::new(&path))), Err(Error::Exists));
-    assert_eq!(std::fs::read(&path).unwrap(), b"another", "a refused file stays where it is");
+    assert_eq!(std::fs::read(&path).unwrap(), b"another", "a rejected file is not moved");
     assert_eq!(all(store, id).unwrap(), "from a file");
     block_on(store.delete(id)).unwrap();
     std::fs::remove_file(&path).unwrap();
@@ -183,14 +183,14 @@ fn lists(store: &dyn ObjectStore) {
     let infos: Vec<BlobInfo> = ids.iter().enumerate().map(|(n, id)| BlobInfo { id: *id, len: n as u64 }).collect();
     let list = |after, limit| -> Vec<BlobInfo> {
         let listed = block_on(store.list(after, limit)).unwrap();
-        // Where a list tells no length, the blob itself does.
-        let len = |line: &Listed| line.len.unwrap_or_else(|| block_on(store.head(line.id)).unwrap().len);
-        listed.iter().map(|line| BlobInfo { id: line.id, len: len(line) }).collect()
+        // Fall back to `head` if the listing has no lengths.
+        let len = |entry: &Listed| entry.len.unwrap_or_else(|| block_on(store.head(entry.id)).unwrap().len);
+        listed.iter().map(|entry| BlobInfo { id: entry.id, len: len(entry) }).collect()
     };
     assert_eq!(list(BlobId::NONE, 100), infos);
     assert_eq!(list(BlobId::NONE, 2), infos[..2]);
-    assert_eq!(list(ids[1], 2), infos[2..4], "after an id means above it");
-    assert_eq!(list(BlobId::new(1, 100), 100), infos[2..], "the id need not be there");
+    assert_eq!(list(ids[1], 2), infos[2..4], "the start id is excluded");
+    assert_eq!(list(BlobId::new(1, 100), 100), infos[2..], "the start id need not exist");
     assert_eq!(list(ids[4], 100), []);
     assert_eq!(list(BlobId::NONE, 0), []);
     for id in ids {
@@ -199,7 +199,7 @@ fn lists(store: &dyn ObjectStore) {
     assert_eq!(list(BlobId::NONE, 100), []);
 }
 
-/// Of several puts of one id one succeeds, and its bytes are there.
+/// Of several concurrent puts of one id, exactly one succeeds and its data is stored.
 fn concurrent(store: &dyn ObjectStore) {
     for round in 0..10 {
         let id = BlobId::new(5, round + 1);

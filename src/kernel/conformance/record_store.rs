@@ -1,5 +1,4 @@
-//! Suite of [`crate::ports::record_store::RecordStore`]. Its statements are plain SQL with the
-//! column types INTEGER, REAL, TEXT and BLOB.
+//! The conformance suite for [`RecordStore`]. It uses plain SQL with the column types INTEGER, REAL, TEXT and BLOB.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::error::{Error, Result};
 use crate::ports::record_store::{RecordStore, RecordTransaction, Row, Value};
 
-/// How often each of two threads adds to a counter.
+/// How often each thread increments the counter.
 const ADDITIONS: i64 = 100;
 
-/// What every store promises. `new` gives empty stores.
+/// Checks the guarantees of every store. `new` must return an empty store on each call.
 pub fn run(new: &dyn Fn() -> Arc<dyn RecordStore>) {
     values(&*new());
     parameters(&*new());
@@ -22,13 +21,13 @@ pub fn run(new: &dyn Fn() -> Arc<dyn RecordStore>) {
     bad_statements(&*new());
 }
 
-/// What stores that outlive the process promise as well. `open` opens one store that is empty
-/// at first, each time after the last opening was dropped.
+/// Checks the guarantees of a persistent store. `open` must reopen the same, initially empty store; the previous
+/// instance is always dropped first.
 pub fn run_durable(open: &dyn Fn() -> Arc<dyn RecordStore>) {
     let store = open();
-    done(&*store, "CREATE TABLE kept (id INTEGER PRIMARY KEY, body BLOB)", &[]);
+    execute(&*store, "CREATE TABLE kept (id INTEGER PRIMARY KEY, body BLOB)", &[]);
     let blob = Value::Blob((0..=255).cycle().take(100_000).collect());
-    done(&*store, "INSERT INTO kept VALUES (?1, ?2)", &[int(1), blob.clone()]);
+    execute(&*store, "INSERT INTO kept VALUES (?1, ?2)", &[int(1), blob.clone()]);
     let failed = store.transaction(&mut |transaction| {
         transaction.execute("DELETE FROM kept", &[])?;
         Err(Error::Stale)
@@ -37,7 +36,7 @@ pub fn run_durable(open: &dyn Fn() -> Arc<dyn RecordStore>) {
     drop(store);
     let store = open();
     assert_eq!(store.query("SELECT id, body FROM kept", &[]).unwrap(), [[int(1), blob]], "after the first reopening");
-    done(&*store, "UPDATE kept SET body = NULL", &[]);
+    execute(&*store, "UPDATE kept SET body = NULL", &[]);
     drop(store);
     assert_eq!(open().query("SELECT id, body FROM kept", &[]).unwrap(), [[int(1), Value::Null]]);
 }
@@ -50,8 +49,8 @@ fn text(value: &str) -> Value {
     Value::Text(value.to_owned())
 }
 
-/// One statement in a transaction of its own.
-fn done(store: &dyn RecordStore, sql: &str, params: &[Value]) -> u64 {
+/// Runs one statement in its own transaction.
+fn execute(store: &dyn RecordStore, sql: &str, params: &[Value]) -> u64 {
     let mut changed = 0;
     store
         .transaction(&mut |transaction| {
@@ -82,14 +81,14 @@ fn values(store: &dyn RecordStore) {
     ];
     for (kind, mut values) in kinds {
         values.push(Value::Null);
-        done(store, &format!("CREATE TABLE of_{kind} (id INTEGER PRIMARY KEY, value {kind})"), &[]);
+        execute(store, &format!("CREATE TABLE of_{kind} (id INTEGER PRIMARY KEY, value {kind})"), &[]);
         for (id, value) in values.iter().enumerate() {
             let params = [int(id as i64), value.clone()];
-            assert_eq!(done(store, &format!("INSERT INTO of_{kind} (id, value) VALUES (?1, ?2)"), &params), 1);
+            assert_eq!(execute(store, &format!("INSERT INTO of_{kind} (id, value) VALUES (?1, ?2)"), &params), 1);
         }
         let rows = store.query(&format!("SELECT value FROM of_{kind} ORDER BY id"), &[]).unwrap();
         let expected: Vec<Row> = values.into_iter().map(|value| vec![value]).collect();
-        assert!(rows == expected, "a value of kind {kind} came back as another");
+        assert!(rows == expected, "a value of type {kind} did not round-trip");
     }
     let id = int(100);
     let kept = store.transaction(&mut |transaction| {
@@ -104,10 +103,10 @@ fn values(store: &dyn RecordStore) {
 }
 
 fn parameters(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE p (a INTEGER, b TEXT, c INTEGER)", &[]);
-    done(store, "INSERT INTO p (a, b, c) VALUES (?2, ?1, ?2)", &[text("'); DROP TABLE p; --"), int(7)]);
+    execute(store, "CREATE TABLE p (a INTEGER, b TEXT, c INTEGER)", &[]);
+    execute(store, "INSERT INTO p (a, b, c) VALUES (?2, ?1, ?2)", &[text("'); DROP TABLE p; --"), int(7)]);
     let all = store.query("SELECT a, b, c FROM p", &[]).unwrap();
-    assert_eq!(all, [[int(7), text("'); DROP TABLE p; --"), int(7)]], "parameters go by their number");
+    assert_eq!(all, [[int(7), text("'); DROP TABLE p; --"), int(7)]], "parameters are bound by number");
     let found = |a| store.query("SELECT b FROM p WHERE a = ?1 AND c = ?1", &[int(a)]).unwrap().len();
     assert_eq!((found(7), found(8)), (1, 0));
     for params in [&[][..], &[int(1), int(2)]] {
@@ -118,7 +117,7 @@ fn parameters(store: &dyn RecordStore) {
 }
 
 fn rows_changed(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE n (id INTEGER PRIMARY KEY, v INTEGER)", &[]);
+    execute(store, "CREATE TABLE n (id INTEGER PRIMARY KEY, v INTEGER)", &[]);
     store
         .transaction(&mut |transaction| {
             let insert = "INSERT INTO n VALUES (1, 0), (2, 0), (3, 5)";
@@ -133,7 +132,7 @@ fn rows_changed(store: &dyn RecordStore) {
 }
 
 fn commits_are_atomic(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE a (id INTEGER)", &[]);
+    execute(store, "CREATE TABLE a (id INTEGER)", &[]);
     store
         .transaction(&mut |transaction| {
             for id in 0..10 {
@@ -146,7 +145,7 @@ fn commits_are_atomic(store: &dyn RecordStore) {
         .unwrap();
     assert_eq!(one(store.query("SELECT COUNT(*) FROM a", &[]).unwrap()), int(10));
     assert_eq!(store.query("SELECT id FROM made_within", &[]).unwrap(), Vec::<Row>::new());
-    // A reader beside a writer sees all of a transaction or none of it.
+    // A concurrent reader sees all of a transaction or none of it.
     let finished = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -162,7 +161,7 @@ fn commits_are_atomic(store: &dyn RecordStore) {
         while finished.load(Ordering::Acquire) == 0 {
             match one(store.query("SELECT COUNT(*) FROM a", &[]).unwrap()) {
                 Value::Integer(count) => assert_eq!(count % 2, 0, "half of a transaction was seen"),
-                other => panic!("{other:?} is no count"),
+                other => panic!("{other:?} is not a count"),
             }
         }
     });
@@ -170,9 +169,9 @@ fn commits_are_atomic(store: &dyn RecordStore) {
 }
 
 fn failed_transactions_leave_nothing(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE f (id INTEGER PRIMARY KEY)", &[]);
-    done(store, "INSERT INTO f VALUES (1)", &[]);
-    let given = Error::Unavailable("the closure's own".into());
+    execute(store, "CREATE TABLE f (id INTEGER PRIMARY KEY)", &[]);
+    execute(store, "INSERT INTO f VALUES (1)", &[]);
+    let given = Error::Unavailable("error from the closure".into());
     let failed = store.transaction(&mut |transaction| {
         transaction.execute("INSERT INTO f VALUES (2)", &[])?;
         transaction.execute("DELETE FROM f WHERE id = 1", &[])?;
@@ -195,17 +194,17 @@ fn failed_transactions_leave_nothing(store: &dyn RecordStore) {
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         store.transaction(&mut |transaction| {
             transaction.execute("INSERT INTO f VALUES (4)", &[])?;
-            std::panic::resume_unwind(Box::new("the closure's own"))
+            std::panic::resume_unwind(Box::new("panic in the closure"))
         })
     }));
     assert!(panicked.is_err());
     unchanged("a panic");
-    done(store, "INSERT INTO f VALUES (5)", &[]);
+    execute(store, "INSERT INTO f VALUES (5)", &[]);
 }
 
 fn unique_keys(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE u (id INTEGER PRIMARY KEY, name TEXT UNIQUE)", &[]);
-    done(store, "INSERT INTO u VALUES (1, 'a')", &[]);
+    execute(store, "CREATE TABLE u (id INTEGER PRIMARY KEY, name TEXT UNIQUE)", &[]);
+    execute(store, "INSERT INTO u VALUES (1, 'a')", &[]);
     for sql in ["INSERT INTO u VALUES (1, 'b')", "INSERT INTO u VALUES (2, 'a')"] {
         let result = store.transaction(&mut |transaction| transaction.execute(sql, &[]).map(|_| ()));
         assert_eq!(result, Err(Error::Exists), "{sql}");
@@ -213,22 +212,22 @@ fn unique_keys(store: &dyn RecordStore) {
     assert_eq!(store.query("SELECT id, name FROM u", &[]).unwrap(), [[int(1), text("a")]]);
 }
 
-/// A transaction that is tried until no other one is in its way.
+/// Retries a transaction until it does not conflict.
 fn retried(store: &dyn RecordStore, work: &mut dyn FnMut(&mut dyn RecordTransaction) -> Result<()>) {
     while let Err(error) = store.transaction(work) {
-        assert_eq!(error, Error::Conflict, "not a reason to try again");
+        assert_eq!(error, Error::Conflict, "only conflicts are retried");
         std::thread::yield_now();
     }
 }
 
 fn transactions_are_serializable(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE counter (value INTEGER)", &[]);
-    done(store, "INSERT INTO counter VALUES (0)", &[]);
+    execute(store, "CREATE TABLE counter (value INTEGER)", &[]);
+    execute(store, "INSERT INTO counter VALUES (0)", &[]);
     add_concurrently(&[store, store]);
 }
 
-/// Adds to the only row of the table `counter`, which is 0, from a thread for each of
-/// `stores`, which are openings of one store.
+/// Increments the single row of the table `counter`, which must be 0, from one thread per element of `stores`. All
+/// elements must be connections to the same store.
 pub fn add_concurrently(stores: &[&dyn RecordStore]) {
     std::thread::scope(|scope| {
         for store in stores {
@@ -236,7 +235,7 @@ pub fn add_concurrently(stores: &[&dyn RecordStore]) {
                 for _ in 0..ADDITIONS {
                     retried(*store, &mut |transaction| {
                         let Value::Integer(value) = one(transaction.query("SELECT value FROM counter", &[])?) else {
-                            panic!("the counter is no number");
+                            panic!("the counter is not a number");
                         };
                         std::thread::yield_now();
                         transaction.execute("UPDATE counter SET value = ?1", &[int(value + 1)])?;
@@ -247,13 +246,13 @@ pub fn add_concurrently(stores: &[&dyn RecordStore]) {
         }
     });
     let sum = one(stores[0].query("SELECT value FROM counter", &[]).unwrap());
-    assert_eq!(sum, int(ADDITIONS * stores.len() as i64), "an addition was lost");
+    assert_eq!(sum, int(ADDITIONS * stores.len() as i64), "an increment was lost");
 }
 
 fn bad_statements(store: &dyn RecordStore) {
-    done(store, "CREATE TABLE b (id INTEGER)", &[]);
-    let said = |error: Error, sql: &str| {
-        let Error::Io(message) = error else { panic!("{sql}: {error:?} has no text that says what is bad") };
+    execute(store, "CREATE TABLE b (id INTEGER)", &[]);
+    let error_message = |error: Error, sql: &str| {
+        let Error::Io(message) = error else { panic!("{sql}: {error:?} has no message that describes the problem") };
         message
     };
     for (sql, named) in [
@@ -267,22 +266,22 @@ fn bad_statements(store: &dyn RecordStore) {
         ("", ""),
         ("-- only a comment", ""),
     ] {
-        let message = said(store.query(sql, &[]).expect_err(sql), sql);
+        let message = error_message(store.query(sql, &[]).expect_err(sql), sql);
         assert!(message.contains(named), "{sql:?}: {message:?} does not name {named:?}");
         let mut run = |transaction: &mut dyn RecordTransaction| transaction.execute(sql, &[]).map(|_| ());
-        said(store.transaction(&mut run).expect_err(sql), sql);
+        error_message(store.transaction(&mut run).expect_err(sql), sql);
     }
     for sql in ["INSERT INTO b VALUES (1)", "DROP TABLE b", "CREATE TABLE c (id INTEGER)"] {
-        said(store.query(sql, &[]).expect_err("a query that writes"), sql);
+        error_message(store.query(sql, &[]).expect_err("a query that writes"), sql);
     }
     for sql in ["BEGIN", "COMMIT", "ROLLBACK", "/* it */ END", "SAVEPOINT s"] {
         let result = store.transaction(&mut |transaction| {
             transaction.execute("INSERT INTO b VALUES (1)", &[])?;
             transaction.execute(sql, &[]).map(|_| ())
         });
-        said(result.expect_err(sql), sql);
-        said(store.query(sql, &[]).expect_err(sql), sql);
+        error_message(result.expect_err(sql), sql);
+        error_message(store.query(sql, &[]).expect_err(sql), sql);
     }
-    assert_eq!(store.query("SELECT id FROM b", &[]).unwrap(), Vec::<Row>::new(), "and nothing was done");
-    done(store, "INSERT INTO b VALUES (1)", &[]);
+    assert_eq!(store.query("SELECT id FROM b", &[]).unwrap(), Vec::<Row>::new(), "rejected statements have no effect");
+    execute(store, "INSERT INTO b VALUES (1)", &[]);
 }

@@ -1,4 +1,4 @@
-//! [`Records`]: metadata in an ordinary map, for tests to hold others against.
+//! [`Records`]: metadata in an in-memory map, the reference model for tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! Puts a `NexusFs` together from what the caller has; a metastore is enough.
+//! [`FsBuilder`]: builds a [`NexusFs`] from a metastore and optional parts.
 
 use std::sync::Arc;
 
@@ -29,31 +29,31 @@ impl FsBuilder {
         }
     }
 
-    /// Where content goes; without it, only metadata works.
+    /// Sets the content store. Without one, only metadata operations work.
     pub fn content(mut self, content: Arc<dyn ContentStore>) -> FsBuilder {
         self.content = content;
         self
     }
 
-    /// Where time comes from; the machine's clock unless told.
+    /// Sets the clock. The default is the system clock.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> FsBuilder {
         self.clock = clock;
         self
     }
 
-    /// Options; the default ones fit an embedded kernel.
+    /// Sets the options. The defaults suit embedded use.
     pub fn options(mut self, options: FsOptions) -> FsBuilder {
         self.options = options;
         self
     }
 
-    /// User and group of the root directory, where the metastore is empty and is formatted now.
+    /// Sets the owner and group of the root directory. They apply only if the metastore is empty.
     pub fn root_owner(mut self, uid: u32, gid: u32) -> FsBuilder {
         self.root_owner = (uid, gid);
         self
     }
 
-    /// Opens the metastore, formatting it if it is empty, and starts.
+    /// Starts the file system, formatting the metastore if it is empty.
     pub fn build(self) -> Result<NexusFs> {
         let content: Arc<dyn ContentStore> = self.content;
         let zone = DirectZone::open_or_format(self.metastore, content.clone(), self.clock, self.root_owner)?;

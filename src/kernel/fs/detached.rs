@@ -1,4 +1,4 @@
-//! Removes what a zone was put in place of: it is out of sight already, and goes in steps.
+//! Incrementally deletes the hidden contents of directories that have been replaced by a zone.
 
 use super::NexusFs;
 use super::ops::directory::entries;
@@ -10,12 +10,12 @@ use crate::model::{FileKind, Protection};
 use crate::ports::zone::Zone;
 use crate::query::scan::detached;
 
-/// Names that are read at once.
+/// The number of entries read at once.
 const PAGE: usize = 256;
 
 impl NexusFs {
-    /// Removes everything below directories that zones were put in place of; answers how many
-    /// names there were. What is cut short goes on with the next call.
+    /// Deletes everything below directories that have been replaced by a zone. Returns the number of entries removed.
+    /// If it is interrupted, the next call resumes the work.
     pub fn empty_detached(&self, index: ZoneIndex) -> Result<u64> {
         let zone = self.router.zone(index)?;
         let (mut removed, mut failed) = (0, None);
@@ -25,11 +25,11 @@ impl NexusFs {
             Ok(())
         })?;
         for dir in dirs {
-            let node = FileId::new(index, dir);
-            self.let_go_of_names(&*zone, node)?;
-            // One may have to wait for another that is below it.
+            let file = FileId::new(index, dir);
+            self.invalidate_entries(&*zone, file)?;
+            // Continue after a failure: this directory may have to wait for a detached directory below it.
             let emptied = self.empty(index, &*zone, dir);
-            self.clients.changed(node);
+            self.sinks.changed(file);
             match emptied {
                 Ok(count) => removed += count,
                 Err(Error::Stale) => {}
@@ -43,12 +43,13 @@ impl NexusFs {
         failed.map_or(Ok(removed), Err)
     }
 
-    /// Who keeps names would see them again once the zone is taken away, and write to files that are gone.
-    fn let_go_of_names(&self, zone: &dyn Zone, dir: FileId) -> Result<()> {
+    /// Invalidates a directory's entries. Otherwise a client would see its cached entries again after the zone is
+    /// unmounted, and write to deleted files.
+    fn invalidate_entries(&self, zone: &dyn Zone, dir: FileId) -> Result<()> {
         let mut after = 0;
         loop {
             let page = entries(zone, dir.ino(), after, PAGE)?;
-            page.iter().for_each(|(_, dentry)| self.clients.unnamed(dir, &dentry.name));
+            page.iter().for_each(|(_, dentry)| self.sinks.unnamed(dir, &dentry.name));
             match page.last() {
                 Some((last, _)) => after = *last,
                 None => return Ok(()),
@@ -58,9 +59,9 @@ impl NexusFs {
 
     fn empty(&self, index: ZoneIndex, zone: &dyn Zone, top: Ino) -> Result<u64> {
         let mut removed = 0;
-        // The way down: a directory, and the name that it has in the one before.
-        let mut way: Vec<(Ino, SmallBytes)> = vec![(top, SmallBytes::new())];
-        while let Some((dir, _)) = way.last() {
+        // The path from `top`: each directory with its name in its parent.
+        let mut path: Vec<(Ino, SmallBytes)> = vec![(top, SmallBytes::new())];
+        while let Some((dir, _)) = path.last() {
             let dir = *dir;
             let page = entries(zone, dir, 0, PAGE)?;
             let mut below = None;
@@ -76,7 +77,7 @@ impl NexusFs {
                     FileKind::Mount => {
                         let command = Command::UnmountZone { parent: dir, name: name.clone(), now: zone.now() };
                         match zone.propose(&command) {
-                            // Another member was faster.
+                            // Another member got there first.
                             Ok(_) | Err(Error::NotFound | Error::Invalid) => {}
                             Err(error) => return Err(error),
                         }
@@ -92,11 +93,11 @@ impl NexusFs {
                 removed += 1;
             }
             match below {
-                Some(next) => way.push(next),
+                Some(next) => path.push(next),
                 None if !page.is_empty() => {}
                 None => {
-                    let name = way.pop().map(|(_, name)| name).unwrap_or_default();
-                    let Some((parent, _)) = way.last() else { break };
+                    let name = path.pop().map(|(_, name)| name).unwrap_or_default();
+                    let Some((parent, _)) = path.last() else { break };
                     let command = Command::RemoveDir { parent: *parent, name, keep: true, now: zone.now() };
                     self.drop_name(index, zone, &command)?;
                     removed += 1;
@@ -110,14 +111,14 @@ impl NexusFs {
         match zone.propose(command) {
             Ok(outcome) => {
                 self.after_removal(index, zone, &outcome);
-                self.clients.removed(index, &outcome);
-                // What no client has, none will tell the end of.
+                self.sinks.removed(index, &outcome);
+                // No `forget` will arrive for a file that no client references.
                 let removed = outcome.removed.map(|removed| FileId::new(index, removed.ino));
-                if let Some(node) = removed.filter(|node| !self.clients.have(*node)) {
-                    self.reaper.forgotten(&[node]);
+                if let Some(file) = removed.filter(|file| !self.sinks.have(*file)) {
+                    self.reaper.forgotten(&[file]);
                 }
             }
-            // Another member was faster.
+            // Another member got there first.
             Err(Error::NotFound | Error::Stale) => {}
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! Reading extents a bounded number at a time.
+//! Resolves file ranges to extents, a bounded number at a time.
 
 use std::ops::ControlFlow;
 
@@ -9,29 +9,28 @@ use crate::ids::Ino;
 use crate::model::{self, Extent, keys};
 use crate::ports::metastore::{MetaRead, Table};
 
-/// Extents of a part of a file.
+/// The extents of a file range.
 pub(super) struct Plan {
-    /// File offset and extent, cut to the part that was asked for, in order.
+    /// File offsets and extents in ascending order, clipped to the requested range.
     pub(super) runs: SmallVec<[(u64, Extent); 8]>,
-    /// Up to where the plan tells everything; what no run covers before it is a hole.
+    /// The end of the resolved range. Anything before it that no run covers is a hole.
     pub(super) until: u64,
 }
 
-/// Pieces of a read from which on they are many...
-const MANY: usize = 16;
-/// ...if they are shorter than this on average.
-const SHORT: u64 = 32 << 10;
+/// The minimum number of extents in a read that counts as fragmented.
+const FRAGMENTED_MIN_EXTENTS: usize = 16;
+/// A read counts as fragmented only if its extents are shorter than this on average.
+const FRAGMENTED_MEAN_BYTES: u64 = 32 << 10;
 
 impl Plan {
-    /// Whether who reads this in order is kept waiting by many small pieces.
-    pub(super) fn is_scattered(&self) -> bool {
+    /// Returns whether the range has so many small extents that sequential reads are slow.
+    pub(super) fn is_fragmented(&self) -> bool {
         let bytes: u64 = self.runs.iter().map(|(_, extent)| extent.len).sum();
-        self.runs.len() >= MANY && bytes / (self.runs.len() as u64) < SHORT
+        self.runs.len() >= FRAGMENTED_MIN_EXTENTS && bytes / (self.runs.len() as u64) < FRAGMENTED_MEAN_BYTES
     }
 }
 
-/// The extents of `[from, to)`, at most `limit`. Runs that follow each other in their blob
-/// are joined.
+/// Resolves at most `limit` extents of `[from, to)`. Extents that are adjacent in both file and blob are merged.
 pub(super) fn plan(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, limit: usize) -> Result<Plan> {
     let mut plan = Plan { runs: SmallVec::new(), until: to };
     if from >= to {
@@ -57,7 +56,7 @@ pub(super) fn plan(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, limit: us
             ControlFlow::Break(())
         }
     };
-    // The one that starts at or before `from`, then those that start after it.
+    // First the extent that starts at or before `from`, then those that start after it.
     let after = from.saturating_add(1);
     let mut covered = false;
     state.scan_back(Table::Extent, &keys::extent(ino, 0), &keys::extent(ino, after), &mut |key, value| {
@@ -73,8 +72,7 @@ pub(super) fn plan(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, limit: us
     }
 }
 
-/// The end of the longest part of `[from, to)`, from its start on, that touches at most
-/// `limit` extents.
+/// Returns the end of the longest prefix of `[from, to)` that overlaps at most `limit` extents.
 pub(super) fn step_end(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, limit: usize) -> Result<u64> {
     let (mut seen, mut end) = (0, to);
     let after = from.saturating_add(1);
@@ -96,7 +94,7 @@ fn parse(key: &[u8], value: &[u8]) -> Result<(u64, Extent)> {
     let (_, offset) = keys::parse_pair(key)?;
     let extent: Extent = model::decode("extent", value)?;
     if extent.len == 0 || offset.checked_add(extent.len).is_none() {
-        return Err(Error::Corrupt(format!("extent at {offset} has an impossible length of {}", extent.len)));
+        return Err(Error::Corrupt(format!("extent at offset {offset} has invalid length {}", extent.len)));
     }
     Ok((offset, extent))
 }

@@ -1,4 +1,4 @@
-//! How often each inode is open. Nothing else about a handle is kept.
+//! Counts the open handles of each file.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -9,7 +9,7 @@ use crate::ids::FileId;
 
 const SHARDS: usize = 64;
 
-/// Open counts, in shards so that threads seldom meet. Holds an entry for open inodes only.
+/// Open counts, sharded to reduce lock contention. Only open files have an entry.
 pub(super) struct OpenCounts {
     shards: Vec<Mutex<HashMap<FileId, u32>>>,
 }
@@ -19,14 +19,14 @@ impl OpenCounts {
         OpenCounts { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
 
-    /// Counts one more handle.
-    pub(super) fn open(&self, node: FileId) {
-        self.with(node, |counts| *counts.entry(node).or_insert(0) += 1);
+    /// Increments a file's count.
+    pub(super) fn open(&self, file: FileId) {
+        self.with(file, |counts| *counts.entry(file).or_insert(0) += 1);
     }
 
-    /// Counts one handle less; answers whether it was the last. A close too many is ignored.
-    pub(super) fn close(&self, node: FileId) -> bool {
-        self.with(node, |counts| match counts.entry(node) {
+    /// Decrements a file's count and returns whether it reached zero. An unbalanced close is ignored.
+    pub(super) fn close(&self, file: FileId) -> bool {
+        self.with(file, |counts| match counts.entry(file) {
             Entry::Occupied(entry) if *entry.get() <= 1 => {
                 entry.remove();
                 true
@@ -39,16 +39,16 @@ impl OpenCounts {
         })
     }
 
-    /// Whether any handle is open.
-    pub(super) fn is_open(&self, node: FileId) -> bool {
-        self.with(node, |counts| counts.contains_key(&node))
+    /// Returns whether the file has an open handle.
+    pub(super) fn is_open(&self, file: FileId) -> bool {
+        self.with(file, |counts| counts.contains_key(&file))
     }
 
-    fn with<T>(&self, node: FileId, f: impl FnOnce(&mut HashMap<FileId, u32>) -> T) -> T {
-        let index = (node.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 58) as usize;
+    fn with<T>(&self, file: FileId, f: impl FnOnce(&mut HashMap<FileId, u32>) -> T) -> T {
+        let index = (file.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 58) as usize;
         match self.shards.get(index) {
             Some(shard) => f(&mut shard.lock()),
-            // Not reached: 58 bits shifted away leave an index below 64.
+            // Unreachable: the shift leaves a 6-bit index.
             None => f(&mut HashMap::new()),
         }
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_handles_and_tells_the_last() {
+    fn counts_handles_and_reports_the_last_close() {
         let counts = OpenCounts::new();
         for n in 0..1000 {
             counts.open(FileId(n));
@@ -70,7 +70,7 @@ mod tests {
             assert!(counts.is_open(FileId(n)));
             assert!(counts.close(FileId(n)));
             assert!(!counts.is_open(FileId(n)));
-            assert!(!counts.close(FileId(n)), "one too many");
+            assert!(!counts.close(FileId(n)), "unbalanced close");
         }
         assert!(counts.shards.iter().all(|shard| shard.lock().is_empty()));
     }

@@ -1,5 +1,6 @@
-//! Clients that keep nodes by id beyond a call, as the kernel does behind a mount: what they use
-//! of a zone that other nodes change, and what they are told of that.
+//! Cache invalidation for clients that hold file ids between calls, as Linux does behind a FUSE mount.
+//!
+//! Clients learn about changes made by other nodes and other clients, and report which unlinked files they still use.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -11,148 +12,160 @@ use super::NexusFs;
 use crate::command::{Command, Outcome};
 use crate::ids::{FileId, Ino, ZoneIndex};
 
-/// A client of one zone.
+/// A caching client of one zone that receives invalidations.
+///
+/// Implementors guarantee that `has` returns `true` for every file that they may still access, and that only `settle`
+/// and `unnamed` block.
 pub trait InvalidationSink: Send + Sync {
-    /// Its zone.
+    /// Returns the zone that this sink caches.
     fn zone(&self) -> ZoneIndex;
 
-    /// Whether it has the node.
-    fn has(&self, node: FileId) -> bool;
+    /// Returns whether the client holds a reference to the file.
+    fn has(&self, file: FileId) -> bool;
 
-    /// Waits until calls have ended that are under way now and that may give it nodes; `false` if some
-    /// have not by then.
+    /// Drain: waits for the requests in flight that may give the client new references. Returns `false` if some are
+    /// still running at the deadline.
+    #[doc(alias = "drain")]
     fn settle(&self, until: Instant) -> bool;
 
-    /// Nodes have other attributes. Must not wait.
-    fn changed(&self, nodes: &[FileId]);
+    /// Invalidates the cached attributes of these files. Must not block.
+    #[doc(alias = "invalidate_attributes")]
+    fn changed(&self, files: &[FileId]);
 
-    /// Nodes may have lost a name, so that it need not keep them unless they are used. Must not wait.
-    fn renamed(&self, nodes: &[FileId]);
+    /// Reports that these files may have lost a name, so the client should drop them unless they are in use. Must not
+    /// block.
+    fn renamed(&self, files: &[FileId]);
 
-    /// A name in a directory that no program is in is out of sight for good, with all that is below it. May wait.
+    /// Invalidates a directory entry that is permanently hidden, together with everything below it. No process is using
+    /// the directory. May block.
+    #[doc(alias = "invalidate_entry")]
     fn unnamed(&self, dir: FileId, name: &[u8]);
 
-    /// Everything may have changed. Must not wait.
+    /// Invalidates everything that the client has cached. Must not block.
+    #[doc(alias = "invalidate_all")]
     fn replaced(&self);
 
-    /// This node has another client of its zone from now on, whose writes count before they are told of.
+    /// Ends exclusive caching: this node now has another client of the zone, whose writes take effect before this one
+    /// is notified.
+    #[doc(alias = "end_exclusive_caching")]
     fn accompanied(&self);
 }
 
-/// What a command has changed.
+/// A command that has been applied, and its effects.
 pub struct ChangeEvent<'a> {
     /// The command.
     pub command: &'a Command,
-    /// What came of it.
+    /// The command's outcome.
     pub outcome: &'a Outcome,
     /// The inodes that it changed.
     pub inodes: &'a [Ino],
-    /// Whether this node has proposed it.
+    /// Whether this node proposed it.
     pub ours: bool,
 }
 
-/// All that there are.
+/// All registered sinks.
 #[derive(Default)]
 pub(super) struct InvalidationSinks(RwLock<Vec<Weak<dyn InvalidationSink>>>);
 
 impl InvalidationSinks {
     fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
         let all = self.0.read();
-        all.iter().filter_map(Weak::upgrade).filter(|client| client.zone() == index).collect()
+        all.iter().filter_map(Weak::upgrade).filter(|sink| sink.zone() == index).collect()
     }
 
-    /// Tells them of what a command has removed.
+    /// Notifies a zone's sinks of the inode that a command unlinked.
     pub(super) fn removed(&self, index: ZoneIndex, outcome: &Outcome) {
         let Some(removed) = &outcome.removed else { return };
-        let node = FileId::new(index, removed.ino);
-        self.of(index).iter().for_each(|client| client.renamed(&[node]));
+        let file = FileId::new(index, removed.ino);
+        self.of(index).iter().for_each(|sink| sink.renamed(&[file]));
     }
 
-    /// Whether any of them has the node.
-    pub(super) fn have(&self, node: FileId) -> bool {
-        self.of(node.zone()).iter().any(|client| client.has(node))
+    /// Returns whether any sink holds a reference to the file.
+    pub(super) fn have(&self, file: FileId) -> bool {
+        self.of(file.zone()).iter().any(|sink| sink.has(file))
     }
 
-    /// Tells them that a node has other attributes.
-    pub(super) fn changed(&self, node: FileId) {
-        self.of(node.zone()).iter().for_each(|client| client.changed(&[node]));
+    /// Invalidates a file's attributes in all sinks.
+    pub(super) fn changed(&self, file: FileId) {
+        self.of(file.zone()).iter().for_each(|sink| sink.changed(&[file]));
     }
 
-    /// Tells them that a name in a directory that no program is in is out of sight for good.
+    /// Invalidates a permanently hidden entry of an unused directory in all sinks.
     pub(super) fn unnamed(&self, dir: FileId, name: &[u8]) {
-        self.of(dir.zone()).iter().for_each(|client| client.unnamed(dir, name));
+        self.of(dir.zone()).iter().for_each(|sink| sink.unnamed(dir, name));
     }
 
-    /// Tells those of one zone, or of all, that nothing is certain any more.
+    /// Invalidates everything in the sinks of one zone, or of all zones.
     pub(super) fn replaced(&self, index: Option<ZoneIndex>) {
         let all: Vec<_> = self.0.read().iter().filter_map(Weak::upgrade).collect();
-        let concerned = all.iter().filter(|client| index.is_none_or(|index| client.zone() == index));
-        concerned.for_each(|client| client.replaced());
+        let affected = all.iter().filter(|sink| index.is_none_or(|index| sink.zone() == index));
+        affected.for_each(|sink| sink.replaced());
     }
 }
 
 impl NexusFs {
-    /// Asks and tells this client, too, as long as it is there.
-    pub fn add_invalidation_sink(&self, client: Weak<dyn InvalidationSink>) {
-        let mut all = self.clients.0.write();
+    /// Registers a sink. It stays registered until it is dropped.
+    pub fn add_invalidation_sink(&self, sink: Weak<dyn InvalidationSink>) {
+        let mut all = self.sinks.0.write();
         all.retain(|other| other.strong_count() > 0);
-        if let Some(new) = client.upgrade() {
+        if let Some(new) = sink.upgrade() {
             let others = all.iter().filter_map(Weak::upgrade).filter(|other| other.zone() == new.zone());
             for other in others.collect::<Vec<_>>() {
                 other.accompanied();
                 new.accompanied();
             }
         }
-        all.push(client);
+        all.push(sink);
     }
 
-    /// Which of these inodes, that have no name, programs on this node use; `None` if that can't be told
-    /// in that time.
-    pub fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>> {
-        let (clients, until) = (self.clients.of(index), Instant::now() + at_most);
-        if !clients.iter().all(|client| client.settle(until)) {
+    /// Returns those of the orphaned `inodes` that processes on this node still use, or `None` if that cannot be
+    /// determined within the timeout.
+    pub fn in_use(&self, index: ZoneIndex, inodes: &[Ino], timeout: Duration) -> Option<Vec<Ino>> {
+        let (sinks, until) = (self.sinks.of(index), Instant::now() + timeout);
+        if !sinks.iter().all(|sink| sink.settle(until)) {
             return None;
         }
         let is_used = |ino: &&Ino| {
-            let node = FileId::new(index, **ino);
-            let has = clients.iter().filter(|client| client.has(node));
-            // When it was told of the removal a program used it, which may have ended: the next time it is
-            // asked, a client has let go of it.
-            let kept = has.inspect(|client| client.renamed(&[node])).count();
-            kept > 0 || self.is_open(node)
+            let file = FileId::new(index, **ino);
+            let has = sinks.iter().filter(|sink| sink.has(file));
+            // The file was in use when the sink learned of the unlink, but may not be any more. Prompt the sink to drop
+            // it, so that the next check finds it unused.
+            let kept = has.inspect(|sink| sink.renamed(&[file])).count();
+            kept > 0 || self.is_open(file)
         };
         Some(inodes.iter().filter(is_used).copied().collect())
     }
 
-    /// A command was applied in a zone. Where this node has proposed it for its only client, that knows.
-    pub fn notify_change(&self, index: ZoneIndex, notice: &ChangeEvent<'_>) {
-        let clients = self.clients.of(index);
-        // What is mounted where is no work of a client.
-        if clients.is_empty() || notice.ours && clients.len() == 1 && !notice.command.moves_mounts() {
+    /// Notifies the zone's sinks of an applied command. A sole sink is not notified of this node's own commands,
+    /// because it issued them.
+    pub fn notify_change(&self, index: ZoneIndex, event: &ChangeEvent<'_>) {
+        let sinks = self.sinks.of(index);
+        // Mount changes never come from a sink, so they are always reported.
+        if sinks.is_empty() || event.ours && sinks.len() == 1 && !event.command.moves_mounts() {
             return;
         }
-        let nodes = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {
+        let files = |inodes: &mut dyn Iterator<Item = Ino>| -> SmallVec<[FileId; 4]> {
             inodes.map(|ino| FileId::new(index, ino)).collect()
         };
-        if notice.command.takes_names() {
-            // Of what it changes, the directories that it names keep their names.
-            let named = notice.command.inodes();
-            let removed = notice.outcome.removed.iter().map(|removed| removed.ino);
-            let others = notice.inodes.iter().copied().chain(removed).filter(|ino| !named.contains(ino));
-            let others = nodes(&mut others.into_iter());
-            clients.iter().for_each(|client| client.renamed(&others));
+        if event.command.takes_names() {
+            // The directories that the command names explicitly keep their own names.
+            let named = event.command.inodes();
+            let removed = event.outcome.removed.iter().map(|removed| removed.ino);
+            let others = event.inodes.iter().copied().chain(removed).filter(|ino| !named.contains(ino));
+            let others = files(&mut others.into_iter());
+            sinks.iter().for_each(|sink| sink.renamed(&others));
         }
-        let changed = nodes(&mut notice.inodes.iter().copied());
-        clients.iter().for_each(|client| client.changed(&changed));
+        let changed = files(&mut event.inodes.iter().copied());
+        sinks.iter().for_each(|sink| sink.changed(&changed));
     }
 
-    /// A file is not what was told of it, as writes to it were lost.
+    /// Invalidates a file's attributes after its buffered writes were lost.
     pub fn writes_lost(&self, index: ZoneIndex, ino: Ino) {
-        self.clients.changed(FileId::new(index, ino));
+        self.sinks.changed(FileId::new(index, ino));
     }
 
-    /// The state of a zone was replaced.
+    /// Invalidates all cached state of a zone after that state was replaced.
     pub fn invalidate_zone(&self, index: ZoneIndex) {
-        self.clients.replaced(Some(index));
+        self.sinks.replaced(Some(index));
     }
 }

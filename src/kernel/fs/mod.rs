@@ -1,6 +1,7 @@
-//! `NexusFs`: the syscalls. Each finds its zone, turns the call into reads and commands,
-//! and answers; rules of what a command does live in [`crate::machine`], bytes in
-//! [`crate::ports::content`]. The syscalls themselves are in the files of this folder, by theme.
+//! [`NexusFs`]: the file operations on zones.
+//!
+//! Each operation finds its zone and translates the call into reads and commands. [`crate::machine`] defines what
+//! commands do, and [`crate::ports::content`] stores the data. The operations are in `ops` and `locks`.
 
 mod builder;
 mod detached;
@@ -36,9 +37,9 @@ use crate::router::VfsRouter;
 use handles::OpenCounts;
 use invalidation::InvalidationSinks;
 use locks::HeldLocks;
-use prefetch::ReadAhead;
+use prefetch::Prefetcher;
 use reaper::{Holder, Reaper};
-use writeback_errors::Undone;
+use writeback_errors::WritebackErrors;
 
 #[doc(hidden)]
 pub use crate::compat::fs::*;
@@ -49,52 +50,52 @@ pub use ops::mount_points::ZoneMount;
 pub use options::{AtimePolicy, Consistency, FsOptions};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
 
-/// Orphans from an earlier run that are queued at once.
-const LEFT_OVER_PAGE: usize = 65_536;
-/// Orphans from an earlier run that are remembered when a read-only start becomes writable;
-/// the others wait for the next start.
-const LEFT_OVER_LIMIT: usize = 1 << 20;
+/// The number of orphans from an earlier run that are queued at once.
+const STALE_ORPHAN_PAGE: usize = 65_536;
+/// The maximum number of orphans from an earlier run that are queued when a read-only file system becomes writable. The
+/// rest wait for the next start.
+const STALE_ORPHAN_LIMIT: usize = 1 << 20;
 
-/// Brings the volume's own names and attributes, as they are now, to where they outlive this machine.
+/// A callback that backs up the volume's current metadata to storage that survives the loss of this machine.
 pub type Backup = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
-/// The file system: every syscall, over the zones of a router and one content store.
+/// The file system: all file operations, over a set of zones and one content store.
 ///
-/// Any number of threads may call at once. No lock is held while content is read or
-/// written. What a call acknowledges survives as the zone and the content store promise.
-/// Rights by mode bits and ACLs are the caller's business (FUSE's `default_permissions`).
+/// Any number of threads may call it concurrently, and no lock is held while data is read or written. Acknowledged
+/// changes are as durable as the zone and the content store guarantee. The caller checks mode bits and ACLs, as Linux
+/// does under FUSE's `default_permissions`.
 pub struct NexusFs {
-    // Before the rest: its thread ends first when the file system is dropped.
+    // Declared first, so that its thread stops before the other fields are dropped.
     reaper: Reaper,
     router: Arc<VfsRouter>,
     content: Arc<dyn ContentStore>,
     handles: Arc<OpenCounts>,
     next_handle: AtomicU64,
     held: HeldLocks,
-    clients: InvalidationSinks,
-    undone: Undone,
-    ahead: ReadAhead,
+    sinks: InvalidationSinks,
+    writeback_errors: WritebackErrors,
+    prefetcher: Prefetcher,
     read_only: Arc<AtomicBool>,
-    /// Zones whose orphans from an earlier run were not queued yet.
+    /// Zones whose orphans from an earlier run have not been queued yet.
     unswept: Mutex<Vec<ZoneIndex>>,
     atime: AtomicU8,
     consistency: AtomicU8,
     no_majority_is_read_only: AtomicBool,
     caching_client: bool,
-    /// What fsync does in the end where it waits for a store.
+    /// The last step of an fsync that waits for a remote store.
     backup: OnceLock<Backup>,
-    /// Without a caching client: opening (read) and taking names (write) exclude each other,
-    /// so that an inode is either seen open and kept, or gone before it is opened.
+    /// Without a caching client, opens (read lock) and unlinks (write lock) exclude each other. An inode is then either
+    /// seen as open and kept, or freed before it can be opened.
     open_gate: RwLock<()>,
 }
 
 impl NexusFs {
-    /// Starts with a metastore alone; everything else can be left out.
+    /// Returns a builder that requires only a metastore.
     pub fn builder(metastore: Arc<dyn Metastore>) -> FsBuilder {
         FsBuilder::new(metastore)
     }
 
-    /// Starts over a zone that is open already.
+    /// Starts a file system on an open root zone.
     pub fn with_zone(root: Arc<dyn Zone>, content: Arc<dyn ContentStore>, options: FsOptions) -> Result<NexusFs> {
         let router = Arc::new(VfsRouter::new(root));
         let handles = Arc::new(OpenCounts::new());
@@ -106,9 +107,9 @@ impl NexusFs {
             handles,
             next_handle: AtomicU64::new(1),
             held: HeldLocks::default(),
-            clients: InvalidationSinks::default(),
-            undone: Undone::default(),
-            ahead: ReadAhead::default(),
+            sinks: InvalidationSinks::default(),
+            writeback_errors: WritebackErrors::default(),
+            prefetcher: Prefetcher::default(),
             read_only,
             unswept: Mutex::default(),
             atime: AtomicU8::new(options.atime as u8),
@@ -122,80 +123,80 @@ impl NexusFs {
         Ok(fs)
     }
 
-    /// Has fsync wait for a backup, too, wherever it waits for a store. Said once.
+    /// Makes every fsync that waits for a remote store also wait for a metadata backup. Only the first call has an
+    /// effect.
     pub fn back_up_with(&self, backup: Backup) {
         let _ = self.backup.set(backup);
     }
 
-    /// Adds a zone, and frees what it left over from an earlier run.
+    /// Adds a local zone and frees its orphans from an earlier run.
     pub fn attach(&self, zone: Arc<dyn Zone>) -> Result<ZoneIndex> {
         let index = self.router.attach(zone)?;
         self.sweep(index)?;
         Ok(index)
     }
 
-    /// Adds a zone that other nodes have, too, at its place. What it left over is its own
-    /// business: others may use it.
+    /// Adds a replicated zone at a given index. The zone reaps its own orphans, because other nodes may be using them.
     pub fn attach_at(&self, index: ZoneIndex, zone: Arc<dyn Zone>) -> Result<()> {
         self.router.attach_at(index, zone)
     }
 
-    /// Whether a file is open.
-    pub fn is_open(&self, node: FileId) -> bool {
-        self.handles.is_open(node)
+    /// Returns whether a file has an open handle.
+    pub fn is_open(&self, file: FileId) -> bool {
+        self.handles.is_open(file)
     }
 
-    /// The mount table.
+    /// Returns the table of zones.
     pub fn router(&self) -> &Arc<VfsRouter> {
         &self.router
     }
 
-    /// Where content goes.
+    /// Returns the content store.
     pub fn content(&self) -> &Arc<dyn ContentStore> {
         &self.content
     }
 
-    /// Whether changes are refused.
+    /// Returns whether changes are rejected.
     pub fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Acquire)
     }
 
-    /// Refuses changes from now on, or takes them again. Calls that are under way finish.
+    /// Switches between read-only and writable. Calls in flight complete normally.
     pub fn set_read_only(&self, read_only: bool) -> Result<()> {
-        let mut left_over = Vec::new();
+        let mut stale_orphans = Vec::new();
         if !read_only {
             let mut unswept = self.unswept.lock();
             for &index in unswept.iter() {
                 let zone = self.router.zone(index)?;
-                let room = LEFT_OVER_LIMIT.saturating_sub(left_over.len());
-                left_over.extend(self.reaper.left_over(index, &*zone, Ino(0), room)?);
+                let remaining = STALE_ORPHAN_LIMIT.saturating_sub(stale_orphans.len());
+                stale_orphans.extend(self.reaper.stale_orphans(index, &*zone, Ino(0), remaining)?);
             }
             unswept.clear();
         }
         self.read_only.store(read_only, Ordering::Release);
-        self.reaper.enqueue_all(left_over);
-        self.reaper.switched();
+        self.reaper.enqueue_all(stale_orphans);
+        self.reaper.read_only_changed();
         Ok(())
     }
 
-    /// When reads are noted, from now on.
+    /// Sets when reads update atime.
     pub fn set_atime_policy(&self, policy: AtimePolicy) {
         self.atime.store(policy as u8, Ordering::Relaxed);
     }
 
-    /// What readers of zones that others change may miss, from now on.
+    /// Sets the consistency level for reads in replicated zones.
     pub fn set_consistency(&self, consistency: Consistency) {
         self.consistency.store(consistency as u8, Ordering::Relaxed);
-        // What they keep was told under what held before.
-        self.clients.replaced(None);
+        // Clients cached their state under the previous level.
+        self.sinks.replaced(None);
     }
 
-    /// Has [`NexusFs::errno`] answer EROFS, in place of EIO, where no majority of a zone takes a change.
+    /// Makes [`NexusFs::errno`] return EROFS instead of EIO when a zone has no quorum.
     pub fn set_no_majority_read_only(&self, read_only: bool) {
         self.no_majority_is_read_only.store(read_only, Ordering::Relaxed);
     }
 
-    /// The errno for an error, as the client has asked for it.
+    /// Returns the errno for an error, honouring [`NexusFs::set_no_majority_read_only`].
     pub fn errno(&self, error: &Error) -> Errno {
         match error {
             Error::NoMajority(_) if self.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
@@ -207,54 +208,53 @@ impl NexusFs {
         Consistency::from_byte(self.consistency.load(Ordering::Relaxed))
     }
 
-    /// Before what a program relies on being as others left it: opens, names that are not there. Answers
-    /// whether anything may have changed by waiting.
-    fn freshen(&self, zone: &dyn Zone, interest: ReadSet<'_>) -> Result<bool> {
+    /// Runs the read barrier that the consistency level requires for opens and negative lookups. Returns whether the
+    /// state may have changed as a result.
+    fn revalidate(&self, zone: &dyn Zone, read_set: ReadSet<'_>) -> Result<bool> {
         match self.consistency() {
-            Consistency::CloseToOpen => zone.catch_up(interest),
-            Consistency::Strict => zone.be_current(interest).map(|()| zone.is_replicated()),
+            Consistency::CloseToOpen => zone.catch_up(read_set),
+            Consistency::Strict => zone.be_current(read_set).map(|()| zone.is_replicated()),
             Consistency::Relaxed => Ok(false),
         }
     }
 
-    /// Before a name or attributes that are here are told: only where nothing may be missed.
-    fn freshen_if_strict(&self, zone: &dyn Zone, interest: ReadSet<'_>) -> Result<bool> {
-        if self.is_strict() && zone.is_replicated() { self.freshen(zone, interest) } else { Ok(false) }
+    /// Runs a read barrier under strict consistency only. Used before returning an existing name or attributes.
+    fn revalidate_if_strict(&self, zone: &dyn Zone, read_set: ReadSet<'_>) -> Result<bool> {
+        if self.is_strict() && zone.is_replicated() { self.revalidate(zone, read_set) } else { Ok(false) }
     }
 
-    /// Waits for all that others have done in a node's zone, as far as the mount's consistency asks for it.
-    pub fn catch_up(&self, node: FileId) -> Result<()> {
-        self.freshen(&*self.router.zone(node.zone())?, ReadSet::Anything).map(drop)
+    /// Runs a read barrier for the whole zone of `file`, as far as the consistency level requires.
+    pub fn catch_up(&self, file: FileId) -> Result<()> {
+        self.revalidate(&*self.router.zone(file.zone())?, ReadSet::Anything).map(drop)
     }
 
-    /// The same only if word has come of a rename, after which the path to the node may be another.
-    pub fn await_renames(&self, node: FileId) -> Result<()> {
-        let (zone, ino) = self.router.resolve(node)?;
-        if zone.is_renaming(None) { self.freshen(&*zone, ReadSet::Inode(ino)).map(drop) } else { Ok(()) }
+    /// Runs a read barrier only if a rename has been received but not applied, because it may change the path to
+    /// `file`.
+    pub fn await_renames(&self, file: FileId) -> Result<()> {
+        let (zone, ino) = self.router.resolve(file)?;
+        if zone.is_renaming(None) { self.revalidate(&*zone, ReadSet::Inode(ino)).map(drop) } else { Ok(()) }
     }
 
-    /// Whether readers of zones miss nothing that was acknowledged anywhere before they asked.
+    /// Returns whether every read sees all changes that any node acknowledged before it.
     pub fn is_strict(&self) -> bool {
         self.consistency() == Consistency::Strict
     }
 
-    /// Frees the orphans that nobody uses any more, before it returns; else that happens
-    /// behind the caller's back, soon.
+    /// Frees all unused orphans before returning. Otherwise a background thread frees them shortly.
     pub fn reap_now(&self) -> Result<()> {
         self.reaper.reap_now()
     }
 
-    /// The client let go of all its references to these nodes.
-    pub fn forget(&self, nodes: &[FileId]) {
-        // A client that opens files by itself tells of their end in no other way.
-        for node in nodes {
-            self.content.closed(node.ino());
+    /// Reports that the client has dropped all its references to these files.
+    pub fn forget(&self, files: &[FileId]) {
+        // For a client that opens files without an OPEN request, this is the only sign that they are closed.
+        for file in files {
+            self.content.closed(file.ino());
         }
-        self.reaper.forgotten(nodes);
+        self.reaper.forgotten(files);
     }
 
-    /// Queues what a zone left over from an earlier run, or notes that it is to be done once
-    /// changes are allowed.
+    /// Queues a zone's orphans from an earlier run. If the file system is read-only, defers that until it is writable.
     fn sweep(&self, index: ZoneIndex) -> Result<()> {
         if self.is_read_only() {
             self.unswept.lock().push(index);
@@ -263,19 +263,19 @@ impl NexusFs {
         let zone = self.router.zone(index)?;
         let mut after = Ino(0);
         loop {
-            let page = self.reaper.left_over(index, &*zone, after, LEFT_OVER_PAGE)?;
+            let page = self.reaper.stale_orphans(index, &*zone, after, STALE_ORPHAN_PAGE)?;
             let Some(last) = page.last() else { return Ok(()) };
             after = last.ino();
             self.reaper.enqueue_all(page);
         }
     }
 
-    /// Refuses changes of a read-only file system.
+    /// Fails if the file system is read-only.
     fn writable(&self) -> Result<()> {
         if self.is_read_only() { Err(Error::ReadOnly) } else { Ok(()) }
     }
 
-    /// Takes note of an inode that lost its last name by a command proposed with `keep`.
+    /// Hands an inode to the reaper if a command proposed with `keep` orphaned it.
     fn after_removal(&self, index: ZoneIndex, zone: &dyn Zone, outcome: &Outcome) {
         if let Some(removed) = outcome.removed
             && removed.orphaned
@@ -286,10 +286,10 @@ impl NexusFs {
         }
     }
 
-    /// Notes a read, if the policy asks for it. A read never fails for that.
+    /// Updates atime if the policy requires it. A failure here never fails the read.
     fn touch(&self, zone: &dyn Zone, ino: Ino, inode: &Inode) {
         let policy = AtimePolicy::from_byte(self.atime.load(Ordering::Relaxed));
-        // In a zone that others have too, a read would have to be agreed on by all.
+        // In a replicated zone, each update would cost a consensus round.
         if policy == AtimePolicy::Never || self.is_read_only() || zone.is_replicated() {
             return;
         }
@@ -297,34 +297,34 @@ impl NexusFs {
         if policy.is_due(inode, now)
             && let Err(error) = zone.propose(&crate::Command::SetAtime { ino, atime: now })
         {
-            tracing::debug!("access time of inode {ino} not noted: {error}");
+            tracing::debug!("cannot update the atime of inode {ino}: {error}");
         }
     }
 }
 
-/// The inode that a node id names.
-fn live(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
+/// Returns an inode, or [`Error::Stale`] if it no longer exists.
+fn existing_inode(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
     zone.inode(ino)?.ok_or(Error::Stale)
 }
 
-/// The inode of a directory.
+/// Returns an inode that must be a directory with no zone mounted on it.
 fn directory_inode(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Result<Inode> {
-    let inode = live(zone, ino)?;
+    let inode = existing_inode(zone, ino)?;
     match inode.is_dir() {
-        true if inode.flags.has(InodeFlags::MOUNT) => Err(ops::mount_points::not_entered(router, zone, ino)),
+        true if inode.flags.has(InodeFlags::MOUNT) => Err(ops::mount_points::mount_point_error(router, zone, ino)),
         true => Ok(inode),
         false => Err(Error::NotDirectory),
     }
 }
 
-/// The inode of a regular file.
+/// Returns an inode that must be a regular file.
 fn regular_inode(zone: &dyn Zone, ino: Ino) -> Result<Inode> {
-    let inode = live(zone, ino)?;
+    let inode = existing_inode(zone, ino)?;
     regular(&inode)?;
     Ok(inode)
 }
 
-/// Refuses anything but a regular file.
+/// Fails unless the inode is a regular file.
 fn regular(inode: &Inode) -> Result<()> {
     match inode.kind {
         FileKind::Regular => Ok(()),
@@ -335,8 +335,8 @@ fn regular(inode: &Inode) -> Result<()> {
     }
 }
 
-/// The inode that a command answered with.
-fn answered(index: ZoneIndex, outcome: &Outcome) -> Result<Attr> {
-    let (ino, inode) = outcome.inode.ok_or_else(|| Error::Corrupt("a command answered without its inode".into()))?;
+/// Returns the attributes of the inode in a command's outcome.
+fn outcome_attr(index: ZoneIndex, outcome: &Outcome) -> Result<Attr> {
+    let (ino, inode) = outcome.inode.ok_or_else(|| Error::Corrupt("a command's outcome has no inode".into()))?;
     Ok(Attr { node: FileId::new(index, ino), inode })
 }

@@ -1,25 +1,25 @@
-//! What a `NexusFs` is told when it starts.
+//! The options of a [`NexusFs`](super::NexusFs).
 
 use crate::model::Inode;
 use crate::ports::clock::Timestamp;
 
 const DAY_SEC: i64 = 24 * 60 * 60;
 
-/// When a read is noted in the file's access time.
+/// When a read updates the file's access time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum AtimePolicy {
-    /// If the noted time is not younger than the last change, or is a day old.
+    /// If atime is not later than the last change, or is at least a day old.
     #[default]
     Relatime = 0,
-    /// At every read.
+    /// On every read.
     Strict = 1,
     /// Never.
     Never = 2,
 }
 
 impl AtimePolicy {
-    /// Whether a read at `now` is to be noted.
+    /// Returns whether a read at `now` should update atime.
     pub fn is_due(self, inode: &Inode, now: Timestamp) -> bool {
         match self {
             AtimePolicy::Never => false,
@@ -41,17 +41,17 @@ impl AtimePolicy {
     }
 }
 
-/// What a reader of a zone that other nodes change, too, may miss. Local zones miss nothing.
+/// How stale reads in a replicated zone may be. Reads in local zones are always current.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum Consistency {
-    /// Nothing that was written and closed before a file is opened, nor names that are not here
-    /// yet, while a majority of the members answers; else what is here has to do.
+    /// An open sees everything that was written and closed before it, and a lookup sees newly created names. Without a
+    /// quorum, reads fall back to the local replica.
     #[default]
     CloseToOpen = 0,
-    /// Nothing at all: every look-up, stat and open is as of now, or fails.
+    /// Every lookup, stat and open sees the latest state, or fails.
     Strict = 1,
-    /// Other nodes are never asked.
+    /// Reads use the local replica and never contact other nodes.
     Relaxed = 2,
 }
 
@@ -65,15 +65,14 @@ impl Consistency {
     }
 }
 
-/// Options of a `NexusFs`.
+/// The options that a [`NexusFs`](super::NexusFs) starts with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FsOptions {
-    /// When reads are noted.
+    /// When reads update atime.
     pub atime: AtimePolicy,
-    /// Refuse every change; can be switched while running.
+    /// Whether to reject all changes. It can be switched at run time.
     pub read_only: bool,
-    /// The client keeps inodes by id without opening them, and tells by `forget` when it
-    /// lets go, as the kernel's FUSE client does. Unlinked inodes then stay until they are
-    /// forgotten; else until their last handle is released.
+    /// Whether the client holds file ids without opening them and releases them with `forget`, as Linux does. If so,
+    /// unlinked inodes stay until they are forgotten. Otherwise they stay until their last handle is released.
     pub caching_client: bool,
 }

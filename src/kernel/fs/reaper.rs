@@ -1,6 +1,7 @@
-//! Frees orphans: inodes without a name, once nobody uses them any more. They are queued by
-//! whoever lets go last, and freed in batches by a thread of the file system's own. Zones that other
-//! nodes have, too, free theirs themselves, as those may use them.
+//! Frees orphans (unlinked inodes) once they are no longer in use.
+//!
+//! The last user queues an orphan, and a background thread frees the queue in batches. Replicated zones reap their own
+//! orphans, because other nodes may be using them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,30 +19,30 @@ use crate::ports::zone::Zone;
 use crate::query::scan::orphans;
 use crate::router::VfsRouter;
 
-/// Inodes that one command frees at most.
+/// The maximum number of inodes that one command frees.
 const BATCH: usize = 64;
-/// Extents that one command frees at most.
+/// The maximum number of extents that one command frees.
 const EXTENT_BUDGET: u32 = 4096;
-/// How long the first inode of a batch waits for others.
-const GATHER: Duration = Duration::from_millis(20);
-/// How long to wait for space before orphans are tried again.
+/// How long the first inode of a batch waits for more.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// The delay before a retry when the disk is full.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(1);
-/// Queue length from which on those who add to it have to free inodes themselves.
+/// Backpressure: beyond this queue length, callers that enqueue must free a batch themselves.
 const QUEUE_LIMIT: usize = 8192;
-/// Orphans read from a zone at once.
-const ADOPT_PAGE: usize = 4096;
+/// The number of orphans read from a zone at once.
+const SCAN_PAGE: usize = 4096;
 
-/// Whether the last user of an orphan is known to be gone, but for open handles.
+/// What keeps an orphan alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Holder {
-    /// The client still has it in its cache and will tell when it lets go.
+    /// The client still caches it and will call `forget`.
     Client,
-    /// Only open handles hold it.
+    /// Only open handles.
     Handles,
 }
 
 struct Queue {
-    nodes: VecDeque<FileId>,
+    files: VecDeque<FileId>,
     stopping: bool,
 }
 
@@ -49,7 +50,7 @@ struct Shared {
     router: Arc<VfsRouter>,
     handles: Arc<OpenCounts>,
     read_only: Arc<AtomicBool>,
-    /// Inodes without a name that are still in use. `count` is its size, readable without the lock.
+    /// Orphans that are still in use. `count` is the map's size, readable without the mutex.
     orphans: Mutex<HashMap<FileId, Holder>>,
     count: AtomicUsize,
     queue: Mutex<Queue>,
@@ -58,7 +59,7 @@ struct Shared {
     reaping: Mutex<()>,
 }
 
-/// The orphans in use, and the thread that frees those that are not.
+/// Tracks the orphans in use and owns the thread that frees unused ones.
 pub(super) struct Reaper {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -76,7 +77,7 @@ impl Reaper {
             read_only,
             orphans: Mutex::default(),
             count: AtomicUsize::new(0),
-            queue: Mutex::new(Queue { nodes: VecDeque::new(), stopping: false }),
+            queue: Mutex::new(Queue { files: VecDeque::new(), stopping: false }),
             filled: Condvar::new(),
             reaping: Mutex::new(()),
         });
@@ -84,73 +85,79 @@ impl Reaper {
         let thread = std::thread::Builder::new()
             .name("nexus-reaper".into())
             .spawn(move || worker.run())
-            .map_err(|error| Error::from_io("cannot start the reaper's thread", &error))?;
+            .map_err(|error| Error::from_io("cannot start the reaper thread", &error))?;
         Ok(Reaper { shared, thread: Some(thread) })
     }
 
-    /// An inode lost its last name.
-    pub(super) fn orphaned(&self, node: FileId, holder: Holder) {
+    /// Records that an inode has lost its last name.
+    pub(super) fn orphaned(&self, file: FileId, holder: Holder) {
         let shared = &self.shared;
         let mut orphans = shared.orphans.lock();
-        orphans.insert(node, holder);
+        orphans.insert(file, holder);
         shared.count.store(orphans.len(), Ordering::Release);
-        let free = holder == Holder::Handles && shared.take_if_unused(&mut orphans, node);
+        let free = holder == Holder::Handles && shared.take_if_unused(&mut orphans, file);
         drop(orphans);
         if free {
-            shared.enqueue(node);
+            shared.enqueue(file);
         }
     }
 
-    /// An inode that had no name has got one.
-    pub(super) fn named(&self, node: FileId) {
+    /// Records that an unnamed inode has been linked.
+    pub(super) fn named(&self, file: FileId) {
         let shared = &self.shared;
         if shared.count.load(Ordering::Acquire) == 0 {
             return;
         }
         let mut orphans = shared.orphans.lock();
-        orphans.remove(&node);
+        orphans.remove(&file);
         shared.count.store(orphans.len(), Ordering::Release);
     }
 
-    /// The client has let go of these.
-    pub(super) fn forgotten(&self, nodes: &[FileId]) {
+    /// Records that the client has dropped its references to these files.
+    pub(super) fn forgotten(&self, files: &[FileId]) {
         let shared = &self.shared;
-        for &node in nodes {
+        for &file in files {
             if shared.count.load(Ordering::Acquire) == 0 {
                 return;
             }
             let mut orphans = shared.orphans.lock();
-            let Some(holder) = orphans.get_mut(&node) else { continue };
+            let Some(holder) = orphans.get_mut(&file) else { continue };
             *holder = Holder::Handles;
-            let free = shared.take_if_unused(&mut orphans, node);
+            let free = shared.take_if_unused(&mut orphans, file);
             drop(orphans);
             if free {
-                shared.enqueue(node);
+                shared.enqueue(file);
             }
         }
     }
 
-    /// The last handle of an inode was released; the count says so already.
-    pub(super) fn closed(&self, node: FileId) {
+    /// Records that a file's last handle was released. Call it after updating the open count.
+    pub(super) fn closed(&self, file: FileId) {
         let shared = &self.shared;
         if shared.count.load(Ordering::Acquire) == 0 {
             return;
         }
         let mut orphans = shared.orphans.lock();
-        let free = orphans.get(&node) == Some(&Holder::Handles) && shared.take_if_unused(&mut orphans, node);
+        let free = orphans.get(&file) == Some(&Holder::Handles) && shared.take_if_unused(&mut orphans, file);
         drop(orphans);
         if free {
-            shared.enqueue(node);
+            shared.enqueue(file);
         }
     }
 
-    /// Queues the orphans that a zone holds from an earlier run, at most `limit`. To be called before the
-    /// zone takes changes from this run.
-    pub(super) fn left_over(&self, index: ZoneIndex, zone: &dyn Zone, after: Ino, limit: usize) -> Result<Vec<FileId>> {
+    /// Returns at most `limit` orphans from an earlier run, with numbers above `after`. Call it before the zone accepts
+    /// changes in this run.
+    pub(super) fn stale_orphans(
+        &self,
+        index: ZoneIndex,
+        zone: &dyn Zone,
+        after: Ino,
+        limit: usize,
+    ) -> Result<Vec<FileId>> {
         let mut found = Vec::new();
         let mut from = Ino(after.0.saturating_add(1));
         while found.len() < limit {
-            let page = orphans(zone, from, ADOPT_PAGE.min(limit - found.len()))?;
+            let page = orphans(zone, from, SCAN_PAGE.min(limit - found.len()))?;
             let Some(last) = page.last() else { break };
             from = Ino(last.0.saturating_add(1));
             found.extend(page.iter().map(|&ino| FileId::new(index, ino)));
@@ -158,21 +165,21 @@ impl Reaper {
         Ok(found)
     }
 
-    /// Queues nodes to be freed.
-    pub(super) fn enqueue_all(&self, nodes: Vec<FileId>) {
-        for node in nodes {
-            self.shared.enqueue(node);
+    /// Queues files to be freed.
+    pub(super) fn enqueue_all(&self, files: Vec<FileId>) {
+        for file in files {
+            self.shared.enqueue(file);
         }
     }
 
-    /// Frees everything that is queued, before it returns.
+    /// Frees everything in the queue before returning.
     pub(super) fn reap_now(&self) -> Result<()> {
         while self.shared.reap_batch()? {}
         Ok(())
     }
 
-    /// Whether changes are refused may have been switched.
-    pub(super) fn switched(&self) {
+    /// Wakes the thread after the read-only flag may have changed.
+    pub(super) fn read_only_changed(&self) {
         let _queue = self.shared.queue.lock();
         self.shared.filled.notify_all();
     }
@@ -190,23 +197,23 @@ impl Drop for Reaper {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the reaper's thread has panicked");
+            tracing::error!("the reaper thread panicked");
         }
     }
 }
 
 impl Shared {
-    /// Takes an orphan out of the set unless a handle is open.
-    fn take_if_unused(&self, orphans: &mut HashMap<FileId, Holder>, node: FileId) -> bool {
-        let free = !self.handles.is_open(node) && orphans.remove(&node).is_some();
+    /// Removes an orphan from the set unless it has an open handle. Returns whether it did.
+    fn take_if_unused(&self, orphans: &mut HashMap<FileId, Holder>, file: FileId) -> bool {
+        let free = !self.handles.is_open(file) && orphans.remove(&file).is_some();
         self.count.store(orphans.len(), Ordering::Release);
         free
     }
 
-    fn enqueue(&self, node: FileId) {
+    fn enqueue(&self, file: FileId) {
         let mut queue = self.queue.lock();
-        queue.nodes.push_back(node);
-        let len = queue.nodes.len();
+        queue.files.push_back(file);
+        let len = queue.files.len();
         drop(queue);
         if len == 1 || len == BATCH {
             self.filled.notify_one();
@@ -214,7 +221,7 @@ impl Shared {
         if len > QUEUE_LIMIT
             && let Err(error) = self.reap_batch()
         {
-            tracing::warn!("orphans were not freed: {error}");
+            tracing::warn!("cannot free unlinked files: {error}");
         }
     }
 
@@ -222,12 +229,12 @@ impl Shared {
         loop {
             let mut queue = self.queue.lock();
             let idle = |queue: &mut Queue| {
-                !queue.stopping && (queue.nodes.is_empty() || self.read_only.load(Ordering::Acquire))
+                !queue.stopping && (queue.files.is_empty() || self.read_only.load(Ordering::Acquire))
             };
             self.filled.wait_while(&mut queue, idle);
             if !queue.stopping {
-                let few = |queue: &mut Queue| !queue.stopping && queue.nodes.len() < BATCH;
-                let _ = self.filled.wait_while_for(&mut queue, few, GATHER);
+                let few = |queue: &mut Queue| !queue.stopping && queue.files.len() < BATCH;
+                let _ = self.filled.wait_while_for(&mut queue, few, BATCH_DELAY);
             }
             let stopping = queue.stopping;
             drop(queue);
@@ -239,13 +246,15 @@ impl Shared {
                     let mut queue = self.queue.lock();
                     let _ = self.filled.wait_while_for(&mut queue, |queue| !queue.stopping, NO_SPACE_PAUSE);
                 }
-                Err(error) => tracing::warn!("orphans stay until the next start: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot free unlinked files, so they remain until the next start: {error}")
+                }
             }
         }
     }
 
-    /// Frees one batch; answers whether there was any. What finds no space for its command stays
-    /// queued; what fails otherwise stays an orphan in its zone until the next start.
+    /// Frees one batch and returns whether the queue had any entries. If the disk is full, the orphans are queued
+    /// again. After any other error they remain in their zone until the next start.
     fn reap_batch(&self) -> Result<bool> {
         let _one_at_a_time = self.reaping.lock();
         if self.read_only.load(Ordering::Acquire) {
@@ -253,15 +262,15 @@ impl Shared {
         }
         let mut batch: Vec<FileId> = {
             let mut queue = self.queue.lock();
-            let len = queue.nodes.len().min(BATCH);
-            queue.nodes.drain(..len).collect()
+            let len = queue.files.len().min(BATCH);
+            queue.files.drain(..len).collect()
         };
         batch.sort_unstable();
         let mut result = Ok(!batch.is_empty());
-        for nodes in batch.chunk_by(|a, b| a.zone() == b.zone()) {
-            if let Err(error) = self.reap(nodes) {
+        for files in batch.chunk_by(|a, b| a.zone() == b.zone()) {
+            if let Err(error) = self.reap(files) {
                 if matches!(error, Error::NoSpace | Error::QuotaExceeded) {
-                    self.queue.lock().nodes.extend(nodes);
+                    self.queue.lock().files.extend(files);
                 }
                 result = Err(error);
             }
@@ -269,11 +278,11 @@ impl Shared {
         result
     }
 
-    /// Frees nodes of one zone.
-    fn reap(&self, nodes: &[FileId]) -> Result<()> {
-        let Some(first) = nodes.first() else { return Ok(()) };
+    /// Frees orphans that all belong to one zone.
+    fn reap(&self, files: &[FileId]) -> Result<()> {
+        let Some(first) = files.first() else { return Ok(()) };
         let zone = self.router.zone(first.zone())?;
-        let command = Command::Reap { inos: nodes.iter().map(|node| node.ino()).collect(), budget: EXTENT_BUDGET };
+        let command = Command::Reap { inos: files.iter().map(|file| file.ino()).collect(), budget: EXTENT_BUDGET };
         while zone.propose(&command)?.count > 0 {}
         Ok(())
     }

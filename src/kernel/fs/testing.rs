@@ -1,5 +1,4 @@
-//! Doubles for the tests of this crate: a metastore and a content store in memory, a clock
-//! that tests turn.
+//! Test doubles: an in-memory metastore and content store, and a controllable clock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::ports::content::{ContentStore, ContentSync, Staged, WriteHint};
 use crate::ports::disk::DiskSpace;
 use crate::ports::metastore::{Durability, MetaSnapshot, Metastore, MetastoreStats, WriteBatch};
 
-/// A metastore in memory, copied when a snapshot is held.
+/// An in-memory metastore that copies on write while a read transaction is open.
 #[derive(Default)]
 pub(crate) struct TestMetastore {
     records: Mutex<Arc<Records>>,
@@ -30,7 +29,7 @@ impl Metastore for TestMetastore {
 
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         if durability == Durability::Durable && self.fail_durable.load(Ordering::SeqCst) {
-            return Err(Error::Io("the medium is gone".into()));
+            return Err(Error::Io("injected disk failure".into()));
         }
         let mut records = self.records.lock();
         if batch.expect.iter().any(|(table, key, value)| records.0.get(&(*table, key.clone())) != value.as_ref()) {
@@ -45,7 +44,7 @@ impl Metastore for TestMetastore {
     }
 }
 
-/// Content in memory. Blobs are small, so that writes take several pieces.
+/// An in-memory content store. Its blobs are small, so that writes span several slices.
 pub(crate) struct TestContent {
     inner: Mutex<Blobs>,
     pub(crate) full: AtomicBool,
@@ -53,13 +52,13 @@ pub(crate) struct TestContent {
     pub(crate) closed: Mutex<Vec<Ino>>,
     pub(crate) scattered: Mutex<Vec<(Ino, std::ops::Range<u64>)>>,
     hook: Mutex<Option<ReadHook>>,
-    /// Whether it has to be fetched, and what was said to be wanted; no more bytes of it than that.
+    /// Whether blobs count as remote, the accepted prefetch requests, and the limit on their total bytes.
     pub(crate) fetched: AtomicBool,
     pub(crate) wanted: Mutex<Vec<(BlobId, std::ops::Range<u64>)>>,
-    pub(crate) most_wanted: AtomicU64,
+    pub(crate) prefetch_limit: AtomicU64,
 }
 
-/// Called before a read, outside of any lock of the store.
+/// A hook that runs before each read, without the blob lock held.
 pub(crate) type ReadHook = Box<dyn FnMut(BlobId) + Send>;
 
 struct Blobs {
@@ -81,16 +80,16 @@ impl TestContent {
             hook: Mutex::default(),
             fetched: AtomicBool::default(),
             wanted: Mutex::default(),
-            most_wanted: AtomicU64::new(u64::MAX),
+            prefetch_limit: AtomicU64::new(u64::MAX),
         })
     }
 
-    /// Sets what happens before each read.
+    /// Sets the hook that runs before each read.
     pub(crate) fn on_read(&self, hook: ReadHook) {
         *self.hook.lock() = Some(hook);
     }
 
-    /// Takes a blob away, as compaction does; answers its bytes.
+    /// Deletes a blob, as compaction does, and returns its bytes.
     pub(crate) fn remove(&self, blob: BlobId) -> Vec<u8> {
         self.inner.lock().blobs.remove(&blob).unwrap()
     }
@@ -140,7 +139,7 @@ impl ContentStore for TestContent {
         }
         let inner = self.inner.lock();
         let Some(bytes) = inner.blobs.get(&blob) else {
-            // A store may have got half-way by the time it finds out.
+            // A real store may have filled part of the buffer before it fails.
             buf.fill(0xEE);
             return Err(Error::NotFound);
         };
@@ -156,7 +155,7 @@ impl ContentStore for TestContent {
     fn want(&self, blob: BlobId, range: std::ops::Range<u64>) -> bool {
         let mut wanted = self.wanted.lock();
         let bytes: u64 = wanted.iter().map(|(_, range)| range.end - range.start).sum();
-        let fits = bytes + (range.end - range.start) <= self.most_wanted.load(Ordering::SeqCst);
+        let fits = bytes + (range.end - range.start) <= self.prefetch_limit.load(Ordering::SeqCst);
         if fits {
             wanted.push((blob, range));
         }
@@ -180,7 +179,7 @@ impl ContentStore for TestContent {
     }
 }
 
-/// A clock that goes on by a second at every look, and when told.
+/// A clock that advances by one second on every reading, and on request.
 pub(crate) struct TestClock(AtomicU64);
 
 impl TestClock {
@@ -196,26 +195,5 @@ impl TestClock {
 impl Clock for TestClock {
     fn now(&self) -> Timestamp {
         Timestamp { sec: self.0.fetch_add(1, Ordering::SeqCst) as i64, nsec: 0 }
-    }
-}
-
-/// Numbers from a seed.
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub(crate) fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
     }
 }

@@ -1,11 +1,11 @@
-//! What syscalls take and answer.
+//! The argument and result types of file operations.
 
 use bytes::Bytes;
 
 use crate::ids::FileId;
 use crate::model::{FileKind, Inode};
 
-/// Who asks.
+/// The credentials of a caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Caller {
     /// Effective user id.
@@ -17,24 +17,24 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The superuser, for calls that the system makes itself.
+    /// The superuser, for internal calls.
     pub const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 }
 
-/// A file's attributes, with the id that the adapter knows it by.
+/// A file's id and attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attr {
-    /// Node id; also `st_ino`.
+    /// The file's id, which is also `st_ino`.
     pub node: FileId,
     /// The inode.
     pub inode: Inode,
 }
 
 impl Attr {
-    /// Preferred I/O size in bytes, and the unit that space is counted in.
+    /// The preferred I/O size in bytes, which is also the unit of space accounting.
     pub const BLOCK_BYTES: u64 = 4096;
 
-    /// `st_size`: an entry of a directory counts 32 bytes, in whole blocks.
+    /// Returns `st_size`. A directory counts 32 bytes per entry, rounded up to whole blocks.
     pub fn size(&self) -> u64 {
         match self.inode.kind {
             FileKind::Directory | FileKind::Mount => {
@@ -44,7 +44,7 @@ impl Attr {
         }
     }
 
-    /// `st_blocks`, in units of 512 bytes.
+    /// Returns `st_blocks`, in units of 512 bytes.
     pub fn blocks(&self) -> u64 {
         let bytes = match self.inode.kind {
             FileKind::Directory | FileKind::Mount => self.size(),
@@ -59,58 +59,58 @@ impl Attr {
 /// An entry of a directory listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirEntry {
-    /// Where to go on after this entry.
+    /// The cookie with which to resume the listing after this entry.
     pub cookie: u64,
-    /// The node it names.
+    /// The file that the entry refers to.
     pub node: FileId,
-    /// Its kind.
+    /// The file type.
     pub kind: FileKind,
-    /// Its name.
+    /// The entry's name.
     pub name: Bytes,
-    /// Its attributes, where the listing was asked for them and they are there.
+    /// The file's attributes, if they were requested and the inode still exists.
     pub attr: Option<Attr>,
 }
 
-/// What an open handle may do, and how: the parts of `open(2)`'s flags that reach a file system.
+/// The flags of `open(2)` that matter to the file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenOptions {
-    /// Cut the file to nothing.
+    /// Truncate the file to zero length.
     pub truncate: bool,
-    /// Fail if the file is there already (create only).
+    /// Fail if the file exists. Applies only to `create`.
     pub exclusive: bool,
-    /// The caller lacks the right to keep setuid and setgid bits when it changes the file.
+    /// Clear setuid and setgid if the file is changed, because the caller is unprivileged.
     pub kill_privileges: bool,
 }
 
-/// `lseek(2)`'s two questions about holes.
+/// What `lseek(2)` searches for: SEEK_DATA or SEEK_HOLE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
-    /// First data at or after the offset.
+    /// The first data at or after the offset.
     Data,
-    /// First hole at or after the offset; the end of the file is one.
+    /// The first hole at or after the offset. The end of the file counts as a hole.
     Hole,
 }
 
-/// Numbers for `statfs(2)`.
+/// The result of `statfs(2)`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FsStats {
-    /// Bytes of the medium.
+    /// The size of the underlying disk in bytes.
     pub total_bytes: u64,
-    /// Bytes free.
+    /// Free bytes.
     pub free_bytes: u64,
-    /// Bytes free for the daemon's user.
+    /// Bytes available to the daemon's user.
     pub available_bytes: u64,
     /// Inodes in use.
     pub used_inodes: u64,
-    /// Inodes that could still be made.
+    /// An estimate of how many more inodes can be created.
     pub free_inodes: u64,
 }
 
-/// How `setxattr(2)` is to be taken.
+/// The flags of `setxattr(2)`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct XattrFlags {
-    /// May it make, replace, or both.
+    /// Whether to create the attribute, replace it, or either.
     pub mode: crate::command::XattrMode,
-    /// The caller stands outside the file's group, so setting an ACL clears set-group-id.
+    /// Clear setgid when setting an ACL, because the caller is not in the file's group.
     pub kill_setgid: bool,
 }

@@ -1,5 +1,7 @@
-//! Changes of a zone that were acknowledged on this node and then lost, before anybody had synced them: whoever syncs
-//! one of the files afterwards is told, each open file once, and one that was opened later if nobody was told yet.
+//! Reports acknowledged changes that were lost before being synced, like Linux's errseq.
+//!
+//! The next fsync on each handle that was open at the time of the loss fails once. A handle opened later sees the error
+//! only if no other handle has seen it yet.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,43 +12,43 @@ use super::NexusFs;
 use crate::error::{Error, Result};
 use crate::ids::{FileId, Ino, ZoneIndex};
 
-/// Files that are remembered one by one; beyond that, all of a zone have lost something.
-const MOST: usize = 65_536;
-/// Stands for all files of a zone.
+/// The maximum number of files tracked individually. Further losses are recorded for the whole zone.
+const MAX_FILES: usize = 65_536;
+/// The inode number that stands for all files of a zone.
 const ALL: Ino = Ino(0);
 
-/// What is lost of a file.
+/// The latest loss of one file.
 #[derive(Default)]
 struct Loss {
-    /// Files opened before have lower handles.
-    before: u64,
-    is_told: bool,
-    told: HashSet<u64>,
+    /// Handles below this number were open at the time of the loss.
+    next_handle: u64,
+    is_reported: bool,
+    reported_to: HashSet<u64>,
 }
 
-/// What is lost of all.
+/// The losses of all files.
 #[derive(Default)]
-pub(super) struct Undone {
-    is_some: AtomicBool,
-    nodes: Mutex<HashMap<FileId, Loss>>,
+pub(super) struct WritebackErrors {
+    has_errors: AtomicBool,
+    losses: Mutex<HashMap<FileId, Loss>>,
 }
 
-impl Undone {
-    fn note(&self, node: FileId, before: u64) {
-        let mut nodes = self.nodes.lock();
-        let node = if nodes.len() < MOST { node } else { FileId::new(node.zone(), ALL) };
-        nodes.insert(node, Loss { before, ..Loss::default() });
-        self.is_some.store(true, Ordering::Release);
+impl WritebackErrors {
+    fn record(&self, file: FileId, next_handle: u64) {
+        let mut losses = self.losses.lock();
+        let file = if losses.len() < MAX_FILES { file } else { FileId::new(file.zone(), ALL) };
+        losses.insert(file, Loss { next_handle, ..Loss::default() });
+        self.has_errors.store(true, Ordering::Release);
     }
 
-    fn tell(&self, node: FileId, handle: u64) -> bool {
-        let mut nodes = self.nodes.lock();
+    fn take_error(&self, file: FileId, handle: u64) -> bool {
+        let mut losses = self.losses.lock();
         let mut is_new = false;
-        for node in [node, FileId::new(node.zone(), ALL)] {
-            let Some(loss) = nodes.get_mut(&node) else { continue };
-            if !loss.is_told || handle < loss.before {
-                is_new |= loss.told.insert(handle);
-                loss.is_told = true;
+        for file in [file, FileId::new(file.zone(), ALL)] {
+            let Some(loss) = losses.get_mut(&file) else { continue };
+            if !loss.is_reported || handle < loss.next_handle {
+                is_new |= loss.reported_to.insert(handle);
+                loss.is_reported = true;
             }
         }
         is_new
@@ -54,17 +56,18 @@ impl Undone {
 }
 
 impl NexusFs {
-    /// Changes of these inodes of a zone were acknowledged here, and are lost.
+    /// Records that acknowledged changes to these inodes have been lost.
     pub fn record_writeback_errors(&self, index: ZoneIndex, inodes: &[Ino]) {
-        let before = self.next_handle.load(Ordering::Relaxed);
-        inodes.iter().for_each(|ino| self.undone.note(FileId::new(index, *ino), before));
+        let next_handle = self.next_handle.load(Ordering::Relaxed);
+        inodes.iter().for_each(|ino| self.writeback_errors.record(FileId::new(index, *ino), next_handle));
     }
 
-    /// Fails if acknowledged changes of the file or directory were lost that its opener was not told of yet. To be
-    /// asked after a sync.
-    pub fn check_writeback_errors(&self, node: FileId, handle: u64) -> Result<()> {
-        match self.undone.is_some.load(Ordering::Acquire) && self.undone.tell(node, handle) {
-            true => Err(Error::Io("changes were lost that had not been synced".into())),
+    /// Fails if acknowledged changes to the file or directory were lost and this handle still has to be notified. Call
+    /// it after a sync.
+    pub fn check_writeback_errors(&self, file: FileId, handle: u64) -> Result<()> {
+        match self.writeback_errors.has_errors.load(Ordering::Acquire) && self.writeback_errors.take_error(file, handle)
+        {
+            true => Err(Error::Io("unsynced changes to this file were lost".into())),
             false => Ok(()),
         }
     }
@@ -75,18 +78,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_who_had_it_open_is_told_once_and_later_ones_if_nobody_was() {
-        let (undone, node) = (Undone::default(), |ino| FileId::new(ZoneIndex(1), Ino(ino)));
-        assert!(!undone.tell(node(5), 1));
-        undone.note(node(5), 10);
-        assert!(!undone.tell(node(6), 1), "another file");
-        assert!(undone.tell(node(5), 12), "nobody was told yet");
-        assert!(!undone.tell(node(5), 13) && !undone.tell(node(5), 12));
-        assert!(undone.tell(node(5), 3) && undone.tell(node(5), 4));
-        assert!(!undone.tell(node(5), 3));
-        undone.note(node(5), 20);
-        assert!(undone.tell(node(5), 3), "once more");
-        (0..MOST as u64).for_each(|ino| undone.note(node(100 + ino), 20));
-        assert!(undone.tell(node(7), 1), "there are too many to tell which");
+    fn open_handles_see_a_loss_once_and_later_handles_only_if_unreported() {
+        let (writeback_errors, file) = (WritebackErrors::default(), |ino| FileId::new(ZoneIndex(1), Ino(ino)));
+        assert!(!writeback_errors.take_error(file(5), 1));
+        writeback_errors.record(file(5), 10);
+        assert!(!writeback_errors.take_error(file(6), 1), "another file");
+        assert!(writeback_errors.take_error(file(5), 12), "not reported to any handle yet");
+        assert!(!writeback_errors.take_error(file(5), 13) && !writeback_errors.take_error(file(5), 12));
+        assert!(writeback_errors.take_error(file(5), 3) && writeback_errors.take_error(file(5), 4));
+        assert!(!writeback_errors.take_error(file(5), 3));
+        writeback_errors.record(file(5), 20);
+        assert!(writeback_errors.take_error(file(5), 3), "a new loss is reported again");
+        (0..MAX_FILES as u64).for_each(|ino| writeback_errors.record(file(100 + ino), 20));
+        assert!(writeback_errors.take_error(file(7), 1), "too many losses to track individually");
     }
 }

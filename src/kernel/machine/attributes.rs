@@ -1,4 +1,4 @@
-//! Commands on attributes: mode, owner, times, extended attributes, ACLs, settings.
+//! Applies commands on attributes: mode, owner, times, extended attributes, ACLs and `sys` keys.
 
 use bytes::Bytes;
 
@@ -13,9 +13,9 @@ use crate::model::{
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
-/// Longest value of an extended attribute, as Linux has it.
+/// The maximum length of an extended attribute's value, as in Linux.
 pub const MAX_XATTR_BYTES: usize = 65_536;
-/// Longest name of an extended attribute, as Linux has it.
+/// The maximum length of an extended attribute's name, as in Linux.
 pub const MAX_XATTR_NAME_BYTES: usize = 255;
 
 const XATTR_CAPABILITY: &[u8] = b"security.capability";
@@ -75,7 +75,7 @@ impl Txn<'_> {
         Ok(Outcome { inode: Some((ino, inode)), ..Outcome::default() })
     }
 
-    /// Clears what a change by somebody unprivileged clears.
+    /// Clears setuid, setgid and capabilities, as an unprivileged change does.
     pub(super) fn kill_privileges(&mut self, ino: Ino, inode: &mut Inode) {
         inode.mode &= !mode::S_ISUID;
         if inode.mode & mode::S_IXGRP != 0 {
@@ -89,9 +89,9 @@ impl Txn<'_> {
 
     fn chmod_acl(&mut self, ino: Ino, mode: u32) -> Result<()> {
         let key = keys::xattr(ino, XATTR_ACL_ACCESS);
-        let damaged = || Error::Corrupt(format!("inode {ino} has a damaged ACL"));
-        let value = MetaRead::get(self, Table::Xattr, &key)?.ok_or_else(damaged)?;
-        let mut acl = Acl::parse(&value).ok().flatten().ok_or_else(damaged)?;
+        let corrupt = || Error::Corrupt(format!("inode {ino} has a corrupt ACL"));
+        let value = MetaRead::get(self, Table::Xattr, &key)?.ok_or_else(corrupt)?;
+        let mut acl = Acl::parse(&value).ok().flatten().ok_or_else(corrupt)?;
         acl.set_mode_bits(mode);
         self.put(Table::Xattr, key, acl.to_bytes().into());
         Ok(())
@@ -114,10 +114,10 @@ impl Txn<'_> {
             return Err(Error::TooLong);
         }
         let key = keys::xattr(ino, name);
-        let there = MetaRead::get(self, Table::Xattr, &key)?.is_some();
+        let exists = MetaRead::get(self, Table::Xattr, &key)?.is_some();
         match how {
-            XattrMode::Create if there => return Err(Error::Exists),
-            XattrMode::Replace if !there => return Err(Error::NoAttribute),
+            XattrMode::Create if exists => return Err(Error::Exists),
+            XattrMode::Replace if !exists => return Err(Error::NoAttribute),
             XattrMode::Set | XattrMode::Create | XattrMode::Replace => {}
         }
         let stored = match name {
@@ -134,7 +134,7 @@ impl Txn<'_> {
         Ok(Outcome { inode: Some((ino, inode)), ..Outcome::default() })
     }
 
-    /// What is stored of an ACL, and what it does to the mode bits.
+    /// Validates an ACL and applies it to the mode bits. Returns the value to store, if one is needed.
     fn check_acl(&mut self, inode: &mut Inode, name: &[u8], value: &[u8], kill_setgid: bool) -> Result<Option<Bytes>> {
         if inode.kind == FileKind::Symlink {
             return Err(Error::NotSupported);
@@ -159,7 +159,7 @@ impl Txn<'_> {
         let mut inode = self.inode(ino)?;
         let key = keys::xattr(ino, name);
         if MetaRead::get(self, Table::Xattr, &key)?.is_none() {
-            // Linux has the removal of an ACL that is not there succeed.
+            // On Linux, removing an ACL that does not exist succeeds.
             let acl = name == XATTR_ACL_ACCESS || name == XATTR_ACL_DEFAULT;
             return if acl { Ok(Outcome::default()) } else { Err(Error::NoAttribute) };
         }
@@ -187,8 +187,8 @@ impl Txn<'_> {
     }
 }
 
-/// The inode's flag that tells of an attribute. `XATTR`, for all without one of their own,
-/// is never cleared: it only spares look-ups for inodes that never had any.
+/// Returns the inode flag for an attribute. `XATTR` covers all attributes without their own flag and is never cleared:
+/// it only avoids lookups for inodes that never had any.
 fn flag_of(name: &[u8]) -> InodeFlags {
     match name {
         XATTR_ACL_ACCESS => InodeFlags::ACL_ACCESS,

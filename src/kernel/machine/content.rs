@@ -1,5 +1,4 @@
-//! Commands on content: which bytes of which blob a file's ranges are, and what of each
-//! blob is live.
+//! Applies commands on file data: maintains the extents and the live byte count of each blob.
 
 use std::ops::ControlFlow;
 
@@ -13,13 +12,13 @@ use crate::model::{self, Blob, BlobSlice, BlobState, Extent, FileKind, Inode, MA
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
-/// Collapse and insert take multiples of this, as ext4 does with its blocks.
+/// Collapse and insert require multiples of this size, like ext4's block size.
 const BLOCK_BYTES: u64 = 4096;
 
-/// An extent, and where it is in its file.
+/// An extent and its file offset.
 type Placed = (u64, Extent);
 
-/// Extents of `ino` that touch `[start, end)`, in order, whole. At most `limit`.
+/// Returns at most `limit` extents of `ino` that overlap `[start, end)`, in order and unclipped.
 pub fn extents(state: &dyn MetaRead, ino: Ino, start: u64, end: u64, limit: usize) -> Result<Vec<(u64, Extent)>> {
     let mut found = Vec::new();
     if start >= end {
@@ -60,7 +59,7 @@ impl Txn<'_> {
         offset: u64,
         pieces: &[BlobSlice],
         store: StoreId,
-        kill: bool,
+        kill_privileges: bool,
         now: Timestamp,
     ) -> Result<Outcome> {
         let mut inode = self.regular(ino)?;
@@ -76,12 +75,12 @@ impl Txn<'_> {
         let mut at = offset;
         for piece in pieces {
             let extent = Extent { len: piece.len, blob: piece.blob, blob_offset: piece.blob_offset };
-            self.birth_blob(&extent, store)?;
+            self.register_blob(&extent, store)?;
             before = Some(self.add_extent_after(before, ino, &mut inode, at, extent)?);
             at += piece.len;
         }
         inode.size = inode.size.max(end);
-        self.changed(ino, inode, kill, now)
+        self.changed(ino, inode, kill_privileges, now)
     }
 
     pub(super) fn write_many(
@@ -89,12 +88,12 @@ impl Txn<'_> {
         ino: Ino,
         writes: &[FileRange],
         store: StoreId,
-        kill: bool,
+        kill_privileges: bool,
         now: Timestamp,
     ) -> Result<Outcome> {
         let mut outcome = Err(Error::Invalid);
         for FileRange { offset, pieces } in writes {
-            outcome = Ok(self.write(ino, *offset, pieces, store, kill, now)?);
+            outcome = Ok(self.write(ino, *offset, pieces, store, kill_privileges, now)?);
         }
         outcome
     }
@@ -104,11 +103,11 @@ impl Txn<'_> {
         ino: Ino,
         pieces: &[BlobSlice],
         store: StoreId,
-        kill: bool,
+        kill_privileges: bool,
         now: Timestamp,
     ) -> Result<Outcome> {
         let end = self.regular(ino)?.size;
-        self.write(ino, end, pieces, store, kill, now)
+        self.write(ino, end, pieces, store, kill_privileges, now)
     }
 
     pub(super) fn range(
@@ -117,7 +116,7 @@ impl Txn<'_> {
         op: RangeOp,
         offset: u64,
         len: u64,
-        kill: bool,
+        kill_privileges: bool,
         now: Timestamp,
     ) -> Result<Outcome> {
         let mut inode = self.regular(ino)?;
@@ -154,7 +153,7 @@ impl Txn<'_> {
         if matches!(op, RangeOp::Allocate | RangeOp::ZeroRange) {
             inode.size = inode.size.max(end);
         }
-        self.changed(ino, inode, kill, now)
+        self.changed(ino, inode, kill_privileges, now)
     }
 
     pub(super) fn clone_range(
@@ -162,7 +161,7 @@ impl Txn<'_> {
         (from, from_offset): (Ino, u64),
         (to, to_offset): (Ino, u64),
         len: u64,
-        kill: bool,
+        kill_privileges: bool,
         now: Timestamp,
     ) -> Result<Outcome> {
         let source = self.regular(from)?;
@@ -184,7 +183,7 @@ impl Txn<'_> {
             self.add_extent(to, &mut inode, to_offset + (start - from_offset), part)?;
         }
         inode.size = inode.size.max(to_end);
-        let outcome = self.changed(to, inode, kill, now)?;
+        let outcome = self.changed(to, inode, kill_privileges, now)?;
         Ok(Outcome { count: len, ..outcome })
     }
 
@@ -230,7 +229,7 @@ impl Txn<'_> {
                 }
                 let place = Extent { len: part.len, blob: piece.blob, blob_offset: piece.blob_offset + skip };
                 self.remove_extents(relocation.ino, &mut inode, start, stop)?;
-                self.birth_blob(&place, store)?;
+                self.register_blob(&place, store)?;
                 self.add_extent(relocation.ino, &mut inode, start, place)?;
                 moved += part.len;
             }
@@ -239,8 +238,8 @@ impl Txn<'_> {
         Ok(Outcome { count: moved, ..Outcome::default() })
     }
 
-    /// Frees an inode without names with all it has, using up at most `budget` extents.
-    /// Answers whether it is gone.
+    /// Frees an unlinked inode with its extents and attributes, removing at most `budget` extents. Returns whether it
+    /// was freed completely.
     pub(super) fn free_inode(&mut self, ino: Ino, budget: &mut u32) -> Result<bool> {
         let Some(mut inode) = self.find_inode(ino)? else { return Ok(true) };
         if inode.kind == FileKind::Regular && inode.allocated > 0 {
@@ -276,7 +275,7 @@ impl Txn<'_> {
         Ok(true)
     }
 
-    /// Makes `[start, end)` a hole. Answers the extent before it, if there is one.
+    /// Turns `[start, end)` into a hole. Returns the preceding extent, if there is one.
     pub(super) fn remove_extents(
         &mut self,
         ino: Ino,
@@ -306,8 +305,8 @@ impl Txn<'_> {
         Ok(before)
     }
 
-    /// The last extent that ends at or before `start`, and, the last one first, those that
-    /// touch `[start, end)`, by one scan.
+    /// Returns, from a single scan, the last extent that ends at or before `start` and the extents that overlap
+    /// `[start, end)` in descending order.
     fn extents_and_before(&self, ino: Ino, start: u64, end: u64) -> Result<(Option<Placed>, SmallVec<[Placed; 4]>)> {
         let (mut before, mut touched, mut failed) = (None, SmallVec::new(), Ok(()));
         if start >= end {
@@ -339,8 +338,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Moves all that lies at or after `start` to where `to` says, cutting the extent that
-    /// reaches across.
+    /// Moves all data at or after `start` to the offsets given by `to`, splitting an extent that spans `start`.
     fn shift(&mut self, ino: Ino, inode: &mut Inode, start: u64, to: impl Fn(u64) -> Result<u64>) -> Result<()> {
         let moved = extents(self, ino, start, u64::MAX, usize::MAX)?;
         self.remove_extents(ino, inode, start, u64::MAX)?;
@@ -354,15 +352,14 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Adds an extent where there is a hole; one that goes on where the one before it ends,
-    /// in file and blob, becomes part of it.
+    /// Adds an extent in a hole. It is merged with the preceding extent if they are adjacent in both file and blob.
     fn add_extent(&mut self, ino: Ino, inode: &mut Inode, at: u64, extent: Extent) -> Result<()> {
         let before = if at > 0 && inode.allocated > 0 { self.extents_and_before(ino, at, at + 1)?.0 } else { None };
         self.add_extent_after(before, ino, inode, at, extent).map(drop)
     }
 
-    /// As `add_extent`, where the extent before it is known. Answers the one that now holds
-    /// what was added.
+    /// Adds an extent in a hole, given the preceding extent. Returns the possibly merged extent that holds the new
+    /// range.
     fn add_extent_after(
         &mut self,
         before: Option<Placed>,
@@ -374,9 +371,9 @@ impl Txn<'_> {
         inode.allocated += extent.len;
         self.usage_mut()?.allocated += extent.len;
         if extent.blob.is_some() {
-            let mut blob = self.find_blob(extent.blob)?.ok_or_else(|| {
-                Error::Corrupt(format!("inode {ino} refers to blob {}, which is not known", extent.blob))
-            })?;
+            let mut blob = self
+                .find_blob(extent.blob)?
+                .ok_or_else(|| Error::Corrupt(format!("inode {ino} refers to unknown blob {}", extent.blob)))?;
             blob.live += extent.len;
             self.put_blob(extent.blob, Some(blob));
             if before.is_none_or(|(_, before)| before.blob != extent.blob) {
@@ -399,7 +396,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Takes an extent's bytes off the counters.
+    /// Subtracts an extent's length from the inode, zone and blob counters.
     fn release(&mut self, inode: &mut Inode, extent: &Extent) -> Result<()> {
         inode.allocated = inode.allocated.saturating_sub(extent.len);
         let usage = self.usage_mut()?;
@@ -407,7 +404,7 @@ impl Txn<'_> {
         if extent.blob.is_some() {
             let mut blob = self
                 .find_blob(extent.blob)?
-                .ok_or_else(|| Error::Corrupt(format!("blob {} is referred to, but not known", extent.blob)))?;
+                .ok_or_else(|| Error::Corrupt(format!("an extent refers to unknown blob {}", extent.blob)))?;
             blob.live = blob
                 .live
                 .checked_sub(extent.len)
@@ -417,8 +414,8 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Makes the blob of freshly written bytes known.
-    fn birth_blob(&mut self, extent: &Extent, store: StoreId) -> Result<()> {
+    /// Creates or extends the blob record for newly written data.
+    fn register_blob(&mut self, extent: &Extent, store: StoreId) -> Result<()> {
         let end = end_of(extent.blob_offset, extent.len)?;
         let blob = match self.find_blob(extent.blob)? {
             Some(blob) if blob.state == BlobState::Open => Blob { len: blob.len.max(end), ..blob },
@@ -439,10 +436,10 @@ impl Txn<'_> {
         }
     }
 
-    fn changed(&mut self, ino: Ino, mut inode: Inode, kill: bool, now: Timestamp) -> Result<Outcome> {
+    fn changed(&mut self, ino: Ino, mut inode: Inode, kill_privileges: bool, now: Timestamp) -> Result<Outcome> {
         inode.mtime = now;
         inode.ctime = now;
-        if kill {
+        if kill_privileges {
             self.kill_privileges(ino, &mut inode);
         }
         self.put_inode(ino, Some(inode));

@@ -1,6 +1,7 @@
-//! Locks that hold on all nodes of a zone, in the `sys` table: each file's at `lock/<ino>`, who
-//! waits where at `lockwaits`, and at `lockend/<member>` up to which of a member's sessions all
-//! is over. Whoever waits is given the lock by the command that makes room for it.
+//! Applies commands on zone-wide file locks.
+//!
+//! The state is in the `sys` table: each file's locks at `lock/<ino>`, all waiters at `lockwaits`, and each member's
+//! last ended session at `lockend/<member>`. A waiter is granted its lock by the command that removes the conflict.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,19 +15,19 @@ use crate::model::{
 };
 use crate::ports::metastore::{MetaRead, Table};
 
-/// Names in the `sys` table of files' locks begin so.
+/// The prefix of the `sys` keys that hold the locks of files.
 const LOCK_PREFIX: &str = "lock/";
-/// The name after all that begin so.
+/// The first key after all keys with [`LOCK_PREFIX`].
 const LOCK_END: &str = "lock0";
-/// Name in the `sys` table of the list of all who wait.
+/// The `sys` key of the list of all waiters.
 const WAITS_KEY: &str = "lockwaits";
 
-/// Most locks of a file.
-const MOST_LOCKS: usize = 1024;
-/// Most who wait in a zone.
-const MOST_WAITS: usize = 1024;
+/// The maximum number of locks on one file.
+const MAX_LOCKS_PER_FILE: usize = 1024;
+/// The maximum number of waiters in a zone.
+const MAX_WAITERS: usize = 1024;
 
-/// Who waits, and for a lock of which file.
+/// Each waiter and the file that it waits for.
 type Waits = Vec<(LockOwner, Ino)>;
 
 fn lock_key(ino: Ino) -> String {
@@ -37,7 +38,7 @@ fn end_key(member: u64) -> String {
     format!("lockend/{member:016x}")
 }
 
-/// The locks of a file.
+/// Returns the locks of a file.
 pub fn locks_of(state: &dyn MetaRead, ino: Ino) -> Result<FileLocks> {
     match state.get(Table::Sys, &keys::sys(&lock_key(ino)))? {
         Some(bytes) => model::decode("locks", &bytes),
@@ -45,16 +46,16 @@ pub fn locks_of(state: &dyn MetaRead, ino: Ino) -> Result<FileLocks> {
     }
 }
 
-/// Whether all locks of a session are over.
+/// Returns whether a session has ended, which invalidates all its locks.
 pub fn locks_ended(state: &dyn MetaRead, session: LockSession) -> Result<bool> {
     let ended: Option<u64> = match state.get(Table::Sys, &keys::sys(&end_key(session.member)))? {
-        Some(bytes) => Some(model::decode("end of locks", &bytes)?),
+        Some(bytes) => Some(model::decode("last ended lock session", &bytes)?),
         None => None,
     };
     Ok(ended.is_some_and(|ended| session.number <= ended))
 }
 
-/// All sessions that hold or want a lock.
+/// Returns all sessions that hold or wait for a lock.
 pub fn lock_sessions(state: &dyn MetaRead) -> Result<BTreeSet<LockSession>> {
     let mut found = BTreeSet::new();
     for (_, locks) in all_locks(state)? {
@@ -76,7 +77,7 @@ fn all_locks(state: &dyn MetaRead) -> Result<Vec<(Ino, FileLocks)>> {
 }
 
 impl Txn<'_> {
-    /// Runs a command that is only to be done while a session's locks hold.
+    /// Runs a command only if the session's locks are still valid.
     pub(super) fn fenced(&mut self, session: LockSession, command: &Command) -> Result<Outcome> {
         if matches!(command, Command::Fenced { .. }) {
             return Err(Error::Invalid);
@@ -84,7 +85,7 @@ impl Txn<'_> {
         if locks_ended(self, session)? { Err(Error::LockLost) } else { self.run(command) }
     }
 
-    /// Answers with a count of 1 where the lock is waited for, or was until it was cancelled.
+    /// The outcome's count is 1 if the request was queued, or if a queued request was cancelled.
     pub(super) fn set_lock(&mut self, ino: Ino, lock: &FileLock, change: LockChange) -> Result<Outcome> {
         if lock.start > lock.end || lock.end > LAST_BYTE {
             return Err(Error::Invalid);
@@ -112,22 +113,22 @@ impl Txn<'_> {
                 waited
             }
         };
-        self.settle_locks(vec![(ino, before, locks)])?;
+        self.grant_and_store_locks(vec![(ino, before, locks)])?;
         Ok(Outcome { count: u64::from(waits), ..Outcome::default() })
     }
 
-    /// Takes the lock; answers whether it is waited for.
+    /// Acquires the lock or queues the request. Returns whether it was queued.
     fn take(&mut self, ino: Ino, locks: &mut FileLocks, lock: &FileLock, change: LockChange) -> Result<bool> {
         if locks.blockers(lock).next().is_none() {
             locks.set(*lock);
-            return if locks.held.len() > MOST_LOCKS { Err(Error::NoLocks) } else { Ok(false) };
+            return if locks.held.len() > MAX_LOCKS_PER_FILE { Err(Error::NoLocks) } else { Ok(false) };
         }
         let LockChange::Wait(id) = change else { return Err(Error::Conflict) };
-        if self.waits()?.len() >= MOST_WAITS {
+        if self.waits()?.len() >= MAX_WAITERS {
             return Err(Error::NoLocks);
         }
         if lock.owner.flock {
-            // As Linux has it: who changes the kind of its lock and has to wait, gives the old one up.
+            // As in Linux, a flock conversion that has to wait first releases the old lock.
             locks.clear(lock);
         } else if self.would_deadlock(ino, locks, lock)? {
             return Err(Error::Deadlock);
@@ -136,12 +137,12 @@ impl Txn<'_> {
         Ok(true)
     }
 
-    /// Whether those in the way wait for the owner, by whatever detour.
+    /// Returns whether the holders of the conflicting locks wait for this owner, directly or transitively.
     fn would_deadlock(&mut self, ino: Ino, locks: &FileLocks, lock: &FileLock) -> Result<bool> {
         let waits = self.waits()?;
-        let (mut ahead, mut seen) = (Vec::new(), Vec::new());
-        ahead.extend(locks.blockers(lock).map(|held| held.owner));
-        while let Some(owner) = ahead.pop() {
+        let (mut to_visit, mut seen) = (Vec::new(), Vec::new());
+        to_visit.extend(locks.blockers(lock).map(|held| held.owner));
+        while let Some(owner) = to_visit.pop() {
             if owner == lock.owner {
                 return Ok(true);
             }
@@ -150,32 +151,33 @@ impl Txn<'_> {
             }
             seen.push(owner);
             for (_, other) in waits.iter().filter(|(waiting, _)| *waiting == owner) {
-                let there = if *other == ino { locks.clone() } else { locks_of(self, *other)? };
-                for wait in there.waits.iter().filter(|wait| wait.lock.owner == owner) {
-                    ahead.extend(there.blockers(&wait.lock).map(|held| held.owner));
+                let other_locks = if *other == ino { locks.clone() } else { locks_of(self, *other)? };
+                for wait in other_locks.waits.iter().filter(|wait| wait.lock.owner == owner) {
+                    to_visit.extend(other_locks.blockers(&wait.lock).map(|held| held.owner));
                 }
             }
         }
         Ok(false)
     }
 
-    /// Ends all locks of a member's sessions up to this one.
+    /// Releases all locks of a member's sessions up to and including this one.
     pub(super) fn end_locks(&mut self, session: LockSession) -> Result<Outcome> {
-        let over = |owner: &LockOwner| owner.session.member == session.member && owner.session.number <= session.number;
+        let is_ended =
+            |owner: &LockOwner| owner.session.member == session.member && owner.session.number <= session.number;
         let mut changed = Vec::new();
         for (ino, before) in all_locks(self)? {
             let mut locks = before.clone();
-            locks.held.retain(|held| !over(&held.owner));
-            locks.waits.retain(|wait| !over(&wait.lock.owner));
+            locks.held.retain(|held| !is_ended(&held.owner));
+            locks.waits.retain(|wait| !is_ended(&wait.lock.owner));
             if locks != before {
                 changed.push((ino, before, locks));
             }
         }
         let count = changed.len() as u64;
-        self.settle_locks(changed)?;
+        self.grant_and_store_locks(changed)?;
         let key = keys::sys(&end_key(session.member));
         if session.number == u64::MAX {
-            // The member is gone for good.
+            // The member has been removed permanently.
             self.delete(Table::Sys, key);
         } else if !locks_ended(self, session)? {
             self.put(Table::Sys, key, model::encode(&session.number)?);
@@ -185,13 +187,13 @@ impl Txn<'_> {
 
     fn waits(&self) -> Result<Waits> {
         match self.get(Table::Sys, &keys::sys(WAITS_KEY))? {
-            Some(bytes) => model::decode("those who wait for locks", &bytes),
+            Some(bytes) => model::decode("lock waiters", &bytes),
             None => Ok(Waits::new()),
         }
     }
 
-    /// Gives what became free to those who wait, and writes files' locks as they are then.
-    fn settle_locks(&mut self, changed: Vec<(Ino, FileLocks, FileLocks)>) -> Result<()> {
+    /// Grants the requests that no longer conflict, then writes the changed locks and the list of waiters.
+    fn grant_and_store_locks(&mut self, changed: Vec<(Ino, FileLocks, FileLocks)>) -> Result<()> {
         let old = self.waits()?;
         let mut waits = old.clone();
         for (ino, before, mut locks) in changed {

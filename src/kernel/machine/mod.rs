@@ -1,6 +1,7 @@
-//! The deterministic state machine of a zone: a command and a state in, the changes and the
-//! answer out. It reads nothing else, so every order of the same commands gives the same
-//! bytes, on one machine or many.
+//! The deterministic state machine of a zone.
+//!
+//! [`apply`] takes a state and a command, and returns the changes and the outcome. It reads nothing else, so the same
+//! sequence of commands produces the same bytes on every machine.
 
 mod attributes;
 mod content;
@@ -31,14 +32,14 @@ pub use protection::required_version;
 use txn::Txn;
 pub use txn::{find_dentry, find_dentry_in};
 
-/// What a command changes.
+/// The effects of one command.
 #[derive(Debug)]
 pub struct Applied {
-    /// The answer.
+    /// The result to return to the proposer.
     pub outcome: Outcome,
-    /// Puts and deletes, each key once, in order of table and key.
+    /// Puts and deletes, with each key at most once, sorted by table and key.
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
-    /// The inodes among them, decoded, for a cache of inodes.
+    /// The changed inodes in decoded form, for updating an inode cache.
     pub inodes: SmallVec<[(Ino, Option<Inode>); 4]>,
 }
 

@@ -1,4 +1,4 @@
-//! Zones within zones: filling a new one, and the entries that join them.
+//! Applies commands on nested zones: filling a new zone, pausing its parent, and mounting it.
 
 use bytes::Bytes;
 
@@ -11,23 +11,22 @@ use crate::model::{self, Dentry, FileKind, InodeFlags, MountTarget, keys};
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{Key, MetaRead, Table};
 
-/// Name in the `sys` table of a zone that is still being filled.
+/// The `sys` key that marks a zone as still being filled.
 pub const FILLING_KEY: &str = "filling";
-/// Names in the `sys` table of directories that a zone was put in place of and that are still
-/// to be emptied begin so; their inode number follows.
+/// The prefix of the `sys` keys for directories that have been replaced by a zone and still have to be emptied. The
+/// directory's inode number follows it.
 pub const DETACHED_PREFIX: &str = "detached/";
 
-/// Name in the `sys` table of a mark that pauses the zone: who has put it there, and how often it
-/// was renewed.
+/// The `sys` key of the pause marker, which records who paused the zone and how often the pause was renewed.
 pub const PAUSED_KEY: &str = "paused";
-/// Longest mark.
+/// The maximum length of a pause marker.
 const MAX_MARK_BYTES: usize = 256;
 
-/// Names in the `sys` table of directories that zones are mounted on begin so; their inode number
-/// follows. The value is the number of the directory that they stand in, as eight bytes.
+/// The prefix of the `sys` keys for mount points. The directory's inode number follows it. The value is the parent's
+/// inode number as eight bytes.
 pub const MOUNT_PREFIX: &str = "mount/";
 
-/// Longest encoded [`MountTarget`].
+/// The maximum length of an encoded [`MountTarget`].
 const MAX_TARGET_BYTES: usize = 4096;
 
 impl Txn<'_> {
@@ -62,7 +61,7 @@ impl Txn<'_> {
         for (table, key, value) in pairs {
             let table = Table::ALL.into_iter().find(|known| *known as u8 == *table).ok_or(Error::Invalid)?;
             match (table, <[u8; 8]>::try_from(key.as_slice())) {
-                // Told as inodes, too: a cache may have others at these numbers.
+                // Use `put_inode`, so that inode caches replace any entries with these numbers.
                 (Table::Inode, Ok(ino)) => {
                     let inode: model::Inode = model::decode("inode", value).map_err(|_| Error::Invalid)?;
                     if inode.protection().is_set() {
@@ -126,7 +125,7 @@ impl Txn<'_> {
         let ino = dentry.ino;
         let mut inode = self.inode(ino)?;
         if inode.size != 0 {
-            // What the zone was put in place of would come back.
+            // The hidden entries would become visible again.
             return Err(Error::Busy);
         }
         inode.flags.set(InodeFlags::MOUNT, false);

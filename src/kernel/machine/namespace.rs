@@ -1,4 +1,4 @@
-//! Commands on names: format, create, link, unlink, rename.
+//! Applies commands on names: format, create, link, unlink, rename and reap.
 
 use bytes::Bytes;
 
@@ -15,12 +15,12 @@ use crate::model::{
 use crate::ports::clock::Timestamp;
 use crate::ports::metastore::{MetaRead, Table};
 
-/// Most extents that an unlink frees at once; a bigger file becomes an orphan and is reaped.
+/// The maximum number of extents that an unlink frees inline. A larger file becomes an orphan and is reaped later.
 const FREE_INLINE_EXTENTS: u32 = 64;
-/// Longest target of a symbolic link, in bytes.
+/// The maximum length of a symlink target in bytes.
 const MAX_SYMLINK_BYTES: usize = 4095;
 
-/// A name with where it stands.
+/// A directory entry and its position.
 struct Entry {
     position: u64,
     dentry: Dentry,
@@ -132,7 +132,7 @@ impl Txn<'_> {
         Ok(Outcome { inode: Some((ino, inode)), ..Outcome::default() })
     }
 
-    /// A file without a name: an orphan, which a link makes a file like any other.
+    /// Creates an unnamed file. It is an orphan until it is linked.
     pub(super) fn create_unnamed(
         &mut self,
         parent: Ino,
@@ -168,7 +168,7 @@ impl Txn<'_> {
         Ok(Outcome { inode: Some((ino, inode)), removed, ..Outcome::default() })
     }
 
-    /// Refuses an inode number that can't be given to a new file.
+    /// Rejects an inode number that is out of range or in use.
     fn check_unused(&mut self, ino: Ino) -> Result<()> {
         if ino <= Ino::ROOT || ino > Ino::MAX || self.find_inode(ino)?.is_some() {
             return Err(Error::Conflict);
@@ -183,7 +183,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Mode bits and ACLs of a new file: from the parent's default ACL, or else by umask.
+    /// Sets a new file's mode bits and ACLs from the parent's default ACL, or applies the umask if there is none.
     fn inherit_acl(&mut self, parent: Ino, dir: &Inode, ino: Ino, inode: &mut Inode, umask: u32) -> Result<()> {
         if !dir.flags.has(InodeFlags::ACL_DEFAULT) {
             inode.mode &= !umask;
@@ -191,11 +191,11 @@ impl Txn<'_> {
         }
         let value = self
             .get(Table::Xattr, &keys::xattr(parent, XATTR_ACL_DEFAULT))?
-            .ok_or_else(|| Error::Corrupt(format!("directory {parent} has lost its default ACL")))?;
+            .ok_or_else(|| Error::Corrupt(format!("the default ACL of directory {parent} is missing")))?;
         let default = Acl::parse(&value)
             .ok()
             .flatten()
-            .ok_or_else(|| Error::Corrupt(format!("directory {parent} has a damaged default ACL")))?;
+            .ok_or_else(|| Error::Corrupt(format!("directory {parent} has a corrupt default ACL")))?;
         let (access, bits) = default.inherit(inode.mode);
         inode.mode = (inode.mode & !0o777) | bits;
         if !access.is_minimal() {
@@ -216,7 +216,7 @@ impl Txn<'_> {
             return Err(Error::NotPermitted);
         }
         if inode.nlink == 0 {
-            // What lost its last name stays without one; what never had one may get its first.
+            // An unlinked file cannot be linked again. Only an O_TMPFILE file that never had a name can.
             if !inode.flags.has(InodeFlags::UNNAMED) {
                 return Err(Error::NotFound);
             }
@@ -297,7 +297,7 @@ impl Txn<'_> {
                 }
                 self.exchange((parent, source), (new_parent, target), now)
             }
-            // Two names of one inode: POSIX has rename do nothing and succeed.
+            // Both names refer to the same inode: POSIX requires rename to succeed and do nothing.
             (RenameMode::Replace, Some(target)) if target.dentry.ino == source.dentry.ino => Ok(Outcome::default()),
             (RenameMode::Replace, Some(target)) => {
                 self.check_replaceable(&source.dentry, &target.dentry)?;
@@ -309,7 +309,7 @@ impl Txn<'_> {
         }
     }
 
-    /// Moves a name to where nothing stands, or where `target` may be replaced.
+    /// Moves an entry to a free name, or replaces `target`, which the caller has checked.
     fn relink(
         &mut self,
         (parent, source): (Ino, Entry),
@@ -386,7 +386,7 @@ impl Txn<'_> {
         Ok(Outcome { inode: Some((a.dentry.ino, inode)), ..Outcome::default() })
     }
 
-    /// What a move changes in the inode itself.
+    /// Updates the ctime of a renamed inode, and the parent of a renamed directory.
     fn moved(&mut self, ino: Ino, new_parent: Ino, now: Timestamp) -> Result<Inode> {
         let mut inode = self.inode(ino)?;
         unprotected(&inode)?;
@@ -407,7 +407,7 @@ impl Txn<'_> {
         }
     }
 
-    /// Refuses to move directory `ino` to `to`, if `to` is it or lies below it.
+    /// Rejects moving directory `ino` into itself or one of its descendants.
     fn check_not_below(&mut self, ino: Ino, to: Ino) -> Result<()> {
         let mut at = to;
         loop {
@@ -417,9 +417,8 @@ impl Txn<'_> {
             if at == Ino::ROOT {
                 return Ok(());
             }
-            // Only ancestors are passed, and none of them is kept: a deep path must not
-            // fill the transaction.
-            at = match self.inodes_at_hand(at) {
+            // Do not cache the ancestors, or a deep path would bloat the transaction.
+            at = match self.cached_inode(at) {
                 Some(inode) => inode.parent,
                 None => MetaRead::inode(self, at)?.ok_or(Error::Stale)?.parent,
             };
@@ -431,7 +430,7 @@ impl Txn<'_> {
         Ok(found.map(|(position, dentry)| Entry { position, dentry }))
     }
 
-    /// Puts a new name at the first free position of its hash.
+    /// Inserts an entry at the first free position for its hash.
     fn add_entry(&mut self, parent: Ino, dir: &mut Inode, dentry: Dentry) -> Result<()> {
         let first = name_hash(self.hash_seed()?, &dentry.name);
         let position = self.free_position(parent, first)?;
@@ -454,7 +453,7 @@ impl Txn<'_> {
         self.put_inode(ino, Some(dir));
     }
 
-    /// Takes one name from an inode; at the last one frees it or leaves it to be reaped.
+    /// Decrements an inode's link count. At zero, frees the inode or makes it an orphan.
     fn drop_name(&mut self, ino: Ino, keep: bool, now: Timestamp) -> Result<Removed> {
         let mut inode = self.inode(ino)?;
         unprotected(&inode)?;

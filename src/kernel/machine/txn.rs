@@ -1,5 +1,6 @@
-//! The working state of one command: reads through to the zone's state, collects changes,
-//! holds the inodes and blobs that it touches decoded.
+//! [`Txn`]: the working state of one command.
+//!
+//! It reads through to the zone's state, collects the changes, and caches the inodes and blobs that it decodes.
 
 use std::ops::ControlFlow;
 
@@ -15,17 +16,17 @@ use crate::model::{self, Blob, Dentry, Inode, InodeFlags, SLOT_BITS, Usage, Zone
 use crate::ports::metastore::{Key, MetaRead, Table, Visitor};
 use crate::query::overlay::{self, Direction};
 
-/// A decoded record, with whether it has to be written back.
+/// A decoded record and its dirty flag.
 struct Slot<T> {
     value: Option<T>,
     dirty: bool,
 }
 
-/// One command at work.
+/// The transaction in which one command is applied.
 pub struct Txn<'a> {
     base: &'a dyn MetaRead,
     writes: Writes,
-    /// A position of a directory at which nothing stands, as the last look-up found.
+    /// The directory position that the last lookup found free.
     free: Option<(Ino, u64)>,
     inodes: SmallVec<[(Ino, Slot<Inode>); 4]>,
     blobs: SmallVec<[(BlobId, Slot<Blob>); 4]>,
@@ -44,7 +45,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Runs the command; what an error leaves behind must be thrown away.
+    /// Runs the command. After an error, the transaction must be discarded.
     pub(super) fn run(&mut self, command: &Command) -> Result<Outcome> {
         self.check_protection(command)?;
         match command {
@@ -108,7 +109,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// The changes, each record encoded once.
+    /// Returns the changes, encoding each dirty record once.
     pub(super) fn finish(mut self, outcome: Outcome) -> Result<Applied> {
         let mut inodes = SmallVec::new();
         for (ino, slot) in std::mem::take(&mut self.inodes) {
@@ -141,7 +142,7 @@ impl<'a> Txn<'a> {
         self.writes.insert(table, key, None);
     }
 
-    /// An inode, or `None` if there is none.
+    /// Returns an inode, or `None` if it does not exist.
     pub(super) fn find_inode(&mut self, ino: Ino) -> Result<Option<Inode>> {
         if let Some((_, slot)) = self.inodes.iter().find(|(i, _)| *i == ino) {
             return Ok(slot.value);
@@ -151,12 +152,12 @@ impl<'a> Txn<'a> {
         Ok(value)
     }
 
-    /// An inode that a handle or node id names.
+    /// Returns an inode, or [`Error::Stale`] if it does not exist.
     pub(super) fn inode(&mut self, ino: Ino) -> Result<Inode> {
         self.find_inode(ino)?.ok_or(Error::Stale)
     }
 
-    /// A directory that can take and lose names.
+    /// Returns an inode that must be a directory that has not been removed.
     pub(super) fn directory(&mut self, ino: Ino) -> Result<Inode> {
         let inode = self.inode(ino)?;
         if !inode.is_dir() {
@@ -165,8 +166,8 @@ impl<'a> Txn<'a> {
         if inode.nlink == 0 { Err(Error::NotFound) } else { Ok(inode) }
     }
 
-    /// An inode that this command has read or changed already.
-    pub(super) fn inodes_at_hand(&self, ino: Ino) -> Option<Inode> {
+    /// Returns an inode only if this command has already read or changed it.
+    pub(super) fn cached_inode(&self, ino: Ino) -> Option<Inode> {
         self.inodes.iter().find(|(i, _)| *i == ino).and_then(|(_, slot)| slot.value)
     }
 
@@ -198,7 +199,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// The zone's counters, to be changed.
+    /// Returns the zone's counters for modification.
     pub(super) fn usage_mut(&mut self) -> Result<&mut Usage> {
         let usage = match self.usage {
             Some(usage) => usage,
@@ -207,7 +208,7 @@ impl<'a> Txn<'a> {
         Ok(self.usage.insert(usage))
     }
 
-    /// Finds a name, and otherwise remembers where it would stand.
+    /// Looks up a name. On a miss, remembers the free position for a following insert.
     pub(super) fn find_name(&mut self, parent: Ino, dir: &Inode, name: &[u8]) -> Result<Option<(u64, Dentry)>> {
         let seed = self.hash_seed()?;
         if dir.flags.has(InodeFlags::COLLIDED) {
@@ -221,7 +222,7 @@ impl<'a> Txn<'a> {
         dentry_named(position, &bytes, name)
     }
 
-    /// The first free position for a name with that hash.
+    /// Returns the first free position for the hash `first`.
     pub(super) fn free_position(&self, parent: Ino, first: u64) -> Result<u64> {
         if self.free == Some((parent, first)) {
             return Ok(first);
@@ -258,7 +259,8 @@ impl MetaRead for Txn<'_> {
     }
 }
 
-/// Finds a name in a directory whose inode is at hand: one get, unless names ever collided there.
+/// Looks up a name in a directory whose inode the caller has. It needs a single `get` unless the directory has had a
+/// hash collision.
 pub fn find_dentry_in(
     state: &dyn MetaRead,
     seed: u64,
@@ -275,13 +277,13 @@ pub fn find_dentry_in(
     }
 }
 
-/// An entry with its position, if it has that name.
+/// Decodes an entry and returns it with its position if it has the given name.
 fn dentry_named(position: u64, bytes: &Bytes, name: &[u8]) -> Result<Option<(u64, Dentry)>> {
     let dentry = Dentry::decode(bytes)?;
     Ok((dentry.name == name).then_some((position, dentry)))
 }
 
-/// Finds a name in a directory by looking at every position that it can have.
+/// Looks up a name by scanning every position that it can have.
 pub fn find_dentry(state: &dyn MetaRead, seed: u64, parent: Ino, name: &[u8]) -> Result<Option<(u64, Dentry)>> {
     let first = name_hash(seed, name);
     let (start, end) = (keys::dentry(parent, first), keys::dentry(parent, first + (1 << SLOT_BITS)));

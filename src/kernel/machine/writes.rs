@@ -1,5 +1,6 @@
-//! The changes of one command, in order of table and key: few as a rule, and then in a short
-//! vector, which is faster than a tree; many now and then.
+//! [`Writes`]: the changes of one command, sorted by table and key.
+//!
+//! Most commands make few changes, for which a sorted vector is faster than a tree. Larger sets switch to a tree.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +8,13 @@ use bytes::Bytes;
 
 use crate::ports::metastore::{Key, Table};
 
-/// One change: a put, or a delete.
+/// A put or a delete.
 pub(super) type Write = (Table, Key, Option<Bytes>);
 
-/// Changes up to which they are kept in a vector.
-const FEW: usize = 24;
+/// The maximum number of changes kept in the vector.
+const MAX_VECTOR_LEN: usize = 24;
 
-/// Changes, each key once. One of the two is empty.
+/// A set of changes with one entry per key. At most one of the two containers is non-empty.
 #[derive(Default)]
 pub(super) struct Writes {
     few: Vec<Write>,
@@ -21,12 +22,12 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    /// Where the key is among the few, or would be.
+    /// Returns the key's index in the vector, or its insertion point.
     fn find(&self, table: Table, key: &[u8]) -> Result<usize, usize> {
         self.few.binary_search_by(|(t, k, _)| (*t, k.as_slice()).cmp(&(table, key)))
     }
 
-    /// The change of a key, if there is one.
+    /// Returns the change to a key, if there is one.
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         if !self.many.is_empty() {
             return self.many.get(&(table, Key::from_slice(key)));
@@ -34,7 +35,7 @@ impl Writes {
         self.find(table, key).ok().and_then(|at| self.few.get(at)).map(|(_, _, value)| value)
     }
 
-    /// Changes a key.
+    /// Records a change, replacing any earlier change to the key.
     pub(super) fn insert(&mut self, table: Table, key: Key, value: Option<Bytes>) {
         if !self.many.is_empty() {
             self.many.insert((table, key), value);
@@ -46,7 +47,7 @@ impl Writes {
                     write.2 = value;
                 }
             }
-            Err(at) if self.few.len() < FEW => {
+            Err(at) if self.few.len() < MAX_VECTOR_LEN => {
                 if self.few.is_empty() {
                     self.few.reserve_exact(8);
                 }
@@ -59,7 +60,7 @@ impl Writes {
         }
     }
 
-    /// The changes of a range, in order.
+    /// Returns the changes in a key range, in order.
     pub(super) fn range(
         &self,
         table: Table,
@@ -75,7 +76,7 @@ impl Writes {
         few.chain(many.map(|((_, key), value)| (key.as_slice(), value)))
     }
 
-    /// All changes, in order.
+    /// Returns all changes, in order.
     pub(super) fn into_vec(self) -> Vec<Write> {
         if self.many.is_empty() {
             return self.few;
@@ -88,19 +89,15 @@ impl Writes {
 mod tests {
     use super::*;
 
-    /// Few or many, they are what a plain tree is.
+    /// Both representations behave like a plain `BTreeMap`.
     #[test]
-    fn agrees_with_a_tree() {
+    fn matches_a_btree_map() {
         let mut writes = Writes::default();
         let mut model: BTreeMap<(Table, Key), Option<Bytes>> = BTreeMap::new();
-        let mut state = 7u64;
-        let mut below = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) % bound
-        };
+        let mut rng = fastrand::Rng::with_seed(7);
         for step in 0..200u64 {
-            let table = [Table::Inode, Table::Dentry, Table::Sys][below(3) as usize];
-            let mut key = |len: u64| Key::from_slice(&below(40).to_be_bytes()[8 - len as usize..]);
+            let table = [Table::Inode, Table::Dentry, Table::Sys][rng.usize(..3)];
+            let mut key = |len: u64| Key::from_slice(&rng.u64(..40).to_be_bytes()[8 - len as usize..]);
             let (changed, start, end) = (key(2), key(2), key(1));
             let value = (step % 3 > 0).then(|| Bytes::from(step.to_string()));
             writes.insert(table, changed.clone(), value.clone());
@@ -114,7 +111,7 @@ mod tests {
                 assert_eq!(writes.get(table, start), model.get(&(table, start.clone())), "step {step}");
             }
         }
-        assert!(model.len() > 2 * FEW, "too few to become many");
+        assert!(model.len() > 2 * MAX_VECTOR_LEN, "too few keys to switch to the tree");
         let expected: Vec<Write> = model.into_iter().map(|((table, key), value)| (table, key, value)).collect();
         assert_eq!(writes.into_vec(), expected);
     }

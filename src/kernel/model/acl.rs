@@ -1,19 +1,20 @@
-//! POSIX ACLs in the form that Linux stores them in extended attributes: a little-endian
-//! version word (2), then eight bytes an entry: tag, permissions, id. See acl(5).
+//! POSIX ACLs in the format of Linux's extended attributes; see acl(5).
+//!
+//! A value is a little-endian 32-bit version (2), followed by eight bytes per entry: tag, permissions and id.
 
 use crate::error::{Error, Result};
 
-/// Attribute that holds the access ACL.
+/// The extended attribute that holds the access ACL.
 pub const XATTR_ACL_ACCESS: &[u8] = b"system.posix_acl_access";
-/// Attribute that holds the default ACL of a directory.
+/// The extended attribute that holds a directory's default ACL.
 pub const XATTR_ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
 const NO_ID: u32 = u32::MAX;
-/// Most entries of one ACL; ext4 takes as many on 64 KiB of attribute space.
+/// The maximum number of entries: what fits in a 64 KiB attribute, as on ext4.
 const MAX_ENTRIES: usize = 8191;
 
-/// Whom an entry is for.
+/// The class of users that an entry applies to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum AclTag {
     /// The owner.
@@ -24,7 +25,7 @@ pub enum AclTag {
     GroupObj,
     /// A named group.
     Group,
-    /// Upper bound for all but owner and others.
+    /// The upper bound for all entries except the owner and others.
     Mask,
     /// Everybody else.
     Other,
@@ -59,10 +60,10 @@ impl AclTag {
     }
 }
 
-/// One entry.
+/// One entry of an ACL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AclEntry {
-    /// Whom it is for.
+    /// The class of users that the entry applies to.
     pub tag: AclTag,
     /// Read 4, write 2, execute 1.
     pub perm: u16,
@@ -70,14 +71,14 @@ pub struct AclEntry {
     pub id: u32,
 }
 
-/// A valid ACL: one entry each for owner, group and others, a mask if any is named.
+/// A valid ACL. It has one entry each for owner, group and others, and a mask if it has named entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acl {
     entries: Vec<AclEntry>,
 }
 
 impl Acl {
-    /// Parses an attribute's value; `None` for one without entries, which means "no ACL".
+    /// Parses an attribute value. Returns `None` for a value without entries, which means "no ACL".
     pub fn parse(value: &[u8]) -> Result<Option<Acl>> {
         let (version, rest) = value.split_first_chunk::<4>().ok_or(Error::Invalid)?;
         if u32::from_le_bytes(*version) != VERSION {
@@ -105,7 +106,7 @@ impl Acl {
         Ok(Some(acl))
     }
 
-    /// The attribute's value.
+    /// Encodes the ACL as an attribute value.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(4 + 8 * self.entries.len());
         out.extend_from_slice(&VERSION.to_le_bytes());
@@ -117,12 +118,12 @@ impl Acl {
         out
     }
 
-    /// Whether the mode bits alone say as much.
+    /// Returns whether the ACL is equivalent to plain mode bits.
     pub fn is_minimal(&self) -> bool {
         self.entries.len() == 3
     }
 
-    /// Permission bits (`0o777`) that stand for this ACL: the mask takes the group's place.
+    /// Returns the permission bits (`0o777`) that correspond to this ACL. The mask, if any, supplies the group bits.
     pub fn mode_bits(&self) -> u32 {
         let group = self.perm(AclTag::Mask).or(self.perm(AclTag::GroupObj)).unwrap_or(0);
         u32::from(self.perm(AclTag::UserObj).unwrap_or(0)) << 6
@@ -130,7 +131,7 @@ impl Acl {
             | u32::from(self.perm(AclTag::Other).unwrap_or(0))
     }
 
-    /// Takes over new permission bits, as chmod(2) does.
+    /// Applies new permission bits, as chmod(2) does.
     pub fn set_mode_bits(&mut self, mode: u32) {
         let masked = self.perm(AclTag::Mask).is_some();
         for entry in &mut self.entries {
@@ -144,8 +145,7 @@ impl Acl {
         }
     }
 
-    /// The access ACL of a new file under this default ACL, with the permission bits that
-    /// the file gets when it is created with `mode`.
+    /// Returns the access ACL and permission bits of a file that is created with `mode` under this default ACL.
     pub fn inherit(&self, mode: u32) -> (Acl, u32) {
         let mut acl = self.clone();
         let masked = acl.perm(AclTag::Mask).is_some();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_an_acl() {
+    fn rejects_invalid_acls() {
         use AclTag::*;
         assert_eq!(Acl::parse(&[]), Err(Error::Invalid));
         assert_eq!(Acl::parse(&[1, 0, 0, 0]), Err(Error::NotSupported));

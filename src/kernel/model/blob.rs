@@ -1,4 +1,4 @@
-//! What the metadata knows of a blob.
+//! The metadata record of a blob.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,21 +7,21 @@ use crate::ids::StoreId;
 /// Whether a blob may still grow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BlobState {
-    /// A segment that takes writes; `len` counts what extents were ever made of.
+    /// A segment that still accepts writes.
     Open,
     /// Immutable.
     Sealed,
 }
 
-/// Value at `blob/<id>`.
+/// The value at `blob/<id>`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Blob {
-    /// The store that holds it.
+    /// The store that holds the blob.
     pub store: StoreId,
-    /// Open or sealed.
+    /// Whether the blob is open or sealed.
     pub state: BlobState,
-    /// Bytes of the sealed blob; of an open one, the end of the furthest extent made in it.
+    /// The length in bytes. For an open blob, this is the end of the furthest extent ever created in it.
     pub len: u64,
-    /// Bytes that extents refer to, counted once for each extent.
+    /// The total length of the extents that refer to the blob. Shared bytes count once per extent.
     pub live: u64,
 }

@@ -1,4 +1,4 @@
-//! The one encoding of stored values: a format byte, then postcard.
+//! The encoding of stored values: a format byte followed by postcard.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -6,42 +6,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// Format byte of values written by this build. A value of another format is refused.
+/// The format byte that this build writes. Values with another format byte are rejected.
 pub const VALUE_FORMAT: u8 = 1;
 
-/// Length up to which a value is encoded without an allocation but for the bytes themselves.
-const SHORT: usize = 128;
+/// Values up to this length are encoded on the stack, and so need only one allocation.
+const STACK_BUFFER_BYTES: usize = 128;
 
 /// Encodes a value.
 pub fn encode<T: Serialize>(value: &T) -> Result<Bytes> {
-    let mut short = [0; SHORT];
+    let mut short = [0; STACK_BUFFER_BYTES];
     let (format, rest) = short.split_at_mut(1);
     format.fill(VALUE_FORMAT);
     if let Ok(used) = postcard::to_slice(value, rest) {
         let len = 1 + used.len();
         return Ok(Bytes::copy_from_slice(short.get(..len).unwrap_or_default()));
     }
-    let mut out = Vec::with_capacity(2 * SHORT);
+    let mut out = Vec::with_capacity(2 * STACK_BUFFER_BYTES);
     out.push(VALUE_FORMAT);
     postcard::to_extend(value, out)
         .map(Bytes::from)
         .map_err(|error| Error::Io(format!("cannot encode a value: {error}")))
 }
 
-/// Decodes a value; anything but exactly one value of a known format is refused.
+/// Decodes exactly one value of a known format. `what` names the value in error messages.
 pub fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T> {
     decode_borrowed(what, bytes)
 }
 
-/// As [`decode`], for values that refer to `bytes`.
+/// Decodes a value that borrows from `bytes`.
 pub(super) fn decode_borrowed<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T> {
     match bytes.split_first() {
         Some((&VALUE_FORMAT, rest)) => match postcard::take_from_bytes(rest) {
             Ok((value, [])) => Ok(value),
-            Ok((_, more)) => Err(Error::Corrupt(format!("{what}: {} bytes too many", more.len()))),
+            Ok((_, more)) => Err(Error::Corrupt(format!("{what}: {} trailing bytes", more.len()))),
             Err(error) => Err(Error::Corrupt(format!("{what}: {error}"))),
         },
-        Some((format, _)) => Err(Error::UnknownVersion(format!("{what}: value format {format} is not known"))),
+        Some((format, _)) => Err(Error::UnknownVersion(format!("{what}: unknown value format {format}"))),
         None => Err(Error::Corrupt(format!("{what}: empty value"))),
     }
 }

@@ -1,10 +1,8 @@
-//! Directory entries and their places.
+//! Directory entries and their positions.
 //!
-//! An entry's place in its directory is a number that never changes while the entry lives:
-//! 55 bits of a hash of its name, then 8 bits that tell entries of equal hash apart. It is
-//! at once the key, the order of readdir and the cookie of seekdir, so a listing goes on
-//! exactly where it was, however the directory changes meanwhile. Keys by name would need
-//! a second index for the cookies.
+//! An entry's position never changes while the entry exists. It is 55 bits of the name's hash followed by 8 bits that
+//! resolve hash collisions. The position serves as the key, the readdir order and the seekdir cookie, so a listing
+//! resumes exactly where it stopped however the directory changes. Keys by name would need a second index for cookies.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,21 +11,21 @@ use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::{FileKind, codec};
 
-/// Low bits of a position, which tell names of equal hash apart.
+/// The number of low bits in a position that resolve hash collisions.
 pub const SLOT_BITS: u32 = 8;
 
 /// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Dentry {
-    /// The inode that the name means.
+    /// The inode that the name refers to.
     pub ino: Ino,
-    /// Its kind.
+    /// The inode's file type.
     pub kind: FileKind,
     /// The name, 1 to 255 bytes.
     pub name: Bytes,
 }
 
-/// As [`Dentry`], within the bytes that it was decoded from.
+/// A [`Dentry`] that borrows its name from the encoded bytes.
 #[derive(Deserialize)]
 struct Borrowed<'a> {
     ino: Ino,
@@ -36,20 +34,20 @@ struct Borrowed<'a> {
 }
 
 impl Dentry {
-    /// Decodes an entry; its name is a part of `bytes`, which are not copied.
+    /// Decodes an entry. Its name shares the buffer of `bytes`.
     pub fn decode(bytes: &Bytes) -> Result<Dentry> {
         let Borrowed { ino, kind, name } = codec::decode_borrowed("dentry", bytes)?;
         Ok(Dentry { ino, kind, name: bytes.slice_ref(name) })
     }
 }
 
-/// Bits of the hash. Few in this crate's own tests, so that every one of them also runs
-/// through names of equal hash.
+/// The width of the hash. This crate's tests use few bits, so that all of them exercise collisions.
 const HASH_BITS: u32 = if cfg!(test) { 5 } else { 55 };
 
-/// First position that `name` can have; it has this one or one of the 255 after it. Never
-/// below 256, so that cookies 0 to 255 are free, and below 2^63, so that they are `off_t`s.
-/// `seed` is the zone's own, so that nobody outside can make names collide on purpose.
+/// Returns the first of the 256 positions that `name` can have.
+///
+/// The result is at least 256, which leaves cookies 0 to 255 free, and below 2^63, so that it fits in an `off_t`.
+/// `seed` is specific to the zone, so that outsiders cannot craft collisions.
 pub fn name_hash(seed: u64, name: &[u8]) -> u64 {
     let hash = xxhash_rust::xxh3::xxh3_64_with_seed(name, seed);
     (hash >> (64 - HASH_BITS)).max(1) << SLOT_BITS

@@ -1,44 +1,43 @@
-//! Extents: which bytes of which blob a range of a file is.
+//! Extents, which map ranges of files to ranges of blobs.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::BlobId;
 
-/// Value at `extent/<ino><file offset>`. Extents of one file never overlap; what none
-/// covers is a hole.
+/// The value at `extent/<ino><file offset>`. A file's extents never overlap, and the gaps between them are holes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Extent {
-    /// Bytes; never zero.
+    /// The length in bytes; never zero.
     pub len: u64,
     /// The blob, [`BlobId::NONE`] for reserved zeros, or [`BlobId::LOST`].
     pub blob: BlobId,
-    /// Offset of the first byte in the blob; 0 where there is none.
+    /// The offset in the blob, or 0 if there is no blob.
     pub blob_offset: u64,
 }
 
 impl Extent {
-    /// The part from `skip` bytes after the start, `len` bytes long.
+    /// Returns the sub-extent of `len` bytes that starts `skip` bytes into this one.
     pub fn part(&self, skip: u64, len: u64) -> Extent {
         let blob_offset = if self.blob.is_some() { self.blob_offset + skip } else { 0 };
         Extent { len, blob: self.blob, blob_offset }
     }
 
-    /// Whether `next`, which follows in the file, also follows in the blob.
+    /// Returns whether `next`, which is adjacent in the file, is also adjacent in the blob.
     pub fn continues_with(&self, next: &Extent) -> bool {
         self.blob == next.blob && (!self.blob.is_some() || self.blob_offset + self.len == next.blob_offset)
     }
 }
 
-/// A run of freshly written bytes in a blob, as a `Write` command carries it.
+/// A checksummed range of newly written bytes in a blob, as carried by a `Write` command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlobSlice {
-    /// Bytes; never zero.
+    /// The length in bytes; never zero.
     pub len: u64,
-    /// Where they are.
+    /// The blob that holds the bytes.
     pub blob: BlobId,
-    /// Offset in the blob.
+    /// The offset in the blob.
     pub blob_offset: u64,
-    /// CRC-32C of the bytes: recovery holds content against it where the log's tail was
-    /// not yet known to be durable.
+    /// The CRC-32C of the bytes. Recovery uses it to verify data for WAL records that are not known to have been
+    /// durable.
     pub crc: u32,
 }

@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Ino;
 use crate::ports::clock::Timestamp;
 
-/// Largest file in bytes.
+/// The maximum file size in bytes.
 pub const MAX_FILE_BYTES: u64 = i64::MAX as u64;
-/// Most names of one inode; most subdirectories of one directory, less two.
+/// The maximum link count of an inode. A directory can have two fewer subdirectories than this.
 pub const MAX_LINKS: u32 = u32::MAX - 1;
 
 /// Bits of `st_mode`, by their names in inode(7).
-#[allow(missing_docs, reason = "the names are inode(7)'s")]
+#[allow(missing_docs, reason = "the names are documented in inode(7)")]
 pub mod mode {
     pub const S_ISUID: u32 = 0o4000;
     pub const S_ISGID: u32 = 0o2000;
@@ -21,7 +21,7 @@ pub mod mode {
     pub const PERMISSIONS: u32 = 0o7777;
 }
 
-/// What kind of file an inode or dentry is. The numbers are part of the format.
+/// The file type of an inode or directory entry. The order of the variants is part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum FileKind {
     /// Regular file.
@@ -38,7 +38,7 @@ pub enum FileKind {
     CharDevice,
     /// Block device.
     BlockDevice,
-    /// A directory that is the root of another zone. Dentries only.
+    /// The mount point of another zone. Occurs only in directory entries.
     Mount,
 }
 
@@ -57,7 +57,7 @@ impl FileKind {
     }
 }
 
-/// Facts that spare a look-up in another table. Further bits hold the inode's
+/// Inode flags, most of which avoid a lookup in another table. Further bits hold the inode's
 /// [`Protection`](super::Protection) and [`Placement`](super::Placement).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct InodeFlags(pub u32);
@@ -65,18 +65,17 @@ pub struct InodeFlags(pub u32);
 impl InodeFlags {
     /// The inode has extended attributes.
     pub const XATTR: InodeFlags = InodeFlags(1);
-    /// It has `system.posix_acl_access`.
+    /// The inode has `system.posix_acl_access`.
     pub const ACL_ACCESS: InodeFlags = InodeFlags(2);
-    /// It has `system.posix_acl_default`.
+    /// The inode has `system.posix_acl_default`.
     pub const ACL_DEFAULT: InodeFlags = InodeFlags(4);
-    /// It has `security.capability`.
+    /// The inode has `security.capability`.
     pub const CAPABILITY: InodeFlags = InodeFlags(8);
-    /// A directory in which a name once did not get the first position of its hash, so
-    /// that looking a name up takes a scan.
+    /// A hash collision has occurred in this directory, so lookups need a scan.
     pub const COLLIDED: InodeFlags = InodeFlags(16);
-    /// A file that was made without a name and may still get its first.
+    /// The file was created with O_TMPFILE and can still be linked.
     pub const UNNAMED: InodeFlags = InodeFlags(32);
-    /// A directory that another zone is mounted on: what is in it is out of sight.
+    /// Another zone is mounted on this directory and hides its entries.
     pub const MOUNT: InodeFlags = InodeFlags(64);
 
     /// Whether all of `flags` are set.
@@ -90,10 +89,10 @@ impl InodeFlags {
     }
 }
 
-/// Everything that stat(2) tells, and what the state machine needs beside it.
+/// The attributes that stat(2) reports, and the extra fields that the state machine needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inode {
-    /// Kind of file.
+    /// The file type.
     pub kind: FileKind,
     /// Permission bits with setuid, setgid and sticky (`0o7777`).
     pub mode: u32,
@@ -101,30 +100,30 @@ pub struct Inode {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Names; for a directory 2 and one for each subdirectory.
+    /// The link count. For a directory, 2 plus the number of subdirectories.
     pub nlink: u32,
-    /// Device number of a device node, as the kernel encodes it.
+    /// The device number of a device node, in Linux's encoding.
     pub rdev: u32,
-    /// Bytes of a file or of a symlink's target; entries of a directory.
+    /// The size of a file or symlink target in bytes, or the number of entries in a directory.
     pub size: u64,
     /// Bytes that extents cover, reserved ones included.
     pub allocated: u64,
-    /// Last read, as `relatime` keeps it.
+    /// The time of the last read, subject to the atime policy.
     pub atime: Timestamp,
-    /// Last change of content or entries.
+    /// The time of the last change to the data or entries.
     pub mtime: Timestamp,
-    /// Last change of anything.
+    /// The time of the last change of any kind.
     pub ctime: Timestamp,
-    /// Birth.
+    /// The creation time.
     pub btime: Timestamp,
-    /// The directory that a directory stands in; itself for the root; zero for other kinds.
+    /// A directory's parent. The root is its own parent. Zero for other file types.
     pub parent: Ino,
     /// See [`InodeFlags`].
     pub flags: InodeFlags,
 }
 
 impl Inode {
-    /// Whether a change by somebody unprivileged takes anything from it beside.
+    /// Returns whether the inode has setuid, setgid or capabilities, which an unprivileged write may clear.
     pub fn has_privileges(&self) -> bool {
         self.mode & (mode::S_ISUID | mode::S_ISGID) != 0 || self.flags.has(InodeFlags::CAPABILITY)
     }

@@ -1,4 +1,4 @@
-//! Keys of every table: big-endian, so that byte order is number order.
+//! The keys of all tables. Numbers are big-endian, so that byte order equals numeric order.
 
 use crate::error::{Error, Result};
 use crate::ids::{BlobId, Ino};
@@ -24,7 +24,7 @@ pub fn extent(ino: Ino, offset: u64) -> Key {
     pair(ino.0, offset)
 }
 
-/// Key of the note that `ino` has extents in `blob`.
+/// Key of the back reference from `blob` to an inode that has extents in it.
 pub fn blob_ref(blob: BlobId, ino: Ino) -> Key {
     pair(blob.0, ino.0)
 }
@@ -41,34 +41,34 @@ pub fn sys(name: &str) -> Key {
     Key::from_slice(name.as_bytes())
 }
 
-/// Two numbers, as one key.
+/// Key made of two numbers.
 pub fn pair(high: u64, low: u64) -> Key {
     let mut key = Key::from_slice(&high.to_be_bytes());
     key.extend_from_slice(&low.to_be_bytes());
     key
 }
 
-/// First key and the key after the last of all that start with `high`.
+/// The half-open range of all keys that start with `high`.
 pub fn prefix(high: u64) -> (Key, Key) {
     (Key::from_slice(&high.to_be_bytes()), Key::from_slice(&high.saturating_add(1).to_be_bytes()))
 }
 
-/// Reads an eight-byte key.
+/// Parses an eight-byte key.
 pub fn parse_one(key: &[u8]) -> Result<u64> {
     <[u8; 8]>::try_from(key).map(u64::from_be_bytes).map_err(|_| bad(key))
 }
 
-/// Reads a sixteen-byte key.
+/// Parses a sixteen-byte key.
 pub fn parse_pair(key: &[u8]) -> Result<(u64, u64)> {
     let (high, low) = key.split_at_checked(8).ok_or_else(|| bad(key))?;
     Ok((parse_one(high)?, parse_one(low)?))
 }
 
-/// Name part of an attribute's key.
+/// Returns the name in an extended attribute's key.
 pub fn parse_xattr_name(key: &[u8]) -> Result<&[u8]> {
     key.get(8..).filter(|name| !name.is_empty()).ok_or_else(|| bad(key))
 }
 
 fn bad(key: &[u8]) -> Error {
-    Error::Corrupt(format!("a key of {} bytes has the wrong shape", key.len()))
+    Error::Corrupt(format!("malformed metadata key of {} bytes", key.len()))
 }

@@ -1,27 +1,28 @@
-//! [`BlobLocator`]: what another node needs to read a blob from its writer's store.
+//! [`BlobLocator`]: what another node needs to read a blob directly from its writer's bucket.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::BlobId;
 
-/// Value at `receipt/<blob>` in `sys`: a blob is in a bucket. Only a hint; what is read by it is held against it.
+/// The bucket address and checksums of a blob, stored at `receipt/<blob>` in the `sys` table. It is only a hint: data
+/// read through it is verified against its checksums.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlobLocator {
-    /// The store, by [`crate::ObjectStore::address`].
+    /// The store's [`crate::ObjectStore::address`].
     pub address: String,
-    /// Bytes of the blob.
+    /// The blob's length in bytes.
     pub len: u64,
-    /// CRC-32C of each [`BlobLocator::CHUNK`] of it, the last one shorter.
+    /// The CRC-32C of each [`BlobLocator::CHUNK`] of the blob. The last chunk may be shorter.
     pub sums: Vec<u32>,
 }
 
 impl BlobLocator {
-    /// Bytes that have a checksum together. Part of the format.
+    /// The number of bytes that one checksum covers. Part of the format.
     pub const CHUNK: u64 = 512 << 10;
-    /// What the names of all begin with.
+    /// The prefix of all locator keys.
     pub const PREFIX: &str = "receipt/";
 
-    /// Name of a blob's.
+    /// Returns the `sys` key of a blob's locator.
     pub fn key(blob: BlobId) -> String {
         format!("{}{:016x}", BlobLocator::PREFIX, blob.0)
     }

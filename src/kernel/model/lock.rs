@@ -1,74 +1,74 @@
-//! Locks of a file that hold on all nodes of a zone: `lock/<ino>` of the `sys` table. What a
-//! lock does to the others of its file is decided here, without a state around it.
+//! Zone-wide file locks, stored at `lock/<ino>` in the `sys` table, and the pure rules for how they interact.
 
 use serde::{Deserialize, Serialize};
 
-/// Last byte that a lock can cover, as in Linux.
+/// The last byte that a lock can cover, as in Linux.
 pub const LAST_BYTE: u64 = i64::MAX as u64;
 
-/// The locks of one start of a member, or of what came after it lost them.
+/// Identifies a set of locks that a member holds and loses together. A member starts a new session after a restart or
+/// after losing its locks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct LockSession {
-    /// The member.
+    /// The member's id.
     pub member: u64,
-    /// Rises whenever the member begins anew.
+    /// Increases with each new session of the member.
     pub number: u64,
 }
 
-/// Who holds a lock.
+/// The holder of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LockOwner {
-    /// By which session.
+    /// The session that the lock belongs to.
     pub session: LockSession,
-    /// The process (fcntl) or the open file (flock, OFD), by a number of the member's kernel.
+    /// Linux's lock owner id on the member: a process for fcntl locks, or an open file for flock and OFD locks.
     pub owner: u64,
-    /// A lock of flock(2), which has nothing to do with those of fcntl(2).
+    /// Whether this is a flock(2) lock. Those never conflict with fcntl(2) locks.
     pub flock: bool,
 }
 
-/// A lock that is held or wanted.
+/// A lock that is held or requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileLock {
-    /// Who.
+    /// The lock's owner.
     pub owner: LockOwner,
-    /// Process, on the owner's node.
+    /// The process id on the owner's node.
     pub pid: u32,
-    /// Nobody else may have a lock there; else nobody else an exclusive one.
+    /// Whether the lock is exclusive (write) or shared (read).
     pub exclusive: bool,
-    /// First byte.
+    /// The first byte of the range.
     pub start: u64,
-    /// Last byte.
+    /// The last byte of the range, inclusive.
     pub end: u64,
 }
 
-/// What is to be done about a lock.
+/// An operation on a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LockChange {
-    /// Take it, or fail.
+    /// Acquire the lock, or fail on a conflict.
     Try,
-    /// Take it, or get in line under this number, which is the owner's session's alone.
+    /// Acquire the lock, or queue for it under this id, which is unique within the session.
     Wait(u64),
-    /// Give the range back.
+    /// Unlock the range.
     Release,
-    /// Leave the line, if the lock was not given meanwhile.
+    /// Remove the waiter with this id from the queue, unless the lock has already been granted.
     Cancel(u64),
 }
 
-/// A lock that somebody waits for.
+/// A queued lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LockWait {
-    /// The number under which it waits.
+    /// The waiter's id.
     pub id: u64,
-    /// What is wanted.
+    /// The requested lock.
     pub lock: FileLock,
 }
 
 /// All locks of one file.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FileLocks {
-    /// Those held: no two conflict, no two of an owner overlap.
+    /// The granted locks. No two conflict, and no two of one owner overlap.
     pub held: Vec<FileLock>,
-    /// Those waited for, in order.
+    /// The queued requests, oldest first.
     pub waits: Vec<LockWait>,
 }
 
@@ -77,7 +77,7 @@ impl FileLock {
         self.start <= other.end && other.start <= self.end
     }
 
-    /// Whether the two can't be held at the same time.
+    /// Returns whether the two locks cannot be held at the same time.
     pub fn conflicts(&self, other: &FileLock) -> bool {
         self.owner != other.owner
             && self.owner.flock == other.owner.flock
@@ -87,7 +87,7 @@ impl FileLock {
 }
 
 impl FileLocks {
-    /// Locks that keep `wanted` from being taken.
+    /// Returns the held locks that conflict with `wanted`.
     pub fn blockers<'a>(&'a self, wanted: &'a FileLock) -> impl Iterator<Item = &'a FileLock> {
         self.held.iter().filter(move |held| held.conflicts(wanted))
     }
@@ -99,7 +99,7 @@ impl FileLocks {
         self.blockers(wanted).min_by_key(|lock| (age(lock), lock.start)).copied()
     }
 
-    /// Puts a lock in place of what its owner has there; neighbours of one kind become one.
+    /// Sets a lock, replacing the owner's locks in that range and merging it with adjacent locks of the same type.
     pub fn set(&mut self, mut lock: FileLock) {
         self.clear(&lock);
         self.held.retain(|held| {
@@ -114,7 +114,7 @@ impl FileLocks {
         self.held.push(lock);
     }
 
-    /// Takes the range of `lock` from what its owner has.
+    /// Unlocks the range of `lock` for its owner.
     pub fn clear(&mut self, lock: &FileLock) {
         let mut rest = Vec::with_capacity(self.held.len() + 1);
         for held in self.held.drain(..) {
@@ -132,36 +132,36 @@ impl FileLocks {
         self.held = rest;
     }
 
-    /// Gives those who wait what is free now, in their order; answers what was given.
+    /// Grants, in queue order, every request that no longer conflicts. Returns the granted requests.
     pub fn grant(&mut self) -> Vec<LockWait> {
-        let mut given = Vec::new();
+        let mut granted = Vec::new();
         for wait in std::mem::take(&mut self.waits) {
             if self.blockers(&wait.lock).next().is_none() {
                 self.set(wait.lock);
-                given.push(wait);
+                granted.push(wait);
             } else {
                 self.waits.push(wait);
             }
         }
-        given
+        granted
     }
 
-    /// Whether somebody waits under this number.
+    /// Returns whether the request with this session and id is queued.
     pub fn is_waiting(&self, session: LockSession, id: u64) -> bool {
         self.waits.iter().any(|wait| wait.id == id && wait.lock.owner.session == session)
     }
 
-    /// Whether the owner holds or wants anything.
+    /// Returns whether the owner holds or waits for any lock.
     pub fn has(&self, owner: &LockOwner) -> bool {
         self.owners().any(|other| other == owner)
     }
 
-    /// All who hold or want something; some several times.
+    /// Returns the owners of all held and queued locks, possibly with duplicates.
     pub fn owners(&self) -> impl Iterator<Item = &LockOwner> {
         self.held.iter().map(|held| &held.owner).chain(self.waits.iter().map(|wait| &wait.lock.owner))
     }
 
-    /// Nobody holds or wants anything.
+    /// Returns whether there are no held or queued locks.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty() && self.waits.is_empty()
     }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owners_ranges_are_split_joined_and_changed_in_kind() {
+    fn an_owners_ranges_are_split_merged_and_converted() {
         let mut locks = FileLocks::default();
         locks.set(lock(1, false, 0, 99));
         locks.set(lock(1, true, 40, 59));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_served_in_order_as_far_as_it_goes() {
+    fn waiters_are_granted_in_order_unless_they_conflict() {
         let mut locks = FileLocks::default();
         locks.set(lock(1, true, 0, 9));
         for (id, wanted) in [(1, lock(2, false, 0, 4)), (2, lock(3, true, 0, 9)), (3, lock(4, false, 5, 9))] {
@@ -233,23 +233,19 @@ mod tests {
         assert_eq!(first(lock(3, true, 44, LAST_BYTE)), None);
     }
 
-    /// Against a byte a cell.
+    /// Compares random operations with a model that stores the lock state of each byte.
     #[test]
-    fn ranges_agree_with_a_table_of_bytes() {
-        let mut random = 0x9e37_79b9_u64;
-        let mut next = |below: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (random >> 33) % below
-        };
+    fn ranges_match_a_per_byte_model() {
+        let mut rng = fastrand::Rng::with_seed(1);
         let mut locks = FileLocks::default();
         let mut cells = [[None; 32]; 3];
         for _ in 0..20_000 {
-            let (owner, start) = (next(3) as usize, next(32));
-            let end = start + next(32 - start);
-            let exclusive = next(2) == 0;
+            let (owner, start) = (rng.u64(..3) as usize, rng.u64(..32));
+            let end = start + rng.u64(..32 - start);
+            let exclusive = rng.u64(..2) == 0;
             let wanted = lock(owner as u64, exclusive, start, end);
             let span = start as usize..=end as usize;
-            if next(3) == 0 {
+            if rng.u64(..3) == 0 {
                 locks.clear(&wanted);
                 cells[owner][span].fill(None);
                 continue;

@@ -1,4 +1,4 @@
-//! The file metadata model: what stands in each table, its keys and its encoding.
+//! The metadata model: the records in each table, their keys and their encoding.
 
 mod acl;
 mod blob;
@@ -13,6 +13,8 @@ mod mount;
 mod name;
 mod placement;
 mod protection;
+#[cfg(test)]
+mod tests;
 mod usage;
 
 #[doc(hidden)]

@@ -1,15 +1,15 @@
-//! What a mount entry points at.
+//! [`MountTarget`]: the zone that a mount point refers to.
 
 use serde::{Deserialize, Serialize};
 
-/// Value in the `symlink` table of a directory whose entry is of kind
-/// [`crate::model::FileKind::Mount`]: the zone whose root stands there.
+/// The zone that is mounted on a directory. Stored in the `symlink` table under the inode of a directory whose entry
+/// has the kind [`crate::model::FileKind::Mount`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MountTarget {
-    /// The zone.
+    /// The zone's id.
     pub zone: [u8; 16],
-    /// What people call it.
+    /// The zone's human-readable name.
     pub name: String,
-    /// Where some of its members were heard of, `host:port`: hints, no more.
+    /// Last known addresses (`host:port`) of some of its members. These are only hints.
     pub addresses: Vec<String>,
 }

@@ -1,16 +1,16 @@
-//! A checked file name.
+//! [`Name`]: a validated file name.
 
 use crate::error::{Error, Result};
 
-/// A name that can stand in a directory: 1 to 255 bytes, any but `/` and NUL, not `.` or `..`.
+/// A valid directory entry name: 1 to 255 bytes without `/` or NUL, and neither `.` nor `..`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Name<'a>(&'a [u8]);
 
 impl<'a> Name<'a> {
-    /// Longest name in bytes.
+    /// The maximum length of a name in bytes.
     pub const MAX_BYTES: usize = 255;
 
-    /// Checks `bytes`.
+    /// Validates `bytes` as a name.
     pub fn new(bytes: &'a [u8]) -> Result<Name<'a>> {
         if bytes.len() > Self::MAX_BYTES {
             return Err(Error::NameTooLong);
@@ -21,7 +21,7 @@ impl<'a> Name<'a> {
         Ok(Name(bytes))
     }
 
-    /// The bytes of the name.
+    /// Returns the bytes of the name.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
     }

@@ -1,30 +1,29 @@
-//! Where a file's new content goes, and what fsync waits for.
+//! [`Placement`]: which store receives a file's new data, and what fsync waits for.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::StoreId;
 use crate::model::InodeFlags;
 
-/// Bits of [`InodeFlags`] that hold a placement: what a new inode takes over from the
-/// directory that it is made in.
+/// The bits of [`InodeFlags`] that hold the placement. A new inode inherits them from its parent directory.
 const STORE_SHIFT: u32 = 16;
 const STORE_BITS: u32 = 0xff << STORE_SHIFT;
 const FSYNC_SHIFT: u32 = 24;
 const FSYNC_BITS: u32 = 0b11 << FSYNC_SHIFT;
 
-/// When fsync(2) answers.
+/// What fsync(2) waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum FsyncLevel {
-    /// As the store says.
+    /// Use the store's default.
     #[default]
     Store,
-    /// Once it is durable on this machine.
+    /// Wait until the data is durable on this machine.
     Local,
-    /// Once the content is in its store, too.
+    /// Also wait until the data has been uploaded to its store.
     Remote,
 }
 
-/// Where new content of a file, or of what is made in a directory, goes.
+/// The placement of a file's new data. On a directory, it is the placement that new entries inherit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Placement {
     /// The store, at most [`StoreId::MAX`].
@@ -34,7 +33,7 @@ pub struct Placement {
 }
 
 impl InodeFlags {
-    /// Where new content goes.
+    /// Returns the placement stored in these flags.
     pub fn placement(self) -> Placement {
         let fsync = match (self.0 & FSYNC_BITS) >> FSYNC_SHIFT {
             1 => FsyncLevel::Local,
@@ -44,7 +43,7 @@ impl InodeFlags {
         Placement { store: StoreId(((self.0 & STORE_BITS) >> STORE_SHIFT) as u16), fsync }
     }
 
-    /// These flags with another placement.
+    /// Returns these flags with the placement replaced.
     pub fn placed(self, placement: Placement) -> InodeFlags {
         let fsync = match placement.fsync {
             FsyncLevel::Store => 0,
@@ -56,7 +55,7 @@ impl InodeFlags {
         InodeFlags(kept | (store << STORE_SHIFT) | (fsync << FSYNC_SHIFT))
     }
 
-    /// The flags that what is made in a directory with these begins with.
+    /// Returns the initial flags of an inode created in a directory that has these flags.
     pub fn inherited(self) -> InodeFlags {
         InodeFlags::default().placed(self.placement())
     }

@@ -1,11 +1,11 @@
-//! Counters and constants of a zone, in its `sys` table.
+//! A zone's counters and constants, stored in its `sys` table.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Ino;
 use crate::ports::clock::Timestamp;
 
-/// Value at `sys/usage`: what the zone holds now.
+/// A zone's usage counters, stored at `sys/usage`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// Inodes, orphans included.
@@ -16,23 +16,23 @@ pub struct Usage {
     pub next_ino: Ino,
 }
 
-/// Value at `sys/zone`: what never changes.
+/// A zone's constants, stored at `sys/zone`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ZoneInfo {
-    /// Random identity.
+    /// The zone's random id.
     pub id: [u8; 16],
     /// Seed of [`crate::model::name_hash`].
     pub hash_seed: u64,
-    /// When the zone was made.
+    /// When the zone was created.
     pub created: Timestamp,
 }
 
 impl Usage {
-    /// Name in the `sys` table.
+    /// The key in the `sys` table.
     pub const KEY: &'static str = "usage";
 }
 
 impl ZoneInfo {
-    /// Name in the `sys` table.
+    /// The key in the `sys` table.
     pub const KEY: &'static str = "zone";
 }

@@ -1,5 +1,6 @@
-//! The `CacheStore` pillar: ephemeral key-value pairs with a time to live, and
-//! publish-subscribe. Optional: [`NullCacheStore`] keeps nothing and loses nothing.
+//! The [`CacheStore`] pillar: ephemeral key-value pairs with a time to live, and publish-subscribe.
+//!
+//! The pillar is optional: [`NullCacheStore`] caches nothing, and the system is still correct.
 
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -11,29 +12,29 @@ use crate::error::Result;
 /// A message on a channel.
 pub type Message = Bytes;
 
-/// A cache that others may share.
+/// A cache that may be shared with other processes.
 ///
-/// Implementors guarantee: a value is never served after its time to live; any value may
-/// vanish before; a subscriber gets, in order, the messages of one publisher that are
-/// published after `subscribe` returned, or, when it falls behind by more than
-/// [`SUBSCRIBER_QUEUE`] messages, loses the newest.
+/// Implementors guarantee:
+/// - A value is never returned after its time to live. Any value may be evicted earlier.
+/// - A subscriber receives, in order, the messages that one publisher sends after `subscribe` has returned.
+/// - A subscriber that falls more than [`SUBSCRIBER_QUEUE`] messages behind loses the newest ones.
 pub trait CacheStore: Send + Sync {
-    /// The value at `key`, if it is still there.
+    /// Returns the value at `key`, unless it has expired or been evicted.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
-    /// Stores `value` for `ttl` at the most.
+    /// Stores `value` for at most `ttl`.
     fn set(&self, key: &[u8], value: Bytes, ttl: Duration) -> Result<()>;
-    /// Forgets `key`.
+    /// Removes `key`.
     fn delete(&self, key: &[u8]) -> Result<()>;
-    /// Sends to all subscribers of `channel`; answers how many took it.
+    /// Sends a message to all subscribers of `channel`. Returns how many accepted it.
     fn publish(&self, channel: &str, message: Message) -> Result<usize>;
-    /// Receives what is published on `channel` from now on, until the receiver is dropped.
+    /// Subscribes to messages published on `channel` from now on, until the receiver is dropped.
     fn subscribe(&self, channel: &str) -> Result<Receiver<Message>>;
 }
 
-/// Messages that wait for one subscriber at the most.
+/// The maximum number of messages queued for one subscriber.
 pub const SUBSCRIBER_QUEUE: usize = 1024;
 
-/// The cache of a system that has none: every get misses, every message goes nowhere.
+/// A cache that stores nothing: every `get` misses and every message is discarded.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NullCacheStore;
 

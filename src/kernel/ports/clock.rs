@@ -1,11 +1,11 @@
-//! The one door for time: commands carry timestamps taken here, tests hold the clock.
+//! The source of time. Commands carry timestamps taken from a [`Clock`], which tests can replace.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// A point in time, nanosecond resolution, valid for years far beyond 64-bit `time_t` users.
+/// A point in time with nanosecond resolution and the range of a 64-bit `time_t`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Timestamp {
     /// Seconds since 1970-01-01T00:00:00Z; negative before it.
@@ -14,9 +14,9 @@ pub struct Timestamp {
     pub nsec: u32,
 }
 
-/// Where time comes from.
+/// A source of wall-clock time. Implementors need not be monotonic; see [`SteadyTime`].
 pub trait Clock: Send + Sync {
-    /// The current wall time.
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
 }
 
@@ -30,17 +30,18 @@ impl Clock for SystemClock {
     }
 }
 
-/// Seconds by which a clock is corrected now and then, rather than set.
+/// The largest backward step, in seconds, that counts as drift correction and not as setting the clock.
 const CORRECTION_SEC: i64 = 1;
 
-/// A clock's time for the changes of a zone. It stands still where the clock falls back a little, so that what comes
-/// later has no earlier time; where the clock was set back, it follows: times that stood still until the old one comes
-/// again would have programs that compare them miss every change.
+/// Keeps a zone's timestamps monotonic across small clock corrections.
+///
+/// After a small backward step, time stands still until the clock catches up. After a large one it follows the clock:
+/// otherwise timestamps would freeze for a long time, and programs that compare them would miss every change.
 #[derive(Debug, Default)]
 pub struct SteadyTime(Mutex<Option<Timestamp>>);
 
 impl SteadyTime {
-    /// The time of a change, of what the clock says.
+    /// Returns the timestamp for a change, given the clock's current reading.
     pub fn next(&self, now: Timestamp) -> Timestamp {
         let mut last = self.0.lock();
         let corrected = last.filter(|last| now < *last && last.sec.saturating_sub(now.sec) <= CORRECTION_SEC);

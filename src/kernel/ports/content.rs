@@ -1,5 +1,6 @@
-//! The kernel's port to file content: bytes go in as pieces of blobs, and come out by blob
-//! and offset. What maps them to files is metadata; see [`crate::model::Extent`].
+//! [`ContentStore`]: stores file data as slices of blobs.
+//!
+//! The mapping from files to blobs is metadata and is kept by the zone; see [`crate::model::Extent`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,233 +14,254 @@ use crate::ports::disk::DiskSpace;
 use crate::ports::object_store::ObjectStore;
 use crate::ports::zone::Zone;
 
-/// Who may read content. A blob is handed to other nodes as a whole, so all that is in one has the same.
+/// The set of nodes that may read some content. Blobs are sent to other nodes whole, so one blob never mixes domains.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SecurityDomain {
-    /// This node alone.
+    /// This node only.
     Private,
     /// The members of the zone with this id.
     Zone([u8; 16]),
 }
 
 impl SecurityDomain {
-    /// That of a zone's files.
+    /// Returns the domain of a zone's files.
     pub fn of(zone: &dyn Zone) -> SecurityDomain {
         if zone.is_replicated() { SecurityDomain::Zone(zone.info().id) } else { SecurityDomain::Private }
     }
 }
 
-/// Where a write goes, so that a store can lay files out well.
+/// Describes a write, so that the store can lay files out contiguously.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteHint {
-    /// The file.
+    /// The file being written.
     pub ino: Ino,
-    /// Offset of the write in the file.
+    /// The file offset of the write.
     pub offset: u64,
-    /// Size of the file before it.
+    /// The file's size before the write.
     pub size: u64,
-    /// The store that the content goes to once it is sealed.
+    /// The store that receives the data once its blob is sealed.
     pub store: StoreId,
-    /// Who has the file; other nodes are sent the bytes soon.
+    /// The file's security domain. Data of a replicated zone is sent to its other members soon after the write.
     pub audience: SecurityDomain,
 }
 
-/// Content that is written but that no metadata points at yet. Until it is dropped, the
-/// blobs of its pieces stay open for it; drop it once the command is proposed, or failed.
+/// Data that has been written but that no metadata refers to yet.
+///
+/// Its blobs stay open while this value lives. Drop it once the command has been proposed or has failed.
 pub struct Staged {
-    /// The bytes' places, in order, covering all that was written.
+    /// The blob slices that hold the data, in order.
     pub pieces: SmallVec<[BlobSlice; 2]>,
-    /// The store for the command.
+    /// The store to name in the command.
     pub store: StoreId,
     /// Keeps the blobs from being sealed or dropped.
     pub pin: Box<dyn Send>,
 }
 
-/// Bytes of a blob, as a log keeps them until the blob itself is durable.
+/// File data that is journaled in the WAL until its blob is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JournaledData<'a> {
-    /// The blob.
+    /// The blob that the data belongs to.
     pub blob: BlobId,
-    /// Where in it the bytes belong.
+    /// The offset in the blob.
     pub offset: u64,
-    /// The bytes.
+    /// The data.
     pub bytes: &'a [u8],
 }
 
-/// How much content a log takes in at once.
+/// Limits on how much file data the WAL journals at once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JournalLimits {
-    /// Most bytes in all.
+    /// The maximum total size in bytes.
     pub total: u64,
-    /// Most bytes of one image.
+    /// The maximum size of one [`JournaledData`] in bytes.
     pub each: usize,
 }
 
-/// What the zone log needs of content, to make both durable together and to recover.
+/// The part of a content store that the WAL needs, to make data durable together with metadata and to recover.
+///
+/// Implementors guarantee that everything written before a successful [`ContentSync::sync`] survives power loss.
 pub trait ContentSync: Send + Sync {
-    /// Makes all content written so far durable, where it is.
+    /// Makes all content written so far durable in its current location.
     fn sync(&self) -> Result<()>;
 
-    /// The same where nobody waits for it.
+    /// Background sync: gives the guarantee of [`ContentSync::sync`] when no caller is waiting for it.
+    #[doc(alias = "background_sync")]
     fn sync_behind(&self) -> Result<()> {
         self.sync()
     }
 
-    /// Whether most of what is not durable is on its way to stores that are far away, and durable there soon: a sync that
-    /// nobody waits for may come later.
+    /// Upload in progress: returns whether most unsynced data is being uploaded to remote stores, where it will soon be
+    /// durable. A background sync may then be postponed.
+    #[doc(alias = "is_uploading")]
     fn is_leaving(&self) -> bool {
         false
     }
 
-    /// Whether the bytes of `piece` are there and unharmed. A missing blob is `Ok(false)`.
+    /// Returns whether the bytes of `piece` exist and match its checksum. A missing blob is `Ok(false)`.
     fn verify(&self, piece: &BlobSlice) -> Result<bool>;
 
-    /// The same for what an earlier run of this process has written and others of a zone know of: where the disk has lost it
-    /// with its power, reading it fails from then on, so that it is taken from them.
+    /// Recovery check: verifies a slice that an earlier run wrote and that other members of a zone know about. If a
+    /// power loss destroyed it, reads of it fail from now on, so that it is fetched from those members.
+    #[doc(alias = "verify_recovered")]
     fn doubt(&self, piece: &BlobSlice) -> Result<()> {
         let _ = piece;
         Ok(())
     }
 
-    /// Files are about to have `piece`, which another node has written; `None`: any. What was read of its blob before
-    /// may be from when it was not there yet.
+    /// Invalidates cached reads before files start to refer to `piece`, which another node wrote. `None` means any
+    /// slice. Data read from the blob earlier may predate the slice.
+    #[doc(alias = "invalidate")]
     fn published(&self, piece: Option<&BlobSlice>) {
         let _ = piece;
     }
 
-    /// Gives `keep` what was written before the call and is neither durable nor was given
-    /// away before, if it is little; the caller has it durable elsewhere, and may then do
-    /// without [`ContentSync::sync`] for the time being. `Ok(false)` if it is too much, or
-    /// can't be told: only `sync` helps then. The same after an error, which is `keep`'s own.
-    /// One caller at a time; waits for no disk.
+    /// Data journaling: passes to `keep` all data written before the call that is neither durable nor already
+    /// journaled. Once the caller has made it durable elsewhere, it may postpone [`ContentSync::sync`].
+    ///
+    /// Returns `Ok(false)` if the data exceeds `limits` or cannot be determined; the caller must then call `sync`. It
+    /// must also do so after an error, which always comes from `keep`. Calls must not overlap. Never waits for the
+    /// disk.
+    #[doc(alias = "journal")]
     fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         let _ = (limits, keep);
         Ok(false)
     }
 
-    /// Puts an image back that `images` gave away before a crash, for all reads and checks
-    /// from now on; on the medium it is once `sync` has returned, and no file is changed
-    /// before. An image of a blob that is sealed, or gone, is not needed any more.
-    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
-        let _ = image;
+    /// Replays data that [`ContentSync::images`] journaled before a crash. All later reads and checks see it, but no
+    /// file is changed until the next `sync`, which makes it durable. Data of a sealed or deleted blob is ignored.
+    #[doc(alias = "replay")]
+    fn restore(&self, data: JournaledData<'_>) -> Result<()> {
+        let _ = data;
         Err(Error::NotSupported)
     }
 }
 
-/// Keeps content.
+/// Stores file data.
 ///
-/// Implementors guarantee: bytes that were written survive SIGKILL of this process when
-/// `write` returns, power loss once [`ContentSync::sync`] returned; they never change;
-/// memory use is bounded whatever the load.
+/// Implementors guarantee:
+/// - Data survives SIGKILL of this process once `write` returns, and power loss once [`ContentSync::sync`] returns.
+/// - Written data never changes.
+/// - Memory use is bounded under any load.
 pub trait ContentStore: ContentSync {
-    /// Stores `data`. [`Error::NoSpace`] or [`Error::QuotaExceeded`] if the disk is full,
-    /// [`Error::NoStore`] if the store is not there.
+    /// Stores `data`. Fails with [`Error::NoSpace`] or [`Error::QuotaExceeded`] if the disk is full, and with
+    /// [`Error::NoStore`] if the hinted store does not exist.
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged>;
 
-    /// Fills `buf` from a blob. [`Error::NotFound`] if the blob is gone, which means that
-    /// the caller's extent is out of date: resolve again.
+    /// Fills `buf` from a blob. [`Error::NotFound`] means that the blob has been deleted and the caller's extent is
+    /// stale: look the extent up again.
     fn read(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()>;
 
-    /// The same for a copy, which gets checksums of its own, so that these would hide damage: what lies on a disk of this
-    /// node is held against the checksums that there are of it. [`Error::Corrupt`] if it does not fit.
+    /// Verified read, for data that is about to be copied. The copy gets new checksums that would hide corruption, so
+    /// data on a local disk is first verified against its existing checksums. Fails with [`Error::Corrupt`] on a
+    /// mismatch.
     fn read_to_copy(&self, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         self.read(blob, offset, buf)
     }
 
-    /// Whether a blob has to be fetched to be read, so that somebody who reads in order gains by
-    /// [`ContentStore::want`].
+    /// Returns whether a blob is remote, so that sequential reads benefit from prefetching with [`ContentStore::want`].
+    #[doc(alias = "is_remote")]
     fn is_fetched(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }
 
-    /// Says that a range of a blob will be read soon; returns at once. `false` if that is too much for
-    /// now, and to be said again later.
+    /// Prefetch: starts to fetch a range of a blob and returns at once. Returns `false` under backpressure; the caller
+    /// may retry later.
+    #[doc(alias = "prefetch")]
     fn want(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = (blob, range);
         true
     }
 
-    /// [`ObjectStore::depth`] of a blob's store.
+    /// Prefetch window: returns [`ObjectStore::depth`] of the blob's store.
+    #[doc(alias = "prefetch_window")]
     fn depth(&self, blob: BlobId) -> u64 {
         let _ = blob;
         0
     }
 
-    /// Whether a range of a blob is read without a request to its store.
+    /// Cache test: returns whether a range of a blob can be read without a request to its store.
+    #[doc(alias = "is_cached")]
     fn is_at_hand(&self, blob: BlobId, range: Range<u64>) -> bool {
         let _ = range;
         !self.is_fetched(blob)
     }
 
-    /// For other nodes, once a blob of this one is in a store that they may reach.
+    /// Blob locator: returns where one of this node's blobs is, once it is in a store that other nodes may be able to
+    /// reach.
+    #[doc(alias = "locator")]
     fn receipt(&self, blob: BlobId) -> Option<BlobLocator> {
         let _ = blob;
         None
     }
 
-    /// The store that another node's receipt names, if it is an [`ObjectStore::neighbour`] of one here.
+    /// Returns the store at the address in another node's [`BlobLocator`], if it is a peer store
+    /// ([`ObjectStore::neighbour`]) of a store configured here.
+    #[doc(alias = "peer_store")]
     fn store_at(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let _ = address;
         None
     }
 
-    /// Whether fsync of a file that is placed so waits until its content is in its store.
+    /// Returns whether fsync of a file with this placement waits until the data has been uploaded.
     fn fsync_uploads(&self, placement: Placement) -> bool {
         let _ = placement;
         false
     }
 
-    /// Whether a blob is nowhere but on this machine, though its store is elsewhere.
+    /// Pending upload: returns whether a blob belongs in a remote store but exists only on this machine.
+    #[doc(alias = "is_pending_upload")]
     fn is_only_here(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }
 
-    /// A number that those of all blobs made so far are below.
+    /// Returns an exclusive upper bound on the counters of all blobs that this node has created.
     fn blobs_made(&self) -> u64 {
         u64::MAX
     }
 
-    /// Whether nothing is left here of a blob that this node has made.
+    /// Returns whether a blob that this node created has been deleted completely here.
     fn is_gone(&self, blob: BlobId) -> bool {
         let _ = blob;
         false
     }
 
-    /// Has the store of these blobs take them, and returns once it has.
+    /// Uploads these blobs to their stores and waits until that is done.
     fn upload(&self, blobs: &[BlobId]) -> Result<()> {
         let _ = blobs;
         Ok(())
     }
 
-    /// Whether content can be placed in a store.
+    /// Returns whether `store` exists and can receive content.
     fn has_store(&self, store: StoreId) -> bool {
         store == StoreId(0)
     }
 
-    /// Tells that the file has no open handle any more, so that what was kept for its
-    /// writer may be closed.
+    /// Reports that a file's last handle was closed, so that its write stream can be closed too.
     fn closed(&self, ino: Ino);
 
-    /// Tells that a range of a file of the volume was read in order and lies in many small pieces.
+    /// Fragmentation hint: reports that a range of a file in the volume's own zone was read sequentially and consists
+    /// of many small extents.
+    #[doc(alias = "note_fragmented")]
     fn scattered(&self, ino: Ino, range: Range<u64>);
 
-    /// Refuses with [`Error::NoSpace`] if `len` more bytes would not fit.
+    /// Fails with [`Error::NoSpace`] if `len` more bytes would not fit.
     fn check_space(&self, len: u64) -> Result<()>;
 
-    /// Sets space aside for `len` bytes of reserved extents that are about to be added to `zone`, or fails with
-    /// [`Error::NoSpace`]. Keep the result until the command has been proposed; from then on the extents hold the space.
+    /// Reserves disk space for `len` bytes of reserved extents that are about to be added to `zone`, or fails with
+    /// [`Error::NoSpace`]. Keep the returned guard until the command has been proposed; from then on the extents hold
+    /// the space.
     fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
         let _ = zone;
         self.check_space(len).map(|()| Box::new(()) as Box<dyn Send>)
     }
 
-    /// Space where content goes.
+    /// Returns the capacity and free space of the disk that receives content.
     fn space(&self) -> Result<DiskSpace>;
 }
 
-/// The content port of a kernel that has no store mounted: metadata works, content does not.
+/// The content store of a kernel that has none. Metadata operations work; reads and writes fail.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoContent;
 

@@ -1,5 +1,6 @@
-//! A zone without a log: commands are applied straight to a metastore. What a kernel runs on
-//! that was given nothing else, and the reference that zones with a log are compared with.
+//! [`DirectZone`]: a zone without a WAL, which applies commands directly to a metastore.
+//!
+//! A kernel that is given only a metastore runs on it. It is also the reference for testing other zones.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use crate::ports::zone::{Zone, ZoneStats};
 /// Permission bits of a new zone's root directory.
 const ROOT_MODE: u32 = 0o755;
 
-/// A [`Zone`] over a metastore alone.
+/// A [`Zone`] that needs only a metastore.
 ///
-/// It promises less than the trait asks where the metastore does: an acknowledged command
-/// survives SIGKILL only if the store's buffered commits do. `sync` holds in full.
+/// Its guarantee is weaker than the trait's: an acknowledged command survives SIGKILL only if the metastore's buffered
+/// commits do. The guarantee of `sync` holds in full.
 pub struct DirectZone {
     metastore: Arc<dyn Metastore>,
     content: Arc<dyn ContentSync>,
@@ -34,19 +35,19 @@ pub struct DirectZone {
     writer: Mutex<Writer>,
 }
 
-/// What only one command at a time may change.
+/// State that is changed under the writer lock.
 struct Writer {
-    /// Commands applied since the zone was opened.
+    /// The number of commands applied since the zone was opened.
     applied: u64,
-    /// How many of them are durable.
+    /// The number of those commands that are durable.
     durable: u64,
-    /// Why changes are refused.
+    /// The error of a failed sync. Once it is set, all changes are rejected.
     failed: Option<String>,
 }
 
 impl DirectZone {
-    /// Opens the zone in `metastore`, or makes one if there is none; `root_owner` is user
-    /// and group of a new root directory.
+    /// Opens the zone in `metastore`, or formats one if there is none. `root_owner` is the uid and gid of a new root
+    /// directory.
     pub fn open_or_format(
         metastore: Arc<dyn Metastore>,
         content: Arc<dyn ContentSync>,
@@ -66,7 +67,7 @@ impl DirectZone {
         DirectZone::open_or_format_as(metastore, content, clock, &format)
     }
 
-    /// As [`DirectZone::open_or_format`], with the `Format` command to use.
+    /// Opens the zone in `metastore`, or formats one with the given [`Command::Format`] if there is none.
     pub fn open_or_format_as(
         metastore: Arc<dyn Metastore>,
         content: Arc<dyn ContentSync>,
@@ -80,7 +81,9 @@ impl DirectZone {
             metastore.commit(&batch, Durability::Durable)?;
             snapshot = metastore.snapshot()?;
         }
-        let info = snapshot.zone_info()?.ok_or_else(|| Error::Corrupt("a zone was made, but is not there".into()))?;
+        let info = snapshot
+            .zone_info()?
+            .ok_or_else(|| Error::Corrupt("the zone record is missing after formatting".into()))?;
         let next_ino = AtomicU64::new(snapshot.usage()?.next_ino.0);
         let writer = Mutex::new(Writer { applied: 0, durable: 0, failed: None });
         Ok(DirectZone { metastore, content, clock, info, next_ino, writer })
@@ -91,7 +94,7 @@ impl Writer {
     fn check(&self) -> Result<()> {
         match &self.failed {
             None => Ok(()),
-            Some(why) => Err(Error::Unavailable(format!("changes are refused, because a sync failed: {why}"))),
+            Some(why) => Err(Error::Unavailable(format!("changes are rejected because an earlier sync failed: {why}"))),
         }
     }
 }
@@ -127,7 +130,7 @@ impl Zone for DirectZone {
     }
 
     fn sync(&self) -> Result<()> {
-        // No command in between: what is committed must not point at content that is not synced.
+        // Hold the lock throughout: committed metadata must not refer to unsynced content.
         let mut writer = self.writer.lock();
         writer.check()?;
         if let Err(error) = self.content.sync() {
@@ -137,7 +140,7 @@ impl Zone for DirectZone {
         let committed = self.metastore.commit(&WriteBatch::default(), Durability::Durable);
         match &committed {
             Ok(()) => writer.durable = writer.applied,
-            // The store has changed nothing, and there may be space again.
+            // The metastore is unchanged, and a retry may find free space.
             Err(Error::NoSpace | Error::QuotaExceeded) => {}
             Err(error) => writer.failed = Some(error.to_string()),
         }
@@ -184,14 +187,14 @@ mod tests {
     use crate::conformance::zone::{Harness, run};
     use crate::fs::testing::{TestClock, TestContent, TestMetastore};
 
-    struct OverMemory {
+    struct MemoryHarness {
         store: Arc<TestMetastore>,
         content: Arc<TestContent>,
     }
 
-    impl OverMemory {
-        fn new() -> OverMemory {
-            OverMemory { store: Arc::default(), content: TestContent::new() }
+    impl MemoryHarness {
+        fn new() -> MemoryHarness {
+            MemoryHarness { store: Arc::default(), content: TestContent::new() }
         }
 
         fn open(&self) -> DirectZone {
@@ -201,7 +204,7 @@ mod tests {
         }
     }
 
-    impl Harness for OverMemory {
+    impl Harness for MemoryHarness {
         fn fresh(&mut self) -> Arc<dyn Zone> {
             self.store = Arc::default();
             Arc::new(self.open())
@@ -231,11 +234,11 @@ mod tests {
 
     #[test]
     fn conforms() {
-        run(&mut OverMemory::new());
+        run(&mut MemoryHarness::new());
     }
 
     #[test]
-    fn two_zones_are_never_alike() {
+    fn new_zones_get_distinct_ids_and_seeds() {
         let open = || {
             let content = TestContent::new();
             DirectZone::open_or_format(Arc::<TestMetastore>::default(), content, TestClock::new(), (5, 6)).unwrap()
@@ -247,17 +250,17 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_sync_changes_are_refused() {
-        let rig = OverMemory::new();
+    fn changes_are_rejected_after_a_failed_sync() {
+        let rig = MemoryHarness::new();
         let zone = rig.open();
         create(&zone, b"f").unwrap();
         zone.sync().unwrap();
-        assert_eq!(rig.content.syncs.load(Ordering::SeqCst), 1, "content goes with it");
+        assert_eq!(rig.content.syncs.load(Ordering::SeqCst), 1, "content is synced too");
         rig.store.fail_durable.store(true, Ordering::SeqCst);
         assert!(matches!(zone.sync(), Err(Error::Io(_))));
         rig.store.fail_durable.store(false, Ordering::SeqCst);
         assert!(matches!(create(&zone, b"g"), Err(Error::Unavailable(_))));
         assert!(matches!(zone.sync(), Err(Error::Unavailable(_))));
-        assert!(zone.lookup(Ino::ROOT, Name::new(b"f").unwrap()).unwrap().is_some(), "reads go on");
+        assert!(zone.lookup(Ino::ROOT, Name::new(b"f").unwrap()).unwrap().is_some(), "reads still work");
     }
 }

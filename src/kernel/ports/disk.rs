@@ -1,120 +1,126 @@
-//! The door to local files that must survive a crash: the zone log, the segments and the
-//! metastore's file go through it, so that tests can cut power at any point.
+//! [`Disk`]: access to local files that must survive a crash.
+//!
+//! The WAL, the segments and the metastore's file all go through it, so that tests can inject power loss at any point.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::Result;
 
-/// Space of the medium below, in bytes.
+/// The capacity and free space of the underlying file system.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Size of the medium.
+    /// The total size in bytes.
     pub total: u64,
-    /// Bytes free for anybody.
+    /// Free bytes, including those reserved for root.
     pub free: u64,
-    /// Bytes free for this process's user.
+    /// Bytes available to this process's user.
     pub available: u64,
-    /// Inodes of the medium.
+    /// The total number of inodes.
     pub total_inodes: u64,
-    /// Free inodes of the medium.
+    /// The number of free inodes.
     pub free_inodes: u64,
 }
 
-/// A folder tree of files. Paths are absolute or relative to the process, as the driver's
-/// owner made them.
+/// A tree of local files. Paths are absolute or relative to the process's working directory.
 ///
-/// After a power cut an implementor may lose anything that was not synced: data by
-/// [`DiskFile::sync_data`], names by [`Disk::sync_dir`] of the folder they stand in.
+/// Implementors guarantee that file data survives power loss after [`DiskFile::sync_data`], and that a name survives
+/// after [`Disk::sync_dir`] of its directory. Anything that was not synced may be lost.
 pub trait Disk: Send + Sync {
-    /// Opens a file for reading and writing; it must exist.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> Result<Arc<dyn DiskFile>>;
-    /// Opens a file for many small writes within the length that it has, which cost no system
-    /// call where the medium allows it; it must exist, and nobody may change its length from now on.
-    /// A write can still fail with [`crate::Error::NoSpace`]: where the file has holes or shares
-    /// blocks with a copy, or the file system is copy-on-write.
-    /// What [`DiskFile::write_at`] promises holds here too, but writes that would grow the
-    /// file answer [`crate::Error::Invalid`], and those that fail on the medium may be told of
-    /// by [`DiskFile::sync_data`] alone.
+    /// Opens an existing file for many small overwrites, which need no system call where the disk allows it. The file's
+    /// length must not change afterwards.
+    ///
+    /// The guarantee of [`DiskFile::write_at`] holds, with these differences:
+    /// - A write that would grow the file fails with [`crate::Error::Invalid`].
+    /// - A write can still fail with [`crate::Error::NoSpace`] if the file has holes or shares blocks with a copy, or
+    ///   if the file system is copy-on-write.
+    /// - An I/O error may be reported only by [`DiskFile::sync_data`].
     fn open_in_place(&self, path: &Path) -> Result<Arc<dyn DiskFile>>;
-    /// Makes a file that does not exist yet ([`crate::Error::Exists`] if it does).
+    /// Creates a file. Fails with [`crate::Error::Exists`] if it exists.
     fn create(&self, path: &Path) -> Result<Arc<dyn DiskFile>>;
-    /// Renames within one medium, replacing what stands at `to`.
+    /// Renames a file within one file system, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Removes a file; [`crate::Error::NotFound`] if it is not there.
+    /// Removes a file. Fails with [`crate::Error::NotFound`] if it does not exist.
     fn remove(&self, path: &Path) -> Result<()>;
-    /// Makes a folder and its parents, durably; existing ones are fine.
+    /// Creates a directory and its missing parents, durably.
     fn create_dir_all(&self, path: &Path) -> Result<()>;
-    /// Names in a folder, sorted, with each file's length in bytes. Folders are left out.
+    /// Returns the name and length in bytes of each file in a directory, sorted by name. Subdirectories are omitted.
     fn list(&self, path: &Path) -> Result<Vec<(String, u64)>>;
-    /// Makes creations, renames and removals in this folder durable.
+    /// Makes creations, renames and removals in a directory durable.
     fn sync_dir(&self, path: &Path) -> Result<()>;
-    /// Space of the medium that holds `path`.
+    /// Returns the capacity and free space of the file system that holds `path`.
     fn space(&self, path: &Path) -> Result<DiskSpace>;
-    /// The smallest unit in which files are cached in memory and written back.
+    /// Returns the page size: the smallest unit in which files are cached and written back.
     fn page_bytes(&self) -> usize {
         4096
     }
 }
 
-/// An open file; every method may be called from several threads at once.
+/// An open file. Implementors guarantee that every method can be called from several threads at once.
 pub trait DiskFile: Send + Sync {
-    /// Length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> Result<u64>;
-    /// Whether the file has no bytes.
+    /// Returns whether the length is zero.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Bytes of the file that have space on the medium: its length, less any holes.
+    /// Returns the bytes allocated on disk: the length minus any holes.
     fn allocated_bytes(&self) -> Result<u64> {
         self.len()
     }
-    /// Fills `buf` from `offset`; [`crate::Error::Corrupt`] if the file ends before.
+    /// Fills `buf` from `offset`. Fails with [`crate::Error::Corrupt`] if the file is too short.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()>;
-    /// The `len` bytes from `offset` on, as `read_at` would fill them in, in new memory.
+    /// Reads `len` bytes from `offset` into a new buffer. Fails like [`DiskFile::read_at`].
     fn read_new(&self, len: usize, offset: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         self.read_at(&mut bytes, offset)?;
         Ok(bytes)
     }
-    /// The first `len` bytes without a copy: the pages in which the system keeps the file, and which it can take back.
-    /// Nobody may change or cut them off meanwhile. `None` where that can't be had; `read_at` then tells what is wrong.
+    /// Maps the first `len` bytes into memory. The pages belong to the page cache, which can reclaim them. The range
+    /// must not be changed or truncated while it is mapped. Returns `None` if mapping fails; `read_at` then reports the
+    /// cause.
     fn map(&self, len: usize) -> Option<bytes::Bytes> {
         let _ = len;
         None
     }
-    /// As `read_at`, for much that the caller keeps: what is not in memory yet comes from the medium right into `buf`,
-    /// and is not kept a second time, where that can be had. Fast if `buf` begins at a page and lies on huge ones.
+    /// Direct read, for large ranges that the caller caches itself. Where possible, uncached data goes from the disk
+    /// straight into `buf` and bypasses the page cache. Fastest if `buf` is page-aligned and backed by huge pages.
+    #[doc(alias = "read_direct")]
     fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         self.read_at(buf, offset)
     }
-    /// Writes all of `data` at `offset`, growing the file as needed. When it returns, the
-    /// data survives the death of this process, though not a power cut.
+    /// Writes all of `data` at `offset`, growing the file as needed. On return the data survives a crash of this
+    /// process, but not a power loss.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
-    /// As `write_at`, for much that is not read here again soon: begins at once to bring it to the medium, and
-    /// keeps it in memory only as long as that takes. Whether it did; where that can't be had, it only writes.
+    /// Uncached write, for large ranges that will not be read again soon. Starts writeback at once and drops the pages
+    /// from the cache when it completes. Returns `false` if that is unsupported, in which case it is a plain
+    /// `write_at`.
+    #[doc(alias = "write_uncached")]
     fn write_through(&self, data: &[u8], offset: u64) -> Result<bool> {
         self.write_at(data, offset).map(|()| false)
     }
-    /// Cuts or grows with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;
-    /// Reserves space for `[offset, offset + len)` and grows the length to cover it.
+    /// Allocates space for `[offset, offset + len)` and extends the file to cover it.
     fn allocate(&self, offset: u64, len: u64) -> Result<()>;
-    /// Gives the space of `[offset, offset + len)` back; it reads as zeros then.
+    /// Deallocates `[offset, offset + len)`, which then reads as zeros.
     fn punch_hole(&self, offset: u64, len: u64) -> Result<()>;
-    /// Data and length on stable storage.
+    /// Flushes the data and the length to stable storage.
     fn sync_data(&self) -> Result<()>;
-    /// Fails if something that was written could not be brought to the medium, as far as that was tried by now. What was not
-    /// is in memory, and right there; what is on its way is waited for.
+    /// Waits for writeback in flight, and fails if any writeback so far has failed. Data whose writeback has not
+    /// started is still intact in memory.
     fn check_written(&self) -> Result<()> {
         Ok(())
     }
-    /// Has what was written and synced, or should have been, read from the medium from now on. Once a sync has failed,
-    /// an operating system may go on showing what never got there, and find nothing to sync any more.
+    /// Invalidates clean cached pages, so that later reads come from the disk. After a failed sync, Linux may keep
+    /// serving data that never reached the disk and treat it as clean.
+    #[doc(alias = "invalidate")]
     fn reread(&self) {}
-    /// Starts writing dirty data of the range to the medium, without waiting for it.
+    /// Starts writeback of the range's dirty pages without waiting for it.
     fn start_writeback(&self, offset: u64, len: u64) -> Result<()>;
-    /// The descriptor, where the kernel below knows the file (for passthrough and mmap).
+    /// Returns the file descriptor, if this is a real file. Used for passthrough and mmap.
     fn as_fd(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
         None
     }

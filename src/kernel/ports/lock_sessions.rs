@@ -1,5 +1,4 @@
-//! What the kernel tier asks of a zone whose locks hold on several nodes: sessions under which
-//! this node holds them, and word of changes.
+//! [`LockSessions`]: the leases under which this node holds file locks in a replicated zone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,47 +8,51 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::Result;
 use crate::model::LockSession;
 
-/// This node's sessions in a zone. All locks of a session are lost together: when the others
-/// have not heard of this node for too long, or when it is not known what became of one.
+/// This node's lock sessions in one zone.
+///
+/// Implementors guarantee that all locks of a session are lost together. That happens when the other members have not
+/// heard from this node for too long, or when the outcome of a lock command is unknown.
 pub trait LockSessions: Send + Sync {
-    /// The session by which locks are taken now, with a lease that holds; a new one, if the last
-    /// was lost or not used for a while. May ask other nodes.
+    /// Returns the current session, with a valid lease. Starts a new one if the last was lost or has been idle. May
+    /// contact other nodes.
     fn begin(&self) -> Result<LockSession>;
 
-    /// Whether the session's locks hold: its lease has not run out, and it was not given up.
+    /// Returns whether a session's locks are valid: its lease has not expired and it has not been abandoned.
+    #[doc(alias = "is_valid")]
     fn holds(&self, session: LockSession) -> bool;
 
-    /// Gives up a session, if it is the newest.
+    /// Abandons a session, if it is the current one.
+    #[doc(alias = "abandon")]
     fn give_up(&self, session: LockSession);
 
-    /// Tells of every change of locks in the state of this node.
+    /// Returns the signal that is notified whenever locks change in this node's replica.
     fn signal(&self) -> Arc<LockSignal>;
 }
 
-/// Wakes those who wait for a lock.
+/// Wakes threads that are waiting for a file lock.
 #[derive(Default, Debug)]
 pub struct LockSignal {
     count: Mutex<u64>,
-    rung: Condvar,
+    changed: Condvar,
 }
 
 impl LockSignal {
-    /// Something has changed.
+    /// Reports a change and wakes all waiters.
     pub fn notify(&self) {
         *self.count.lock() += 1;
-        self.rung.notify_all();
+        self.changed.notify_all();
     }
 
-    /// How often it has rung.
+    /// Returns the number of notifications so far.
     pub fn count(&self) -> u64 {
         *self.count.lock()
     }
 
-    /// Waits until it has rung more often than `seen`, at most so long.
-    pub fn wait(&self, seen: u64, at_most: Duration) {
+    /// Waits until the count differs from `seen`, or until the timeout expires.
+    pub fn wait(&self, seen: u64, timeout: Duration) {
         let mut count = self.count.lock();
         if *count == seen {
-            self.rung.wait_for(&mut count, at_most);
+            self.changed.wait_for(&mut count, timeout);
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The `Metastore` pillar: an ordered key-value store with snapshots, atomic batches and
-//! compare-and-swap. The only pillar that the kernel needs to start.
+//! The [`Metastore`] pillar: an ordered key-value store with read transactions, atomic batches and compare-and-swap.
+//!
+//! It is the only pillar that the kernel needs in order to start.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,32 +12,32 @@ use crate::error::Result;
 use crate::ids::Ino;
 use crate::model::{self, Inode, Usage, ZoneInfo, keys};
 
-/// Tables of a metastore, a key space each. The numbers are part of the format.
+/// The tables of a metastore, each a separate key space. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Table {
     /// `<ino>` to inode.
     Inode = 1,
-    /// `<parent><position>` to name, child and type.
+    /// `<parent><position>` to name, child inode and file type.
     Dentry = 2,
-    /// `<ino><file offset>` to length, blob, offset in blob.
+    /// `<ino><file offset>` to length, blob and offset in the blob.
     Extent = 3,
-    /// `<ino>` to target.
+    /// `<ino>` to the target of a symbolic link or of a zone mount.
     Symlink = 4,
-    /// `<ino><name>` to value; ACLs are attributes named `system.posix_acl_*`.
+    /// `<ino><name>` to extended attribute value. ACLs are the attributes named `system.posix_acl_*`.
     Xattr = 5,
-    /// `<blob>` to store, state, length, live bytes.
+    /// `<blob>` to store, state, length and live bytes.
     Blob = 6,
     /// `<blob><ino>`: the inode has, or once had, extents in the blob.
     BlobRef = 7,
-    /// `<ino>`: no name left, waiting for its last user.
+    /// `<ino>`: an unlinked inode that is kept until its last user is gone.
     Orphan = 8,
-    /// Settings and zone tracking, by name.
+    /// Settings and zone bookkeeping, by name.
     Sys = 9,
 }
 
 impl Table {
-    /// Every table, in order of number.
+    /// All tables, in numeric order.
     pub const ALL: [Table; 9] = [
         Table::Inode,
         Table::Dentry,
@@ -49,7 +50,7 @@ impl Table {
         Table::Sys,
     ];
 
-    /// The table's name in drivers that name their tables.
+    /// Returns the table's name, for drivers that identify tables by name.
     pub fn name(self) -> &'static str {
         match self {
             Table::Inode => "inode",
@@ -68,15 +69,15 @@ impl Table {
 /// A key; every fixed-size key of the model fits inline.
 pub type Key = SmallVec<[u8; 24]>;
 
-/// What a scan calls for each pair, in key order.
+/// The callback that a scan calls for each key-value pair, in key order.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// The same, where a visit can fail.
+/// A scan callback that can fail.
 pub type TryVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
 
-/// Reading side: one consistent state for as long as the reader lives.
+/// Read access to metadata. Implementors guarantee that all calls on one reader see the same consistent state.
 pub trait MetaRead {
-    /// The value at `key`.
+    /// Returns the value at `key`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Visits the pairs with `start <= key < end` in ascending order until the visitor breaks.
@@ -85,7 +86,7 @@ pub trait MetaRead {
     /// Visits the pairs with `start <= key < end` in descending order until the visitor breaks.
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// As [`MetaRead::scan`]; the first error of the visitor ends the scan, and is answered.
+    /// Scans in ascending order with a fallible visitor. The visitor's first error stops the scan and is returned.
     fn try_scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut TryVisitor<'_>) -> Result<()> {
         let mut failed = Ok(());
         self.scan(table, start, end, &mut |key, value| {
@@ -97,7 +98,7 @@ pub trait MetaRead {
         failed
     }
 
-    /// An inode. A reader that holds inodes decoded answers from there.
+    /// Returns an inode. A reader that caches decoded inodes can override this.
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         match self.get(Table::Inode, &keys::ino(ino))? {
             Some(bytes) => model::decode("inode", &bytes).map(Some),
@@ -105,7 +106,7 @@ pub trait MetaRead {
         }
     }
 
-    /// The zone's constants; `None` before it is formatted. A reader that knows them answers at once.
+    /// Returns the zone's constants, or `None` before it is formatted. A reader that caches them can override this.
     fn zone_info(&self) -> Result<Option<ZoneInfo>> {
         match self.get(Table::Sys, &keys::sys(ZoneInfo::KEY))? {
             Some(bytes) => model::decode("zone", &bytes).map(Some),
@@ -113,7 +114,7 @@ pub trait MetaRead {
         }
     }
 
-    /// The zone's counters. A reader that knows them answers at once.
+    /// Returns the zone's counters. A reader that caches them can override this.
     fn usage(&self) -> Result<Usage> {
         match self.get(Table::Sys, &keys::sys(Usage::KEY))? {
             Some(bytes) => model::decode("usage", &bytes),
@@ -122,55 +123,54 @@ pub trait MetaRead {
     }
 }
 
-/// A set of changes that becomes visible at once.
+/// A set of changes that is applied atomically.
 #[derive(Default, Debug, Clone)]
 pub struct WriteBatch {
-    /// Conditions that must hold for the batch to be applied: key's value is exactly this.
+    /// Preconditions: the batch is applied only if each key has exactly this value (`None`: is absent).
     pub expect: Vec<(Table, Key, Option<Bytes>)>,
-    /// Puts (`Some`) and deletes (`None`), in order; of several to one key the last wins.
+    /// Puts (`Some`) and deletes (`None`), in order. The last write to a key wins.
     pub writes: Vec<(Table, Key, Option<Bytes>)>,
 }
 
-/// How far a commit must have gone when it returns.
+/// How durable a commit must be when it returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// Visible to readers of this process. May be lost, but only together with all later commits.
+    /// Visible to readers in this process. A crash may lose it, but only together with all later commits.
     Buffered,
-    /// On stable storage, with everything committed before it.
+    /// On stable storage, together with all earlier commits.
     Durable,
 }
 
-/// Sizes that a metastore can tell cheaply.
+/// Sizes that a metastore can report cheaply.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub struct MetastoreStats {
-    /// Bytes that the store takes on its medium.
+    /// Bytes used on disk.
     pub stored_bytes: u64,
-    /// Bytes of memory that the store's cache holds now.
+    /// Bytes of memory currently used by the cache.
     pub cache_bytes: u64,
 }
 
 /// An ordered key-value store.
 ///
 /// Implementors guarantee:
-/// - a batch is atomic, for readers and across a crash;
-/// - a snapshot taken after `commit` returned sees that commit, and never changes;
-/// - commits are ordered: after a crash the store holds a prefix of them, which includes
-///   every one that was `Durable`;
-/// - `expect` is checked and the batch applied with no other commit between;
-///   a miss changes nothing and answers [`crate::Error::Conflict`];
-/// - a full disk answers [`crate::Error::NoSpace`], changes nothing, and a later commit
-///   works once there is space.
+/// - A batch is atomic, both for readers and across a crash.
+/// - A read transaction started after `commit` has returned sees that commit, and never changes.
+/// - Commits are ordered: after a crash the store holds a prefix of them that includes every `Durable` one.
+/// - Checking `expect` and applying the batch is one atomic step. On a mismatch nothing changes and `commit` fails with
+///   [`crate::Error::Conflict`].
+/// - On a full disk nothing changes and `commit` fails with [`crate::Error::NoSpace`]. Later commits succeed once there
+///   is space.
 pub trait Metastore: Send + Sync {
-    /// A consistent view of the newest state.
+    /// Starts a read transaction on the latest state.
     fn snapshot(&self) -> Result<Arc<dyn MetaSnapshot>>;
 
     /// Applies `batch`.
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()>;
 
-    /// Sizes.
+    /// Returns the store's disk and cache usage.
     fn stats(&self) -> Result<MetastoreStats>;
 }
 
-/// A snapshot that threads can share.
+/// A read transaction that threads can share.
 pub trait MetaSnapshot: MetaRead + Send + Sync {}
 impl<T: MetaRead + Send + Sync> MetaSnapshot for T {}

@@ -1,4 +1,4 @@
-//! The `ObjectStore` pillar: immutable blobs of any size, written once as a stream.
+//! The [`ObjectStore`] pillar: immutable blobs of any size, each written once as a stream.
 
 use std::future::Future;
 use std::ops::Range;
@@ -11,114 +11,116 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::ids::BlobId;
 
-/// A boxed future; drivers of local stores return ones that are ready at once.
+/// A boxed future. Drivers for local stores return futures that are immediately ready.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Where a blob's bytes come from: pulled a piece at a time, so that no blob is held whole.
+/// The data of a blob that is being stored. It is pulled in chunks, so that no blob is held in memory whole.
+///
+/// Implementors guarantee that the chunks add up to exactly `len` bytes unless `next` fails.
 pub trait BlobSource: Send {
-    /// Bytes in all.
+    /// Returns the total length in bytes.
     fn len(&self) -> u64;
-    /// Whether there are no bytes at all.
+    /// Returns whether the length is zero.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// The next piece, at most `max` bytes; empty at the end.
+    /// Returns the next chunk of at most `max` bytes, or an empty chunk at the end.
     fn next(&mut self, max: usize) -> Result<Bytes>;
-    /// Has the pieces come from a mapping of their file, so that they take no memory; whether they do. To be called
-    /// before the first.
+    /// Asks for chunks that point into a memory mapping of the source file and so need no heap memory. Returns whether
+    /// that is supported. Call it before the first `next`.
     fn map(&mut self) -> bool {
         false
     }
-    /// Whether it is content of files, which counts only once metadata tells of it. A store can't see that from an id,
-    /// which may be hidden.
+    /// Returns whether this is file data, which has no effect until metadata refers to it. A store cannot tell that
+    /// from the blob id, which may be obfuscated.
     fn is_content(&self) -> bool {
         false
     }
-    /// The local file that holds exactly these bytes and may be moved away, if there is one.
+    /// Returns a local file that holds exactly these bytes and that the store may move, if there is one.
     fn local_file(&self) -> Option<&Path> {
         None
     }
 }
 
-/// What a store tells of a blob.
+/// The metadata of a stored blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlobInfo {
-    /// Which.
+    /// The blob's id.
     pub id: BlobId,
-    /// Bytes.
+    /// The blob's length in bytes.
     pub len: u64,
 }
 
-/// A line of a store's list.
+/// An entry in a store's listing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Listed {
-    /// Which blob.
+    /// The blob's id.
     pub id: BlobId,
-    /// Its bytes; `None` where the list does not tell, as of what is stored compressed.
+    /// The blob's length in bytes, or `None` if the listing does not show it, as for compressed blobs.
     pub len: Option<u64>,
 }
 
-/// What a store was asked for, and how much went to and fro.
+/// Request, transfer and cache counters of a store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StoreStats {
-    /// Requests that store bytes: whole objects, parts, and what begins and ends an upload.
+    /// Upload requests: whole objects, parts, and the start and completion of multipart uploads.
     pub puts: u64,
-    /// Requests that read bytes.
+    /// Download requests.
     pub gets: u64,
     /// Requests for an object's length.
     pub heads: u64,
-    /// Requests for a list of objects.
+    /// List requests.
     pub lists: u64,
-    /// Requests that delete.
+    /// Delete requests.
     pub deletes: u64,
-    /// Requests that failed for good, after all tries.
+    /// Requests that failed after all retries.
     pub failures: u64,
-    /// Tries that got no answer, or one that asks to try again (408, 429, 5xx); most were tried again.
+    /// Attempts that got no response or a retryable one (408, 429, 5xx). Most were retried.
     pub failed_tries: u64,
-    /// Requests that waited for the store's limits.
+    /// Requests that were delayed by the store's configured limits.
     pub throttled: u64,
-    /// Milliseconds that they waited, all together.
+    /// The total delay of throttled requests in milliseconds.
     pub throttled_ms: u64,
-    /// Bytes stored.
+    /// Bytes uploaded.
     pub bytes_up: u64,
-    /// Bytes read.
+    /// Bytes downloaded.
     pub bytes_down: u64,
-    /// Bytes of blobs that are kept on the local disk, to spare requests.
+    /// Bytes currently in the local disk cache.
     pub cached_bytes: u64,
-    /// Reads that were answered from there alone.
+    /// Reads served entirely from the cache.
     pub cache_hits: u64,
-    /// Bytes of those.
+    /// Bytes read by cache hits.
     pub cache_hit_bytes: u64,
-    /// Reads that waited for the store.
+    /// Reads that had to wait for the store.
     pub cache_misses: u64,
-    /// Bytes of those.
+    /// Bytes read by cache misses.
     pub cache_miss_bytes: u64,
-    /// Another daemon has claimed the store since: nothing more is stored or deleted there.
+    /// Whether another daemon has claimed the store. This daemon then no longer writes to it or deletes from it.
     pub is_taken_over: bool,
 }
 
-/// A place for blobs.
+/// A store of immutable blobs.
 ///
 /// Implementors guarantee:
-/// - `put` is atomic: a blob is there whole or not at all, and durable when `put` resolves;
-///   a source with a `local_file` on the same medium is moved, not copied;
-/// - putting an id that exists already answers [`crate::Error::Exists`] and changes nothing;
-/// - reads beyond the end answer [`crate::Error::Invalid`]; of a blob that is not there
-///   [`crate::Error::NotFound`], which is never the answer of a store that can't be reached
-///   ([`crate::Error::Unavailable`]), nor of one that is not the store it should be;
-/// - deleting what is not there succeeds.
+/// - `put` is atomic: a blob exists completely or not at all, and it is durable when `put` resolves. A source with a
+///   `local_file` on the same file system is moved, not copied.
+/// - `put` of an existing id fails with [`Error::Exists`] and changes nothing.
+/// - A read beyond the end of a blob fails with [`Error::Invalid`].
+/// - A read of a missing blob fails with [`Error::NotFound`]. That error is never returned by a store that is
+///   unreachable ([`Error::Unavailable`]) or that is not the expected store.
+/// - Deleting a missing blob succeeds.
 pub trait ObjectStore: Send + Sync {
     /// Stores a blob.
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>>;
-    /// Bytes of a range.
+    /// Reads a range of a blob.
     fn get<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>>;
-    /// Fills `out` with the bytes from `offset` on.
+    /// Fills `out` with the blob's bytes from `offset` on.
     fn read<'a>(&'a self, id: BlobId, offset: u64, out: &'a mut [u8]) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let bytes = self.get(id, offset..offset.saturating_add(out.len() as u64)).await?;
             if bytes.len() != out.len() {
                 return Err(Error::Corrupt(format!(
-                    "blob {:016x}: the store answered {} bytes for {} at {offset}",
+                    "blob {:016x}: the store returned {} bytes for a read of {} at offset {offset}",
                     id.0,
                     bytes.len(),
                     out.len()
@@ -128,26 +130,29 @@ pub trait ObjectStore: Send + Sync {
             Ok(())
         })
     }
-    /// Says that a range of a blob of `len` bytes will be read soon, by somebody who does not wait for it;
-    /// `false` if that is too much for now, and to be said again later.
+    /// Prefetch: starts to fetch a range of a blob whose length is `len`, without waiting. Returns `false` under
+    /// backpressure; the caller may retry later.
+    #[doc(alias = "prefetch")]
     fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let _ = (id, len, range);
         true
     }
-    /// Bytes ahead of a reader that it is worth to `want` at present; 0 if that is not known.
+    /// Prefetch window: returns how many bytes ahead of a reader are currently worth prefetching, or 0 if unknown.
+    #[doc(alias = "prefetch_window")]
     fn depth(&self) -> u64 {
         0
     }
-    /// As `get`, for somebody who does not wait for them: what others wait for goes first.
+    /// Low-priority read, for prefetching. Requests that a caller is waiting for go first.
+    #[doc(alias = "get_low_priority")]
     fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.get(id, range)
     }
-    /// Whether the blob is there, and how long it is.
+    /// Returns a blob's length, or [`Error::NotFound`].
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>>;
-    /// Removes a blob.
+    /// Deletes a blob.
     fn delete<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<()>>;
 
-    /// Deletes blobs, in as few requests as the store takes. After an error some of them may be there.
+    /// Deletes blobs in as few requests as the store allows. After an error, some of them may remain.
     fn delete_all<'a>(&'a self, ids: &'a [BlobId]) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for id in ids {
@@ -156,65 +161,71 @@ pub trait ObjectStore: Send + Sync {
             Ok(())
         })
     }
-    /// At most `limit` blobs with ids above `after`, in order of id.
+    /// Lists at most `limit` blobs with ids above `after`, in ascending order.
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>>;
-    /// Bytes of a range from where the blob itself is, past any copy that is kept nearby.
+    /// Uncached read: reads a range from the store itself, bypassing any local cache.
+    #[doc(alias = "get_uncached")]
     fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         self.get(id, range)
     }
-    /// Bytes of a range that are kept nearby.
+    /// Returns how many bytes of a range are in the local cache.
     fn cached(&self, id: BlobId, range: Range<u64>) -> u64 {
         let _ = (id, range);
         0
     }
-    /// Throws out what is kept nearby of a blob; answers its bytes.
+    /// Evicts a blob from the local cache. Returns the number of bytes freed.
     fn evict(&self, id: BlobId) -> u64 {
         let _ = id;
         0
     }
-    /// Throws out about `bytes` of what is kept nearby, what was used last in the end; answers how many went.
+    /// Evicts about `bytes` from the local cache, least recently used first. Returns the number of bytes freed.
     fn shrink(&self, bytes: u64) -> u64 {
         let _ = bytes;
         0
     }
-    /// Most bytes that are kept nearby, if any are.
+    /// Returns the capacity of the local cache in bytes, if there is one.
     fn cache_limit(&self) -> Option<u64> {
         None
     }
-    /// What was read in this range can't be right: if it came from a copy that is kept nearby,
-    /// the copy is not used again.
+    /// Invalidate: reports that the data read from this range is corrupt. A cached copy of it is not used again.
+    #[doc(alias = "invalidate")]
     fn distrust(&self, id: BlobId, range: Range<u64>) {
         let _ = (id, range);
     }
-    /// Lets go of the store for good: what says there whose it is goes, so that others can have it.
-    /// [`crate::Error::Conflict`] if blobs are left, which then stay this owner's.
+    /// Gives up ownership of the store by removing its owner marker, so that another volume can use it. Fails with
+    /// [`Error::Conflict`] and keeps ownership if blobs remain.
     fn release<'a>(&'a self) -> BoxFuture<'a, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// What tells other nodes where its blobs are and how they are coded, if they may reach it. Holds no secret.
+    /// Returns a string that tells other nodes where the blobs are and how they are encoded, if other nodes may be able
+    /// to reach the store. It contains no secrets.
     fn address(&self) -> Option<String> {
         None
     }
-    /// The store with this [`ObjectStore::address`], to be read only, if it is in the same bucket and coded alike. It
-    /// has this one's credentials, limits and counters, and keeps nothing nearby; its futures never block.
+    /// Peer store: returns a read-only client for the store with this [`ObjectStore::address`], if it is in the same
+    /// bucket and uses the same encoding. The client shares this store's credentials, limits and counters. It has no
+    /// cache, and its futures never block.
+    #[doc(alias = "peer_store")]
     fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let _ = address;
         None
     }
-    /// What it was asked for since it was opened; nothing for a store that costs none.
+    /// Statistics: returns the counters since the store was opened, or `None` if its requests cost nothing.
+    #[doc(alias = "stats")]
     fn traffic(&self) -> Option<StoreStats> {
         None
     }
-    /// Bytes to which reads are best rounded: a smaller one costs as much. A power of two, 4 KiB
-    /// to 64 KiB.
+    /// Block size: returns the size to which reads should be rounded, because a smaller read costs the same. A power of
+    /// two from 4 KiB to 64 KiB.
+    #[doc(alias = "block_size")]
     fn grain(&self) -> u64 {
         64 << 10
     }
-    /// Whether blobs are as near as a local disk: nothing is gained by keeping them elsewhere too.
+    /// Returns whether the store is as fast as a local disk, so that caching its blobs gains nothing.
     fn is_local(&self) -> bool {
         true
     }
-    /// The file that holds the blob, byte for byte, for a store on a local disk.
+    /// Returns the file that holds the blob verbatim, if the store is on a local disk.
     fn local_path(&self, id: BlobId) -> Option<PathBuf> {
         let _ = id;
         None

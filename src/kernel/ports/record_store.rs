@@ -1,16 +1,17 @@
-//! The `RecordStore` pillar: relational ACID records for services. The kernel itself never
-//! uses one; the trait stands here because services import only the kernel.
+//! The [`RecordStore`] pillar: relational ACID storage for services.
+//!
+//! The kernel never uses it. The trait is defined here because services depend only on the kernel.
 
 use crate::error::Result;
 
-/// A value of a column.
+/// A column value.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
     /// SQL NULL.
     Null,
     /// 64-bit signed integer.
     Integer(i64),
-    /// 64-bit float. A store may refuse one that is not a number.
+    /// 64-bit float. A store may reject NaN.
     Real(f64),
     /// UTF-8 text.
     Text(String),
@@ -23,24 +24,22 @@ pub type Row = Vec<Value>;
 
 /// A relational store.
 ///
-/// Implementors guarantee: statements take `?1`, `?2`, ... as parameters; `transaction`
-/// runs its closure's statements atomically and serializably, is durable when it returns
-/// `Ok`, and leaves nothing behind when the closure returns an error, which comes back as it
-/// is. A row that a unique key forbids is [`Error::Exists`]; [`Error::Conflict`] says that
-/// the transaction did nothing and may be tried again.
-///
-/// [`Error::Exists`]: crate::error::Error::Exists
-/// [`Error::Conflict`]: crate::error::Error::Conflict
+/// Implementors guarantee:
+/// - Statements take parameters as `?1`, `?2` and so on.
+/// - A transaction is atomic and serializable, and it is durable when it returns `Ok`.
+/// - If the closure returns an error, the transaction is rolled back and the error is returned unchanged.
+/// - A violation of a unique key fails with [`Error::Exists`](crate::Error::Exists).
+/// - [`Error::Conflict`](crate::Error::Conflict) means that the transaction had no effect and can be retried.
 pub trait RecordStore: Send + Sync {
-    /// Runs a statement that only reads, outside a transaction of its own.
+    /// Runs a read-only statement outside any explicit transaction.
     fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>>;
     /// Runs `work` in a transaction.
     fn transaction(&self, work: &mut dyn FnMut(&mut dyn RecordTransaction) -> Result<()>) -> Result<()>;
 }
 
-/// Statements within a transaction.
+/// An open transaction. Implementors guarantee that its queries see its own changes.
 pub trait RecordTransaction {
-    /// Runs a statement; answers the number of rows that it changed.
+    /// Runs a statement and returns the number of rows changed.
     fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64>;
     /// Runs a query.
     fn query(&mut self, sql: &str, params: &[Value]) -> Result<Vec<Row>>;

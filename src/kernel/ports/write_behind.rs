@@ -1,5 +1,6 @@
-//! What the kernel tier asks of a zone whose commands are dear, as all members agree on each: to
-//! take note of what is written, and to propose it later, many writes of a file at once.
+//! [`WriteBehind`]: buffers acknowledged writes so that many can be proposed as one command.
+//!
+//! Replicated zones provide it, because each of their commands costs a consensus round.
 
 use smallvec::SmallVec;
 
@@ -8,55 +9,57 @@ use crate::ids::{Ino, StoreId};
 use crate::model::{BlobSlice, Inode};
 use crate::ports::clock::Timestamp;
 
-/// Bytes that were written to a file, with their content in its place.
+/// A write whose data is in the content store but not yet in the file's metadata.
 pub struct FileWrite {
-    /// The file.
+    /// The file that was written.
     pub ino: Ino,
-    /// The open file that they were written through.
+    /// The handle through which it was written.
     pub handle: u64,
-    /// Where in the file they begin.
+    /// The file offset of the first byte.
     pub offset: u64,
-    /// Where their content is; not empty.
+    /// The blob slices that hold the data, in order. Never empty.
     pub pieces: SmallVec<[BlobSlice; 2]>,
-    /// The store of that.
+    /// The store that the slices belong to.
     pub store: StoreId,
-    /// The writer lacks the right to keep setuid and setgid bits.
+    /// Whether the write clears setuid and setgid, because the writer is unprivileged.
     pub kill_privileges: bool,
-    /// When.
+    /// The time of the write.
     pub now: Timestamp,
-    /// Keeps the blobs of the content from being sealed or dropped.
+    /// Keeps the slices' blobs from being sealed or dropped.
     pub pin: Box<dyn Send>,
 }
 
-/// Writes that are put off.
+/// A write-behind buffer.
 ///
-/// Implementors guarantee: what was taken note of is in what [`crate::Zone::inode`] and
-/// [`crate::Zone::read_written`] tell from then on; writes of a file are proposed in their order, and before
-/// any other command that names the file; what is lost is told to each open file that had a
-/// part in it, by every flush until a sync or a write has told it, and whatever was written to the file
-/// behind it is lost with it. Power loss, and the end of this process, lose what is put off, of each file
-/// the newest writes.
+/// Implementors guarantee:
+/// - A buffered write is visible at once to [`crate::Zone::inode`] and [`crate::Zone::read_written`].
+/// - A file's writes are proposed in order, and before any other command that names the file.
+/// - If a write is lost, all later buffered writes to that file are lost with it.
+/// - A loss is reported to every handle that contributed to it. Each `flush` reports it, until a `sync` or `write` has.
+/// - A power loss or process exit loses only buffered writes, which are the most recent writes of each file.
 pub trait WriteBehind: Send + Sync {
-    /// Takes note of a write; answers the inode as it is with that. An error is what became of earlier
-    /// writes through the same open file; this one is not taken note of then.
+    /// Buffers a write and returns the updated inode. An error reports the loss of earlier writes through the same
+    /// handle; this write is then not buffered.
     fn write(&self, write: FileWrite) -> Result<Inode>;
 
-    /// Takes note that a file's attributes were set to what they are, which changes `ctime` alone; answers the inode
-    /// with that. Nobody waits for it but [`WriteBehind::sync`]. `None` where writes of the file are put off: it has to
-    /// be proposed with those.
+    /// Buffers a change of `ctime` alone, for a setattr that changes no other attribute, and returns the updated inode.
+    /// Only [`WriteBehind::sync`] waits for it. Returns `None` if the file has buffered writes: the caller must then
+    /// propose the change, which flushes them.
     fn touch(&self, ino: Ino, now: Timestamp) -> Result<Option<Inode>>;
 
-    /// Proposes what was put off of a file, and waits for it; the error of what was lost of it, by now or
-    /// earlier, if it was written through this open file. The error stays: whoever is started while the file
-    /// is open closes a copy of its descriptor unasked, and looks at no answer.
+    /// Proposes a file's buffered writes and waits for the result. Fails if writes made through `handle` were lost, in
+    /// this call or earlier.
+    ///
+    /// The error is not cleared, because a child process that inherits the descriptor closes its copy and ignores the
+    /// result.
     fn flush(&self, ino: Ino, handle: u64) -> Result<()>;
 
-    /// As [`WriteBehind::flush`], and the error is told with that.
+    /// Flushes a file like [`WriteBehind::flush`], and clears the error that it reports.
     fn sync(&self, ino: Ino, handle: u64) -> Result<()>;
 
-    /// As [`WriteBehind::flush`], for all files.
+    /// Proposes the buffered writes of all files and waits for the results.
     fn flush_all(&self) -> Result<()>;
 
-    /// The open file is gone: nobody will ask what became of its writes.
+    /// Discards the error state of a handle that has been released.
     fn released(&self, ino: Ino, handle: u64);
 }

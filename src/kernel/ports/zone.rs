@@ -1,5 +1,6 @@
-//! A zone: the unit of isolation and of order. Every change of its metadata is a command
-//! proposed here; every read sees a prefix of the commands.
+//! [`Zone`]: the unit of isolation and ordering.
+//!
+//! Every change to a zone's metadata is a command proposed to it, and every read sees a prefix of the commands.
 
 use crate::command::{Command, Outcome, ReadSet};
 use crate::error::Result;
@@ -11,134 +12,143 @@ use crate::ports::lock_sessions::LockSessions;
 use crate::ports::metastore::MetaRead;
 use crate::ports::write_behind::WriteBehind;
 
-/// Name in the `sys` table of a node's own note of how far its metastore has come. Not part
-/// of the zone's state: digests leave it out.
+/// The `sys` key under which a node records how far its metastore has applied the log. It is local to the node, so
+/// state digests omit it.
 pub const APPLIED_KEY: &str = "applied";
 
-/// Name in the `sys` table that is never there; see [`Zone::settle`].
+/// A `sys` key that never exists. [`Zone::settle`] deletes it as a no-op command.
 pub const SETTLED_KEY: &str = "settled";
 
-/// Facts for `status`.
+/// Log positions and sizes of a zone, for `status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ZoneStats {
-    /// Last command in the log.
+    /// The last command in the log.
     pub last: Lsn,
-    /// Last command known to be durable.
+    /// The last command known to be durable.
     pub durable: Lsn,
-    /// Last command that the metastore's checkpoint holds.
+    /// The last command included in the metastore's checkpoint.
     pub checkpoint: Lsn,
-    /// Bytes of changes in memory that the metastore does not have yet.
+    /// Bytes of changes in memory that have not been flushed to the metastore.
     pub pending_bytes: u64,
-    /// Bytes of log files on disk.
+    /// The size of the WAL on disk in bytes.
     pub log_bytes: u64,
-    /// Bytes of the metastore on disk.
+    /// The size of the metastore on disk in bytes.
     pub metastore_bytes: u64,
 }
 
-/// A subtree with a log of its own.
+/// A subtree with its own command log.
 ///
 /// Implementors guarantee:
-/// - commands are applied one after the other, by [`crate::machine::apply`] and nothing else;
-/// - when `propose` answers `Ok`, the command survives SIGKILL of this process and every
-///   later read sees it; when it answers `Err`, nothing changed;
-/// - when `sync` answers `Ok`, everything proposed before it, with the content that it
-///   points at, survives power loss. After a failed sync further changes are refused.
+/// - Commands are applied one at a time, and only by [`crate::machine::apply`].
+/// - When `propose` returns `Ok`, the command survives SIGKILL of this process and every later read sees it.
+/// - When `propose` returns `Err`, nothing has changed. The exception is an
+///   [indeterminate](crate::Error::is_indeterminate) error in a replicated zone, after which the command may still be
+///   applied.
+/// - When `sync` returns `Ok`, all earlier commands and the content that they refer to survive power loss.
+/// - After a failed sync, further changes are rejected.
 pub trait Zone: Send + Sync {
     /// Orders and applies a command.
     fn propose(&self, command: &Command) -> Result<Outcome>;
 
-    /// Runs `read` on one consistent state. `read` must not propose, and should be short.
+    /// Runs `read` in a read transaction. `read` must not propose, and should be short.
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()>;
 
-    /// As [`Zone::read`], on the state with what was written on this node and put off: only
-    /// [`MetaRead::inode`] and scans within the extents of one file tell of that.
+    /// Read-your-writes transaction: runs `read` on the state with this node's write-behind buffer overlaid. Only
+    /// [`MetaRead::inode`] and scans within one file's extents see the buffered writes.
+    #[doc(alias = "read_buffered")]
     fn read_written(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.read(read)
     }
 
-    /// An inode, with what was written on this node and put off.
+    /// Returns an inode, including the effect of this node's buffered writes.
     fn inode(&self, ino: Ino) -> Result<Option<Inode>>;
 
-    /// An entry of a directory, with its position.
+    /// Returns a directory entry and its position.
     fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>>;
 
-    /// Makes everything proposed so far durable, with its content.
+    /// Makes all commands proposed so far durable, together with their content.
     fn sync(&self) -> Result<()>;
 
-    /// As [`Zone::sync`], where no more is wanted than what was proposed, or put off, of a file.
+    /// Makes one file's proposed and buffered changes durable. It may sync more, up to the whole zone.
     fn sync_file(&self, ino: Ino) -> Result<()> {
         let _ = ino;
         self.sync()
     }
 
-    /// As [`Zone::sync`]; and no recovery will ask any more for the content that what was
-    /// proposed before this call points at. What of it is dropped may then be deleted.
+    /// GC barrier: syncs, and guarantees that recovery will never again need the content that earlier commands refer
+    /// to. Blobs that those commands dropped can then be deleted.
     ///
-    /// A log learns only from later records what was durable, and holds the content of all
-    /// others against its checksums when it recovers. So it takes a record behind the sync.
+    /// The WAL learns that a record was durable only from later records, and recovery verifies the content of all other
+    /// records against their checksums. The barrier therefore appends one more record after the sync.
+    #[doc(alias = "gc_barrier")]
     fn settle(&self) -> Result<()> {
         self.sync()?;
-        // Changes nothing, and finds room where the log is nearly full.
+        // A no-op that is admitted even when the WAL is nearly full.
         self.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None })?;
         self.sync()
     }
 
-    /// Waits until reads of `interest` see everything that was acknowledged to anybody, on any machine,
-    /// before this call, or until it is clear that this can't be waited for. `false` where it is
-    /// always so.
-    fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
-        let _ = interest;
+    /// Best-effort read barrier: waits until reads of `read_set` see every change that any node acknowledged before
+    /// this call, or until it is clear that this is impossible. Returns `false` if the zone's reads are always current.
+    #[doc(alias = "try_read_barrier")]
+    fn catch_up(&self, read_set: ReadSet<'_>) -> Result<bool> {
+        let _ = read_set;
         Ok(false)
     }
 
-    /// Whether a change of another member has come and is not applied yet that removes or replaces this name in a
-    /// directory; without one, that renames anything. Asks nobody.
+    /// Returns whether another member's command has been received, but not applied, that removes or replaces `name` in
+    /// its directory. With `None`, checks for any rename. Does not contact other nodes.
     fn is_renaming(&self, name: Option<(Ino, &[u8])>) -> bool {
         let _ = name;
         false
     }
 
-    /// Whether changes wait, as one of its directories is being made a zone.
+    /// Returns whether changes are paused because one of the zone's directories is being turned into a zone.
     fn is_paused(&self) -> Result<bool> {
         Ok(false)
     }
 
-    /// Waits for the end of that; [`Error::Stale`](crate::Error::Stale) if this inode has gone into the new zone.
+    /// Waits until the zone is no longer paused. Fails with [`Error::Stale`](crate::Error::Stale) if `ino` has moved to
+    /// the new zone.
     fn await_resumption(&self, ino: Ino) -> Result<()> {
         let _ = ino;
         Ok(())
     }
 
-    /// As [`Zone::catch_up`], but fails where it can't be known that nothing is missing.
-    fn be_current(&self, interest: ReadSet<'_>) -> Result<()> {
-        let _ = interest;
+    /// Strict read barrier: waits until reads of `read_set` see every change that any node acknowledged before this
+    /// call, and fails if that cannot be confirmed.
+    #[doc(alias = "read_barrier")]
+    fn be_current(&self, read_set: ReadSet<'_>) -> Result<()> {
+        let _ = read_set;
         Ok(())
     }
 
-    /// Whether other nodes have the zone, too, and change it.
+    /// Returns whether other nodes also hold and change this zone.
     fn is_replicated(&self) -> bool {
         false
     }
 
-    /// Whether these bytes of a blob are the zone's. That its extents say so is no proof, as other nodes make those, too:
-    /// nothing else may be copied for it.
+    /// Access check: returns whether this zone has been granted a range of a blob. Only granted ranges may be copied on
+    /// its behalf. An extent is not proof of a grant, because other nodes can create extents too.
+    #[doc(alias = "is_granted")]
     fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
         let _ = (blob, offset, len);
         true
     }
 
-    /// This node's sessions for locks that hold on all nodes of the zone; `None` where there is but
-    /// one node, whose own locks do.
+    /// Returns this node's sessions for zone-wide file locks, or `None` in a single-node zone, where local locks
+    /// suffice.
     fn locks(&self) -> Option<&dyn LockSessions> {
         None
     }
 
-    /// What is to be told of writes rather than to be proposed each; `None` where a command is cheap.
+    /// Write-behind: returns the buffer that batches writes, or `None` if proposing each write is cheap.
+    #[doc(alias = "write_behind")]
     fn behind(&self) -> Option<&dyn WriteBehind> {
         None
     }
 
-    /// Writes the newest state into the metastore and gives log space back.
+    /// Flushes the latest state to the metastore and frees log space.
     fn checkpoint(&self) -> Result<()>;
 
     /// Frees the disk space that the zone's log holds but does not need. Called when the disk is nearly full.
@@ -146,18 +156,18 @@ pub trait Zone: Send + Sync {
         Ok(())
     }
 
-    /// A number for a new inode; never handed out twice.
+    /// Allocates an inode number. Numbers are never reused.
     fn allocate_ino(&self) -> Result<Ino>;
 
-    /// Time for the next command.
+    /// Returns the timestamp for the next command.
     fn now(&self) -> Timestamp;
 
-    /// What never changes.
+    /// Returns the zone's constants.
     fn info(&self) -> ZoneInfo;
 
-    /// Counters of what the zone holds.
+    /// Returns the zone's usage counters.
     fn usage(&self) -> Result<Usage>;
 
-    /// Facts for `status`.
+    /// Returns log positions and sizes, for `status`.
     fn stats(&self) -> Result<ZoneStats>;
 }

@@ -1,4 +1,4 @@
-//! How much of a range of a file is data, reserved by fallocate(2), or a hole.
+//! [`Coverage`]: how much of a file range is data, reserved by fallocate(2), or a hole.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use crate::ids::{BlobId, Ino};
 use crate::machine;
 use crate::ports::zone::Zone;
 
-/// Extents read at a time, so that the zone's state is never held for long.
+/// The number of extents per read transaction, which keeps each transaction short.
 const STEP_EXTENTS: usize = 2048;
 
 /// The bytes of a range, by what is in them. The three add up to its length.

@@ -1,4 +1,4 @@
-//! Laying changes over a state: scans that merge the two, in either direction.
+//! Merges uncommitted changes into a scan of the underlying state, in either direction.
 
 use std::ops::ControlFlow;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::error::Result;
 use crate::ports::metastore::Visitor;
 
-/// Which way a scan goes.
+/// The order of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     /// Ascending keys.
@@ -25,8 +25,8 @@ impl Direction {
     }
 }
 
-/// Visits `own` changes (puts and deletes) merged with what `base` scans; both must go in
-/// `direction` over the same range. An own change hides the base's value.
+/// Visits the puts and deletes in `own` merged with the scan `base`. Both must cover the same range in `direction`. An
+/// entry in `own` hides the base's value for that key.
 pub fn merge<'a>(
     own: impl Iterator<Item = (&'a [u8], &'a Option<Bytes>)>,
     direction: Direction,

@@ -1,4 +1,4 @@
-//! What the metadata of a zone says of blobs, orphans and zones within it, read in bounded steps.
+//! Paged scans of a zone's blobs, orphans and mount points.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -10,23 +10,23 @@ use crate::model::{self, Blob, BlobLocator, Extent, MountTarget, keys};
 use crate::ports::metastore::{MetaRead, Table, TryVisitor};
 use crate::ports::zone::Zone;
 
-/// Records read in one go, so that a read is short.
+/// The number of records per read transaction, which keeps each transaction short.
 const PAGE: usize = 2048;
 
-/// An extent in a blob.
+/// A file extent that refers to a given blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlobExtent {
     /// The file.
     pub ino: Ino,
-    /// Where in the file.
+    /// The offset in the file.
     pub offset: u64,
-    /// Where in the blob.
+    /// The offset in the blob.
     pub blob_offset: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
 }
 
-/// One zone's record of a blob.
+/// Returns a zone's record of a blob.
 pub fn find_blob(zone: &dyn Zone, id: BlobId) -> Result<Option<Blob>> {
     let mut found = None;
     zone.read(&mut |state| {
@@ -39,7 +39,7 @@ pub fn find_blob(zone: &dyn Zone, id: BlobId) -> Result<Option<Blob>> {
     Ok(found)
 }
 
-/// Blobs of which a zone has a [`BlobLocator`].
+/// Returns the blobs for which a zone has a [`BlobLocator`].
 pub fn blobs_with_locators(zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
     let mut found = BTreeSet::new();
     let end = BlobLocator::PREFIX.replace('/', "0");
@@ -51,7 +51,7 @@ pub fn blobs_with_locators(zone: &dyn Zone) -> Result<BTreeSet<BlobId>> {
     Ok(found)
 }
 
-/// Inodes without a name from `from` on, `limit` of them at the most.
+/// Returns at most `limit` orphaned inodes, starting at `from`.
 pub fn orphans(zone: &dyn Zone, from: Ino, limit: usize) -> Result<Vec<Ino>> {
     let mut page = Vec::new();
     let start = keys::ino(from).to_vec();
@@ -62,7 +62,7 @@ pub fn orphans(zone: &dyn Zone, from: Ino, limit: usize) -> Result<Vec<Ino>> {
     Ok(page)
 }
 
-/// Directories that zones were put in place of, and that are still to be emptied.
+/// Returns the directories that have been replaced by a zone and still have to be emptied.
 pub fn detached(state: &dyn MetaRead) -> Result<Vec<Ino>> {
     let mut found = Vec::new();
     let end = DETACHED_PREFIX.replace('/', "0");
@@ -74,28 +74,28 @@ pub fn detached(state: &dyn MetaRead) -> Result<Vec<Ino>> {
     Ok(found)
 }
 
-/// Whether the zone with the id `child` stands somewhere in `zone`.
+/// Returns whether the zone with id `child` is mounted anywhere in `zone`.
 pub fn is_mounted_in(zone: &dyn Zone, child: &[u8; 16]) -> Result<bool> {
-    let mut places = Vec::new();
+    let mut mount_points = Vec::new();
     let end = MOUNT_PREFIX.replace('/', "0");
     pages_between(zone, Table::Sys, MOUNT_PREFIX.into(), end.as_bytes(), &mut |key, _| {
         let number = key.get(MOUNT_PREFIX.len()..).and_then(|text| std::str::from_utf8(text).ok());
-        places.extend(number.and_then(|text| text.parse().ok()).map(Ino));
+        mount_points.extend(number.and_then(|text| text.parse().ok()).map(Ino));
         Ok(ControlFlow::Continue(()))
     })?;
-    let mut stands = false;
-    for ino in places {
+    let mut is_mounted = false;
+    for ino in mount_points {
         zone.read(&mut |state| {
             if let Some(target) = state.get(Table::Symlink, &keys::ino(ino))? {
-                stands |= model::decode::<MountTarget>("mount target", &target)?.zone == *child;
+                is_mounted |= model::decode::<MountTarget>("mount target", &target)?.zone == *child;
             }
             Ok(())
         })?;
     }
-    Ok(stands)
+    Ok(is_mounted)
 }
 
-/// All blobs that `zone` knows.
+/// Returns all blob records of `zone`.
 pub fn zone_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
     let mut found = BTreeMap::new();
     pages(zone, Table::Blob, 0, u64::MAX, &mut |key, value| {
@@ -106,8 +106,8 @@ pub fn zone_blobs(zone: &dyn Zone) -> Result<BTreeMap<BlobId, Blob>> {
     Ok(found)
 }
 
-/// The extents of a zone that lie in `blob`; about `limit` at most, and whether these are all. Files that once had
-/// some there are passed over, however many they are.
+/// Returns up to about `limit` of the zone's extents that refer to `blob`, and whether the list is complete. Files that
+/// no longer refer to the blob do not count towards the limit.
 pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<BlobExtent>, bool)> {
     let mut found = Vec::new();
     let (mut from, last) = (Ino(0), keys::blob_ref(blob, Ino(u64::MAX)));
@@ -136,13 +136,13 @@ pub fn blob_extents(zone: &dyn Zone, blob: BlobId, limit: usize) -> Result<(Vec<
     }
 }
 
-/// Visits the records of a table whose keys start with numbers in `from..to`.
+/// Visits the records of a table whose keys start with a number in `from..to`.
 pub fn pages(zone: &dyn Zone, table: Table, from: u64, to: u64, visit: &mut TryVisitor<'_>) -> Result<()> {
     pages_between(zone, table, from.to_be_bytes().to_vec(), &to.to_be_bytes(), visit)
 }
 
-/// Visits `start <= key < end`, some records with each read. A record that changes
-/// meanwhile is seen as it was or as it is; none is left out that is there all the time.
+/// Visits `start <= key < end`, using one read transaction per page. A record that changes during the scan is seen in
+/// either its old or its new state. A record that exists throughout is never missed.
 pub fn pages_between(
     zone: &dyn Zone,
     table: Table,

@@ -1,5 +1,6 @@
-//! Waits for an object store's future on the calling thread. Local stores' futures are ready
-//! at once; others make progress on threads of their own.
+//! A minimal executor that waits for an object store's future on the calling thread.
+//!
+//! Futures of local stores are ready at once. Those of remote stores are driven by their own threads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ impl Wake for Unpark {
     }
 }
 
-/// The future's value.
+/// Blocks the current thread until `future` completes, and returns its output.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);

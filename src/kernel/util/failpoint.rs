@@ -1,40 +1,39 @@
-//! Steps at which a test can have the process killed: what is on disk and in stores then is
-//! what a crash right there would leave.
+//! Failpoints: named steps at which a test can crash the process, to check what the crash leaves behind.
 //!
-//! `NEXUS_FAILPOINT=NAME` ends the process on the spot, with nothing written or closed, when it comes to the step of that
-//! name for the first time, `NAME:3` for the third time; only in builds with debug assertions.
+//! With `NEXUS_FAILPOINT=NAME`, the process aborts the first time that it reaches step `NAME`, without flushing or
+//! closing anything. With `NAME:3` it aborts the third time. Failpoints work only in builds with debug assertions.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The steps: first in the order in which a blob meets them.
+/// The names of all failpoints. Those for blobs come first, in the order of a blob's life cycle.
 pub const STEPS: [&str; 13] = [
-    // A segment's checksums are written.
+    // A segment's checksums have been written.
     "seal.summed",
-    // Its object is in the store.
+    // The segment's object has been stored.
     "seal.stored",
-    // Its local file is gone from where it was written; the metadata is not told.
+    // The segment's local file has left its original location, but the metadata has not been updated.
     "seal.moved",
-    // The metadata is told.
+    // The metadata records the blob as sealed.
     "seal.told",
-    // Live parts of a sparse or small blob, or of one that is migrated, are copied into a segment for a store
-    // that is far away, which was not sent yet.
+    // The live data of a sparse, small or migrating blob has been copied to a segment for a remote store. That segment
+    // has not been uploaded.
     "relocate.loaded",
-    // They are copied, and where they are to be; the metadata is not told.
+    // The copy is in its final location, but the metadata has not been updated.
     "relocate.copied",
-    // It is.
+    // The metadata refers to the copy.
     "relocate.told",
-    // The metadata has forgotten a dead blob.
+    // A dead blob has been dropped from the metadata.
     "drop.told",
-    // A dead blob's local file is gone, its object is not.
+    // A dead blob's local file has been deleted, but its object has not.
     "delete.began",
-    // Its object is gone, its checksums are not.
+    // A dead blob's object has been deleted, but its checksums have not.
     "delete.stored",
-    // A blob was thrown out of the cache.
+    // A blob has been evicted from the cache.
     "cache.evicted",
-    // A directory that is shared is in its zone as a copy; it is not in place.
+    // A directory that is being shared has been copied into its new zone, but the zone is not mounted.
     "share.filled",
-    // It is.
+    // The new zone has been mounted.
     "share.mounted",
 ];
 
@@ -45,18 +44,18 @@ struct Armed {
 
 static ARMED: OnceLock<Option<Armed>> = OnceLock::new();
 
-/// Comes to a step.
+/// Marks a step. Aborts the process if this failpoint is armed and due.
 pub fn reach(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    debug_assert!(STEPS.contains(&name), "{name} is not among the steps");
+    debug_assert!(STEPS.contains(&name), "unknown failpoint {name}");
     let armed = ARMED.get_or_init(|| parse(&std::env::var("NEXUS_FAILPOINT").ok()?));
     if let Some(armed) = armed
         && armed.name == name
         && armed.left.fetch_sub(1, Ordering::Relaxed) == 1
     {
-        tracing::error!("failpoint {name}: the process ends here");
+        tracing::error!("failpoint {name}: aborting the process");
         std::process::abort();
     }
 }
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_may_be_met_some_times_first() {
+    fn parses_a_name_and_an_optional_count() {
         let armed = |text: &str| parse(text).map(|armed| (armed.name, armed.left.into_inner()));
         assert_eq!(armed("seal.stored"), Some(("seal.stored".to_owned(), 1)));
         assert_eq!(armed("seal.stored:3"), Some(("seal.stored".to_owned(), 3)));

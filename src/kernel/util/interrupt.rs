@@ -1,11 +1,12 @@
-//! Requests whose caller gives up. A request that waits for something far away, for minutes maybe, asks
-//! here whether anybody still waits for it: the process that made it got a signal that ends it.
+//! Cancellation of slow requests whose caller has received a fatal signal.
 //!
-//! Other signals do not count: a program that catches one goes on, and most expect no EINTR of a file. Only one that
-//! asks it to end does although it is caught, after a while: Python and dd catch Ctrl-C.
+//! A request that waits for a remote store or node, possibly for minutes, checks here whether its caller is still
+//! waiting. Signals that the caller catches are ignored, because most programs do not expect EINTR from a file. The
+//! exception is a caught termination signal, which cancels the request after a grace period: Python and dd catch
+//! Ctrl-C.
 //!
-//! INTERRUPT only makes that known sooner. Over io_uring the kernel sends none for a signal that comes before the
-//! daemon has taken the request (Linux 6.18), and it never tells of a second one: so who waits keeps looking.
+//! A FUSE INTERRUPT only speeds up detection. Over io_uring, Linux 6.18 sends none for a signal that arrives before the
+//! daemon has taken the request, and Linux never reports a second signal. A waiting thread therefore polls `/proc`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,65 +21,66 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// How often the caller of a request that waits is looked at.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long a signal counts for a request that is not known yet.
-const EARLY: Duration = Duration::from_secs(1);
-/// Such signals at the most.
-const MOST_EARLY: usize = 64;
-/// Works on threads of their own, at the most.
-const MOST_WORKS: usize = 128;
-/// SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGALRM and SIGTERM, as /proc writes sets of signals.
-const ENDING: u64 = 0x6107;
-/// SIGINT, SIGQUIT and SIGTERM, and how long a program that catches them still waits for its answer.
-const ASKING: u64 = 0x4006;
-const GRACE: Duration = Duration::from_secs(2);
+/// How often a waiting request checks its caller.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an interrupt for an unknown request is remembered.
+const EARLY_INTERRUPT_TTL: Duration = Duration::from_secs(1);
+/// The maximum number of remembered interrupts.
+const MAX_EARLY_INTERRUPTS: usize = 64;
+/// The maximum number of [`run_detached`] threads.
+const MAX_DETACHED_TASKS: usize = 128;
+/// SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGALRM and SIGTERM, as a signal mask in the format of `/proc`.
+const FATAL_SIGNALS: u64 = 0x6107;
+/// SIGINT, SIGQUIT and SIGTERM, which cancel a request after [`GRACE_PERIOD`] even if they are caught.
+const TERMINATION_SIGNALS: u64 = 0x4006;
+/// How long a request continues after its caller has caught a termination signal.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The requests of one session.
+/// The in-flight requests of one FUSE session.
 #[derive(Default)]
 pub struct Requests {
     slots: Mutex<Vec<Weak<Slot>>>,
-    /// Signals for requests that no thread has taken up, or that are answered.
+    /// Recent interrupts, kept in case no thread has picked up their request yet.
     early: Mutex<VecDeque<(u64, Instant)>>,
     early_count: AtomicUsize,
-    is_over: Arc<AtomicBool>,
+    session_ended: Arc<AtomicBool>,
 }
 
-/// What a thread is at.
+/// The request that one thread is handling.
 struct Slot {
-    /// Which request, by the kernel's number; 0 for none.
+    /// The request's FUSE id, or 0 if there is none.
     request: AtomicU64,
-    /// Whose.
+    /// The caller's thread id.
     caller: AtomicU32,
-    /// The request whose caller got a signal.
-    told: AtomicU64,
-    /// The request whose caller was asked to end, and when that was first seen.
-    asked: Mutex<Option<(u64, Instant)>>,
+    /// The last request that was interrupted.
+    interrupted: AtomicU64,
+    /// The request whose caller caught a termination signal, and when that was first seen.
+    grace_start: Mutex<Option<(u64, Instant)>>,
     thread: Thread,
-    /// The session has ended.
-    is_over: Arc<AtomicBool>,
+    /// Whether the FUSE session has ended.
+    session_ended: Arc<AtomicBool>,
 }
 
 thread_local! {
     static SLOT: RefCell<Option<(usize, Arc<Slot>)>> = const { RefCell::new(None) };
 }
 
-/// A request that a thread is at, until this is dropped.
+/// A guard that marks the current thread as handling a request until it is dropped.
 pub struct Entered(());
 
 impl Requests {
-    /// From now on, this thread is at a request of the thread `caller` (0 if that is not known).
+    /// Marks the current thread as handling `request`. `caller` is the calling thread's id, or 0 if unknown.
     pub fn enter(&self, request: u64, caller: u32) -> Entered {
         let owner = std::ptr::from_ref(self) as usize;
-        SLOT.with_borrow_mut(|place| {
-            if place.as_ref().is_none_or(|(of, _)| *of != owner) {
-                *place = Some((owner, self.slot()));
+        SLOT.with_borrow_mut(|entry| {
+            if entry.as_ref().is_none_or(|(of, _)| *of != owner) {
+                *entry = Some((owner, self.slot()));
             }
-            let Some((_, slot)) = place else { return };
+            let Some((_, slot)) = entry else { return };
             slot.caller.store(caller, Ordering::Relaxed);
             slot.request.store(request, Ordering::SeqCst);
-            if self.early_count.load(Ordering::SeqCst) > 0 && self.was_told(request) {
-                slot.told.store(request, Ordering::SeqCst);
+            if self.early_count.load(Ordering::SeqCst) > 0 && self.was_interrupted(request) {
+                slot.interrupted.store(request, Ordering::SeqCst);
             }
         });
         Entered(())
@@ -88,10 +90,10 @@ impl Requests {
         let slot = Arc::new(Slot {
             request: AtomicU64::new(0),
             caller: AtomicU32::new(0),
-            told: AtomicU64::new(0),
-            asked: Mutex::default(),
+            interrupted: AtomicU64::new(0),
+            grace_start: Mutex::default(),
             thread: thread::current(),
-            is_over: self.is_over.clone(),
+            session_ended: self.session_ended.clone(),
         });
         let mut slots = self.slots.lock();
         slots.retain(|slot| slot.strong_count() > 0);
@@ -99,12 +101,12 @@ impl Requests {
         slot
     }
 
-    /// The caller of a request got a signal.
+    /// Records that the caller of `request` received a signal.
     pub fn interrupt(&self, request: u64) {
-        // Kept first: either the thread that takes the request up finds it, or it is found at it.
+        // Record it before searching the slots, so that a concurrent `enter` either finds the record or is found.
         {
             let mut early = self.early.lock();
-            if early.len() == MOST_EARLY {
+            if early.len() == MAX_EARLY_INTERRUPTS {
                 early.pop_front();
             }
             early.push_back((request, Instant::now()));
@@ -112,22 +114,22 @@ impl Requests {
         }
         for slot in self.slots.lock().iter().filter_map(Weak::upgrade) {
             if slot.request.load(Ordering::SeqCst) == request {
-                slot.told.store(request, Ordering::SeqCst);
+                slot.interrupted.store(request, Ordering::SeqCst);
                 slot.thread.unpark();
             }
         }
     }
 
-    /// The session has ended: nobody waits for any request.
+    /// Cancels all requests, because the FUSE session has ended.
     pub fn end(&self) {
-        self.is_over.store(true, Ordering::SeqCst);
+        self.session_ended.store(true, Ordering::SeqCst);
         self.slots.lock().iter().filter_map(Weak::upgrade).for_each(|slot| slot.thread.unpark());
     }
 
-    fn was_told(&self, request: u64) -> bool {
+    fn was_interrupted(&self, request: u64) -> bool {
         let mut early = self.early.lock();
-        let found = early.iter().any(|(told, _)| *told == request);
-        early.retain(|(_, when)| when.elapsed() < EARLY);
+        let found = early.iter().any(|(interrupted, _)| *interrupted == request);
+        early.retain(|(_, when)| when.elapsed() < EARLY_INTERRUPT_TTL);
         self.early_count.store(early.len(), Ordering::SeqCst);
         found
     }
@@ -135,76 +137,78 @@ impl Requests {
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        SLOT.with_borrow(|place| {
-            if let Some((_, slot)) = place {
+        SLOT.with_borrow(|entry| {
+            if let Some((_, slot)) = entry {
                 slot.request.store(0, Ordering::SeqCst);
             }
         });
     }
 }
 
-/// The request that this thread is at, if any.
+/// Returns this thread's slot if it is handling a request.
 fn current() -> Option<Arc<Slot>> {
-    SLOT.with_borrow(|place| place.as_ref().map(|(_, slot)| slot.clone()))
+    SLOT.with_borrow(|entry| entry.as_ref().map(|(_, slot)| slot.clone()))
         .filter(|slot| slot.request.load(Ordering::SeqCst) != 0)
 }
 
 impl Slot {
-    fn is_told(&self) -> bool {
+    fn is_interrupted(&self) -> bool {
         let request = self.request.load(Ordering::SeqCst);
-        request != 0 && self.told.load(Ordering::SeqCst) == request
+        request != 0 && self.interrupted.load(Ordering::SeqCst) == request
     }
 
-    /// Whether nobody waits for the answer any more.
+    /// Returns whether the caller has stopped waiting for the reply.
     fn is_cancelled(&self) -> bool {
-        if self.is_over.load(Ordering::SeqCst) {
+        if self.session_ended.load(Ordering::SeqCst) {
             return true;
         }
         let caller = self.caller.load(Ordering::Relaxed);
         if caller == 0 {
             return false;
         }
-        // Without an INTERRUPT it may be a request that its thread does not wait for, as one of asynchronous I/O is.
+        // Without an INTERRUPT, the caller may not be blocked on this request at all, as with asynchronous I/O.
         match fs::read_to_string(format!("/proc/{caller}/status")) {
-            Ok(status) if self.is_told() || is_held(&status) => {
-                is_ending(&status) || pending(&status) & ASKING != 0 && self.has_had_grace()
+            Ok(status) if self.is_interrupted() || is_uninterruptible(&status) => {
+                has_fatal_signal(&status) || pending(&status) & TERMINATION_SIGNALS != 0 && self.grace_period_elapsed()
             }
             Ok(_) => false,
-            Err(error) => self.is_told() && error.kind() == std::io::ErrorKind::NotFound,
+            Err(error) => self.is_interrupted() && error.kind() == std::io::ErrorKind::NotFound,
         }
     }
 
-    fn has_had_grace(&self) -> bool {
-        let (request, mut asked) = (self.request.load(Ordering::SeqCst), self.asked.lock());
-        asked.take_if(|(earlier, _)| *earlier != request);
-        asked.get_or_insert_with(|| (request, Instant::now())).1.elapsed() >= GRACE
+    fn grace_period_elapsed(&self) -> bool {
+        let (request, mut grace_start) = (self.request.load(Ordering::SeqCst), self.grace_start.lock());
+        grace_start.take_if(|(earlier, _)| *earlier != request);
+        grace_start.get_or_insert_with(|| (request, Instant::now())).1.elapsed() >= GRACE_PERIOD
     }
 
-    /// Waits until there is an outcome, for which this thread is unparked; `None` if the request is given up before.
+    /// Polls `outcome` whenever this thread is unparked, until it yields a value. Returns `None` if the request is
+    /// cancelled first.
     fn wait_for<T>(&self, mut outcome: impl FnMut() -> Option<T>) -> Option<T> {
         let began = Instant::now();
         loop {
             if let Some(value) = outcome() {
                 return Some(value);
             }
-            // Most waits are short, and a look into /proc would add to each.
-            let is_due = self.is_told() || self.is_over.load(Ordering::SeqCst) || began.elapsed() >= LOOK;
+            // Most waits are short, and reading `/proc` would slow each of them down.
+            let is_due =
+                self.is_interrupted() || self.session_ended.load(Ordering::SeqCst) || began.elapsed() >= POLL_INTERVAL;
             if is_due && self.is_cancelled() {
                 return None;
             }
-            thread::park_timeout(LOOK);
+            thread::park_timeout(POLL_INTERVAL);
         }
     }
 }
 
-/// Whether a thread has a signal before it that ends it.
+/// Returns whether a thread has a fatal signal pending.
 pub fn is_killed(thread: u32) -> bool {
-    fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| is_ending(&status))
+    fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| has_fatal_signal(&status))
 }
 
-/// The same, by its status in /proc.
-fn is_ending(status: &str) -> bool {
-    pending(status) & !signals(status, "SigCgt:") & ENDING != 0
+/// Returns whether the contents of `/proc/PID/status` show a pending fatal signal.
+fn has_fatal_signal(status: &str) -> bool {
+    pending(status) & !signals(status, "SigCgt:") & FATAL_SIGNALS != 0
 }
 
 fn pending(status: &str) -> u64 {
@@ -215,8 +219,8 @@ fn signals(status: &str, name: &str) -> u64 {
     field(status, name).and_then(|set| u64::from_str_radix(set, 16).ok()).unwrap_or(0)
 }
 
-/// Whether it sleeps in spite of signals, as it does once one has found it waiting for an answer.
-fn is_held(status: &str) -> bool {
+/// Returns whether the thread is in uninterruptible sleep, as a FUSE caller is after it has received a signal.
+fn is_uninterruptible(status: &str) -> bool {
     field(status, "State:").is_some_and(|state| state.starts_with('D'))
 }
 
@@ -224,7 +228,7 @@ fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-/// Whether the request that this thread is at, if any, was given up.
+/// Returns whether this thread is handling a request that has been cancelled.
 pub fn is_cancelled() -> bool {
     current().is_some_and(|slot| slot.is_cancelled())
 }
@@ -238,8 +242,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Waits for a future, or until whoever made this thread's request gives up: then `None`, and the future
-/// is dropped. It must be one that may be.
+/// Waits for a future. If this thread's request is cancelled first, drops the future and returns `None`. The future
+/// must be cancel-safe.
 pub fn unless_cancelled<T>(future: impl Future<Output = T>) -> Option<T> {
     let Some(slot) = current() else { return Some(crate::block_on(future)) };
     let woken = Arc::new(Unpark(thread::current(), AtomicBool::new(true)));
@@ -256,42 +260,43 @@ pub fn unless_cancelled<T>(future: impl Future<Output = T>) -> Option<T> {
     })
 }
 
-static WORKS: AtomicUsize = AtomicUsize::new(0);
+static DETACHED_TASKS: AtomicUsize = AtomicUsize::new(0);
 
-/// Tells that a work has ended, however it did.
-struct Working(Thread);
+/// A guard that wakes the waiting thread when a detached task ends, even by panic.
+struct TaskGuard(Thread);
 
-impl Drop for Working {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        WORKS.fetch_sub(1, Ordering::Relaxed);
+        DETACHED_TASKS.fetch_sub(1, Ordering::Relaxed);
         self.0.unpark();
     }
 }
 
-/// Does `work`, which may take long, and must be ended once it is begun: on another thread, so that this
-/// one can go when its request is given up (`None`), and the work goes on. Where too much goes on so
-/// already, or for a thread that is at no request, it is done here.
+/// Runs slow `work` that must not be abandoned midway, and waits for it.
+///
+/// The work runs on another thread. If this thread's request is cancelled, the call returns `None` and the work
+/// continues. The work runs inline if this thread is not handling a request or too many detached tasks are running.
 pub fn run_detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if current().is_none() || WORKS.load(Ordering::Relaxed) >= MOST_WORKS {
+    if current().is_none() || DETACHED_TASKS.load(Ordering::Relaxed) >= MAX_DETACHED_TASKS {
         return Some(work());
     }
     let (done, ended) = mpsc::channel();
-    WORKS.fetch_add(1, Ordering::Relaxed);
-    let working = Working(thread::current());
-    let kept = Arc::new(Mutex::new(Some(work)));
-    let theirs = kept.clone();
+    DETACHED_TASKS.fetch_add(1, Ordering::Relaxed);
+    let guard = TaskGuard(thread::current());
+    let shared_work = Arc::new(Mutex::new(Some(work)));
+    let task_work = shared_work.clone();
     let spawned = thread::Builder::new().name("nexus-wait".into()).spawn(move || {
-        // Dropped in this order, so that the end is told once it can be seen.
-        let at = (done, working);
-        let work = theirs.lock().take();
+        // Tuple fields drop in order, so the channel is closed before the waiter is woken.
+        let at = (done, guard);
+        let work = task_work.lock().take();
         if let Some(work) = work {
-            // Whoever waited may be gone.
+            // The waiter may have been cancelled.
             let _ = at.0.send(work());
         }
     });
     if spawned.is_err() {
-        // Without a thread for it, nobody can go.
-        let work = kept.lock().take();
+        // No thread is available: run the work inline, without cancellation.
+        let work = shared_work.lock().take();
         return work.map(|work| work());
     }
     current()?.wait_for(|| match ended.try_recv() {
@@ -305,33 +310,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_signals_count_that_would_end_a_thread_now() {
+    fn only_unblocked_fatal_signals_count() {
         let ends = |own: u64, shared: u64, blocked: u64| {
-            is_ending(&format!("Name:\tcat\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n"))
+            has_fatal_signal(&format!(
+                "Name:\tcat\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n"
+            ))
         };
         assert!(ends(0x100, 0, 0) && ends(0, 2, 0) && ends(0x100, 2, 2));
-        assert!(!ends(0x10000, 0, 0), "SIGCHLD ends nobody");
-        assert!(!ends(0, 0x4000, 0x4000), "it will look at SIGTERM when it likes");
-        assert!(is_held("State:\tD (disk sleep)\n") && !is_held("State:\tS (sleeping)\n"));
+        assert!(!ends(0x10000, 0, 0), "SIGCHLD is not fatal");
+        assert!(!ends(0, 0x4000, 0x4000), "SIGTERM is blocked");
+        assert!(is_uninterruptible("State:\tD (disk sleep)\n") && !is_uninterruptible("State:\tS (sleeping)\n"));
     }
 
-    /// A request of a thread that is gone is given up once its signal is told, early or late, and not before.
+    /// A dead caller's request is cancelled once it is interrupted, whether that happens before or after `enter`.
     #[test]
-    fn what_nobody_waits_for_is_let_go() {
+    fn an_interrupted_request_of_a_dead_caller_is_cancelled() {
         const GONE: u32 = u32::MAX / 2;
         let requests = Arc::new(Requests::default());
-        assert_eq!(unless_cancelled(async { 7 }), Some(7), "at no request");
+        assert_eq!(unless_cancelled(async { 7 }), Some(7), "outside a request");
         {
             let _at = requests.enter(3, GONE);
-            assert_eq!(unless_cancelled(async { 7 }), Some(7), "nothing is told");
-            assert!(!is_cancelled(), "another thread may wait for what this one has asked for");
+            assert_eq!(unless_cancelled(async { 7 }), Some(7), "not interrupted");
+            assert!(!is_cancelled(), "another thread may be waiting for this request");
             requests.interrupt(3);
             assert_eq!(unless_cancelled(std::future::pending::<u8>()), None);
         }
         requests.interrupt(5);
         {
             let _at = requests.enter(5, GONE);
-            assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "told before it was taken up");
+            assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "interrupted before it was entered");
         }
         {
             let _at = requests.enter(7, GONE);
@@ -339,13 +346,13 @@ mod tests {
             let other = requests.clone();
             let (go, may_end) = mpsc::channel::<()>();
             let (ended, has_ended) = mpsc::channel();
-            let told = thread::spawn(move || other.interrupt(7));
+            let interrupted = thread::spawn(move || other.interrupt(7));
             let left = run_detached(move || {
                 let _ = may_end.recv();
                 let _ = ended.send(());
             });
             assert_eq!(left, None);
-            told.join().unwrap();
+            interrupted.join().unwrap();
             go.send(()).unwrap();
             has_ended.recv_timeout(Duration::from_secs(20)).unwrap();
         }
@@ -355,10 +362,10 @@ mod tests {
             thread::sleep(Duration::from_millis(1));
             9
         });
-        assert_eq!(value, Some(9), "whoever lives is answered");
+        assert_eq!(value, Some(9), "a live caller gets its reply");
         let other = requests.clone();
         let ends = thread::spawn(move || other.end());
-        assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "its session has ended");
+        assert_eq!(unless_cancelled(std::future::pending::<u8>()), None, "the session has ended");
         ends.join().unwrap();
     }
 }

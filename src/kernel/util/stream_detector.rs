@@ -1,106 +1,109 @@
-//! Finds the readers of one blob that go on in a regular way (forward, backward, or in steps of
-//! one size) and says what to fetch ahead of them. Decides only, in numbers of frames; what is
-//! there already is somebody else's to know. Bounded: `STREAMS` readers and `RECENT` reads.
+//! [`StreamDetector`]: recognises forward, backward and strided read patterns and decides what to prefetch.
+//!
+//! It does no I/O and does not know what is cached. All positions are in frames, whose size the caller chooses. Its
+//! memory is bounded by `MAX_STREAMS` streams and `MAX_RECENT_READS` reads.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Frames of one request that fetches ahead, at the most.
+/// The maximum size of one prefetch request in frames.
 pub const MAX_REQUEST_FRAMES: u64 = 64;
-/// Frames ahead of a reader when it is first found to be regular, and at the most unless more is allowed.
+/// The initial prefetch window and its default maximum, in frames.
 const WINDOW: Range<u64> = 4..512;
-/// Readers of a blob that are told apart; the one not heard of for longest makes room.
-const STREAMS: usize = 8;
-/// Reads that are remembered, to find a new reader among them.
-const RECENT: usize = 32;
-/// How many reads after each other two reads of one reader may be, as others read in between.
-const APART: u64 = 12;
-/// A reader not heard of for so many reads is forgotten.
-const FORGET: u64 = 128;
-/// How far from each other, in frames, reads may be that still follow each other: the kernel's
-/// own reading ahead comes in several requests, in no sure order.
-const NEAR: u64 = 32;
-/// Reads of a reader in steps that may come before one that should have been first.
-const STEPS_EARLY: u64 = 4;
-/// Requests ahead of a reader in steps, each of which is one of its reads.
-const MOST_STEPS: u64 = 32;
+/// The maximum number of streams tracked. The least recently used one is evicted.
+const MAX_STREAMS: usize = 8;
+/// The number of recent reads that are searched for a new stream.
+const MAX_RECENT_READS: usize = 32;
+/// The maximum distance, counted in reads, between two reads of one stream when other readers interleave.
+const MAX_INTERLEAVE: u64 = 12;
+/// A stream expires after this many reads that do not advance it.
+const EXPIRE_AFTER_READS: u64 = 128;
+/// The maximum distance in frames between reads that still count as sequential. Linux splits its read-ahead into
+/// several requests, which can arrive out of order.
+const MAX_REORDER_FRAMES: u64 = 32;
+/// The maximum number of strides by which a strided read may arrive out of order.
+const MAX_REORDER_STRIDES: u64 = 4;
+/// The maximum number of reads prefetched for a strided stream.
+const MAX_PREFETCH_STRIDES: u64 = 32;
 
-/// The regular readers of one blob.
+/// Tracks the read streams of one blob or file.
 #[derive(Debug)]
 pub struct StreamDetector {
     total: u64,
-    /// Most frames ahead of a reader.
-    depth: u64,
+    /// The maximum prefetch window in frames.
+    max_window: u64,
     streams: Vec<Stream>,
-    recent: VecDeque<Seen>,
-    /// Reads so far.
+    recent: VecDeque<RecentRead>,
+    /// The number of reads so far, used as a logical clock.
     clock: u64,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct RecentRead {
     frames: Range<u64>,
     at: u64,
 }
 
-/// Whom a read belongs to.
-enum Follows {
-    /// The reader at this place, which it brings forward.
-    Onward(usize),
-    /// A reader that has been further already.
+/// How a read relates to the known streams.
+enum StreamMatch {
+    /// It advances the stream at this index.
+    Advanced(usize),
+    /// It belongs to a stream that is already past it.
     Behind,
-    Nobody,
+    Unmatched,
 }
 
-/// One reader. A backward one is seen in a mirror, where it goes forward.
+/// One read stream. A backward stream is stored in mirrored coordinates, in which it moves forward.
 #[derive(Debug)]
 struct Stream {
     backward: bool,
-    /// Frames from the start of one read to that of the next; 0 if they have no gaps.
+    /// The distance in frames between the starts of consecutive reads, or 0 for a sequential stream.
     stride: u64,
-    /// Frames of one read of a reader in steps.
+    /// The length of one strided read in frames.
     len: u64,
-    /// End of what it read, or the start of its last read if it goes in steps.
+    /// The end of the data read so far, or the start of the last read for a strided stream.
     at: u64,
-    /// What is before this was asked for.
-    ahead: u64,
+    /// Everything before this position has been prefetched.
+    prefetched: u64,
     window: u64,
-    /// Where the window last grew.
+    /// The position at which the window last grew.
     grown_at: u64,
-    /// Frames that it left out and may still come to.
+    /// Frames that the stream has skipped and may still read out of order.
     skipped: u64,
     used: u64,
 }
 
 impl StreamDetector {
-    /// None yet, of a blob of so many frames.
+    /// Creates a detector for a blob of `total` frames.
     pub fn new(total: u64) -> StreamDetector {
-        StreamDetector { total, depth: WINDOW.end, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
+        StreamDetector { total, max_window: WINDOW.end, streams: Vec::new(), recent: VecDeque::new(), clock: 0 }
     }
 
-    /// Lets windows grow to so many frames from now on, if that is more than as a rule.
-    pub fn set_max_window(&mut self, depth: u64) {
-        self.depth = depth.max(WINDOW.end);
+    /// Sets the maximum prefetch window in frames. It is never lower than the default.
+    pub fn set_max_window(&mut self, max_window: u64) {
+        self.max_window = max_window.max(WINDOW.end);
     }
 
-    /// Notes that somebody reads `frames`; answers what to fetch ahead, the most urgent first.
+    /// Records a read of `frames`. Returns the ranges to prefetch, most urgent first.
     pub fn read(&mut self, frames: &Range<u64>) -> Vec<Range<u64>> {
-        let again = |seen: &Seen| seen.frames.start <= frames.start && frames.end <= seen.frames.end;
+        let again = |seen: &RecentRead| seen.frames.start <= frames.start && frames.end <= seen.frames.end;
         if frames.is_empty() || frames.end > self.total || self.recent.iter().any(again) {
             return Vec::new();
         }
         self.clock += 1;
         let now = self.clock;
-        if self.recent.len() >= RECENT {
+        if self.recent.len() >= MAX_RECENT_READS {
             self.recent.pop_front();
         }
-        self.recent.push_back(Seen { frames: frames.clone(), at: now });
-        self.streams.retain(|stream| now - stream.used <= FORGET);
+        self.recent.push_back(RecentRead { frames: frames.clone(), at: now });
+        self.streams.retain(|stream| now - stream.used <= EXPIRE_AFTER_READS);
         let at = match self.follow(frames) {
-            Follows::Onward(at) => Some(at),
-            // A late one, or it has turned round.
-            Follows::Behind => self.run(frames).and_then(|found| self.recognise(found)),
-            Follows::Nobody => self.run(frames).or_else(|| self.steps(frames)).and_then(|found| self.recognise(found)),
+            StreamMatch::Advanced(at) => Some(at),
+            // Either a late read, or the stream has reversed direction.
+            StreamMatch::Behind => self.run(frames).and_then(|found| self.add_if_new(found)),
+            StreamMatch::Unmatched => {
+                self.run(frames).or_else(|| self.steps(frames)).and_then(|found| self.add_if_new(found))
+            }
         };
         let total = self.total;
         let Some(stream) = at.and_then(|at| self.streams.get_mut(at)) else { return Vec::new() };
@@ -109,60 +112,60 @@ impl StreamDetector {
         ranges.into_iter().map(|range| mirrored(range, total, backward)).collect()
     }
 
-    /// Says that somebody who came to the end of another blob with this window goes on with
-    /// this one, of which nothing was read yet.
+    /// Continues a sequential stream from the previous blob, keeping its window. Call it before the first read.
     pub fn continue_stream(&mut self, window: u64) {
-        let window = window.clamp(WINDOW.start, self.depth);
+        let window = window.clamp(WINDOW.start, self.max_window);
         let stream = Stream { window, used: self.clock, ..Stream::new(false, 0, 0..0) };
         self.add(stream);
     }
 
-    /// The window of a reader that came to the end of the blob, once.
+    /// Removes a stream that has reached the end of the blob, and returns its window.
     pub fn take_finished(&mut self) -> Option<u64> {
         let is_done = |stream: &Stream| !stream.backward && stream.stride == 0 && stream.at >= self.total;
         let at = self.streams.iter().position(is_done)?;
         Some(self.streams.swap_remove(at).window)
     }
 
-    /// Whether nothing was read yet.
+    /// Returns whether no read has been recorded yet.
     pub fn is_new(&self) -> bool {
         self.clock == 0
     }
 
-    /// Notes that a range that was to be fetched ahead will not be, so that it is asked for again.
+    /// Records that a prefetch was rejected, so that a later read requests the range again.
     pub fn retry_later(&mut self, range: &Range<u64>) {
         for stream in &mut self.streams {
             let start = mirrored(range.clone(), self.total, stream.backward).start;
             if stream.at <= start {
-                stream.ahead = stream.ahead.min(start);
+                stream.prefetched = stream.prefetched.min(start);
             }
         }
     }
 
-    /// Lets the reader that `frames` bring forward go on.
-    fn follow(&mut self, frames: &Range<u64>) -> Follows {
+    /// Finds the stream that `frames` belongs to and advances it.
+    fn follow(&mut self, frames: &Range<u64>) -> StreamMatch {
         let (total, now) = (self.total, self.clock);
         let seen = |stream: &Stream| mirrored(frames.clone(), total, stream.backward);
         let near = |(at, stream): (usize, &Stream)| stream.distance(&seen(stream)).map(|distance| (distance, at));
         let nearest = self.streams.iter().enumerate().filter_map(near).min();
         let Some((at, stream)) = nearest.and_then(|(_, at)| Some((at, self.streams.get_mut(at)?))) else {
-            return Follows::Nobody;
+            return StreamMatch::Unmatched;
         };
-        let came_on = stream.advance(&mirrored(frames.clone(), total, stream.backward), self.depth);
-        if came_on {
+        let advanced = stream.advance(&mirrored(frames.clone(), total, stream.backward), self.max_window);
+        if advanced {
             stream.used = now;
         }
-        if stream.skipped > 2 * NEAR {
+        if stream.skipped > 2 * MAX_REORDER_FRAMES {
             self.streams.swap_remove(at);
-            return Follows::Nobody;
+            return StreamMatch::Unmatched;
         }
-        if came_on { Follows::Onward(at) } else { Follows::Behind }
+        if advanced { StreamMatch::Advanced(at) } else { StreamMatch::Behind }
     }
 
-    /// Notes a reader that the newest read has shown, if it is a new one; answers its place.
-    fn recognise(&mut self, found: Stream) -> Option<usize> {
+    /// Adds a newly detected stream unless it is already tracked. Returns its index.
+    fn add_if_new(&mut self, found: Stream) -> Option<usize> {
         let is_same = |stream: &Stream| {
-            (stream.backward, stream.stride) == (found.backward, found.stride) && stream.at.abs_diff(found.at) <= NEAR
+            (stream.backward, stream.stride) == (found.backward, found.stride)
+                && stream.at.abs_diff(found.at) <= MAX_REORDER_FRAMES
         };
         if self.streams.iter().any(is_same) {
             return None;
@@ -172,7 +175,7 @@ impl StreamDetector {
     }
 
     fn add(&mut self, stream: Stream) {
-        if self.streams.len() >= STREAMS {
+        if self.streams.len() >= MAX_STREAMS {
             let oldest = self.streams.iter().enumerate().min_by_key(|(_, stream)| stream.used);
             if let Some((at, _)) = oldest {
                 self.streams.swap_remove(at);
@@ -181,15 +184,15 @@ impl StreamDetector {
         self.streams.push(stream);
     }
 
-    /// The reader of a run of reads without a gap, of which the newest is one. Three are enough
-    /// if nobody else read meanwhile, otherwise four; two at the start of the blob.
+    /// Detects a sequential stream that includes the latest read. That takes two reads at the start of the blob, three
+    /// if no other read came between them, and four otherwise.
     fn run(&self, frames: &Range<u64>) -> Option<Stream> {
         let mut run = frames.clone();
         let (mut lowest, mut highest, mut oldest) = (self.clock, self.clock, self.clock);
         let mut count = 1;
-        // Older reads only: each joins if it touches the run and is not long before it.
+        // Extend the run with each older read that is adjacent to it and recent enough.
         for seen in self.recent.iter().rev().skip(1) {
-            if oldest - seen.at > APART {
+            if oldest - seen.at > MAX_INTERLEAVE {
                 break;
             }
             if seen.frames.end < run.start || run.end < seen.frames.start {
@@ -209,10 +212,10 @@ impl StreamDetector {
         enough.then(|| Stream::new(backward, 0, mirrored(run, self.total, backward)))
     }
 
-    /// The reader in steps of one size of which the newest read is the last. Four reads show it
-    /// if nobody else read meanwhile, otherwise five.
+    /// Detects a strided stream that ends in the latest read. That takes four reads if no other read came between them,
+    /// and five otherwise.
     fn steps(&self, frames: &Range<u64>) -> Option<Stream> {
-        let before = self.recent.iter().rev().skip(1).take_while(|seen| self.clock - seen.at <= APART);
+        let before = self.recent.iter().rev().skip(1).take_while(|seen| self.clock - seen.at <= MAX_INTERLEAVE);
         before.filter(|seen| seen.frames.start != frames.start).find_map(|seen| {
             let (stride, backward) = (frames.start.abs_diff(seen.frames.start), frames.start < seen.frames.start);
             let back = |start: u64| if backward { start.checked_add(stride) } else { start.checked_sub(stride) };
@@ -227,8 +230,8 @@ impl StreamDetector {
         })
     }
 
-    fn seen_before(&self, start: u64, at: u64) -> Option<&Seen> {
-        self.recent.iter().find(|seen| seen.frames.start == start && seen.at < at && at - seen.at <= APART)
+    fn seen_before(&self, start: u64, at: u64) -> Option<&RecentRead> {
+        self.recent.iter().find(|seen| seen.frames.start == start && seen.at < at && at - seen.at <= MAX_INTERLEAVE)
     }
 }
 
@@ -240,7 +243,7 @@ impl Stream {
             stride,
             len: read.end - read.start,
             at,
-            ahead: read.end,
+            prefetched: read.end,
             window: WINDOW.start,
             grown_at: at,
             skipped: 0,
@@ -248,18 +251,20 @@ impl Stream {
         }
     }
 
-    /// How far a read is from where this reader is expected; `None` if it is not one of its.
+    /// Returns how far a read is from this stream's expected position, or `None` if it does not belong to the stream.
     fn distance(&self, read: &Range<u64>) -> Option<u64> {
         let distance = read.start.abs_diff(self.at);
         if self.stride == 0 {
-            return (read.start <= self.at + NEAR && read.end + NEAR >= self.at).then_some(distance);
+            return (read.start <= self.at + MAX_REORDER_FRAMES && read.end + MAX_REORDER_FRAMES >= self.at)
+                .then_some(distance);
         }
         let steps = distance / self.stride;
-        (distance.is_multiple_of(self.stride) && (1..=STEPS_EARLY).contains(&steps)).then(|| distance - self.stride)
+        (distance.is_multiple_of(self.stride) && (1..=MAX_REORDER_STRIDES).contains(&steps))
+            .then(|| distance - self.stride)
     }
 
-    /// Notes a read of this reader; answers whether it brought it forward.
-    fn advance(&mut self, read: &Range<u64>, depth: u64) -> bool {
+    /// Records a read of this stream. Returns whether it moved the stream forward.
+    fn advance(&mut self, read: &Range<u64>, max_window: u64) -> bool {
         let (expected, reached) =
             if self.stride == 0 { (self.at, read.end) } else { (self.at + self.stride, read.start) };
         if reached <= self.at {
@@ -269,10 +274,10 @@ impl Stream {
         let unit = if self.stride == 0 { 1 } else { self.stride };
         self.skipped += read.start.saturating_sub(expected) / unit;
         (self.at, self.len) = (reached, read.end - read.start);
-        // It has shown a quarter of what is risked for it.
+        // Double the window each time the stream has consumed a quarter of it.
         let used = (self.at - self.grown_at) / unit * if self.stride == 0 { 1 } else { self.len };
         if used >= self.window / 4 {
-            self.window = (self.window * 2).min(depth);
+            self.window = (self.window * 2).min(max_window);
             self.grown_at = self.at;
         }
         true
@@ -280,41 +285,42 @@ impl Stream {
 
     fn plan(&mut self, total: u64) -> Vec<Range<u64>> {
         if self.stride > 0 {
-            return self.plan_steps(total);
+            return self.plan_strided(total);
         }
-        let start = self.ahead.max(self.at);
+        let start = self.prefetched.max(self.at);
         let mut end = (self.at + self.window).min(total);
-        // Not a little at a time.
+        // Avoid many small requests.
         if start >= end || end - start < MAX_REQUEST_FRAMES.min(self.window / 2) && end < total {
             return Vec::new();
         }
-        // Pieces begin at multiples of their size, as blobs do in a large file: else every other one is two requests.
+        // Align requests to their size, as the blobs of a large file are. Otherwise every other request would span two
+        // blobs.
         if end < total && end - start >= MAX_REQUEST_FRAMES {
             end -= end % MAX_REQUEST_FRAMES;
         }
-        self.ahead = end;
+        self.prefetched = end;
         (start / MAX_REQUEST_FRAMES..end.div_ceil(MAX_REQUEST_FRAMES))
             .map(|n| (n * MAX_REQUEST_FRAMES).max(start)..((n + 1) * MAX_REQUEST_FRAMES).min(end))
             .collect()
     }
 
-    fn plan_steps(&mut self, total: u64) -> Vec<Range<u64>> {
-        let steps = (self.window / self.len.max(1)).clamp(1, MOST_STEPS);
+    fn plan_strided(&mut self, total: u64) -> Vec<Range<u64>> {
+        let steps = (self.window / self.len.max(1)).clamp(1, MAX_PREFETCH_STRIDES);
         let last = self.at + steps * self.stride;
         let mut next = self.at + self.stride;
         let mut ranges = Vec::new();
         while next <= last && next < total {
-            if next >= self.ahead {
+            if next >= self.prefetched {
                 ranges.push(next..(next + self.len.min(MAX_REQUEST_FRAMES)).min(total));
             }
             next += self.stride;
         }
-        self.ahead = self.ahead.max(next);
+        self.prefetched = self.prefetched.max(next);
         ranges
     }
 }
 
-/// A range as a reader sees it that goes this way; its own inverse.
+/// Converts a range to or from a stream's coordinates. The function is its own inverse.
 fn mirrored(range: Range<u64>, total: u64, backward: bool) -> Range<u64> {
     if backward { total.saturating_sub(range.end)..total.saturating_sub(range.start) } else { range }
 }
@@ -325,9 +331,9 @@ mod tests {
 
     const TOTAL: u64 = 1024;
 
-    /// What is fetched ahead of reads, and how many requests it takes.
-    fn feed(readers: &mut StreamDetector, reads: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
-        reads.into_iter().flat_map(|read| readers.read(&read)).collect()
+    /// Replays reads and returns all prefetch requests.
+    fn feed(detector: &mut StreamDetector, reads: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+        reads.into_iter().flat_map(|read| detector.read(&read)).collect()
     }
 
     fn frames(ranges: &[Range<u64>]) -> Vec<u64> {
@@ -341,121 +347,120 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_in_order_is_served_ahead_once_and_in_few_requests() {
+    fn sequential_reads_are_prefetched_once_in_few_requests() {
         for start in [0, 100] {
-            let mut readers = StreamDetector::new(TOTAL);
-            let ahead = feed(&mut readers, (start..TOTAL).flat_map(|frame| [one(frame), one(frame)]));
+            let mut detector = StreamDetector::new(TOTAL);
+            let prefetched = feed(&mut detector, (start..TOTAL).flat_map(|frame| [one(frame), one(frame)]));
             let first = if start == 0 { 2 } else { start + 3 };
-            assert_eq!(frames(&ahead), (first..TOTAL).collect::<Vec<_>>());
-            assert!(ahead.len() as u64 <= (TOTAL - start) / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
+            assert_eq!(frames(&prefetched), (first..TOTAL).collect::<Vec<_>>());
+            assert!(prefetched.len() as u64 <= (TOTAL - start) / MAX_REQUEST_FRAMES + 8, "{prefetched:?}");
         }
     }
 
     #[test]
-    fn pieces_cross_no_border_of_blobs_and_go_as_deep_as_is_allowed() {
-        let (mut readers, depth) = (StreamDetector::new(100 * WINDOW.end), 4 * WINDOW.end);
-        readers.set_max_window(depth);
-        let ahead = feed(&mut readers, (3..depth).map(one));
+    fn requests_are_aligned_and_reach_the_maximum_window() {
+        let (mut detector, max_window) = (StreamDetector::new(100 * WINDOW.end), 4 * WINDOW.end);
+        detector.set_max_window(max_window);
+        let prefetched = feed(&mut detector, (3..max_window).map(one));
         assert!(
-            ahead.iter().all(|piece| piece.start / MAX_REQUEST_FRAMES == (piece.end - 1) / MAX_REQUEST_FRAMES),
-            "{ahead:?}"
+            prefetched.iter().all(|piece| piece.start / MAX_REQUEST_FRAMES == (piece.end - 1) / MAX_REQUEST_FRAMES),
+            "{prefetched:?}"
         );
-        assert_eq!(ahead.last().map(|piece| piece.end), Some(2 * depth));
+        assert_eq!(prefetched.last().map(|piece| piece.end), Some(2 * max_window));
     }
 
     #[test]
     fn the_window_is_never_far_larger_than_what_was_read() {
-        let mut readers = StreamDetector::new(TOTAL);
+        let mut detector = StreamDetector::new(TOTAL);
         for frame in 0..TOTAL {
-            let end = readers.read(&one(frame)).iter().map(|range| range.end).max().unwrap_or_default();
+            let end = detector.read(&one(frame)).iter().map(|range| range.end).max().unwrap_or_default();
             assert!(end <= frame + 1 + (8 * (frame + 1)).min(WINDOW.end), "{end} at {frame}");
         }
     }
 
     #[test]
-    fn a_reader_that_goes_backward_is_served_before_it_comes() {
-        let mut readers = StreamDetector::new(TOTAL);
-        let ahead = feed(&mut readers, (0..TOTAL).rev().map(one));
-        assert_eq!(frames(&ahead), (0..TOTAL - 3).collect::<Vec<_>>());
-        assert!(ahead.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
-        assert!(ahead.first().unwrap().start > ahead.last().unwrap().start);
+    fn backward_reads_are_prefetched() {
+        let mut detector = StreamDetector::new(TOTAL);
+        let prefetched = feed(&mut detector, (0..TOTAL).rev().map(one));
+        assert_eq!(frames(&prefetched), (0..TOTAL - 3).collect::<Vec<_>>());
+        assert!(prefetched.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{prefetched:?}");
+        assert!(prefetched.first().unwrap().start > prefetched.last().unwrap().start);
     }
 
     #[test]
-    fn a_reader_in_steps_gets_its_steps_and_nothing_between() {
+    fn strided_reads_prefetch_only_their_strides() {
         for backward in [false, true] {
             let steps: Vec<u64> = (0..TOTAL).step_by(4).collect();
             let mut order = steps.clone();
             if backward {
                 order.reverse();
             }
-            let mut readers = StreamDetector::new(TOTAL);
-            let ahead = feed(&mut readers, order.iter().copied().map(one));
-            let got = frames(&ahead);
+            let mut detector = StreamDetector::new(TOTAL);
+            let prefetched = feed(&mut detector, order.iter().copied().map(one));
+            let got = frames(&prefetched);
             assert!(got.iter().all(|frame| steps.contains(frame)), "{got:?}");
             assert_eq!(got.len(), steps.len() - 4);
         }
     }
 
     #[test]
-    fn several_readers_do_not_disturb_each_other() {
-        let mut readers = StreamDetector::new(TOTAL);
-        let reads = (0..100).flat_map(|frame| (0..STREAMS as u64).map(move |reader| one(reader * 128 + frame)));
-        let ahead = frames(&feed(&mut readers, reads));
-        for reader in 0..STREAMS as u64 {
+    fn interleaved_streams_are_tracked_independently() {
+        let mut detector = StreamDetector::new(TOTAL);
+        let reads = (0..100).flat_map(|frame| (0..MAX_STREAMS as u64).map(move |reader| one(reader * 128 + frame)));
+        let prefetched = frames(&feed(&mut detector, reads));
+        for reader in 0..MAX_STREAMS as u64 {
             for frame in 4..100 {
-                assert!(ahead.contains(&(reader * 128 + frame)), "frame {frame} of reader {reader}");
+                assert!(prefetched.contains(&(reader * 128 + frame)), "frame {frame} of reader {reader}");
             }
         }
-        assert!(readers.streams.len() <= STREAMS && readers.recent.len() <= RECENT);
+        assert!(detector.streams.len() <= MAX_STREAMS && detector.recent.len() <= MAX_RECENT_READS);
     }
 
     #[test]
-    fn requests_of_the_kernel_may_overtake_each_other() {
-        let mut readers = StreamDetector::new(TOTAL);
+    fn reordered_read_ahead_requests_count_as_sequential() {
+        let mut detector = StreamDetector::new(TOTAL);
         let order = [1, 0, 3, 2, 6, 7, 4, 5];
         let reads = (0..TOTAL / 16).flat_map(|group| order.map(|at| group * 16 + at * 2..group * 16 + at * 2 + 2));
-        let ahead = feed(&mut readers, reads);
-        assert!(ahead.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{ahead:?}");
-        let ahead = frames(&ahead);
-        assert!((32..TOTAL).all(|frame| ahead.contains(&frame)));
-        assert!(ahead.windows(2).all(|pair| pair[0] != pair[1]), "some are asked for twice");
+        let prefetched = feed(&mut detector, reads);
+        assert!(prefetched.len() as u64 <= TOTAL / MAX_REQUEST_FRAMES + 8, "{prefetched:?}");
+        let prefetched = frames(&prefetched);
+        assert!((32..TOTAL).all(|frame| prefetched.contains(&frame)));
+        assert!(prefetched.windows(2).all(|pair| pair[0] != pair[1]), "some frames were requested twice");
     }
 
     #[test]
-    fn a_random_reader_is_left_alone() {
-        let mut readers = StreamDetector::new(TOTAL);
-        let mut random = 7_u64;
+    fn random_reads_prefetch_nothing() {
+        let mut detector = StreamDetector::new(TOTAL);
+        let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..500 {
-            random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            assert_eq!(readers.read(&one((random >> 33) % TOTAL)), []);
+            assert_eq!(detector.read(&one(rng.u64(..TOTAL))), []);
         }
     }
 
     #[test]
-    fn one_that_leaves_is_forgotten_and_one_that_was_refused_asks_again() {
-        let mut readers = StreamDetector::new(TOTAL);
-        let ahead = feed(&mut readers, (100..120).map(one));
-        let last = ahead.last().unwrap();
-        readers.retry_later(last);
-        let again = feed(&mut readers, (120..125).map(one));
-        assert!(again.iter().any(|range| range.start == last.start), "{again:?} after {last:?} was refused");
-        for hop in 0..FORGET + 1 {
-            readers.read(&one(200 + hop * hop % 701));
+    fn rejected_prefetches_are_retried_and_idle_streams_expire() {
+        let mut detector = StreamDetector::new(TOTAL);
+        let prefetched = feed(&mut detector, (100..120).map(one));
+        let last = prefetched.last().unwrap();
+        detector.retry_later(last);
+        let again = feed(&mut detector, (120..125).map(one));
+        assert!(again.iter().any(|range| range.start == last.start), "{again:?} after {last:?} was rejected");
+        for hop in 0..EXPIRE_AFTER_READS + 1 {
+            detector.read(&one(200 + hop * hop % 701));
         }
-        assert!(readers.streams.iter().all(|stream| stream.at > 130), "{:?}", readers.streams);
+        assert!(detector.streams.iter().all(|stream| stream.at > 130), "{:?}", detector.streams);
     }
 
     #[test]
-    fn a_window_goes_on_into_the_next_blob() {
-        let mut readers = StreamDetector::new(TOTAL);
-        assert!(readers.is_new());
-        feed(&mut readers, (0..TOTAL).map(one));
-        let window = readers.take_finished().unwrap();
-        assert_eq!((window, readers.take_finished()), (WINDOW.end, None));
+    fn the_window_carries_over_to_the_next_blob() {
+        let mut detector = StreamDetector::new(TOTAL);
+        assert!(detector.is_new());
+        feed(&mut detector, (0..TOTAL).map(one));
+        let window = detector.take_finished().unwrap();
+        assert_eq!((window, detector.take_finished()), (WINDOW.end, None));
         let mut next = StreamDetector::new(TOTAL);
         next.continue_stream(window);
-        let ahead = next.read(&(0..2));
-        assert_eq!(frames(&ahead), (2..window).collect::<Vec<_>>());
+        let prefetched = next.read(&(0..2));
+        assert_eq!(frames(&prefetched), (2..window).collect::<Vec<_>>());
     }
 }

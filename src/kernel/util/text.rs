@@ -41,6 +41,8 @@ fn changes_layout(c: char) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -54,5 +56,16 @@ mod tests {
         assert_eq!(printable("a\nb\r\t\x1b[2J\x7f").to_string(), r"a\nb\r\t\x1b[2J\x7f");
         assert_eq!(printable("\u{9b}\u{202e}\u{2028}").to_string(), r"\u{9b}\u{202e}\u{2028}");
         assert_eq!(Printable(b"caf\xe9").to_string(), r"caf\xe9");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn output_has_no_control_characters_and_escaping_is_idempotent(bytes: Vec<u8>) {
+            let escaped = Printable(&bytes).to_string();
+            prop_assert!(!escaped.chars().any(char::is_control));
+            prop_assert_eq!(printable(&escaped).to_string(), escaped);
+        }
     }
 }

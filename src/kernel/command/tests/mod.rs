@@ -1,5 +1,7 @@
-//! Golden bytes of every format version that ever landed: a command or record written by
-//! an older build must decode for ever, to the same meaning.
+//! Golden encodings of every released format version. Commands and records written by older builds must always decode
+//! to the same values.
+
+use proptest::prelude::*;
 
 use crate::command::{AttrChange, Command, FileRange, NewKind, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
@@ -15,7 +17,7 @@ fn name(text: &str) -> SmallBytes {
     SmallBytes::from_slice(text.as_bytes())
 }
 
-fn commands() -> Vec<Command> {
+fn commands_v1() -> Vec<Command> {
     let piece = BlobSlice { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
     vec![
         Command::Format { id: [1; 16], hash_seed: u64::MAX, mode: 0o755, uid: 0, gid: 0, now: NOW },
@@ -119,14 +121,14 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-/// What came with version 2.
-fn newer_commands() -> Vec<Command> {
+/// Commands added in version 2.
+fn commands_v2() -> Vec<Command> {
     let placement = Placement { store: StoreId(3), fsync: FsyncLevel::Remote };
     vec![Command::Place { ino: Ino(2), placement, now: NOW }]
 }
 
-/// What came with version 3.
-fn newest_commands() -> Vec<Command> {
+/// Commands added in version 3.
+fn commands_v3() -> Vec<Command> {
     vec![
         Command::ReserveInos { count: 4096 },
         Command::CompareSys { key: "k".into(), expect: None, value: Some(vec![1, 2]) },
@@ -136,15 +138,15 @@ fn newest_commands() -> Vec<Command> {
     ]
 }
 
-/// What came with version 4.
-fn appending_commands() -> Vec<Command> {
+/// Commands added in version 4.
+fn commands_v4() -> Vec<Command> {
     let piece = BlobSlice { len: 4096, blob: BlobId(0x0102_0304_0506_0708), blob_offset: 65_536, crc: 0xdead_beef };
     let pieces = [piece].into_iter().collect();
     vec![Command::Append { ino: Ino(2), pieces, store: StoreId(0), kill_privileges: true, now: NOW }]
 }
 
-/// What came with version 5.
-fn pausing_commands() -> Vec<Command> {
+/// Commands added in version 5.
+fn commands_v5() -> Vec<Command> {
     vec![
         Command::Pause { expect: None, mark: Some(vec![1; 24]) },
         Command::Pause { expect: Some(vec![1; 24]), mark: None },
@@ -152,8 +154,8 @@ fn pausing_commands() -> Vec<Command> {
     ]
 }
 
-/// What came with version 6.
-fn lock_commands() -> Vec<Command> {
+/// Commands added in version 6.
+fn commands_v6() -> Vec<Command> {
     let session = LockSession { member: 0xfedc_ba98_7654_3210, number: 1 << 33 };
     let owner = LockOwner { session, owner: u64::MAX, flock: true };
     let lock = FileLock { owner, pid: 77, exclusive: true, start: 1 << 30, end: LAST_BYTE };
@@ -168,8 +170,8 @@ fn lock_commands() -> Vec<Command> {
     ]
 }
 
-/// What came with version 7.
-fn writing_commands() -> Vec<Command> {
+/// Commands added in version 7.
+fn commands_v7() -> Vec<Command> {
     let piece = |at: u64| BlobSlice { len: 4096, blob: BlobId(9), blob_offset: at, crc: 0x8000_0001 };
     let writes = vec![
         FileRange { offset: 0, pieces: smallvec::smallvec![piece(0)] },
@@ -178,6 +180,12 @@ fn writing_commands() -> Vec<Command> {
     let many = Command::WriteMany { ino: Ino(2), writes, store: StoreId(1), kill_privileges: true, now: NOW };
     let session = LockSession { member: 5, number: 6 };
     vec![many.clone(), Command::Fenced { session, command: Box::new(many) }]
+}
+
+/// Commands added in version 11.
+fn commands_v11() -> Vec<Command> {
+    let protection = model::Protection { immutable: true, append_only: false };
+    vec![Command::SetProtection { ino: Ino(2), protection, now: NOW }]
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -219,123 +227,74 @@ fn records() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-#[test]
-fn commands_of_version_1_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v1.hex");
+/// Checks that `commands` encode to the lines of `golden` and decode from them, but not under an older version byte.
+fn assert_golden(version: u8, golden: &str, commands: &[Command]) {
     let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
+    let written: Vec<String> = commands.iter().map(|command| hex(&command.encode().unwrap())).collect();
+    assert_eq!(lines, written, "current encoding:\n{}\n", written.join("\n"));
+    for (line, command) in lines.iter().zip(commands) {
+        let mut bytes = unhex(line);
+        assert_eq!(&Command::decode(&bytes).unwrap(), command);
+        if version > 1 {
+            bytes[0] = version - 1;
+            assert!(matches!(Command::decode(&bytes), Err(crate::Error::Corrupt(_))));
+        }
     }
 }
 
 #[test]
-fn commands_of_version_2_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v2.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = newer_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(newer_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 1;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_1_commands_match_their_golden_bytes() {
+    assert_golden(1, include_str!("fixtures/commands-v1.hex"), &commands_v1());
 }
 
 #[test]
-fn commands_of_version_3_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v3.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = newest_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(newest_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 2;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_2_commands_match_their_golden_bytes() {
+    assert_golden(2, include_str!("fixtures/commands-v2.hex"), &commands_v2());
 }
 
 #[test]
-fn commands_of_version_4_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v4.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = appending_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(appending_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 3;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_3_commands_match_their_golden_bytes() {
+    assert_golden(3, include_str!("fixtures/commands-v3.hex"), &commands_v3());
 }
 
 #[test]
-fn commands_of_version_5_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v5.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = pausing_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(pausing_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 4;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_4_commands_match_their_golden_bytes() {
+    assert_golden(4, include_str!("fixtures/commands-v4.hex"), &commands_v4());
 }
 
 #[test]
-fn commands_of_version_7_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v7.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = writing_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(writing_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 6;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_5_commands_match_their_golden_bytes() {
+    assert_golden(5, include_str!("fixtures/commands-v5.hex"), &commands_v5());
 }
 
 #[test]
-fn commands_of_version_6_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v6.hex");
-    let lines: Vec<&str> = golden.lines().collect();
-    let written: Vec<String> = lock_commands().iter().map(|command| hex(&command.encode().unwrap())).collect();
-    assert_eq!(lines, written, "as written now:\n{}\n", written.join("\n"));
-    for (line, command) in lines.iter().zip(lock_commands()) {
-        assert_eq!(Command::decode(&unhex(line)).unwrap(), command);
-        let mut older = unhex(line);
-        older[0] = 5;
-        assert!(matches!(Command::decode(&older), Err(crate::Error::Corrupt(_))));
-    }
+fn version_6_commands_match_their_golden_bytes() {
+    assert_golden(6, include_str!("fixtures/commands-v6.hex"), &commands_v6());
 }
 
 #[test]
-fn commands_of_version_11_decode_to_the_same() {
-    let golden = include_str!("fixtures/commands-v11.hex").trim_end();
-    let protection = model::Protection { immutable: true, append_only: false };
-    let command = Command::SetProtection { ino: Ino(2), protection, now: NOW };
-    assert_eq!(hex(&command.encode().unwrap()), golden);
-    assert_eq!(Command::decode(&unhex(golden)).unwrap(), command);
+fn version_7_commands_match_their_golden_bytes() {
+    assert_golden(7, include_str!("fixtures/commands-v7.hex"), &commands_v7());
 }
 
 #[test]
-fn records_of_version_1_are_written_the_same() {
+fn version_11_commands_match_their_golden_bytes() {
+    assert_golden(11, include_str!("fixtures/commands-v11.hex"), &commands_v11());
+}
+
+#[test]
+fn version_1_records_match_their_golden_bytes() {
     let written: String = records().iter().map(|(what, bytes)| format!("{what} {}\n", hex(bytes))).collect();
-    assert_eq!(include_str!("fixtures/records-v1.hex"), written, "as written now:\n{written}\n");
+    assert_eq!(include_str!("fixtures/records-v1.hex"), written, "current encoding:\n{written}\n");
 }
 
 #[test]
-fn damaged_commands_are_refused_and_never_panic() {
-    let all = commands().into_iter().chain(newer_commands()).chain(newest_commands()).chain(appending_commands());
-    for command in all.chain(pausing_commands()).chain(lock_commands()) {
+fn corrupt_commands_are_rejected_without_panicking() {
+    let all = commands_v1().into_iter().chain(commands_v2()).chain(commands_v3()).chain(commands_v4());
+    for command in all.chain(commands_v5()).chain(commands_v6()) {
         let bytes = command.encode().unwrap();
         for cut in 0..bytes.len() {
-            assert!(Command::decode(&bytes[..cut]).is_err(), "{command:?} cut at {cut}");
+            assert!(Command::decode(&bytes[..cut]).is_err(), "{command:?} truncated at {cut}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -348,5 +307,17 @@ fn damaged_commands_are_refused_and_never_panic() {
         let mut version = bytes;
         version[0] = crate::command::COMMAND_VERSION + 1;
         assert!(matches!(Command::decode(&version), Err(crate::Error::UnknownVersion(_))));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn arbitrary_bytes_are_rejected_or_round_trip(variant in 0..40u8, fields in prop::collection::vec(0..4u8, 0..12)) {
+        let bytes = [&[crate::command::COMMAND_VERSION, variant][..], &fields].concat();
+        if let Ok(command) = Command::decode(&bytes) {
+            prop_assert_eq!(Command::decode(&command.encode().unwrap()), Ok(command));
+        }
     }
 }

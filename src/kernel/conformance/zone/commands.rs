@@ -1,4 +1,4 @@
-//! Random commands of every kind, from a seed, on few enough files that they meet.
+//! Generates seeded random commands of many kinds, on few enough files that they interact.
 
 use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::ids::{BlobId, Ino, StoreId};
@@ -9,9 +9,9 @@ use crate::ports::zone::Zone;
 const NAMES: u64 = 12;
 const PAGE: u64 = 4096;
 
-/// Makes commands, and remembers what was made by them.
+/// A command generator that tracks the files and directories created so far.
 pub struct Commands {
-    state: u64,
+    rng: fastrand::Rng,
     dirs: Vec<Ino>,
     files: Vec<Ino>,
     blobs: u64,
@@ -20,19 +20,21 @@ pub struct Commands {
 
 impl Commands {
     pub fn new(seed: u64) -> Commands {
-        Commands { state: seed, dirs: vec![Ino::ROOT], files: vec![Ino(2)], blobs: 1, now: 1_000 }
+        Commands {
+            rng: fastrand::Rng::with_seed(seed),
+            dirs: vec![Ino::ROOT],
+            files: vec![Ino(2)],
+            blobs: 1,
+            now: 1_000,
+        }
     }
 
-    /// A number below `end`.
+    /// Returns a random number below `end`.
     pub fn below(&mut self, end: u64) -> u64 {
-        self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % end
+        self.rng.u64(..end)
     }
 
-    /// Takes note of what a command made.
+    /// Records the inode that a command created.
     pub fn applied(&mut self, command: &Command, outcome: &Outcome) {
         if let (Command::Create { .. } | Command::CreateUnnamed { .. }, Some((ino, inode))) = (command, outcome.inode) {
             match inode.kind {
@@ -43,7 +45,7 @@ impl Commands {
         }
     }
 
-    /// The next command.
+    /// Generates the next command.
     pub fn next(&mut self, zone: &dyn Zone) -> Command {
         self.now += 1;
         let now = Timestamp { sec: self.now, nsec: 5 };
@@ -139,7 +141,7 @@ impl Commands {
         self.dirs[n as usize]
     }
 
-    /// Mostly one of the newest, as the older ones are gone.
+    /// Picks a file, usually a recent one, because most older ones have been deleted.
     fn file(&mut self) -> Ino {
         let newest = self.files.len().saturating_sub(8);
         let n = self.below((self.files.len() - newest) as u64) as usize;
@@ -192,7 +194,7 @@ impl Commands {
         BlobId(1 + self.below(self.blobs))
     }
 
-    /// Bytes that nobody wrote: no content is read in this suite.
+    /// Returns a slice of data that was never written. This suite reads no content.
     fn piece(&mut self) -> BlobSlice {
         if self.below(20) == 0 {
             self.blobs += 1;

@@ -1,5 +1,4 @@
-//! Suite of [`crate::Zone`]: what every order of commands has in common. What survives a
-//! crash is for each zone's own tests.
+//! The conformance suite for [`Zone`]. Crash recovery is covered by each implementation's own tests.
 
 mod commands;
 
@@ -22,28 +21,27 @@ use crate::ports::zone::{APPLIED_KEY, Zone};
 use super::records::{Map, Records};
 use commands::Commands;
 
-/// What the suite runs on. It writes no content: where a zone asks its content for pieces, the
-/// answer has to be that they are there.
+/// Creates zones for the suite. The suite writes no content, so the zone's content store must report every slice as
+/// valid.
 pub trait Harness {
-    /// A zone that was just formatted, apart from all others.
+    /// Returns a newly formatted zone that is independent of all others.
     fn fresh(&mut self) -> Arc<dyn Zone>;
 
-    /// Closes a zone in good order, and opens it again. The suite has dropped all other
-    /// references to it.
+    /// Closes a zone cleanly and reopens it. The suite has dropped all other references to it.
     fn reopen(&mut self, zone: Arc<dyn Zone>) -> Arc<dyn Zone>;
 }
 
 /// Runs the suite.
 pub fn run(harness: &mut dyn Harness) {
     starts_formatted(&*harness.fresh());
-    refuses_without_a_trace(&*harness.fresh());
-    numbers_are_unique(&*harness.fresh());
-    sync_covers_what_came_before(&*harness.fresh());
+    rejected_commands_change_nothing(&*harness.fresh());
+    inode_numbers_are_unique(&*harness.fresh());
+    sync_covers_earlier_commands(&*harness.fresh());
     reads_see_one_state(&*harness.fresh());
-    one_of_many_wins(&*harness.fresh());
+    concurrent_creates_have_one_winner(&*harness.fresh());
     for seed in 0..4 {
         println!("zone suite: seed {seed}");
-        does_what_the_machine_does(harness, seed);
+        matches_the_state_machine(harness, seed);
     }
 }
 
@@ -79,7 +77,7 @@ fn starts_formatted(zone: &dyn Zone) {
     assert_eq!(zone.lookup(Ino(77), Name::new(b"none").unwrap()), Ok(None));
 }
 
-fn refuses_without_a_trace(zone: &dyn Zone) {
+fn rejected_commands_change_nothing(zone: &dyn Zone) {
     let file = create(zone, "f", NewKind::Regular).unwrap();
     let (position, dentry) = zone.lookup(Ino::ROOT, Name::new(b"f").unwrap()).unwrap().expect("the name");
     assert_eq!((dentry.ino, &dentry.name[..]), (file, &b"f"[..]));
@@ -90,12 +88,12 @@ fn refuses_without_a_trace(zone: &dyn Zone) {
     let now = zone.now();
     let format = Command::Format { id: [9; 16], hash_seed: 1, mode: 0, uid: 0, gid: 0, now };
     assert!(zone.propose(&format).is_err(), "a zone is formatted once");
-    assert!(dump(zone) == before, "a refused command changed something");
+    assert!(dump(zone) == before, "a rejected command changed something");
     let failed = zone.read(&mut |_| Err(Error::Range));
-    assert_eq!(failed, Err(Error::Range), "what the reader answers comes through");
+    assert_eq!(failed, Err(Error::Range), "the reader's error is returned");
 }
 
-fn numbers_are_unique(zone: &dyn Zone) {
+fn inode_numbers_are_unique(zone: &dyn Zone) {
     let mut numbers = BTreeSet::new();
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)
@@ -109,7 +107,7 @@ fn numbers_are_unique(zone: &dyn Zone) {
     assert!(numbers.iter().all(|ino| *ino > Ino::ROOT && *ino <= Ino::MAX));
 }
 
-fn sync_covers_what_came_before(zone: &dyn Zone) {
+fn sync_covers_earlier_commands(zone: &dyn Zone) {
     for n in 0..10 {
         create(zone, &n.to_string(), NewKind::Regular).unwrap();
         let last = zone.stats().unwrap().last;
@@ -123,8 +121,8 @@ fn sync_covers_what_came_before(zone: &dyn Zone) {
     assert!(dump(zone) == before, "a checkpoint changes nothing");
 }
 
-/// A directory's count of entries agrees with its entries in every state that a reader sees,
-/// while others change it and checkpoints run.
+/// In every read transaction, a directory's entry count matches its entries, despite concurrent changes and
+/// checkpoints.
 fn reads_see_one_state(zone: &dyn Zone) {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -156,13 +154,13 @@ fn reads_see_one_state(zone: &dyn Zone) {
     });
 }
 
-fn one_of_many_wins(zone: &dyn Zone) {
+fn concurrent_creates_have_one_winner(zone: &dyn Zone) {
     let won: usize = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)
             .map(|_| {
                 scope.spawn(|| {
                     let mine = |n: &usize| match create(zone, &n.to_string(), NewKind::Regular) {
-                        // Acknowledged means visible, to whoever acknowledged it at least.
+                        // An acknowledged command is visible, at least on the node that acknowledged it.
                         Ok(ino) => zone.inode(ino).unwrap().is_some(),
                         Err(Error::Exists) => false,
                         Err(error) => panic!("{error}"),
@@ -179,24 +177,24 @@ fn one_of_many_wins(zone: &dyn Zone) {
     assert_eq!(zone.usage().unwrap().inodes, 101);
 }
 
-/// A random run of all commands has the answers and leaves the state that the machine alone
-/// has, through checkpoints and reopening.
-fn does_what_the_machine_does(harness: &mut dyn Harness, seed: u64) {
+/// A random run of commands gives the same outcomes and state as the bare state machine, across checkpoints and
+/// reopening.
+fn matches_the_state_machine(harness: &mut dyn Harness, seed: u64) {
     let mut zone = harness.fresh();
     let mut model = Records(dump(&*zone));
     let mut commands = Commands::new(seed);
-    let mut taken = 0;
+    let mut accepted = 0;
     for step in 0..1200 {
         let command = commands.next(&*zone);
         let expected = machine::apply(&model, &command);
-        let answer = zone.propose(&command);
-        match (&expected, &answer) {
+        let actual = zone.propose(&command);
+        match (&expected, &actual) {
             (Ok(applied), Ok(outcome)) => assert_eq!(&applied.outcome, outcome, "seed {seed} step {step}: {command:?}"),
             (Err(expected), Err(error)) => assert_eq!(expected, error, "seed {seed} step {step}: {command:?}"),
-            _ => panic!("seed {seed} step {step}: {command:?}: {answer:?} and not {expected:?}"),
+            _ => panic!("seed {seed} step {step}: {command:?}: got {actual:?}, expected {expected:?}"),
         }
         if let Ok(applied) = expected {
-            taken += 1;
+            accepted += 1;
             commands.applied(&command, &applied.outcome);
             model.apply(applied.writes);
         }
@@ -212,10 +210,10 @@ fn does_what_the_machine_does(harness: &mut dyn Harness, seed: u64) {
         }
     }
     assert_eq!(zone.usage(), model.usage());
-    assert!(taken > 400, "seed {seed}: only {taken} commands were taken, so little was tried");
+    assert!(accepted > 400, "seed {seed}: only {accepted} commands succeeded, too few for a useful test");
 }
 
-/// Scans of parts, both ways, broken off, as the model has them.
+/// Checks that partial scans in both directions, stopped early, match the model.
 fn ranges_agree(zone: &dyn Zone, model: &Records, commands: &mut Commands) {
     let tables = [Table::Dentry, Table::Extent, Table::Inode];
     let table = tables[commands.below(3) as usize];
@@ -268,7 +266,7 @@ fn entries(state: &dyn MetaRead, dir: Ino) -> Vec<Dentry> {
     found
 }
 
-/// A zone's whole state, without a node's own notes.
+/// Returns a zone's whole state, without node-local keys.
 fn dump(zone: &dyn Zone) -> Map {
     let mut map = Map::new();
     zone.read(&mut |state| {

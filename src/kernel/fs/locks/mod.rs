@@ -1,5 +1,5 @@
-//! Syscalls on locks that hold on all nodes of a zone: which open file has taken which, how
-//! one is waited for, and what becomes of files whose locks are lost.
+//! Operations on zone-wide file locks: acquiring and waiting, tracking locks per handle, and fencing after a lock is
+//! lost.
 
 mod releases;
 
@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use self::releases::Releases;
 use super::NexusFs;
@@ -17,25 +19,24 @@ use crate::machine::{locks_ended, locks_of};
 use crate::model::{FileLock, LAST_BYTE, LockChange, LockOwner, LockSession};
 use crate::ports::lock_sessions::{LockSessions, LockSignal};
 use crate::ports::zone::Zone;
-use parking_lot::Mutex;
 
-/// How often who waits looks whether its session still holds.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a waiter checks that its session is still valid.
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock that a program asks for or about.
+/// A lock to acquire, release or test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockRequest {
-    /// Process or open file, by the client's number.
+    /// The client's id of the owning process or open file.
     pub owner: u64,
-    /// Of flock(2), not of fcntl(2).
+    /// Whether this is a flock(2) lock, as opposed to an fcntl(2) lock.
     pub flock: bool,
-    /// Process.
+    /// The process id.
     pub pid: u32,
-    /// Nobody else is to have one.
+    /// Whether the lock is exclusive (write) or shared (read).
     pub exclusive: bool,
-    /// First byte.
+    /// The first byte of the range.
     pub start: u64,
-    /// Last byte.
+    /// The last byte of the range, inclusive.
     pub end: u64,
 }
 
@@ -51,16 +52,16 @@ impl LockRequest {
     }
 }
 
-/// A lock that is in the way.
+/// A conflicting lock, as reported by F_GETLK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockFound {
-    /// What is held.
+    /// The lock that is held.
     pub lock: FileLock,
-    /// By a program of this node, whose process number means something here.
+    /// Whether a process on this node holds it, so that its pid is meaningful here.
     pub is_here: bool,
 }
 
-/// By which who waits for a lock can be made to give up.
+/// A cancellation token for a blocking lock request.
 #[derive(Default, Debug)]
 pub struct LockTicket {
     cancelled: AtomicBool,
@@ -68,7 +69,7 @@ pub struct LockTicket {
 }
 
 impl LockTicket {
-    /// Has the wait end.
+    /// Cancels the wait.
     pub fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
         if let Some(signal) = &*self.signal.lock() {
@@ -76,17 +77,17 @@ impl LockTicket {
         }
     }
 
-    /// Whether it is to end.
+    /// Returns whether the wait has been cancelled.
     pub fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Acquire)
     }
 }
 
-/// What open files may have taken: at least what they have.
+/// The lock owners of each open file. This is a superset of the owners that really hold locks.
 #[derive(Default)]
 pub(super) struct HeldLocks {
-    nodes: Mutex<HashMap<FileId, Vec<Held>>>,
-    /// Open files among them, readable without the lock.
+    by_file: Mutex<HashMap<FileId, Vec<Held>>>,
+    /// The number of tracked handles, readable without the mutex.
     count: AtomicUsize,
     releases: Releases,
 }
@@ -100,9 +101,9 @@ struct Held {
 
 impl HeldLocks {
     fn change<T>(&self, change: impl FnOnce(&mut HashMap<FileId, Vec<Held>>) -> T) -> T {
-        let mut nodes = self.nodes.lock();
-        let changed = change(&mut nodes);
-        self.count.store(nodes.values().map(Vec::len).sum(), Ordering::Release);
+        let mut by_file = self.by_file.lock();
+        let changed = change(&mut by_file);
+        self.count.store(by_file.values().map(Vec::len).sum(), Ordering::Release);
         changed
     }
 
@@ -110,10 +111,10 @@ impl HeldLocks {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Notes that an owner may have a lock; fails if what was taken through the open file is lost.
-    fn note(&self, node: FileId, handle: u64, owner: &LockOwner) -> Result<()> {
-        self.change(|nodes| {
-            let files = nodes.entry(node).or_default();
+    /// Records that an owner may hold a lock through a handle. Fails if the handle's locks have been lost.
+    fn record(&self, file_id: FileId, handle: u64, owner: &LockOwner) -> Result<()> {
+        self.change(|by_file| {
+            let files = by_file.entry(file_id).or_default();
             let at = files.iter().position(|file| file.handle == handle).unwrap_or_else(|| {
                 files.push(Held { handle, session: owner.session, owners: Vec::new(), lost: false });
                 files.len() - 1
@@ -131,13 +132,13 @@ impl HeldLocks {
         })
     }
 
-    /// Sessions by which an owner may have locks of a file.
-    fn sessions_of(&self, node: FileId, key: (u64, bool)) -> Vec<LockSession> {
+    /// Returns the sessions in which an owner may hold locks on a file.
+    fn sessions_of(&self, file_id: FileId, key: (u64, bool)) -> Vec<LockSession> {
         if self.is_empty() {
             return Vec::new();
         }
-        let nodes = self.nodes.lock();
-        let files = nodes.get(&node).into_iter().flatten();
+        let by_file = self.by_file.lock();
+        let files = by_file.get(&file_id).into_iter().flatten();
         let mut found: Vec<_> =
             files.filter(|file| !file.lost && file.owners.contains(&key)).map(|file| file.session).collect();
         found.sort_unstable();
@@ -145,61 +146,61 @@ impl HeldLocks {
         found
     }
 
-    /// The owner has no locks of the file any more.
-    fn drop_owner(&self, node: FileId, owner: &LockOwner) {
-        self.change(|nodes| {
-            let Some(files) = nodes.get_mut(&node) else { return };
+    /// Records that the owner no longer holds locks on the file.
+    fn drop_owner(&self, file_id: FileId, owner: &LockOwner) {
+        self.change(|by_file| {
+            let Some(files) = by_file.get_mut(&file_id) else { return };
             for file in files.iter_mut().filter(|file| file.session == owner.session) {
                 file.owners.retain(|key| *key != (owner.owner, owner.flock));
             }
             files.retain(|file| file.lost || !file.owners.is_empty());
             if files.is_empty() {
-                nodes.remove(&node);
+                by_file.remove(&file_id);
             }
         });
     }
 
-    /// An open file is gone; what it may still have.
-    fn close(&self, node: FileId, handle: u64) -> Vec<LockOwner> {
+    /// Removes a handle and returns the owners that may still hold locks through it.
+    fn close(&self, file_id: FileId, handle: u64) -> Vec<LockOwner> {
         if self.is_empty() {
             return Vec::new();
         }
-        self.change(|nodes| {
-            let Some(files) = nodes.get_mut(&node) else { return Vec::new() };
+        self.change(|by_file| {
+            let Some(files) = by_file.get_mut(&file_id) else { return Vec::new() };
             let at = files.iter().position(|file| file.handle == handle);
             let file = at.map(|at| files.swap_remove(at));
             if files.is_empty() {
-                nodes.remove(&node);
+                by_file.remove(&file_id);
             }
             let Some(Held { session, owners, lost: false, .. }) = file else { return Vec::new() };
             owners.into_iter().map(|(owner, flock)| LockOwner { session, owner, flock }).collect()
         })
     }
 
-    /// All that was taken by a session is lost.
+    /// Marks all locks of a session as lost.
     fn lose(&self, session: LockSession) {
-        self.change(|nodes| {
-            let files = nodes.values_mut().flatten();
+        self.change(|by_file| {
+            let files = by_file.values_mut().flatten();
             files.filter(|file| file.session == session).for_each(|file| file.lost = true);
         });
     }
 
-    /// The newest session by which this node may have locks of a file.
-    fn newest(&self, node: FileId) -> Option<LockSession> {
+    /// Returns the latest session in which this node may hold locks on a file.
+    fn newest(&self, file_id: FileId) -> Option<LockSession> {
         if self.is_empty() {
             return None;
         }
-        let nodes = self.nodes.lock();
-        nodes.get(&node).into_iter().flatten().filter(|file| !file.lost).map(|file| file.session).max()
+        let by_file = self.by_file.lock();
+        by_file.get(&file_id).into_iter().flatten().filter(|file| !file.lost).map(|file| file.session).max()
     }
 
-    /// By which session the open file has locks; fails if they are lost.
-    fn session(&self, node: FileId, handle: u64) -> Result<Option<LockSession>> {
+    /// Returns the session of a handle's locks. Fails if they have been lost.
+    fn session(&self, file_id: FileId, handle: u64) -> Result<Option<LockSession>> {
         if self.is_empty() {
             return Ok(None);
         }
-        let nodes = self.nodes.lock();
-        let file = nodes.get(&node).into_iter().flatten().find(|file| file.handle == handle);
+        let by_file = self.by_file.lock();
+        let file = by_file.get(&file_id).into_iter().flatten().find(|file| file.handle == handle);
         match file {
             Some(file) if file.lost => Err(Error::LockLost),
             Some(file) => Ok(Some(file.session)),
@@ -208,17 +209,17 @@ impl HeldLocks {
     }
 }
 
-/// The condition under which a file is changed: that this node's locks of it hold.
+/// A fencing token: makes a change to a file conditional on this node's locks on it being valid.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fence(Option<LockSession>);
 
 impl Fence {
-    /// Whether there is one.
+    /// Returns whether this node holds locks on the file.
     pub(super) fn is_held(self) -> bool {
         self.0.is_some()
     }
 
-    /// A command under the condition.
+    /// Wraps a command in the fence, if there is one.
     pub(super) fn guard(self, command: Command) -> Command {
         match self.0 {
             Some(session) => Command::Fenced { session, command: Box::new(command) },
@@ -232,29 +233,29 @@ fn sessions(zone: &dyn Zone) -> Result<&dyn LockSessions> {
 }
 
 impl NexusFs {
-    /// Takes a lock that holds on all nodes of the zone; where somebody else has it, waits until
-    /// `wait` is cancelled, or fails with [`Error::Conflict`] if there is none.
-    pub fn lock(&self, node: FileId, handle: u64, ask: &LockRequest, wait: Option<&LockTicket>) -> Result<()> {
-        let (zone, ino) = self.router.resolve(node)?;
+    /// Acquires a zone-wide lock. On a conflict, blocks until the lock is granted or `wait` is cancelled. Without
+    /// `wait`, a conflict fails with [`Error::Conflict`].
+    pub fn lock(&self, file_id: FileId, handle: u64, request: &LockRequest, wait: Option<&LockTicket>) -> Result<()> {
+        let (zone, ino) = self.router.resolve(file_id)?;
         let sessions = sessions(&*zone)?;
-        let lock = ask.of(sessions.begin()?);
-        self.held.note(node, handle, &lock.owner)?;
+        let lock = request.of(sessions.begin()?);
+        self.held.record(file_id, handle, &lock.owner)?;
         let taken = match wait {
-            None => self.try_lock(&*zone, node, lock),
+            None => self.try_lock(&*zone, file_id, lock),
             Some(ticket) => self.wait_for_lock(&*zone, ino, lock, ticket),
         };
         match taken {
-            // Noted once more: another thread may have found nothing and let it go.
-            Ok(()) => self.held.note(node, handle, &lock.owner),
+            // Record the owner again: another thread may have seen no locks and removed it.
+            Ok(()) => self.held.record(file_id, handle, &lock.owner),
             Err(error) => {
-                self.let_go(&*zone, node, &lock.owner);
+                self.forget_if_unlocked(&*zone, file_id, &lock.owner);
                 Err(error)
             }
         }
     }
 
-    fn try_lock(&self, zone: &dyn Zone, node: FileId, lock: FileLock) -> Result<()> {
-        let try_once = || self.change_lock(zone, node.ino(), lock, LockChange::Try).map(drop);
+    fn try_lock(&self, zone: &dyn Zone, file_id: FileId, lock: FileLock) -> Result<()> {
+        let try_once = || self.change_lock(zone, file_id.ino(), lock, LockChange::Try).map(drop);
         let seen = self.held.releases.ended();
         let tried = try_once();
         if tried != Err(Error::Conflict) {
@@ -262,44 +263,44 @@ impl NexusFs {
         }
         let mut is_own = false;
         zone.read(&mut |state| {
-            let locks = locks_of(state, node.ino())?;
+            let locks = locks_of(state, file_id.ino())?;
             is_own = locks.blockers(&lock).next().is_none_or(|other| other.owner.session == lock.owner.session);
             Ok(())
         })?;
-        if is_own && self.held.releases.settle(node, seen) { try_once() } else { tried }
+        if is_own && self.held.releases.wait_for_release(file_id, seen) { try_once() } else { tried }
     }
 
-    /// Gives a range back.
-    pub fn unlock(&self, node: FileId, ask: &LockRequest) -> Result<()> {
-        let sessions = self.held.sessions_of(node, (ask.owner, ask.flock));
+    /// Unlocks a range.
+    pub fn unlock(&self, file_id: FileId, request: &LockRequest) -> Result<()> {
+        let sessions = self.held.sessions_of(file_id, (request.owner, request.flock));
         if sessions.is_empty() {
             return Ok(());
         }
-        let (zone, ino) = self.router.resolve(node)?;
+        let (zone, ino) = self.router.resolve(file_id)?;
         for session in sessions {
-            let lock = ask.of(session);
+            let lock = request.of(session);
             self.change_lock(&*zone, ino, lock, LockChange::Release)?;
-            self.let_go(&*zone, node, &lock.owner);
+            self.forget_if_unlocked(&*zone, file_id, &lock.owner);
         }
         Ok(())
     }
 
-    /// A descriptor is closed: its process has no locks of fcntl(2) on the file any more.
-    pub fn unlock_closed(&self, node: FileId, owner: u64) -> Result<()> {
-        self.unlock(node, &LockRequest::whole(owner, false))
+    /// Releases a process's fcntl(2) locks on a file, as required when it closes any descriptor of that file.
+    pub fn unlock_closed(&self, file_id: FileId, owner: u64) -> Result<()> {
+        self.unlock(file_id, &LockRequest::whole(owner, false))
     }
 
-    /// Whether programs of this node may have locks of a file.
-    pub fn has_locks(&self, node: FileId) -> bool {
-        self.held.newest(node).is_some()
+    /// Returns whether processes on this node may hold locks on a file.
+    pub fn has_locks(&self, file_id: FileId) -> bool {
+        self.held.newest(file_id).is_some()
     }
 
-    /// The lock that would be in the way of one.
-    pub fn test_lock(&self, node: FileId, ask: &LockRequest) -> Result<Option<LockFound>> {
-        let (zone, ino) = self.router.resolve(node)?;
+    /// Returns the lock that conflicts with a request, for F_GETLK.
+    pub fn test_lock(&self, file_id: FileId, request: &LockRequest) -> Result<Option<LockFound>> {
+        let (zone, ino) = self.router.resolve(file_id)?;
         let session = sessions(&*zone)?.begin()?;
         zone.catch_up(ReadSet::Anything)?;
-        let (wanted, mut found) = (ask.of(session), None);
+        let (wanted, mut found) = (request.of(session), None);
         zone.read(&mut |state| {
             found = locks_of(state, ino)?.first_blocker(&wanted);
             Ok(())
@@ -307,27 +308,28 @@ impl NexusFs {
         Ok(found.map(|lock| LockFound { lock, is_here: lock.owner.session == session }))
     }
 
-    /// The open file is gone. What was taken through it and is still held is an open file's, not a
-    /// process's, which has closed its descriptors before.
-    pub(super) fn unlock_released(&self, node: FileId, handle: u64) {
+    /// Releases the remaining locks of a released handle. They belong to the open file (flock or OFD), because process
+    /// locks were released when the descriptors were closed.
+    pub(super) fn unlock_released(&self, file_id: FileId, handle: u64) {
         if self.held.is_empty() {
             return;
         }
-        let _going = self.held.releases.begin(node);
-        for owner in self.held.close(node, handle) {
+        let _release = self.held.releases.begin(file_id);
+        for owner in self.held.close(file_id, handle) {
             let lock = LockRequest::whole(owner.owner, owner.flock).of(owner.session);
-            let zone = self.router.zone(node.zone());
-            let given = zone.and_then(|zone| self.change_lock(&*zone, node.ino(), lock, LockChange::Release).map(drop));
-            if let Err(error) = given {
-                tracing::warn!("a lock of inode {} is lost rather than given back: {error}", node.ino());
+            let zone = self.router.zone(file_id.zone());
+            let released =
+                zone.and_then(|zone| self.change_lock(&*zone, file_id.ino(), lock, LockChange::Release).map(drop));
+            if let Err(error) = released {
+                tracing::warn!("cannot release a lock on inode {}, so it is treated as lost: {error}", file_id.ino());
             }
         }
     }
 
-    /// Fails if locks that were taken through an open file are lost: nothing is to be done through it.
-    pub fn check_locks(&self, node: FileId, handle: u64) -> Result<()> {
-        let Some(session) = self.held.session(node, handle)? else { return Ok(()) };
-        let zone = self.router.zone(node.zone())?;
+    /// Fails if locks taken through a handle have been lost. The handle must then no longer be used.
+    pub fn check_locks(&self, file_id: FileId, handle: u64) -> Result<()> {
+        let Some(session) = self.held.session(file_id, handle)? else { return Ok(()) };
+        let zone = self.router.zone(file_id.zone())?;
         if sessions(&*zone)?.holds(session) {
             return Ok(());
         }
@@ -335,13 +337,13 @@ impl NexusFs {
         Err(Error::LockLost)
     }
 
-    /// The condition for changes of a file of which this node has locks. Between a look at the clock
-    /// and a command's turn any time can pass; this is looked at in the command's turn.
-    pub(super) fn fence(&self, node: FileId) -> Fence {
-        Fence(self.held.newest(node))
+    /// Returns the fence for changes to a file. Checking the lease here is not enough, because any amount of time can
+    /// pass before a command is applied. The state machine checks the fence at that point.
+    pub(super) fn fence(&self, file_id: FileId) -> Fence {
+        Fence(self.held.newest(file_id))
     }
 
-    /// Takes note if it was the condition that a change failed by.
+    /// Passes a result through, and marks the session as lost if the fence rejected the change.
     pub(super) fn fenced<T>(&self, zone: &dyn Zone, fence: Fence, changed: Result<T>) -> Result<T> {
         if let (Err(Error::LockLost), Some(session)) = (&changed, fence.0) {
             self.lost(zone, session);
@@ -356,24 +358,25 @@ impl NexusFs {
         self.held.lose(session);
     }
 
-    /// Forgets an owner that holds nothing.
-    fn let_go(&self, zone: &dyn Zone, node: FileId, owner: &LockOwner) {
+    /// Stops tracking an owner that holds no locks on the file.
+    fn forget_if_unlocked(&self, zone: &dyn Zone, file_id: FileId, owner: &LockOwner) {
         let mut has = true;
         let read = zone.read(&mut |state| {
-            has = locks_of(state, node.ino())?.has(owner);
+            has = locks_of(state, file_id.ino())?.has(owner);
             Ok(())
         });
         if read.is_ok() && !has {
-            self.held.drop_owner(node, owner);
+            self.held.drop_owner(file_id, owner);
         }
     }
 
-    /// Proposes a change of a lock; answers whether it is waited for. If it is not known what became
-    /// of it, all of the session's are given up, so that none is held by nobody.
+    /// Proposes a lock change and returns whether the request is, or was, queued. If the outcome is unknown, the whole
+    /// session is abandoned so that no lock is leaked.
     fn change_lock(&self, zone: &dyn Zone, ino: Ino, lock: FileLock, change: LockChange) -> Result<bool> {
-        // A lock may guard other files than its own, and a shared one may take the place of an exclusive one.
+        // Flush all files, because a lock may protect other files than its own. Taking a shared lock may downgrade an
+        // exclusive one, so it counts as a release.
         if let Some(behind) = zone.behind().filter(|_| change == LockChange::Release || !lock.exclusive) {
-            // Whose writes are lost is told so.
+            // Lost writes are reported to the handles that made them.
             let _ = behind.flush_all();
         }
         let changed = zone.propose(&Command::SetLock { ino, lock, change });
@@ -407,11 +410,11 @@ impl NexusFs {
                 return Ok(());
             }
             if ticket.is_cancelled() {
-                // It may have been given at the last moment.
+                // The lock may have been granted just before the cancellation.
                 let cancelled = self.change_lock(zone, ino, lock, LockChange::Cancel(id))?;
                 return if cancelled { Err(Error::Interrupted) } else { Ok(()) };
             }
-            signal.wait(seen, LOOK);
+            signal.wait(seen, SESSION_CHECK_INTERVAL);
         }
     }
 }
@@ -420,39 +423,43 @@ impl NexusFs {
 mod tests {
     use super::*;
 
-    const NODE: FileId = FileId(7);
+    const FILE: FileId = FileId(7);
 
     fn owner(number: u64, owner: u64, flock: bool) -> LockOwner {
         LockOwner { session: LockSession { member: 1, number }, owner, flock }
     }
 
     #[test]
-    fn an_owner_is_known_by_all_open_files_that_it_used() {
+    fn an_owner_is_tracked_on_every_handle_that_it_used() {
         let held = HeldLocks::default();
-        held.note(NODE, 1, &owner(5, 10, false)).unwrap();
-        held.note(NODE, 2, &owner(5, 10, false)).unwrap();
-        held.note(NODE, 2, &owner(5, 20, true)).unwrap();
-        assert_eq!(held.sessions_of(NODE, (10, false)), [owner(5, 10, false).session]);
-        assert!(held.sessions_of(NODE, (10, true)).is_empty());
-        held.drop_owner(NODE, &owner(5, 10, false));
-        assert_eq!(held.session(NODE, 1), Ok(None));
-        assert_eq!(held.close(NODE, 2), [owner(5, 20, true)]);
-        assert!(held.is_empty() && held.close(NODE, 2).is_empty());
+        held.record(FILE, 1, &owner(5, 10, false)).unwrap();
+        held.record(FILE, 2, &owner(5, 10, false)).unwrap();
+        held.record(FILE, 2, &owner(5, 20, true)).unwrap();
+        assert_eq!(held.sessions_of(FILE, (10, false)), [owner(5, 10, false).session]);
+        assert!(held.sessions_of(FILE, (10, true)).is_empty());
+        held.drop_owner(FILE, &owner(5, 10, false));
+        assert_eq!(held.session(FILE, 1), Ok(None));
+        assert_eq!(held.close(FILE, 2), [owner(5, 20, true)]);
+        assert!(held.is_empty() && held.close(FILE, 2).is_empty());
     }
 
     #[test]
-    fn what_is_lost_stays_lost_until_the_file_is_closed() {
+    fn lost_locks_stay_lost_until_the_handle_is_released() {
         let held = HeldLocks::default();
-        held.note(NODE, 1, &owner(5, 10, false)).unwrap();
-        held.note(NODE, 2, &owner(6, 10, false)).unwrap();
+        held.record(FILE, 1, &owner(5, 10, false)).unwrap();
+        held.record(FILE, 2, &owner(6, 10, false)).unwrap();
         held.lose(owner(5, 10, false).session);
-        assert_eq!(held.session(NODE, 1), Err(Error::LockLost));
-        assert_eq!(held.session(NODE, 2), Ok(Some(owner(6, 0, false).session)));
-        assert_eq!(held.newest(NODE), Some(owner(6, 0, false).session));
-        assert_eq!(held.note(NODE, 1, &owner(6, 10, false)), Err(Error::LockLost));
-        assert_eq!(held.note(NODE, 2, &owner(7, 10, false)), Err(Error::LockLost), "it had one of a session before");
-        assert!(held.sessions_of(NODE, (10, false)).is_empty(), "nothing is to be given back");
-        assert!(held.close(NODE, 1).is_empty() && held.close(NODE, 2).is_empty());
+        assert_eq!(held.session(FILE, 1), Err(Error::LockLost));
+        assert_eq!(held.session(FILE, 2), Ok(Some(owner(6, 0, false).session)));
+        assert_eq!(held.newest(FILE), Some(owner(6, 0, false).session));
+        assert_eq!(held.record(FILE, 1, &owner(6, 10, false)), Err(Error::LockLost));
+        assert_eq!(
+            held.record(FILE, 2, &owner(7, 10, false)),
+            Err(Error::LockLost),
+            "the handle had a lock from an earlier session"
+        );
+        assert!(held.sessions_of(FILE, (10, false)).is_empty(), "there is nothing to release");
+        assert!(held.close(FILE, 1).is_empty() && held.close(FILE, 2).is_empty());
         assert!(held.is_empty());
     }
 }

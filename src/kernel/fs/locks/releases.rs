@@ -1,5 +1,6 @@
-//! Locks that go with their open files. FUSE tells of a file's end after close(2) has returned; who
-//! tries for the lock then is not to be refused because of one that is on its way back.
+//! Tracks lock releases in flight, so that a try-lock right after close(2) does not fail spuriously.
+//!
+//! FUSE sends RELEASE after close(2) has returned, so the closed file's locks may still be held briefly.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,12 +9,12 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::ids::FileId;
 
-/// How long word of a file's end may be on its way.
-const WORD: Duration = Duration::from_millis(20);
-/// How long giving its locks back may take.
-const GIVING: Duration = Duration::from_secs(2);
+/// How long to wait for a RELEASE request that may be in flight.
+const RELEASE_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long to wait for a release that has started.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Open files that are gone, and whose locks are being given back.
+/// The released handles whose locks are being unlocked.
 #[derive(Default)]
 pub(super) struct Releases {
     state: Mutex<State>,
@@ -22,38 +23,38 @@ pub(super) struct Releases {
 
 #[derive(Default)]
 struct State {
-    going: HashMap<FileId, usize>,
+    in_flight: HashMap<FileId, usize>,
     ended: u64,
 }
 
-/// One of them, until this is dropped.
+/// A guard that marks a release as in flight until it is dropped.
 pub(super) struct Release<'a> {
     releases: &'a Releases,
-    node: FileId,
+    file: FileId,
 }
 
 impl Releases {
-    /// An open file's locks are given back from now on.
-    pub(super) fn begin(&self, node: FileId) -> Release<'_> {
-        *self.state.lock().going.entry(node).or_default() += 1;
-        Release { releases: self, node }
+    /// Marks the start of unlocking a handle's locks.
+    pub(super) fn begin(&self, file: FileId) -> Release<'_> {
+        *self.state.lock().in_flight.entry(file).or_default() += 1;
+        Release { releases: self, file }
     }
 
-    /// How many have ended.
+    /// Returns the number of completed releases.
     pub(super) fn ended(&self) -> u64 {
         self.state.lock().ended
     }
 
-    /// After a lock of `node`, which an open file of this node has, was in the way: whether one may have been
-    /// given back since `seen` had ended. Waits for those on their way.
-    pub(super) fn settle(&self, node: FileId, seen: u64) -> bool {
+    /// Waits for releases in flight on `file`, after a conflict with a lock held on this node. Returns whether any
+    /// release has completed since the count was `seen`, which makes a retry worthwhile.
+    pub(super) fn wait_for_release(&self, file: FileId, seen: u64) -> bool {
         let began = Instant::now();
         let mut state = self.state.lock();
         loop {
-            let until = match (state.going.contains_key(&node), state.ended != seen) {
-                (true, _) => began + GIVING,
+            let until = match (state.in_flight.contains_key(&file), state.ended != seen) {
+                (true, _) => began + UNLOCK_TIMEOUT,
                 (false, true) => return true,
-                (false, false) => began + WORD,
+                (false, false) => began + RELEASE_ARRIVAL_TIMEOUT,
             };
             if self.changed.wait_until(&mut state, until).timed_out() {
                 return state.ended != seen;
@@ -65,10 +66,10 @@ impl Releases {
 impl Drop for Release<'_> {
     fn drop(&mut self) {
         let mut state = self.releases.state.lock();
-        if let Some(count) = state.going.get_mut(&self.node) {
+        if let Some(count) = state.in_flight.get_mut(&self.file) {
             *count -= 1;
             if *count == 0 {
-                state.going.remove(&self.node);
+                state.in_flight.remove(&self.file);
             }
         }
         state.ended += 1;
@@ -80,19 +81,19 @@ impl Drop for Release<'_> {
 mod tests {
     use super::*;
 
-    const NODE: FileId = FileId(7);
+    const FILE: FileId = FileId(7);
 
     #[test]
-    fn what_is_on_its_way_back_is_waited_for() {
+    fn waits_for_releases_in_flight() {
         let releases = Releases::default();
         let seen = releases.ended();
-        assert!(!releases.settle(NODE, seen), "nothing comes");
-        drop(releases.begin(NODE));
-        assert!(releases.settle(NODE, seen), "one came meanwhile");
+        assert!(!releases.wait_for_release(FILE, seen), "no release arrives");
+        drop(releases.begin(FILE));
+        assert!(releases.wait_for_release(FILE, seen), "a release has completed");
         let seen = releases.ended();
-        let release = releases.begin(NODE);
+        let release = releases.begin(FILE);
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| releases.settle(NODE, seen));
+            let waits = scope.spawn(|| releases.wait_for_release(FILE, seen));
             while releases.state.try_lock().is_none() {}
             drop(release);
             assert!(waits.join().unwrap());

@@ -1,70 +1,69 @@
-//! Syscalls on attributes: getattr, setattr with truncation, statfs.
+//! Operations on attributes: getattr, setattr (including truncation) and statfs.
 
 use std::ops::ControlFlow;
 
 use crate::command::{AttrChange, Command, RangeOp, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::locks::Fence;
-use crate::fs::{Attr, Caller, FsStats, NexusFs, answered, live, regular};
+use crate::fs::{Attr, Caller, FsStats, NexusFs, existing_inode, outcome_attr, regular};
 use crate::ids::{FileId, Ino};
 use crate::model::{Inode, MAX_FILE_BYTES, keys, mode};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
 
-/// Extents that one step of a truncation frees at most, so that no command gets huge.
+/// The maximum number of extents that one truncation step frees, which bounds the size of a command.
 const STEP_EXTENTS: usize = 4096;
-/// Bytes of metadata that a small file takes on disk, after churn: what tells how many
-/// more fit.
+/// The metadata bytes that a small file uses on disk after churn. Used to estimate the number of free inodes.
 const BYTES_PER_INODE: u64 = 400;
 
 impl NexusFs {
-    /// Attributes.
-    pub fn getattr(&self, node: FileId) -> Result<Attr> {
-        let (zone, ino) = self.router.resolve(node)?;
-        self.freshen_if_strict(&*zone, ReadSet::Inode(ino))?;
-        Ok(Attr { node, inode: live(&*zone, ino)? })
+    /// Returns a file's attributes.
+    pub fn getattr(&self, file: FileId) -> Result<Attr> {
+        let (zone, ino) = self.router.resolve(file)?;
+        self.revalidate_if_strict(&*zone, ReadSet::Inode(ino))?;
+        Ok(Attr { node: file, inode: existing_inode(&*zone, ino)? })
     }
 
-    /// Changes attributes. That the caller may do so has been checked on its side.
-    pub fn setattr(&self, _caller: &Caller, node: FileId, change: &AttrChange) -> Result<Attr> {
+    /// Changes attributes. The caller has already checked permissions.
+    pub fn setattr(&self, _caller: &Caller, file: FileId, change: &AttrChange) -> Result<Attr> {
         self.writable()?;
-        let (zone, ino) = self.router.resolve(node)?;
+        let (zone, ino) = self.router.resolve(file)?;
         if change.mode.is_some_and(|bits| bits & !mode::PERMISSIONS != 0) {
             return Err(Error::Invalid);
         }
         if let Some(size) = change.size {
-            let inode = live(&*zone, ino)?;
+            let inode = existing_inode(&*zone, ino)?;
             regular(&inode)?;
             if size > MAX_FILE_BYTES {
                 return Err(Error::FileTooLarge);
             }
-            let fence = self.fence(node);
+            let fence = self.fence(file);
             let command = fence.guard(Command::SetAttr { ino, change: *change, now: zone.now() });
             let cut = shrink_in_steps(&*zone, fence, (ino, &inode), size, change.kill_privileges);
             let cut = cut.and_then(|()| zone.propose(&command));
-            return answered(node.zone(), &self.fenced(&*zone, fence, cut)?);
+            return outcome_attr(file.zone(), &self.fenced(&*zone, fence, cut)?);
         }
-        if let Some(inode) = self.set_again(&*zone, ino, change)? {
-            return Ok(Attr { node, inode });
+        if let Some(inode) = self.buffer_noop_setattr(&*zone, ino, change)? {
+            return Ok(Attr { node: file, inode });
         }
         let outcome = zone.propose(&Command::SetAttr { ino, change: *change, now: zone.now() })?;
-        answered(node.zone(), &outcome)
+        outcome_attr(file.zone(), &outcome)
     }
 
-    /// Where changes are dear, one that leaves all attributes as they are is put off, as tar makes two for each file;
-    /// `None` if it has to be proposed.
-    fn set_again(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
+    /// Buffers a setattr that changes only ctime, in zones with write-behind: tar makes two such calls per file.
+    /// Returns `None` if the change has to be proposed.
+    fn buffer_noop_setattr(&self, zone: &dyn Zone, ino: Ino, change: &AttrChange) -> Result<Option<Inode>> {
         let Some(behind) = zone.behind().filter(|_| !self.is_strict()) else { return Ok(None) };
-        // As they are with whatever others have been told of by now.
-        if !change.changes_only_ctime(&live(zone, ino)?) || zone.be_current(ReadSet::Inode(ino)).is_err() {
+        // Compare again after a read barrier, because another node may have changed the attributes.
+        if !change.changes_only_ctime(&existing_inode(zone, ino)?) || zone.be_current(ReadSet::Inode(ino)).is_err() {
             return Ok(None);
         }
-        if change.changes_only_ctime(&live(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }
+        if change.changes_only_ctime(&existing_inode(zone, ino)?) { behind.touch(ino, zone.now()) } else { Ok(None) }
     }
 
-    /// Numbers of the volume that holds `node`.
-    pub fn statfs(&self, node: FileId) -> Result<FsStats> {
-        let (zone, _) = self.router.resolve(node)?;
+    /// Returns space and inode counts for the zone that holds `file`.
+    pub fn statfs(&self, file: FileId) -> Result<FsStats> {
+        let (zone, _) = self.router.resolve(file)?;
         let (usage, space) = (zone.usage()?, self.content.space()?);
         let numbers_left = Ino::MAX.0.saturating_sub(usage.next_ino.0);
         let fit = if space.total == 0 { numbers_left } else { space.available / BYTES_PER_INODE };
@@ -78,7 +77,7 @@ impl NexusFs {
     }
 }
 
-/// Cuts a file that has very many extents beyond `target` until few are left there.
+/// Truncates a heavily fragmented file in steps, until few extents remain beyond `target`.
 fn shrink_in_steps(
     zone: &dyn Zone,
     fence: Fence,
@@ -90,7 +89,7 @@ fn shrink_in_steps(
         return Ok(());
     }
     while let Some(cut) = cut_point(zone, ino, target)? {
-        let size = live(zone, ino)?.size;
+        let size = existing_inode(zone, ino)?.size;
         let now = zone.now();
         let step = if cut < size {
             let change = AttrChange { size: Some(cut), kill_privileges, ..AttrChange::default() };
@@ -104,7 +103,7 @@ fn shrink_in_steps(
     Ok(())
 }
 
-/// Where to cut first, if more than a step's extents start beyond `target`.
+/// Returns the offset for the next truncation step, if at least a full step of extents starts beyond `target`.
 fn cut_point(zone: &dyn Zone, ino: Ino, target: u64) -> Result<Option<u64>> {
     let mut cut = None;
     zone.read(&mut |state| {

@@ -1,4 +1,4 @@
-//! Syscalls on content: read and write.
+//! Operations on file data: read, write and append.
 
 use crate::command::{Command, Outcome};
 use crate::error::{Error, Result};
@@ -11,21 +11,21 @@ use crate::ports::content::{SecurityDomain, Staged, WriteHint};
 use crate::ports::write_behind::{FileWrite, WriteBehind};
 use crate::ports::zone::Zone;
 
-/// Extents that are resolved at once.
+/// The maximum number of extents resolved in one read transaction.
 const PLAN_EXTENTS: usize = 128;
-/// How often a read resolves again because a blob was gone by the time it got there.
+/// How often a read resolves its extents again after finding that a blob has been deleted.
 const READ_RETRIES: usize = 8;
-/// Bytes that one command makes content; longer writes take several.
+/// The maximum number of bytes per write command. Longer writes are split.
 const WRITE_CHUNK: usize = 8 << 20;
 
 impl NexusFs {
-    /// Fills `out` with the bytes from `offset` on and answers how many there were: fewer than
-    /// fit only at the end of the file. Holes are zeros.
-    pub fn read(&self, node: FileId, _handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
-        let (zone, ino) = self.router.resolve(node)?;
-        let asked = !out.is_empty();
-        let (inode, len) = self.read_into(&*zone, (node, ino), offset, out)?;
-        if asked {
+    /// Reads into `out` from `offset` and returns the number of bytes read. The read is short only at the end of the
+    /// file. Holes read as zeros.
+    pub fn read(&self, file: FileId, _handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
+        let (zone, ino) = self.router.resolve(file)?;
+        let is_nonempty = !out.is_empty();
+        let (inode, len) = self.read_into(&*zone, (file, ino), offset, out)?;
+        if is_nonempty {
             self.touch(&*zone, ino, &inode);
         }
         Ok(len)
@@ -34,11 +34,11 @@ impl NexusFs {
     fn read_into(
         &self,
         zone: &dyn Zone,
-        (node, ino): (FileId, Ino),
+        (file, ino): (FileId, Ino),
         offset: u64,
         out: &mut [u8],
     ) -> Result<(Inode, usize)> {
-        let asked_end = offset.saturating_add(out.len() as u64);
+        let requested_end = offset.saturating_add(out.len() as u64);
         let mut at = offset;
         let mut retries = 0;
         'resolve: loop {
@@ -46,19 +46,19 @@ impl NexusFs {
             zone.read_written(&mut |state| {
                 let inode = state.inode(ino)?.ok_or(Error::Stale)?;
                 regular(&inode)?;
-                let end = asked_end.min(inode.size).max(offset);
+                let end = requested_end.min(inode.size).max(offset);
                 seen = Some((inode, end, plan(state, ino, at, end, PLAN_EXTENTS)?));
                 Ok(())
             })?;
-            // The file may have been cut or have grown since the last pass.
+            // The file's size may have changed since the last pass.
             let (inode, end, plan) = seen.ok_or(Error::Stale)?;
             if at == offset
                 && retries == 0
-                && let Some((_, far)) = plan.runs.iter().find(|(_, extent)| self.content.is_fetched(extent.blob))
+                && let Some((_, remote)) = plan.runs.iter().find(|(_, extent)| self.content.is_fetched(extent.blob))
             {
-                self.read_ahead(zone, (node, ino), &(offset..end), inode.size, far.blob);
+                self.prefetch(zone, (file, ino), &(offset..end), inode.size, remote.blob);
             }
-            if plan.is_scattered() && !zone.is_replicated() {
+            if plan.is_fragmented() && !zone.is_replicated() {
                 self.content.scattered(ino, at..end);
             }
             for (run_offset, extent) in &plan.runs {
@@ -71,7 +71,7 @@ impl NexusFs {
                         Ok(())
                     }
                     BlobId::LOST => Err(Error::Io(format!(
-                        "{} bytes of inode {ino} at {run_offset} are lost: a repair of the volume found their blob gone",
+                        "{} bytes of inode {ino} at offset {run_offset} are lost: a repair found their blob missing",
                         extent.len
                     ))),
                     blob => self.content.read(blob, extent.blob_offset, run),
@@ -79,13 +79,13 @@ impl NexusFs {
                 match read {
                     Ok(()) => at += extent.len,
                     Err(Error::NotFound) if retries < READ_RETRIES => {
-                        // The extent was moved, or freed, after it was resolved.
+                        // The extent was relocated or freed after it was resolved.
                         retries += 1;
                         continue 'resolve;
                     }
                     Err(Error::NotFound) => {
                         return Err(Error::Corrupt(format!(
-                            "inode {ino} has content at {run_offset} in blob {}, which is not there",
+                            "inode {ino} refers at offset {run_offset} to blob {}, which is missing",
                             extent.blob
                         )));
                     }
@@ -100,36 +100,37 @@ impl NexusFs {
         }
     }
 
-    /// Writes; answers how many bytes, fewer than given only where the largest file ends or
-    /// where an error stopped a very long write half-way. Where several nodes have the file, they are told
-    /// later: an error can be that of an earlier write through the same open file.
-    pub fn write(&self, node: FileId, handle: u64, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
+    /// Writes `data` and returns the number of bytes written. The write is short only at the maximum file size, or if
+    /// an error interrupts a very long write.
+    ///
+    /// Replicated zones use write-behind, so an error may belong to an earlier write through the same handle.
+    pub fn write(&self, file: FileId, handle: u64, offset: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
-        self.check_locks(node, handle)?;
-        let (zone, ino) = self.router.resolve(node)?;
+        self.check_locks(file, handle)?;
+        let (zone, ino) = self.router.resolve(file)?;
         let mut inode = regular_inode(&*zone, ino)?;
         if data.is_empty() {
             return Ok(0);
         }
-        // The state machine checks this too, but in a zone it sees the write only after it has returned.
+        // The state machine checks this too, but with write-behind it sees the write only after the call has returned.
         if !inode.allows_write_at(offset) {
             return Err(Error::NotPermitted);
         }
-        let room = MAX_FILE_BYTES.saturating_sub(offset);
-        if room == 0 {
+        let remaining = MAX_FILE_BYTES.saturating_sub(offset);
+        if remaining == 0 {
             return Err(Error::FileTooLarge);
         }
-        let data = data.get(..usize::try_from(room).unwrap_or(usize::MAX)).unwrap_or(data);
+        let data = data.get(..usize::try_from(remaining).unwrap_or(usize::MAX)).unwrap_or(data);
         let store = inode.flags.placement().store;
-        // Whoever looks next is to see that privileges are gone.
-        let takes_privileges = kill_privileges && inode.has_privileges();
+        // A write that clears privileges is not buffered, so that other nodes see the change at once.
+        let clears_privileges = kill_privileges && inode.has_privileges();
         let mut written = 0;
         for chunk in data.chunks(WRITE_CHUNK) {
             let at = offset + written as u64;
             let hint = WriteHint { ino, offset: at, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
-            let fence = self.fence(node);
-            let written_chunk = match self.behind(&*zone, fence).filter(|_| !takes_privileges) {
-                Some(behind) => self.put_off(&*zone, behind, (handle, hint), chunk, kill_privileges),
+            let fence = self.fence(file);
+            let written_chunk = match self.behind(&*zone, fence).filter(|_| !clears_privileges) {
+                Some(behind) => self.write_buffered(&*zone, behind, (handle, hint), chunk, kill_privileges),
                 None => self.write_chunk(&*zone, fence, hint, chunk, kill_privileges),
             };
             match self.fenced(&*zone, fence, written_chunk) {
@@ -142,23 +143,23 @@ impl NexusFs {
         Ok(written)
     }
 
-    /// Writes at the end of the file, wherever that is by then: what O_APPEND promises, among several
-    /// nodes too. Answers as [`NexusFs::write`] does; only what exceeds 8 MiB can be torn apart by others.
-    pub fn append(&self, node: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
+    /// Writes at the current end of the file, as O_APPEND requires, even with writers on several nodes. Returns the
+    /// number of bytes written. Appends of up to 8 MiB are atomic.
+    pub fn append(&self, file: FileId, handle: u64, data: &[u8], kill_privileges: bool) -> Result<usize> {
         self.writable()?;
-        self.check_locks(node, handle)?;
-        let (zone, ino) = self.router.resolve(node)?;
+        self.check_locks(file, handle)?;
+        let (zone, ino) = self.router.resolve(file)?;
         let inode = regular_inode(&*zone, ino)?;
         let store = inode.flags.placement().store;
         let mut written = 0;
         for chunk in data.chunks(WRITE_CHUNK) {
-            // Where it will be is only known later; for placing the bytes this is near enough.
+            // The real offset is known only when the command is applied. An estimate is good enough for the hint.
             let offset = inode.size + written as u64;
             let hint = WriteHint { ino, offset, size: inode.size, store, audience: SecurityDomain::of(&*zone) };
             let staged = self.content.write(hint, chunk)?;
             let (pieces, store) = (staged.pieces, staged.store);
             let command = Command::Append { ino, pieces, store, kill_privileges, now: zone.now() };
-            let fence = self.fence(node);
+            let fence = self.fence(file);
             let appended = propose_content(&*zone, &fence.guard(command), staged.pin);
             match self.fenced(&*zone, fence, appended) {
                 Ok(_) => written += chunk.len(),
@@ -169,7 +170,7 @@ impl NexusFs {
         Ok(written)
     }
 
-    /// Writes one chunk; answers the file's size after it.
+    /// Writes one chunk and returns the new file size.
     fn write_chunk(
         &self,
         zone: &dyn Zone,
@@ -188,8 +189,8 @@ impl NexusFs {
 }
 
 impl NexusFs {
-    /// Writes one chunk that is proposed later; answers the file's size after it.
-    fn put_off(
+    /// Writes one chunk through the write-behind buffer and returns the new file size.
+    fn write_buffered(
         &self,
         zone: &dyn Zone,
         behind: &dyn WriteBehind,
@@ -203,29 +204,29 @@ impl NexusFs {
         Ok(behind.write(FileWrite { ino, handle, offset, pieces, store, kill_privileges, now, pin })?.size)
     }
 
-    /// Where a write is taken note of, if it may be put off: not where nothing may be missed elsewhere,
-    /// nor where it depends on a lock.
+    /// Returns the zone's write-behind buffer if this write may use it. Strict consistency and writes under a lock may
+    /// not.
     fn behind<'a>(&self, zone: &'a dyn Zone, fence: Fence) -> Option<&'a dyn WriteBehind> {
-        let waits = self.consistency() != Consistency::Strict && !fence.is_held();
-        zone.behind().filter(|_| waits)
+        let may_buffer = self.consistency() != Consistency::Strict && !fence.is_held();
+        zone.behind().filter(|_| may_buffer)
     }
 }
 
-/// Proposes a command with content, which `pin` keeps.
+/// Proposes a command whose data is kept alive by `pin`.
 fn propose_content(zone: &dyn Zone, command: &Command, pin: Box<dyn Send>) -> Result<Outcome> {
     let proposed = zone.propose(command);
     if zone.is_replicated() && proposed.as_ref().is_err_and(Error::is_indeterminate) {
-        // It may be taken after all, so its bytes must stay as long as this process knows.
+        // The command may still commit, so its data must stay pinned for the lifetime of this process.
         std::mem::forget(pin);
         return proposed;
     }
-    // Only now may the pieces' blobs be sealed or dropped.
+    // Only now may the slices' blobs be sealed or dropped.
     drop(pin);
     proposed
 }
 
-/// The part of `out`, which holds a file from `offset` on, for `[from, to)`; empty if it ends
-/// before it begins.
+/// Returns the part of `out` for the file range `[from, to)`, where `out` starts at file offset `offset`. It is empty
+/// if `to` is before `from`.
 fn slice(out: &mut [u8], offset: u64, from: u64, to: u64) -> Result<&mut [u8]> {
     let from = from.saturating_sub(offset) as usize;
     let to = (to.saturating_sub(offset) as usize).max(from);

@@ -1,8 +1,8 @@
-//! Listing directories.
+//! Directory listing.
 //!
-//! An entry's cookie is its position in the directory, which never changes while the entry
-//! lives (see [`crate::model::name_hash`]). So a listing that goes on after a cookie misses
-//! nothing that was there throughout, and repeats nothing, whatever was made or removed.
+//! An entry's cookie is its position in the directory, which never changes while the entry exists (see
+//! [`crate::model::name_hash`]). A listing that resumes from a cookie therefore returns every entry that existed
+//! throughout exactly once, whatever else was created or removed.
 
 use std::ops::ControlFlow;
 
@@ -15,59 +15,61 @@ use crate::model::{self, Dentry, FileKind, keys};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
 
-/// Cookie after ".".
+/// The cookie of ".".
 const DOT: u64 = 1;
-/// Cookie after "..".
+/// The cookie of "..".
 const DOT_DOT: u64 = 2;
-/// Entries read in one state: few at first, as the sink may take only a few, then more.
+/// Entries per read transaction. Pages start small, because the sink may accept only a few, and then grow.
 const FIRST_PAGE: usize = 64;
 const LARGEST_PAGE: usize = 512;
-/// Entries handed out by one call at most.
+/// A call stops fetching pages once it has returned this many entries.
 const CALL_ENTRIES: usize = 2048;
 
 impl NexusFs {
-    /// Hands out entries after `cookie` (0 for the start) until the sink breaks, or a bounded
-    /// number was handed out. A call that hands out none means the end. An entry at which the
-    /// sink breaks was not taken: it comes again. "." has cookie 1, ".." 2, neither has `attr`.
+    /// Passes the entries after `cookie` (0 for the start) to `sink`, until the sink breaks or a per-call limit is
+    /// reached. A call that yields no entries marks the end.
+    ///
+    /// The entry on which the sink breaks counts as not consumed. "." has cookie 1 and ".." has cookie 2; neither has
+    /// `attr`.
     pub fn readdir(
         &self,
-        node: FileId,
+        file: FileId,
         cookie: u64,
         with_attr: bool,
         sink: &mut dyn FnMut(DirEntry) -> ControlFlow<()>,
     ) -> Result<()> {
-        let (zone, dir) = self.router.resolve(node)?;
+        let (zone, dir) = self.router.resolve(file)?;
         if cookie == 0 {
-            // Like an open, a new or rewound listing sees what other nodes did before.
-            self.freshen(&*zone, ReadSet::Inode(dir))?;
+            // Like an open, a new or rewound listing sees the earlier changes of other nodes.
+            self.revalidate(&*zone, ReadSet::Inode(dir))?;
         }
         let inode = directory_inode(&self.router, &*zone, dir)?;
-        let broke = self.hand_out(node, &*zone, cookie, with_attr, sink);
+        let result = self.emit_entries(file, &*zone, cookie, with_attr, sink);
         self.touch(&*zone, dir, &inode);
-        broke
+        result
     }
 
-    fn hand_out(
+    fn emit_entries(
         &self,
-        node: FileId,
+        file: FileId,
         zone: &dyn Zone,
         cookie: u64,
         with_attr: bool,
         sink: &mut dyn FnMut(DirEntry) -> ControlFlow<()>,
     ) -> Result<()> {
-        if cookie < DOT && sink(dots(DOT, node, b".")).is_break() {
+        if cookie < DOT && sink(dots(DOT, file, b".")).is_break() {
             return Ok(());
         }
-        if cookie < DOT_DOT && sink(dots(DOT_DOT, self.parent_of(node)?, b"..")).is_break() {
+        if cookie < DOT_DOT && sink(dots(DOT_DOT, self.parent_of(file)?, b"..")).is_break() {
             return Ok(());
         }
         let mut after = cookie.max(DOT_DOT);
-        let (mut page_len, mut handed) = (FIRST_PAGE, 0);
-        while handed < CALL_ENTRIES {
-            let page = entries(zone, node.ino(), after, page_len)?;
+        let (mut page_len, mut emitted) = (FIRST_PAGE, 0);
+        while emitted < CALL_ENTRIES {
+            let page = entries(zone, file.ino(), after, page_len)?;
             for (position, dentry) in &page {
                 after = *position;
-                let child = child(node.zone(), dentry);
+                let child = child(file.zone(), dentry);
                 let inode = if with_attr { zone.inode(dentry.ino)? } else { None };
                 let entry = DirEntry {
                     cookie: *position,
@@ -83,18 +85,18 @@ impl NexusFs {
             if page.len() < page_len {
                 return Ok(());
             }
-            handed += page.len();
+            emitted += page.len();
             page_len = (page_len * 2).min(LARGEST_PAGE);
         }
         Ok(())
     }
 }
 
-fn dots(cookie: u64, node: FileId, name: &'static [u8]) -> DirEntry {
-    DirEntry { cookie, node, kind: FileKind::Directory, name: bytes::Bytes::from_static(name), attr: None }
+fn dots(cookie: u64, file: FileId, name: &'static [u8]) -> DirEntry {
+    DirEntry { cookie, node: file, kind: FileKind::Directory, name: bytes::Bytes::from_static(name), attr: None }
 }
 
-/// At most `limit` entries of a directory with positions above `after`.
+/// Returns at most `limit` entries of a directory with positions above `after`.
 pub(crate) fn entries(zone: &dyn Zone, dir: Ino, after: u64, limit: usize) -> Result<Vec<(u64, Dentry)>> {
     let mut page = Vec::new();
     let (start, end) = (keys::dentry(dir, after.saturating_add(1)), keys::prefix(dir.0).1);

@@ -1,4 +1,4 @@
-//! Where zones are mounted in a zone's tree.
+//! Operations on the mount points of zones within a zone.
 
 use std::ops::ControlFlow;
 
@@ -15,22 +15,22 @@ use crate::ports::metastore::{MetaRead, Table};
 use crate::ports::zone::Zone;
 use crate::router::VfsRouter;
 
-/// Deepest directory that is looked for on the way to the root.
+/// The maximum directory depth when walking up to the root.
 const MAX_DEPTH: usize = 4096;
 
-/// A place in a zone's tree where another zone stands.
+/// A mount point of another zone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZoneMount {
-    /// The directory below it.
+    /// The directory that the zone is mounted on.
     pub node: FileId,
-    /// The names that lead there from the zone's root.
+    /// The path components from the root of the containing zone.
     pub path: Vec<Bytes>,
-    /// The zone that stands there.
+    /// The mounted zone.
     pub target: MountTarget,
 }
 
 impl NexusFs {
-    /// All places in a zone where others are mounted.
+    /// Returns all mount points in a zone.
     pub fn zone_mounts(&self, index: ZoneIndex) -> Result<Vec<ZoneMount>> {
         let zone = self.router.zone(index)?;
         let mut found = Vec::new();
@@ -55,19 +55,19 @@ impl NexusFs {
         Ok(found)
     }
 
-    /// The directory and the name by which a directory is found.
-    pub fn parent_and_name(&self, node: FileId) -> Result<(FileId, Bytes)> {
-        let zone = self.router.zone(node.zone())?;
+    /// Returns a directory's parent and its name in that parent.
+    pub fn parent_and_name(&self, file: FileId) -> Result<(FileId, Bytes)> {
+        let zone = self.router.zone(file.zone())?;
         let mut found = None;
         zone.read(&mut |state| {
-            let parent = state.inode(node.ino())?.ok_or(Error::Stale)?.parent;
-            found = name_of(state, parent, node.ino())?.map(|name| (FileId::new(node.zone(), parent), name));
+            let parent = state.inode(file.ino())?.ok_or(Error::Stale)?.parent;
+            found = name_of(state, parent, file.ino())?.map(|name| (FileId::new(file.zone(), parent), name));
             Ok(())
         })?;
         found.ok_or(Error::NotFound)
     }
 
-    /// The names that lead to a directory from its zone's root.
+    /// Returns the path components of a directory, from the root of its zone.
     pub fn path_in_zone(&self, dir: FileId) -> Result<Vec<Bytes>> {
         let (zone, ino) = self.router.resolve(dir)?;
         let mut path = Vec::new();
@@ -78,13 +78,13 @@ impl NexusFs {
         Ok(path)
     }
 
-    /// The zone that stands at a directory, if one does.
+    /// Returns the zone that is mounted on a directory, if any.
     pub fn mounted_at(&self, dir: FileId) -> Result<Option<MountTarget>> {
         let (zone, ino) = self.router.resolve(dir)?;
         target_at(&*zone, ino)
     }
 
-    /// Puts a zone in place of an empty directory.
+    /// Mounts a zone on an empty directory.
     pub fn mount_zone(&self, parent: FileId, name: &[u8], target: &MountTarget) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
@@ -94,7 +94,7 @@ impl NexusFs {
         zone.propose(&command).map(drop)
     }
 
-    /// Takes a zone out of its place, which becomes an empty directory.
+    /// Unmounts a zone, leaving an empty directory.
     pub fn unmount_zone(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
@@ -103,12 +103,12 @@ impl NexusFs {
     }
 }
 
-/// Why a directory that a zone is mounted on can't be looked into.
-pub(crate) fn not_entered(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Error {
+/// Returns the error for an attempt to look inside a mount point.
+pub(crate) fn mount_point_error(router: &VfsRouter, zone: &dyn Zone, ino: Ino) -> Error {
     match target_at(zone, ino) {
         Err(error) => error,
         Ok(Some(target)) if router.is_closed(&target.zone) => {
-            Error::Io(format!("zone {}, which is mounted there, can't be opened", target.name))
+            Error::Io(format!("zone {}, which is mounted there, failed to open", target.name))
         }
         Ok(_) => Error::Remote,
     }
@@ -125,7 +125,7 @@ fn target_at(zone: &dyn Zone, ino: Ino) -> Result<Option<MountTarget>> {
     Ok(target)
 }
 
-/// The names that lead to a directory from the root.
+/// Returns the path components of a directory, from the root.
 fn path_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<Bytes>> {
     let (mut path, mut at) = (Vec::new(), ino);
     while at != Ino::ROOT {
@@ -133,14 +133,14 @@ fn path_of(state: &dyn MetaRead, ino: Ino) -> Result<Vec<Bytes>> {
         path.push(name_of(state, parent, at)?.ok_or(Error::Stale)?);
         at = parent;
         if path.len() > MAX_DEPTH {
-            return Err(Error::Corrupt(format!("directory {ino} is below itself")));
+            return Err(Error::Corrupt(format!("directory {ino} is its own ancestor")));
         }
     }
     path.reverse();
     Ok(path)
 }
 
-/// What a directory is called in the one that it stands in.
+/// Returns the name of `ino` in `parent`.
 fn name_of(state: &dyn MetaRead, parent: Ino, ino: Ino) -> Result<Option<Bytes>> {
     let mut found = None;
     let (start, end) = keys::prefix(parent.0);

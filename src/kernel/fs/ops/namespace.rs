@@ -1,10 +1,10 @@
-//! Syscalls on names: lookup, make, unlink, rmdir, rename, link, readlink.
+//! Operations on names: lookup, mknod, unlink, rmdir, rename, link and readlink.
 
 use bytes::Bytes;
 
 use crate::command::{Command, NewKind, ReadSet, RenameMode, SmallBytes};
 use crate::error::{Error, Result};
-use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
+use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_attr};
 use crate::ids::{FileId, Ino, ZoneIndex};
 use crate::machine;
 use crate::model::Name;
@@ -12,11 +12,11 @@ use crate::model::{Dentry, FileKind, keys};
 use crate::ports::metastore::Table;
 use crate::ports::zone::Zone;
 
-/// Longest target of a symbolic link in bytes.
+/// The maximum length of a symlink target in bytes.
 pub(crate) const MAX_TARGET_BYTES: usize = 4095;
 
 impl NexusFs {
-    /// Finds a name. "." and ".." are understood.
+    /// Looks up a name, including "." and "..".
     pub fn lookup(&self, parent: FileId, name: &[u8]) -> Result<Attr> {
         let (zone, dir) = self.router.resolve(parent)?;
         if name == b"." {
@@ -27,24 +27,27 @@ impl NexusFs {
         }
         let name = Name::new(name)?;
         let index = parent.zone();
-        let is_fresh = self.freshen_if_strict(&*zone, ReadSet::Name(dir, name.as_bytes()))?;
-        let is_going = zone.is_renaming(Some((dir, name.as_bytes())));
+        let is_fresh = self.revalidate_if_strict(&*zone, ReadSet::Name(dir, name.as_bytes()))?;
+        let removal_pending = zone.is_renaming(Some((dir, name.as_bytes())));
         let mut found = zone.lookup(dir, name)?;
-        if (found.is_none() || is_going) && !is_fresh && self.freshen(&*zone, ReadSet::Name(dir, name.as_bytes()))? {
-            // Somebody elsewhere may have made it, or been told that it is gone.
+        if (found.is_none() || removal_pending)
+            && !is_fresh
+            && self.revalidate(&*zone, ReadSet::Name(dir, name.as_bytes()))?
+        {
+            // Another node may already have acknowledged its creation or removal.
             found = zone.lookup(dir, name)?;
         }
         directory_inode(&self.router, &*zone, dir)?;
         let (_, dentry) = found.ok_or(Error::NotFound)?;
-        let node = child(index, &dentry);
-        self.freshen_if_strict(&*zone, ReadSet::Inode(dentry.ino))?;
+        let file = child(index, &dentry);
+        self.revalidate_if_strict(&*zone, ReadSet::Inode(dentry.ino))?;
         match zone.inode(dentry.ino)? {
-            Some(inode) => Ok(Attr { node, inode }),
+            Some(inode) => Ok(Attr { node: file, inode }),
             None => self.lookup_consistent(index, &*zone, dir, name),
         }
     }
 
-    /// As `lookup`, in one state: for when the name changed between two reads.
+    /// Looks up a name and its inode in one read transaction. Used when the entry changed between two separate reads.
     fn lookup_consistent(&self, index: ZoneIndex, zone: &dyn Zone, dir: Ino, name: Name<'_>) -> Result<Attr> {
         let seed = zone.info().hash_seed;
         let mut found = Err(Error::NotFound);
@@ -54,7 +57,7 @@ impl NexusFs {
                 Some((_, dentry)) => match state.inode(dentry.ino)? {
                     Some(inode) => Ok(Attr { node: child(index, &dentry), inode }),
                     None => Err(Error::Corrupt(format!(
-                        "an entry of directory {dir} names inode {}, which is not there",
+                        "an entry of directory {dir} refers to inode {}, which is missing",
                         dentry.ino
                     ))),
                 },
@@ -64,20 +67,20 @@ impl NexusFs {
         found
     }
 
-    /// The directory that a directory stands in; the root's is itself.
-    pub fn parent_of(&self, node: FileId) -> Result<FileId> {
-        let (zone, ino) = self.router.resolve(node)?;
-        let inode = live(&*zone, ino)?;
+    /// Returns a directory's parent. The root is its own parent.
+    pub fn parent_of(&self, file: FileId) -> Result<FileId> {
+        let (zone, ino) = self.router.resolve(file)?;
+        let inode = existing_inode(&*zone, ino)?;
         if !inode.is_dir() {
             return Err(Error::NotDirectory);
         }
-        Ok(FileId::new(node.zone(), if inode.parent == Ino(0) { ino } else { inode.parent }))
+        Ok(FileId::new(file.zone(), if inode.parent == Ino(0) { ino } else { inode.parent }))
     }
 
-    /// Target of a symbolic link.
-    pub fn readlink(&self, node: FileId) -> Result<Bytes> {
-        let (zone, ino) = self.router.resolve(node)?;
-        let inode = live(&*zone, ino)?;
+    /// Returns the target of a symbolic link.
+    pub fn readlink(&self, file: FileId) -> Result<Bytes> {
+        let (zone, ino) = self.router.resolve(file)?;
+        let inode = existing_inode(&*zone, ino)?;
         if inode.kind != FileKind::Symlink {
             return Err(Error::Invalid);
         }
@@ -91,12 +94,12 @@ impl NexusFs {
         Ok(target)
     }
 
-    /// Makes a file of any kind: mknod, mkdir and symlink in one.
+    /// Creates a file of any type. It covers mknod(2), mkdir(2) and symlink(2).
     pub fn mknod(&self, caller: &Caller, parent: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         directory_inode(&self.router, &*zone, dir)?;
-        let name = small(name)?;
+        let name = checked_name(name)?;
         if let NewKind::Symlink(target) = &kind {
             match target.len() {
                 0 => return Err(Error::NotFound),
@@ -116,10 +119,10 @@ impl NexusFs {
             gid: caller.gid,
             now: zone.now(),
         };
-        answered(parent.zone(), &zone.propose(&command)?)
+        outcome_attr(parent.zone(), &zone.propose(&command)?)
     }
 
-    /// Takes a name from anything but a directory.
+    /// Removes a name of a non-directory.
     pub fn unlink(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.remove(parent, name, |parent, name, keep, now| Command::Unlink { parent, name, keep, now })
     }
@@ -138,15 +141,15 @@ impl NexusFs {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
         directory_inode(&self.router, &*zone, dir)?;
-        let small = small(name)?;
+        let checked_name = checked_name(name)?;
         let _gate = (!self.caching_client).then(|| self.open_gate.write());
-        let keep = self.keeps(&*zone, parent, name)?;
-        let outcome = zone.propose(&command(dir, small, keep, zone.now()))?;
+        let keep = self.must_keep_inode(&*zone, parent, name)?;
+        let outcome = zone.propose(&command(dir, checked_name, keep, zone.now()))?;
         self.after_removal(parent.zone(), &*zone, &outcome);
         Ok(())
     }
 
-    /// Moves a name. `whiteout` leaves a character device 0:0 at the source.
+    /// Renames an entry. `whiteout` leaves a 0:0 character device at the source.
     pub fn rename(
         &self,
         parent: FileId,
@@ -164,9 +167,9 @@ impl NexusFs {
             return Err(Error::CrossZone);
         }
         let (zone, dir) = self.router.resolve(parent)?;
-        let (small_name, small_new) = (small(name)?, small(new_name)?);
+        let (small_name, small_new) = (checked_name(name)?, checked_name(new_name)?);
         let _gate = (!self.caching_client).then(|| self.open_gate.write());
-        let keep = self.keeps(&*zone, new_parent, new_name)?;
+        let keep = self.must_keep_inode(&*zone, new_parent, new_name)?;
         let command = Command::Rename {
             parent: dir,
             name: small_name,
@@ -182,23 +185,23 @@ impl NexusFs {
         Ok(())
     }
 
-    /// Gives a file one more name.
-    pub fn link(&self, node: FileId, new_parent: FileId, new_name: &[u8]) -> Result<Attr> {
+    /// Creates a hard link.
+    pub fn link(&self, file: FileId, new_parent: FileId, new_name: &[u8]) -> Result<Attr> {
         self.writable()?;
-        if node.zone() != new_parent.zone() {
+        if file.zone() != new_parent.zone() {
             return Err(Error::CrossZone);
         }
-        let (zone, ino) = self.router.resolve(node)?;
-        let command = Command::Link { ino, parent: new_parent.ino(), name: small(new_name)?, now: zone.now() };
+        let (zone, ino) = self.router.resolve(file)?;
+        let command = Command::Link { ino, parent: new_parent.ino(), name: checked_name(new_name)?, now: zone.now() };
         let outcome = zone.propose(&command)?;
         if outcome.inode.is_some_and(|(_, inode)| inode.nlink == 1) {
-            self.reaper.named(node);
+            self.reaper.named(file);
         }
-        answered(node.zone(), &outcome)
+        outcome_attr(file.zone(), &outcome)
     }
 
-    /// Whether an inode that loses this name must stay for somebody who uses it, or may do so on another node.
-    fn keeps(&self, zone: &dyn Zone, parent: FileId, name: &[u8]) -> Result<bool> {
+    /// Returns whether the inode must be kept after losing this name, because it may be in use here or on another node.
+    fn must_keep_inode(&self, zone: &dyn Zone, parent: FileId, name: &[u8]) -> Result<bool> {
         if self.caching_client || zone.is_replicated() {
             return Ok(true);
         }
@@ -207,12 +210,12 @@ impl NexusFs {
     }
 }
 
-/// The node that an entry names. Where a zone is mounted, that is the directory below it.
+/// Returns the file id of an entry. For a mount point, that is the covered directory.
 pub(crate) fn child(index: ZoneIndex, dentry: &Dentry) -> FileId {
     FileId::new(index, dentry.ino)
 }
 
-/// A checked name, as commands carry it.
-pub(crate) fn small(name: &[u8]) -> Result<SmallBytes> {
+/// Validates a name and converts it for use in a command.
+pub(crate) fn checked_name(name: &[u8]) -> Result<SmallBytes> {
     Ok(SmallBytes::from_slice(Name::new(name)?.as_bytes()))
 }

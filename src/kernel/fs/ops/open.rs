@@ -1,70 +1,71 @@
-//! Syscalls on handles: open, create, flush, release, fsync.
+//! Operations on handles: open, create, flush, release and fsync.
 
 use crate::command::{AttrChange, Command, NewKind, ReadSet};
 use crate::error::{Error, Result};
 use crate::fs::OpenOptions;
-use crate::fs::{Attr, Caller, NexusFs, answered, directory_inode, live};
+use crate::fs::{Attr, Caller, NexusFs, directory_inode, existing_inode, outcome_attr};
 use crate::ids::FileId;
 use crate::model::{FileKind, Inode};
 use std::sync::atomic::Ordering;
 
-/// How often `create` starts again when the name comes and goes under its hands.
+/// How often `create` retries when the name is created and removed concurrently.
 const CREATE_TRIES: usize = 16;
 
 impl NexusFs {
-    /// Opens a regular file; answers the handle.
-    pub fn open(&self, node: FileId, options: OpenOptions) -> Result<u64> {
+    /// Opens a regular file and returns its handle.
+    pub fn open(&self, file: FileId, options: OpenOptions) -> Result<u64> {
         let _gate = (!self.caching_client).then(|| self.open_gate.read());
-        self.open_node(node, options)
+        self.open_file(file, options)
     }
 
-    /// Has `open` open a file for who may write to it, which has to wait while a directory of its zone is being shared.
-    pub fn open_to_write(&self, node: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(node)?;
+    /// Opens a file for writing by calling `open`. Waits and retries while the zone is paused for sharing a directory.
+    pub fn open_to_write(&self, file: FileId, open: impl Fn() -> Result<u64>) -> Result<u64> {
+        let (zone, ino) = self.router.resolve(file)?;
         loop {
-            // Open first: either whoever shares finds it so, or the pause is found here.
+            // Open before checking, so that either the sharing side sees the open file or this side sees the pause.
             let handle = open()?;
             if zone.is_paused() == Ok(false) {
                 return Ok(handle);
             }
-            self.close(node);
+            self.close(file);
             zone.await_resumption(ino)?;
         }
     }
 
-    fn open_node(&self, node: FileId, options: OpenOptions) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(node)?;
+    fn open_file(&self, file: FileId, options: OpenOptions) -> Result<u64> {
+        let (zone, ino) = self.router.resolve(file)?;
         let before = zone.inode(ino)?;
-        if self.freshen(&*zone, ReadSet::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
-            // The client found the file by a name that has another meaning by now: it is to
-            // look once more.
+        if self.revalidate(&*zone, ReadSet::Inode(ino))? && before.is_some_and(|inode| inode.nlink > 0) {
+            // Another node has unlinked or replaced the file since the client looked it up. ESTALE makes the client
+            // repeat the lookup.
             let after = zone.inode(ino)?;
             if after.is_none_or(|inode| inode.nlink == 0) {
                 return Err(Error::Stale);
             }
         }
-        // Counted first: from here on, the inode stays.
-        self.handles.open(node);
-        let opened =
-            live(&*zone, ino).and_then(|inode| openable(&inode)).and_then(|()| self.truncate_on_open(node, options));
+        // Count the handle first, so that the inode cannot be freed from here on.
+        self.handles.open(file);
+        let opened = existing_inode(&*zone, ino)
+            .and_then(|inode| openable(&inode))
+            .and_then(|()| self.truncate_on_open(file, options));
         match opened {
             Ok(()) => Ok(self.next_handle.fetch_add(1, Ordering::Relaxed)),
             Err(error) => {
-                self.close(node);
+                self.close(file);
                 Err(error)
             }
         }
     }
 
-    fn truncate_on_open(&self, node: FileId, options: OpenOptions) -> Result<()> {
+    fn truncate_on_open(&self, file: FileId, options: OpenOptions) -> Result<()> {
         if !options.truncate {
             return Ok(());
         }
         let change = AttrChange { size: Some(0), kill_privileges: options.kill_privileges, ..AttrChange::default() };
-        self.setattr(&Caller::ROOT, node, &change).map(|_| ())
+        self.setattr(&Caller::ROOT, file, &change).map(|_| ())
     }
 
-    /// Makes and opens a regular file, or opens the one that is there unless `exclusive`.
+    /// Creates and opens a regular file. An existing file is opened instead, unless `exclusive` is set.
     pub fn create(
         &self,
         caller: &Caller,
@@ -83,8 +84,8 @@ impl NexusFs {
                 Err(refused @ (Error::Exists | Error::ReadOnly)) => match self.lookup(parent, name) {
                     Ok(_) if options.exclusive => return Err(Error::Exists),
                     Ok(found) => {
-                        let handle = match self.open_node(found.node, options) {
-                            // Removed on another node since it was found: the name is free, or another file's.
+                        let handle = match self.open_file(found.node, options) {
+                            // Another node removed it after the lookup. The name is now free or refers to another file.
                             Err(Error::Stale) => continue,
                             opened => opened?,
                         };
@@ -101,8 +102,8 @@ impl NexusFs {
         Err(Error::Conflict)
     }
 
-    /// Makes a regular file without a name and opens it, as O_TMPFILE does: it goes with its last
-    /// user unless it is linked. `parent` is what it inherits from.
+    /// Creates and opens an unnamed regular file, for O_TMPFILE. Unless it is linked, it is freed when its last user is
+    /// gone. It inherits from `parent`.
     pub fn tmpfile(&self, caller: &Caller, parent: FileId, mode: u32) -> Result<(Attr, u64)> {
         self.writable()?;
         let (zone, dir) = self.router.resolve(parent)?;
@@ -116,75 +117,75 @@ impl NexusFs {
             now: zone.now(),
         };
         let outcome = zone.propose(&command)?;
-        let attr = answered(parent.zone(), &outcome)?;
-        // Open before it counts as an orphan, or it would be gone before it is used.
+        let attr = outcome_attr(parent.zone(), &outcome)?;
+        // Count the handle before the reaper learns of the orphan, or it would be freed at once.
         self.handles.open(attr.node);
         self.after_removal(parent.zone(), &*zone, &outcome);
         Ok((attr, self.next_handle.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// A descriptor of the handle is being closed: what was put off of its file's writes is to be with
-    /// the other nodes, and what was lost of them is told.
-    pub fn flush(&self, node: FileId, handle: u64) -> Result<()> {
-        let zone = self.router.zone(node.zone())?;
-        zone.behind().map_or(Ok(()), |behind| behind.flush(node.ino(), handle))
+    /// Handles the close of a descriptor: commits the file's buffered writes and reports any that were lost.
+    pub fn flush(&self, file: FileId, handle: u64) -> Result<()> {
+        let zone = self.router.zone(file.zone())?;
+        zone.behind().map_or(Ok(()), |behind| behind.flush(file.ino(), handle))
     }
 
-    /// As [`NexusFs::flush`], for who asks for it: what was lost of the handle's writes is told this once.
-    pub fn sync_writes(&self, node: FileId, handle: u64) -> Result<()> {
-        let zone = self.router.zone(node.zone())?;
-        zone.behind().map_or(Ok(()), |behind| behind.sync(node.ino(), handle))
+    /// Commits the file's buffered writes, for fsync. Unlike [`NexusFs::flush`], it reports the loss of the handle's
+    /// writes only once.
+    pub fn sync_writes(&self, file: FileId, handle: u64) -> Result<()> {
+        let zone = self.router.zone(file.zone())?;
+        zone.behind().map_or(Ok(()), |behind| behind.sync(file.ino(), handle))
     }
 
-    /// The handle is gone.
-    pub fn release(&self, node: FileId, handle: u64) -> Result<()> {
-        self.unlock_released(node, handle);
-        if let Ok(zone) = self.router.zone(node.zone())
+    /// Releases a handle.
+    pub fn release(&self, file: FileId, handle: u64) -> Result<()> {
+        self.unlock_released(file, handle);
+        if let Ok(zone) = self.router.zone(file.zone())
             && let Some(behind) = zone.behind()
         {
-            behind.released(node.ino(), handle);
+            behind.released(file.ino(), handle);
         }
-        self.close(node);
+        self.close(file);
         Ok(())
     }
 
-    fn close(&self, node: FileId) {
-        if self.handles.close(node) {
-            self.content.closed(node.ino());
-            self.reaper.closed(node);
+    fn close(&self, file: FileId) {
+        if self.handles.close(file) {
+            self.content.closed(file.ino());
+            self.reaper.closed(file);
         }
     }
 
-    /// Makes the file durable, and with it all that its zone acknowledged before.
-    pub fn fsync(&self, node: FileId, _datasync: bool) -> Result<()> {
-        let zone = self.router.zone(node.zone())?;
-        zone.sync_file(node.ino())?;
-        self.upload_if_asked(&*zone, node.ino())?;
-        self.back_up_if_asked(&*zone, node.ino())
+    /// Makes the file durable, together with all changes that its zone acknowledged earlier.
+    pub fn fsync(&self, file: FileId, _datasync: bool) -> Result<()> {
+        let zone = self.router.zone(file.zone())?;
+        zone.sync_file(file.ino())?;
+        self.upload_if_required(&*zone, file.ino())?;
+        self.back_up_if_required(&*zone, file.ino())
     }
 
-    /// Opens a directory; answers the handle.
-    pub fn opendir(&self, node: FileId) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(node)?;
-        self.freshen(&*zone, ReadSet::Inode(ino))?;
+    /// Opens a directory and returns its handle.
+    pub fn opendir(&self, file: FileId) -> Result<u64> {
+        let (zone, ino) = self.router.resolve(file)?;
+        self.revalidate(&*zone, ReadSet::Inode(ino))?;
         directory_inode(&self.router, &*zone, ino)?;
         Ok(self.next_handle.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The directory handle is gone.
-    pub fn releasedir(&self, _node: FileId, _handle: u64) -> Result<()> {
+    /// Releases a directory handle.
+    pub fn releasedir(&self, _dir: FileId, _handle: u64) -> Result<()> {
         Ok(())
     }
 
-    /// Makes the directory durable, and with it all that its zone acknowledged before.
-    pub fn fsyncdir(&self, node: FileId, _datasync: bool) -> Result<()> {
-        let zone = self.router.zone(node.zone())?;
-        zone.sync_file(node.ino())?;
-        self.back_up_if_asked(&*zone, node.ino())
+    /// Makes the directory durable, together with all changes that its zone acknowledged earlier.
+    pub fn fsyncdir(&self, file: FileId, _datasync: bool) -> Result<()> {
+        let zone = self.router.zone(file.zone())?;
+        zone.sync_file(file.ino())?;
+        self.back_up_if_required(&*zone, file.ino())
     }
 }
 
-/// Refuses what the kernel's client never asks a file system to open.
+/// Rejects file types for which Linux never sends OPEN.
 fn openable(inode: &Inode) -> Result<()> {
     match inode.kind {
         FileKind::Regular => Ok(()),

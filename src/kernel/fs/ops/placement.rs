@@ -1,42 +1,42 @@
-//! Where content goes, and whether it is there.
+//! Operations on a file's placement and upload state.
 
 use std::collections::BTreeSet;
 
 use crate::command::Command;
 use crate::error::{Error, Result};
-use crate::fs::{NexusFs, live};
+use crate::fs::{NexusFs, existing_inode};
 use crate::ids::{BlobId, FileId, Ino};
 use crate::machine;
 use crate::model::{FileKind, Placement};
 use crate::ports::zone::Zone;
 
-/// Extents that are looked at with one read.
+/// The number of extents per read transaction.
 const EXTENTS: usize = 4096;
 
 impl NexusFs {
-    /// Says where new content goes: of the file, or of what is made in the directory from now
-    /// on. What is there stays where it is. [`Error::NoStore`] if there is no such store.
-    pub fn place(&self, node: FileId, placement: Placement) -> Result<()> {
+    /// Sets the placement of a file's new data, or the placement that a directory's new entries inherit. Existing data
+    /// does not move. Fails with [`Error::NoStore`] if the store does not exist.
+    pub fn place(&self, file: FileId, placement: Placement) -> Result<()> {
         self.writable()?;
         if !self.content.has_store(placement.store) {
             return Err(Error::NoStore);
         }
-        let (zone, ino) = self.router.resolve(node)?;
-        if live(&*zone, ino)?.flags.placement() == placement {
+        let (zone, ino) = self.router.resolve(file)?;
+        if existing_inode(&*zone, ino)?.flags.placement() == placement {
             return Ok(());
         }
         zone.propose(&Command::Place { ino, placement, now: zone.now() }).map(drop)
     }
 
-    /// Where new content goes.
-    pub fn placement(&self, node: FileId) -> Result<Placement> {
-        let (zone, ino) = self.router.resolve(node)?;
-        Ok(live(&*zone, ino)?.flags.placement())
+    /// Returns the placement of a file or directory.
+    pub fn placement(&self, file: FileId) -> Result<Placement> {
+        let (zone, ino) = self.router.resolve(file)?;
+        Ok(existing_inode(&*zone, ino)?.flags.placement())
     }
 
-    /// Bytes of a file that are nowhere but on this machine, though their store is elsewhere.
-    pub fn pending_upload_bytes(&self, node: FileId) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(node)?;
+    /// Returns how many bytes of a file have not been uploaded to their remote store yet.
+    pub fn pending_upload_bytes(&self, file: FileId) -> Result<u64> {
+        let (zone, ino) = self.router.resolve(file)?;
         let mut bytes = 0u64;
         self.each_blob(&*zone, ino, &mut |blob, len| {
             if self.content.is_only_here(blob) {
@@ -46,9 +46,8 @@ impl NexusFs {
         Ok(bytes)
     }
 
-    /// Brings what a file has only on this machine to its store, where its placement has
-    /// fsync wait for that.
-    pub(crate) fn upload_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
+    /// Uploads a file's pending data if its placement makes fsync wait for that.
+    pub(crate) fn upload_if_required(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
         let Some(inode) = zone.inode(ino)? else { return Ok(()) };
         if inode.kind != FileKind::Regular || !self.content.fsync_uploads(inode.flags.placement()) {
             return Ok(());
@@ -65,9 +64,9 @@ impl NexusFs {
         self.content.upload(&waiting.into_iter().collect::<Vec<_>>())
     }
 
-    /// Has names and attributes outlive this machine, too, where fsync waits for a store. Those of zones are on other
-    /// nodes already.
-    pub(crate) fn back_up_if_asked(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
+    /// Backs up the metadata if the file's placement makes fsync wait for a store. Replicated zones need no backup,
+    /// because other nodes have their metadata.
+    pub(crate) fn back_up_if_required(&self, zone: &dyn Zone, ino: Ino) -> Result<()> {
         let Some(backup) = self.backup.get().filter(|_| !zone.is_replicated()) else { return Ok(()) };
         match zone.inode(ino)? {
             Some(inode) if self.content.fsync_uploads(inode.flags.placement()) => backup(),
@@ -75,7 +74,7 @@ impl NexusFs {
         }
     }
 
-    /// Visits the blobs of a file's extents, with each extent's bytes.
+    /// Calls `visit` with the blob and length of each of a file's data extents.
     fn each_blob(&self, zone: &dyn Zone, ino: Ino, visit: &mut dyn FnMut(BlobId, u64)) -> Result<()> {
         let mut at = 0;
         loop {

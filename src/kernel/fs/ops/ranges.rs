@@ -1,4 +1,4 @@
-//! Syscalls on ranges of a file: fallocate, seek, copy_file_range.
+//! Operations on file ranges: fallocate, seek and copy_file_range.
 
 use crate::command::{Command, RangeOp};
 use crate::error::{Error, Result};
@@ -11,25 +11,25 @@ use crate::model::MAX_FILE_BYTES;
 use crate::ports::zone::Zone;
 use crate::query::coverage::Coverage;
 
-/// Extents that one command changes at most, so that none gets huge.
+/// The maximum number of extents that one command changes, which bounds its cost.
 const STEP_EXTENTS: usize = 2048;
-/// Extents that a seek looks at in one state.
+/// The number of extents that a seek examines per read transaction.
 const SEEK_EXTENTS: usize = 1024;
-/// Collapse, insert and seek work in these units.
+/// The granularity of collapse, insert and seek.
 const UNIT_BYTES: u64 = 4096;
 
 impl NexusFs {
-    /// Allocates, punches, zeroes, collapses or inserts a range. Long ranges of files with very
-    /// many extents are done in several steps; collapse and insert are always one.
-    pub fn fallocate(&self, node: FileId, op: RangeOp, offset: u64, len: u64) -> Result<()> {
+    /// Allocates, punches, zeroes, collapses or inserts a range. A range with very many extents is processed in several
+    /// commands, except by collapse and insert, which are always atomic.
+    pub fn fallocate(&self, file: FileId, op: RangeOp, offset: u64, len: u64) -> Result<()> {
         self.writable()?;
-        let (zone, ino) = self.router.resolve(node)?;
+        let (zone, ino) = self.router.resolve(file)?;
         let inode = regular_inode(&*zone, ino)?;
         if len == 0 {
             return Err(Error::Invalid);
         }
         let end = offset.checked_add(len).filter(|&end| end <= MAX_FILE_BYTES).ok_or(Error::FileTooLarge)?;
-        let fence = self.fence(node);
+        let fence = self.fence(file);
         let _reservation = match op {
             // Zeroing reserves the range's data too, but in exchange for the space that it frees.
             RangeOp::Allocate | RangeOp::AllocateKeepSize | RangeOp::ZeroRange | RangeOp::ZeroRangeKeepSize => {
@@ -63,8 +63,8 @@ impl NexusFs {
 
     /// Finds the next data or hole at or after `offset`. As on local file systems, a block that holds any data
     /// counts as data in full; programs that use O_DIRECT rely on that. Reserved zeros count as a hole.
-    pub fn seek(&self, node: FileId, offset: u64, what: Seek) -> Result<u64> {
-        let (zone, ino) = self.router.resolve(node)?;
+    pub fn seek(&self, file: FileId, offset: u64, what: Seek) -> Result<u64> {
+        let (zone, ino) = self.router.resolve(file)?;
         let size = regular_inode(&*zone, ino)?.size;
         if offset >= size {
             return Err(Error::NoSuchOffset);
@@ -80,7 +80,7 @@ impl NexusFs {
                 Ok(())
             })?;
             let plan = seen.ok_or(Error::Stale)?;
-            // What is lost counts as data, so that nobody takes it for zeros.
+            // Lost extents count as data, so that they are not mistaken for zeros.
             for (start, extent) in plan.runs.iter().filter(|(_, extent)| extent.blob != BlobId::NONE) {
                 match what {
                     Seek::Data => return Ok(block_start(*start).max(offset)),
@@ -96,9 +96,11 @@ impl NexusFs {
         }
     }
 
-    /// Shares a range of one file with another, which copies no bytes; answers how many bytes,
-    /// fewer at the source's end or where an error stopped it half-way. [`Error::CrossZone`] where the bytes are to
-    /// be copied: they lie in another store than the one that new content of the target goes to.
+    /// Copies a range by sharing extents, and returns the number of bytes copied. The copy is short at the end of the
+    /// source or after an error midway.
+    ///
+    /// [`Error::CrossZone`] means that the caller must copy the bytes itself, because they are in another zone or in a
+    /// store other than the target's.
     pub fn copy_file_range(&self, from: FileId, from_offset: u64, to: FileId, to_offset: u64, len: u64) -> Result<u64> {
         self.writable()?;
         if from.zone() != to.zone() {
@@ -133,7 +135,7 @@ impl NexusFs {
     fn clone_step(&self, zone: &dyn Zone, from: (FileId, u64), to: (FileId, u64), len: u64) -> Result<u64> {
         let in_source = bounded_end(zone, from.0.ino(), from.1, from.1 + len)? - from.1;
         let in_target = bounded_end(zone, to.0.ino(), to.1, to.1 + in_source)? - to.1;
-        if !zone.is_replicated() && lies_elsewhere(zone, (from.0.ino(), from.1, in_target), to.0.ino())? {
+        if !zone.is_replicated() && is_in_other_store(zone, (from.0.ino(), from.1, in_target), to.0.ino())? {
             return Err(Error::CrossZone);
         }
         // Reserved extents can't be shared: the copy gets its own.
@@ -163,9 +165,10 @@ fn propose_range(zone: &dyn Zone, fence: Fence, ino: Ino, op: RangeOp, (offset, 
     zone.propose(&fence.guard(command)).map(|_| ())
 }
 
-/// Whether some of a range, which is one step, lies in another store than `to` is placed in. Shared, it would stay
-/// there: neither encrypted nor sent as the target's directory has it, and fsync would not wait for it.
-fn lies_elsewhere(zone: &dyn Zone, (from, offset, len): (Ino, u64, u64), to: Ino) -> Result<bool> {
+/// Returns whether part of a range, which spans at most one step, is in a store other than that of `to`. Shared data
+/// would stay there, so it would not be encrypted or uploaded as the target's placement requires, and fsync would not
+/// wait for it.
+fn is_in_other_store(zone: &dyn Zone, (from, offset, len): (Ino, u64, u64), to: Ino) -> Result<bool> {
     let mut found = false;
     zone.read(&mut |state| {
         let store = state.inode(to)?.ok_or(Error::Stale)?.flags.placement().store;
@@ -176,7 +179,7 @@ fn lies_elsewhere(zone: &dyn Zone, (from, offset, len): (Ino, u64, u64), to: Ino
     Ok(found)
 }
 
-/// How far from `from` one command may go.
+/// Returns the end of the part of `[from, to)` that one command may process.
 fn bounded_end(zone: &dyn Zone, ino: Ino, from: u64, to: u64) -> Result<u64> {
     let mut end = to;
     zone.read(&mut |state| {

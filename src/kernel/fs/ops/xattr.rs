@@ -1,4 +1,4 @@
-//! Syscalls on extended attributes, and which of them there are.
+//! Operations on extended attributes, and validation of their namespaces.
 
 use std::ops::ControlFlow;
 
@@ -6,21 +6,21 @@ use bytes::Bytes;
 
 use crate::command::{Command, SmallBytes};
 use crate::error::{Error, Result};
-use crate::fs::{Caller, NexusFs, XattrFlags, live};
+use crate::fs::{Caller, NexusFs, XattrFlags, existing_inode};
 use crate::ids::FileId;
 use crate::machine::{MAX_XATTR_BYTES, MAX_XATTR_NAME_BYTES};
 use crate::model::{FileKind, Inode, InodeFlags, XATTR_ACL_ACCESS, XATTR_ACL_DEFAULT, keys};
 use crate::ports::metastore::Table;
 
-/// Bytes of a file that are not in their store yet; not in lists, as other file systems keep
-/// what they compute out of them.
+/// A virtual attribute: the bytes of a file that have not been uploaded yet. Like computed attributes on other file
+/// systems, it is not listed.
 const XATTR_PENDING: &[u8] = b"nexus.pending";
-/// Asked for at almost every write, and hardly ever there.
+/// Linux queries this on almost every write, and it is rarely set.
 const XATTR_CAPABILITY: &[u8] = b"security.capability";
-/// An inode without any of these has no attributes.
+/// An inode with none of these flags has no extended attributes.
 const ANY: u32 = InodeFlags::XATTR.0 | InodeFlags::ACL_ACCESS.0 | InodeFlags::ACL_DEFAULT.0 | InodeFlags::CAPABILITY.0;
 
-/// A checked attribute name's namespace.
+/// The namespace of a validated attribute name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Namespace {
     User,
@@ -57,7 +57,7 @@ impl Namespace {
         matches!(self, Namespace::AclAccess | Namespace::AclDefault)
     }
 
-    /// The inode's flag without which an attribute is not there.
+    /// Returns the inode flag that is always set if the attribute exists.
     fn flag(self, name: &[u8]) -> InodeFlags {
         match self {
             Namespace::AclAccess => InodeFlags::ACL_ACCESS,
@@ -67,7 +67,7 @@ impl Namespace {
         }
     }
 
-    /// Refuses to change an attribute that this kind of file can't have.
+    /// Rejects changes to an attribute that this file type cannot have.
     fn check_change(self, inode: &Inode) -> Result<()> {
         let file_or_dir = matches!(inode.kind, FileKind::Regular | FileKind::Directory);
         match self {
@@ -84,14 +84,14 @@ impl Namespace {
 
 impl NexusFs {
     /// Sets an extended attribute.
-    pub fn setxattr(&self, node: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
+    pub fn setxattr(&self, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
         self.writable()?;
         let namespace = Namespace::of(name)?;
         if value.len() > MAX_XATTR_BYTES {
             return Err(Error::TooLong);
         }
-        let (zone, ino) = self.router.resolve(node)?;
-        let inode = live(&*zone, ino)?;
+        let (zone, ino) = self.router.resolve(file)?;
+        let inode = existing_inode(&*zone, ino)?;
         namespace.check_change(&inode)?;
         if namespace == Namespace::AclDefault && !inode.is_dir() {
             return Err(Error::AccessDenied);
@@ -107,14 +107,14 @@ impl NexusFs {
         zone.propose(&command).map(|_| ())
     }
 
-    /// Value of an extended attribute.
-    pub fn getxattr(&self, node: FileId, name: &[u8]) -> Result<Bytes> {
+    /// Returns the value of an extended attribute.
+    pub fn getxattr(&self, file: FileId, name: &[u8]) -> Result<Bytes> {
         if name == XATTR_PENDING {
-            return Ok(self.pending_upload_bytes(node)?.to_string().into());
+            return Ok(self.pending_upload_bytes(file)?.to_string().into());
         }
         let namespace = Namespace::of(name)?;
-        let (zone, ino) = self.router.resolve(node)?;
-        let inode = live(&*zone, ino)?;
+        let (zone, ino) = self.router.resolve(file)?;
+        let inode = existing_inode(&*zone, ino)?;
         if namespace.is_acl() && inode.kind == FileKind::Symlink {
             return Err(Error::NotSupported);
         }
@@ -129,12 +129,12 @@ impl NexusFs {
         value.ok_or(Error::NoAttribute)
     }
 
-    /// Names of all extended attributes, each followed by NUL, as listxattr(2) answers them;
-    /// `trusted.` ones only for the superuser.
-    pub fn listxattr(&self, caller: &Caller, node: FileId) -> Result<Vec<u8>> {
-        let (zone, ino) = self.router.resolve(node)?;
+    /// Returns the names of all extended attributes, each followed by NUL, as listxattr(2) does. Only the superuser
+    /// sees `trusted.` names.
+    pub fn listxattr(&self, caller: &Caller, file: FileId) -> Result<Vec<u8>> {
+        let (zone, ino) = self.router.resolve(file)?;
         let mut names = Vec::new();
-        if live(&*zone, ino)?.flags.0 & ANY == 0 {
+        if existing_inode(&*zone, ino)?.flags.0 & ANY == 0 {
             return Ok(names);
         }
         let (start, end) = keys::prefix(ino.0);
@@ -153,11 +153,11 @@ impl NexusFs {
     }
 
     /// Removes an extended attribute.
-    pub fn removexattr(&self, node: FileId, name: &[u8]) -> Result<()> {
+    pub fn removexattr(&self, file: FileId, name: &[u8]) -> Result<()> {
         self.writable()?;
         let namespace = Namespace::of(name)?;
-        let (zone, ino) = self.router.resolve(node)?;
-        namespace.check_change(&live(&*zone, ino)?)?;
+        let (zone, ino) = self.router.resolve(file)?;
+        namespace.check_change(&existing_inode(&*zone, ino)?)?;
         let command = Command::RemoveXattr { ino, name: SmallBytes::from_slice(name), now: zone.now() };
         zone.propose(&command).map(|_| ())
     }

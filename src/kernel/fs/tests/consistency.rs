@@ -1,4 +1,4 @@
-//! What readers of a zone that others change ask the others for, and when.
+//! Tests of when each consistency level runs a read barrier.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -12,13 +12,13 @@ use crate::model::{Dentry, Inode, Usage, ZoneInfo};
 use crate::ports::metastore::MetaRead;
 use crate::ports::zone::{Zone, ZoneStats};
 
-/// A zone that others have, too; what they did is seen once they are asked.
+/// A fake replicated zone, in which another node's change becomes visible only after a read barrier.
 struct Shared {
     here: DirectZone,
-    /// A change of another node that has not come here yet.
-    on_its_way: parking_lot::Mutex<Option<Command>>,
-    asked: AtomicUsize,
-    is_cut_off: AtomicBool,
+    /// Another node's change that has not been applied here yet.
+    unapplied: parking_lot::Mutex<Option<Command>>,
+    barriers: AtomicUsize,
+    is_partitioned: AtomicBool,
 }
 
 impl Zone for Shared {
@@ -43,17 +43,17 @@ impl Zone for Shared {
         self.here.sync()
     }
 
-    fn catch_up(&self, interest: ReadSet<'_>) -> crate::Result<bool> {
-        let _ = self.be_current(interest);
+    fn catch_up(&self, read_set: ReadSet<'_>) -> crate::Result<bool> {
+        let _ = self.be_current(read_set);
         Ok(true)
     }
 
     fn be_current(&self, _: ReadSet<'_>) -> crate::Result<()> {
-        self.asked.fetch_add(1, Ordering::SeqCst);
-        if self.is_cut_off.load(Ordering::SeqCst) {
+        self.barriers.fetch_add(1, Ordering::SeqCst);
+        if self.is_partitioned.load(Ordering::SeqCst) {
             return Err(Error::Unavailable("cut off".into()));
         }
-        if let Some(command) = self.on_its_way.lock().take() {
+        if let Some(command) = self.unapplied.lock().take() {
             self.here.propose(&command)?;
         }
         Ok(())
@@ -94,9 +94,9 @@ fn shared() -> (Arc<Shared>, NexusFs) {
     let here = DirectZone::open_or_format_as(store, content.clone(), TestClock::new(), &FORMAT).unwrap();
     let zone = Arc::new(Shared {
         here,
-        on_its_way: Default::default(),
-        asked: Default::default(),
-        is_cut_off: Default::default(),
+        unapplied: Default::default(),
+        barriers: Default::default(),
+        is_partitioned: Default::default(),
     });
     let options = FsOptions { caching_client: true, ..FsOptions::default() };
     let fs = NexusFs::with_zone(zone.clone(), content, options).unwrap();
@@ -104,14 +104,14 @@ fn shared() -> (Arc<Shared>, NexusFs) {
 }
 
 impl Shared {
-    fn elsewhere(&self, command: Command) {
-        *self.on_its_way.lock() = Some(command);
+    fn change_remotely(&self, command: Command) {
+        *self.unapplied.lock() = Some(command);
     }
 
-    fn asked(&self, call: impl FnOnce()) -> usize {
-        let before = self.asked.load(Ordering::SeqCst);
+    fn barriers(&self, call: impl FnOnce()) -> usize {
+        let before = self.barriers.load(Ordering::SeqCst);
         call();
-        self.asked.load(Ordering::SeqCst) - before
+        self.barriers.load(Ordering::SeqCst) - before
     }
 }
 
@@ -120,47 +120,47 @@ fn unlink(name: &str) -> Command {
 }
 
 #[test]
-fn strictly_nothing_is_missed_and_relaxed_nobody_is_asked() {
+fn strict_reads_are_current_and_relaxed_reads_use_no_barrier() {
     let (zone, fs) = shared();
     for name in [b"a", b"b", b"c"] {
         fs.mknod(&USER, ROOT, name, NewKind::Regular, 0o644).unwrap();
     }
-    zone.elsewhere(unlink("a"));
+    zone.change_remotely(unlink("a"));
     let found = fs.lookup(ROOT, b"a");
-    assert!(found.is_ok(), "by default a name that is here need not be there any more");
-    assert_eq!(fs.open(found.unwrap().node, OpenOptions::default()), Err(Error::Stale), "but it is not opened");
+    assert!(found.is_ok(), "by default a lookup may find a stale name");
+    assert_eq!(fs.open(found.unwrap().node, OpenOptions::default()), Err(Error::Stale), "but the open fails");
     assert_eq!(fs.lookup(ROOT, b"a").unwrap_err(), Error::NotFound);
 
     fs.set_consistency(Consistency::Strict);
-    zone.elsewhere(unlink("b"));
+    zone.change_remotely(unlink("b"));
     assert_eq!(fs.lookup(ROOT, b"b").unwrap_err(), Error::NotFound);
-    assert_eq!(zone.asked(|| drop(fs.lookup(ROOT, b"b"))), 1, "asked once, not twice, for what is not there");
-    let node = fs.lookup(ROOT, b"c").unwrap().node;
-    zone.elsewhere(unlink("c"));
-    assert_eq!(fs.getattr(node).unwrap_err(), Error::Stale);
+    assert_eq!(zone.barriers(|| drop(fs.lookup(ROOT, b"b"))), 1, "a negative lookup needs only one barrier");
+    let file_id = fs.lookup(ROOT, b"c").unwrap().node;
+    zone.change_remotely(unlink("c"));
+    assert_eq!(fs.getattr(file_id).unwrap_err(), Error::Stale);
 
     fs.set_consistency(Consistency::Relaxed);
-    zone.elsewhere(unlink("d"));
-    let asked = zone.asked(|| {
+    zone.change_remotely(unlink("d"));
+    let barriers = zone.barriers(|| {
         assert_eq!(fs.lookup(ROOT, b"d").unwrap_err(), Error::NotFound);
         fs.opendir(ROOT).unwrap();
     });
-    assert_eq!(asked, 0);
+    assert_eq!(barriers, 0);
 }
 
 #[test]
-fn who_is_cut_off_reads_what_is_here_but_not_where_nothing_may_be_missed() {
+fn a_partitioned_node_reads_locally_unless_strict() {
     let (zone, fs) = shared();
-    let node = fs.mknod(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
-    zone.is_cut_off.store(true, Ordering::SeqCst);
-    fs.open(node, OpenOptions::default()).unwrap();
+    let file_id = fs.mknod(&USER, ROOT, b"a", NewKind::Regular, 0o644).unwrap().node;
+    zone.is_partitioned.store(true, Ordering::SeqCst);
+    fs.open(file_id, OpenOptions::default()).unwrap();
     assert_eq!(fs.lookup(ROOT, b"b").unwrap_err(), Error::NotFound);
     fs.set_consistency(Consistency::Strict);
     for failed in [
-        fs.open(node, OpenOptions::default()).map(drop),
+        fs.open(file_id, OpenOptions::default()).map(drop),
         fs.lookup(ROOT, b"a").map(drop),
         fs.lookup(ROOT, b"b").map(drop),
-        fs.getattr(node).map(drop),
+        fs.getattr(file_id).map(drop),
         fs.opendir(ROOT).map(drop),
     ] {
         assert!(matches!(failed, Err(Error::Unavailable(_))), "{failed:?}");

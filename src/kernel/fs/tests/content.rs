@@ -1,12 +1,13 @@
-//! Reading and writing, holes, ranges, clones.
+//! Tests of reads, writes, holes, range operations and clones.
 
 use std::sync::atomic::Ordering;
+
+use fastrand::Rng;
 
 use super::*;
 use crate::command::{AttrChange, RangeOp, Relocation};
 use crate::error::Error;
 use crate::fs::Seek;
-use crate::fs::testing::Rng;
 use crate::ids::StoreId;
 use crate::model::MAX_FILE_BYTES;
 use crate::ports::content::{ContentStore, SecurityDomain, WriteHint};
@@ -34,7 +35,7 @@ fn reads_what_was_written_and_stops_at_the_end() {
 }
 
 #[test]
-fn who_reads_many_small_pieces_in_order_tells_the_store() {
+fn reading_many_small_extents_reports_fragmentation() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     for block in (0..40).rev() {
@@ -42,7 +43,7 @@ fn who_reads_many_small_pieces_in_order_tells_the_store() {
     }
     rig.read(file, 5000, 1000);
     rig.read(file, 0, 15_000);
-    assert!(rig.content.scattered.lock().is_empty(), "few pieces");
+    assert!(rig.content.scattered.lock().is_empty(), "few extents");
     rig.read(file, 3000, 30_000);
     assert_eq!(*rig.content.scattered.lock(), [(file.ino(), 3000..33_000)]);
     rig.content.scattered.lock().clear();
@@ -56,30 +57,30 @@ fn who_reads_many_small_pieces_in_order_tells_the_store() {
 fn sparse_files_are_zeros_in_between() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
-    let far = 8u64 << 40;
-    rig.write(file, far, b"end");
+    let remote_file = 8u64 << 40;
+    rig.write(file, remote_file, b"end");
     rig.write(file, 100, b"start");
-    assert_eq!(rig.size(file), far + 3);
+    assert_eq!(rig.size(file), remote_file + 3);
     let mut expected = vec![0; 110];
     expected[100..105].copy_from_slice(b"start");
     assert_eq!(rig.read(file, 0, 110), expected);
-    assert_eq!(rig.read(file, far - 2, 10), b"\0\0end");
+    assert_eq!(rig.read(file, remote_file - 2, 10), b"\0\0end");
     assert_eq!(rig.fs.getattr(file).unwrap().inode.allocated, 8);
     let seek = |offset, what| rig.fs.seek(file, offset, what);
     assert_eq!(seek(0, Seek::Data), Ok(0));
     assert_eq!(seek(102, Seek::Data), Ok(102));
     assert_eq!(seek(105, Seek::Data), Ok(105));
-    assert_eq!(seek(PAGE, Seek::Data), Ok(far));
+    assert_eq!(seek(PAGE, Seek::Data), Ok(remote_file));
     assert_eq!(seek(0, Seek::Hole), Ok(PAGE));
     assert_eq!(seek(100, Seek::Hole), Ok(PAGE));
     assert_eq!(seek(PAGE + 7, Seek::Hole), Ok(PAGE + 7));
-    assert_eq!(seek(far, Seek::Hole), Ok(far + 3), "the end is a hole");
-    assert_eq!(seek(far + 3, Seek::Hole), Err(Error::NoSuchOffset));
-    assert_eq!(seek(far + 3, Seek::Data), Err(Error::NoSuchOffset));
-    let set = AttrChange { size: Some(far + PAGE + 100), ..AttrChange::default() };
+    assert_eq!(seek(remote_file, Seek::Hole), Ok(remote_file + 3), "the end is a hole");
+    assert_eq!(seek(remote_file + 3, Seek::Hole), Err(Error::NoSuchOffset));
+    assert_eq!(seek(remote_file + 3, Seek::Data), Err(Error::NoSuchOffset));
+    let set = AttrChange { size: Some(remote_file + PAGE + 100), ..AttrChange::default() };
     rig.fs.setattr(&USER, file, &set).unwrap();
-    assert_eq!(seek(far + PAGE, Seek::Data), Err(Error::NoSuchOffset));
-    assert_eq!(seek(far + 50, Seek::Hole), Ok(far + PAGE));
+    assert_eq!(seek(remote_file + PAGE, Seek::Data), Err(Error::NoSuchOffset));
+    assert_eq!(seek(remote_file + 50, Seek::Hole), Ok(remote_file + PAGE));
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn reserved_zeros_are_holes_to_seek_and_zeros_to_read() {
 }
 
 #[test]
-fn ranges_refuse_what_ext4_refuses() {
+fn fallocate_rejects_what_ext4_rejects() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     rig.write(file, 0, &pattern(1, 4 * PAGE as usize));
@@ -129,24 +130,24 @@ fn ranges_refuse_what_ext4_refuses() {
 }
 
 #[test]
-fn the_largest_file_has_an_end() {
+fn writes_stop_at_the_maximum_file_size() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     assert_eq!(rig.fs.write(file, 0, MAX_FILE_BYTES, b"x", false), Err(Error::FileTooLarge));
     assert_eq!(rig.fs.write(file, 0, u64::MAX, b"x", false), Err(Error::FileTooLarge));
-    assert_eq!(rig.fs.write(file, 0, MAX_FILE_BYTES - 2, b"abc", false), Ok(2), "cut");
+    assert_eq!(rig.fs.write(file, 0, MAX_FILE_BYTES - 2, b"abc", false), Ok(2), "short write");
     assert_eq!(rig.size(file), MAX_FILE_BYTES);
     assert_eq!(rig.read(file, MAX_FILE_BYTES - 3, 10), b"\0ab");
 }
 
 #[test]
-fn clones_share_bytes_and_part_when_written() {
+fn clones_share_data_until_written() {
     let rig = Rig::plain();
     let (a, b) = (rig.file(ROOT, "a"), rig.file(ROOT, "b"));
     let data = pattern(3, 25_000);
     rig.write(a, 0, &data);
     let blobs = rig.count(Table::Blob);
-    assert_eq!(rig.fs.copy_file_range(a, 5_000, b, 100, 1 << 40), Ok(20_000), "cut at the source's end");
+    assert_eq!(rig.fs.copy_file_range(a, 5_000, b, 100, 1 << 40), Ok(20_000), "clamped to the end of the source");
     assert_eq!(rig.count(Table::Blob), blobs, "no bytes were copied");
     assert_eq!(rig.read(b, 100, 30_000), data[5_000..]);
     assert_eq!(rig.read(b, 0, 100), [0; 100]);
@@ -161,25 +162,25 @@ fn clones_share_bytes_and_part_when_written() {
     assert_eq!(rig.fs.copy_file_range(b, 0, b, MAX_FILE_BYTES, 10), Err(Error::FileTooLarge));
     assert_eq!(rig.fs.copy_file_range(b, u64::MAX, b, 0, u64::MAX), Ok(0));
     assert_eq!(rig.fs.copy_file_range(b, 0, b, u64::MAX, u64::MAX), Err(Error::FileTooLarge));
-    assert_eq!(rig.fs.copy_file_range(b, 20_090, b, 20_100, u64::MAX), Ok(10), "what is there does not overlap");
+    assert_eq!(rig.fs.copy_file_range(b, 20_090, b, 20_100, u64::MAX), Ok(10), "the clamped range does not overlap");
 }
 
 #[test]
-fn what_is_placed_elsewhere_is_copied_not_shared() {
+fn data_in_another_store_is_copied_not_shared() {
     let rig = Rig::plain();
     let (a, b, c) = (rig.file(ROOT, "a"), rig.file(ROOT, "b"), rig.file(ROOT, "c"));
     rig.write(a, 0, &pattern(3, 25_000));
     let zone = rig.fs.router().zone(crate::ZoneIndex(0)).unwrap();
     let placement = crate::model::Placement { store: StoreId(1), ..Default::default() };
     zone.propose(&Command::Place { ino: b.ino(), placement, now: zone.now() }).unwrap();
-    // The kernel copies the bytes after this answer.
+    // Linux falls back to copying the bytes after this error.
     assert_eq!(rig.fs.copy_file_range(a, 0, b, 0, 25_000), Err(Error::CrossZone));
     assert_eq!(rig.size(b), 0);
     assert_eq!(rig.fs.copy_file_range(a, 0, c, 0, 25_000), Ok(25_000));
 }
 
 #[test]
-fn writes_by_the_unprivileged_clear_setuid() {
+fn unprivileged_writes_clear_setuid() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     let setuid = AttrChange { mode: Some(0o4755), ..AttrChange::default() };
@@ -195,7 +196,7 @@ fn writes_by_the_unprivileged_clear_setuid() {
 }
 
 #[test]
-fn a_blob_that_never_comes_back_is_named_as_damage() {
+fn a_missing_blob_is_reported_as_corruption() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     rig.write(file, 0, b"text");
@@ -205,14 +206,14 @@ fn a_blob_that_never_comes_back_is_named_as_damage() {
 }
 
 #[test]
-fn a_read_follows_extents_that_compaction_moves_under_it() {
+fn a_read_follows_concurrently_relocated_extents() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     let data = pattern(9, 30_000);
     rig.write(file, 0, &data);
     let zone = rig.fs.router().zone(crate::ZoneIndex(0)).unwrap();
-    let node = file.ino();
-    // Moves the middle of the file at the moment when a read asks for its first byte.
+    let file_id = file.ino();
+    // Relocate the middle of the file just as the read fetches its first byte.
     let moved = std::sync::atomic::AtomicBool::new(false);
     rig.content.on_read(Box::new({
         let (zone, content) = (zone.clone(), Arc::downgrade(&rig.content));
@@ -221,16 +222,16 @@ fn a_read_follows_extents_that_compaction_moves_under_it() {
                 return;
             }
             let content = content.upgrade().unwrap();
-            relocate(&*zone, &content, node);
+            relocate(&*zone, &content, file_id);
         }
     }));
     assert_eq!(rig.read(file, 0, 30_000), data);
     assert_eq!(rig.read(file, 12_345, 10_000), data[12_345..22_345]);
 }
 
-/// What is cut or punched away while a read is on its way is not read as rubbish.
+/// A range that is truncated or punched during a read does not yield garbage.
 #[test]
-fn a_read_follows_extents_that_go_away_under_it() {
+fn a_read_handles_concurrently_removed_extents() {
     for cut in [false, true] {
         let rig = Rig::plain();
         let file = rig.file(ROOT, "f");
@@ -265,7 +266,7 @@ fn a_read_follows_extents_that_go_away_under_it() {
     }
 }
 
-/// Moves all that lies in blob 2 elsewhere, and takes the blob away.
+/// Relocates all extents in blob 2 and deletes the blob.
 fn relocate(zone: &dyn Zone, content: &TestContent, ino: crate::Ino) {
     let mut found = Vec::new();
     zone.read(&mut |state| {
@@ -293,21 +294,21 @@ fn relocate(zone: &dyn Zone, content: &TestContent, ino: crate::Ino) {
     assert!(zone.propose(&command).unwrap().count > 0);
 }
 
-/// Every content call, at random, against a plain array of bytes.
+/// Compares random data operations with a plain byte array.
 #[test]
 fn random_content_calls_match_a_byte_array() {
     for seed in 0..6 {
         println!("seed {seed}");
-        let (rig, mut rng) = (Rig::plain(), Rng::new(seed));
+        let (rig, mut rng) = (Rig::plain(), Rng::with_seed(seed));
         let file = rig.file(ROOT, "f");
         let mut model: Vec<u8> = Vec::new();
         let limit = 24 * PAGE;
         for step in 0..400 {
-            let (offset, len) = (rng.below(limit), 1 + rng.below(3 * PAGE));
+            let (offset, len) = (rng.u64(..limit), 1 + rng.u64(..3 * PAGE));
             let (page, pages) = (offset / PAGE * PAGE, (1 + len / PAGE) * PAGE);
             let (from, to) = (offset as usize, (offset + len) as usize);
             let fallocate = |op, offset, len| rig.fs.fallocate(file, op, offset, len);
-            match rng.below(10) {
+            match rng.u64(..10) {
                 0..3 => {
                     let data = pattern(step as u8, len as usize);
                     rig.write(file, offset, &data);
@@ -351,7 +352,7 @@ fn random_content_calls_match_a_byte_array() {
                     }
                 }
                 _ => {
-                    let target = rng.below(limit);
+                    let target = rng.u64(..limit);
                     let count = len.min((model.len() as u64).saturating_sub(offset));
                     let apart = target + count <= offset || offset + count <= target;
                     let answer = rig.fs.copy_file_range(file, offset, file, target, len);
@@ -365,7 +366,7 @@ fn random_content_calls_match_a_byte_array() {
             }
             assert_eq!(rig.size(file), model.len() as u64, "seed {seed} step {step}");
             assert!(rig.read(file, 0, model.len() + 1) == model, "seed {seed} step {step}");
-            let (at, len) = (rng.below(limit), 1 + rng.below(limit) as usize);
+            let (at, len) = (rng.u64(..limit), 1 + rng.u64(..limit) as usize);
             let expected = model.get(at as usize..).unwrap_or(&[]);
             assert!(rig.read(file, at, len) == expected[..len.min(expected.len())], "seed {seed} step {step}");
             check_seek(&rig, file, &model, at);

@@ -1,15 +1,16 @@
-//! Listings, and how they hold while the directory changes.
+//! Tests of directory listings, including under concurrent changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use fastrand::Rng;
+
 use super::*;
 use crate::error::Error;
 use crate::fs::DirEntry;
-use crate::fs::testing::Rng;
 use crate::model::FileKind;
 
-/// At most `limit` entries after `cookie`.
+/// Returns at most `limit` entries after `cookie`.
 fn page(rig: &Rig, dir: FileId, cookie: u64, limit: usize) -> Vec<DirEntry> {
     let mut entries = Vec::new();
     let listed = rig.fs.readdir(dir, cookie, false, &mut |entry| {
@@ -41,7 +42,7 @@ fn a_listing_has_the_dots_and_every_entry_once() {
         (0..3_000u32).map(|n| (format!("name-{n}").into_bytes(), rig.file(dir, &format!("name-{n}")))).collect();
     for limit in [1, 7, 100, usize::MAX] {
         if limit == 1 {
-            // One at a time only for the first few.
+            // With a page size of one, check only the first entry.
             assert_eq!(page(&rig, dir, 0, 1)[0].name, ".");
             continue;
         }
@@ -62,12 +63,12 @@ fn a_listing_has_the_dots_and_every_entry_once() {
             ControlFlow::Continue(())
         })
         .unwrap();
-    assert!(calls < 2600, "one call hands out {calls}");
+    assert!(calls < 2600, "one call returned {calls} entries");
     assert_eq!(page(&rig, dir, u64::MAX, 1), []);
 }
 
 #[test]
-fn attributes_come_along_when_asked_for() {
+fn listings_include_attributes_on_request() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     rig.write(file, 0, b"12345");
@@ -95,13 +96,13 @@ fn only_directories_are_listed() {
     rig.fs.releasedir(ROOT, handle).unwrap();
 }
 
-/// While a listing goes on a few entries at a time, names are made, removed and moved. What
-/// was there from start to end is listed exactly once; nothing is listed twice.
+/// Entries are created, removed and renamed between the pages of a listing. Every entry that exists throughout is
+/// listed, and none is listed twice.
 #[test]
-fn listings_hold_while_the_directory_changes() {
+fn listings_are_stable_while_the_directory_changes() {
     for seed in 0..8 {
         println!("seed {seed}");
-        let (rig, mut rng) = (Rig::plain(), Rng::new(seed));
+        let (rig, mut rng) = (Rig::plain(), Rng::with_seed(seed));
         let dir = rig.dir(ROOT, "d");
         let mut names: BTreeSet<String> = (0..300).map(|n| format!("old-{n}")).collect();
         for name in &names {
@@ -110,14 +111,14 @@ fn listings_hold_while_the_directory_changes() {
         let mut stayed = names.clone();
         let (mut listed, mut cookie) = (Vec::new(), 0);
         loop {
-            let page = page(&rig, dir, cookie, 1 + rng.below(20) as usize);
+            let page = page(&rig, dir, cookie, 1 + rng.u64(..20) as usize);
             let Some(last) = page.last() else { break };
             cookie = last.cookie;
             listed.extend(page.into_iter().map(|entry| String::from_utf8(entry.name.to_vec()).unwrap()));
-            for _ in 0..rng.below(8) {
-                let name = names.iter().nth(rng.below(names.len() as u64) as usize).unwrap().clone();
-                let fresh = format!("new-{}", rng.next());
-                match rng.below(3) {
+            for _ in 0..rng.u64(..8) {
+                let name = names.iter().nth(rng.u64(..names.len() as u64) as usize).unwrap().clone();
+                let fresh = format!("new-{}", rng.u64(..));
+                match rng.u64(..3) {
                     0 => {
                         rig.file(dir, &fresh);
                         names.insert(fresh);

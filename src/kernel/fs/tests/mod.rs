@@ -1,4 +1,4 @@
-//! Tests of the syscalls, on a zone straight over a metastore in memory.
+//! Tests of the file operations, on a [`DirectZone`] over an in-memory metastore.
 
 mod consistency;
 mod content;
@@ -27,7 +27,7 @@ use crate::ports::metastore::{Metastore, Table};
 const ROOT: FileId = FileId::ROOT;
 const USER: Caller = Caller { uid: 1000, gid: 100, umask: 0o022 };
 
-/// Always the same, so that names always have the same positions.
+/// A fixed hash seed keeps directory positions deterministic.
 const FORMAT: Command = Command::Format {
     id: [7; 16],
     hash_seed: 7,
@@ -37,7 +37,7 @@ const FORMAT: Command = Command::Format {
     now: Timestamp { sec: 1_000_000, nsec: 0 },
 };
 
-/// A file system with everything that tests look at from the side.
+/// A file system and the test doubles behind it.
 struct Rig {
     fs: NexusFs,
     store: Arc<TestMetastore>,
@@ -81,27 +81,27 @@ impl Rig {
         self.fs.lookup(parent, name.as_bytes()).map(|attr| attr.node)
     }
 
-    fn open(&self, node: FileId) -> u64 {
-        self.fs.open(node, OpenOptions::default()).unwrap()
+    fn open(&self, file_id: FileId) -> u64 {
+        self.fs.open(file_id, OpenOptions::default()).unwrap()
     }
 
-    fn write(&self, node: FileId, offset: u64, data: &[u8]) {
-        assert_eq!(self.fs.write(node, 0, offset, data, false), Ok(data.len()));
+    fn write(&self, file_id: FileId, offset: u64, data: &[u8]) {
+        assert_eq!(self.fs.write(file_id, 0, offset, data, false), Ok(data.len()));
     }
 
-    fn read(&self, node: FileId, offset: u64, len: usize) -> Vec<u8> {
-        // Rubbish before, as a buffer that is used again has it: holes must overwrite it.
+    fn read(&self, file_id: FileId, offset: u64, len: usize) -> Vec<u8> {
+        // Start with garbage, like a reused buffer: holes must overwrite it.
         let mut buf = vec![0xa5; len.min(1 << 20)];
-        let len = self.fs.read(node, 0, offset, &mut buf).unwrap();
+        let len = self.fs.read(file_id, 0, offset, &mut buf).unwrap();
         buf.truncate(len);
         buf
     }
 
-    fn size(&self, node: FileId) -> u64 {
-        self.fs.getattr(node).unwrap().inode.size
+    fn size(&self, file_id: FileId) -> u64 {
+        self.fs.getattr(file_id).unwrap().inode.size
     }
 
-    /// Records in a table.
+    /// Returns the number of records in a table.
     fn count(&self, table: Table) -> usize {
         let mut count = 0;
         let snapshot = self.store.snapshot().unwrap();
@@ -114,7 +114,7 @@ impl Rig {
     }
 }
 
-/// Bytes that tell their place.
+/// Returns non-zero bytes that depend on their position.
 fn pattern(seed: u8, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add((i >> 8) as u8).wrapping_add(seed) | 1).collect()
 }

@@ -1,4 +1,4 @@
-//! Directories that zones are mounted on.
+//! Tests of directories that zones are mounted on.
 
 use std::time::Instant;
 
@@ -24,7 +24,7 @@ fn unmount(parent: Ino, name: &str) -> Command {
 }
 
 #[test]
-fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
+fn a_mount_point_hides_its_entries_and_cannot_be_renamed_or_removed() {
     let rig = Rig::plain();
     let fs = &rig.fs;
     let zone = fs.router().zone(ZoneIndex(0)).unwrap();
@@ -42,7 +42,7 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
     assert_eq!(fs.opendir(dir.node).unwrap_err(), Error::Remote);
     let made = fs.mknod(&Caller::ROOT, dir.node, b"new", NewKind::Regular, 0o644);
     assert_eq!(made.unwrap_err(), Error::Remote);
-    // A zone of this node that can't be opened is an error, and no other zone's.
+    // A zone that failed to open gives EIO, but only at its own mount point.
     fs.router().set_closed(vec![Some([8; 16])]);
     assert_eq!(fs.lookup(dir.node, b"file").unwrap_err(), Error::Remote);
     for closed in [Some([7; 16]), None] {
@@ -54,7 +54,7 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
     assert_eq!(fs.rmdir(FileId::ROOT, b"dir").unwrap_err(), Error::Busy);
     let moved = fs.rename(FileId::ROOT, b"dir", FileId::ROOT, b"other", RenameMode::Replace, false);
     assert_eq!(moved.unwrap_err(), Error::Busy);
-    // What was there is not to come back by unmounting.
+    // Unmounting must not reveal the hidden entries.
     assert_eq!(zone.propose(&unmount(Ino::ROOT, "dir")).unwrap_err(), Error::Busy);
     let before = zone.usage().unwrap().inodes;
     assert_eq!(fs.empty_detached(ZoneIndex(0)), Ok(3));
@@ -67,28 +67,28 @@ fn what_a_zone_is_mounted_on_is_out_of_sight_and_cannot_be_moved_or_removed() {
     fs.rmdir(FileId::ROOT, b"dir").unwrap();
 }
 
-/// A client whose programs use one node.
-struct Programs {
+/// A sink whose client references one file.
+struct RecordingSink {
     used: FileId,
     changed: Mutex<Vec<FileId>>,
     unnamed: Mutex<Vec<(FileId, Vec<u8>)>>,
 }
 
-impl InvalidationSink for Programs {
+impl InvalidationSink for RecordingSink {
     fn zone(&self) -> ZoneIndex {
         ZoneIndex(0)
     }
 
-    fn has(&self, node: FileId) -> bool {
-        node == self.used
+    fn has(&self, file_id: FileId) -> bool {
+        file_id == self.used
     }
 
     fn settle(&self, _until: Instant) -> bool {
         true
     }
 
-    fn changed(&self, nodes: &[FileId]) {
-        self.changed.lock().extend(nodes);
+    fn changed(&self, files: &[FileId]) {
+        self.changed.lock().extend(files);
     }
 
     fn renamed(&self, _nodes: &[FileId]) {}
@@ -103,19 +103,19 @@ impl InvalidationSink for Programs {
 }
 
 #[test]
-fn what_a_zone_was_put_in_place_of_is_freed_but_for_what_is_used_and_its_names_are_told() {
+fn detached_entries_are_invalidated_and_freed_unless_in_use() {
     let rig = Rig::caching();
     let dir = rig.dir(ROOT, "dir");
     let sub = rig.dir(dir, "sub");
     let (used, unknown) = (rig.file(dir, "used"), rig.file(sub, "unknown"));
-    let client = Arc::new(Programs { used, changed: Mutex::default(), unnamed: Mutex::default() });
-    let told: Arc<dyn InvalidationSink> = client.clone();
-    rig.fs.add_invalidation_sink(Arc::downgrade(&told));
+    let client = Arc::new(RecordingSink { used, changed: Mutex::default(), unnamed: Mutex::default() });
+    let sink: Arc<dyn InvalidationSink> = client.clone();
+    rig.fs.add_invalidation_sink(Arc::downgrade(&sink));
     rig.fs.router().zone(ZoneIndex(0)).unwrap().propose(&mount(Ino::ROOT, "dir", true)).unwrap();
     assert_eq!(rig.fs.empty_detached(ZoneIndex(0)), Ok(3));
     rig.fs.reap_now().unwrap();
     for gone in [sub, unknown] {
-        assert_eq!(rig.fs.getattr(gone), Err(Error::Stale), "nobody would ever tell of its end");
+        assert_eq!(rig.fs.getattr(gone), Err(Error::Stale), "freed without waiting for a forget");
     }
     assert_eq!(rig.fs.getattr(used).unwrap().inode.nlink, 0);
     let mut unnamed = client.unnamed.lock().clone();

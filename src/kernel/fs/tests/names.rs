@@ -1,4 +1,4 @@
-//! Names: making, finding, moving, linking and removing them.
+//! Tests of creating, looking up, renaming, linking and removing names.
 
 use super::*;
 use crate::command::{AttrChange, RenameMode};
@@ -7,7 +7,7 @@ use crate::fs::AtimePolicy;
 use crate::model::FileKind;
 
 #[test]
-fn every_kind_is_made_found_and_removed() {
+fn every_file_type_can_be_created_found_and_removed() {
     let rig = Rig::plain();
     let kinds = [
         (NewKind::Regular, FileKind::Regular, 0o755),
@@ -21,7 +21,7 @@ fn every_kind_is_made_found_and_removed() {
     for (number, (new, kind, mode)) in kinds.into_iter().enumerate() {
         let name = format!("n{number}");
         let made = rig.make(ROOT, &name, new.clone()).unwrap();
-        assert_eq!((made.inode.kind, made.inode.mode), (kind, mode), "umask, but for links");
+        assert_eq!((made.inode.kind, made.inode.mode), (kind, mode), "the umask applies, except to symlinks");
         assert_eq!((made.inode.uid, made.inode.gid), (1000, 100));
         assert_eq!(rig.fs.lookup(ROOT, name.as_bytes()), Ok(made));
         assert_eq!(rig.fs.getattr(made.node), Ok(made));
@@ -106,7 +106,7 @@ fn renames_replace_refuse_swap_and_leave_whiteouts() {
     assert_eq!(rename((ROOT, "a"), (a, "below"), RenameMode::Replace), Err(Error::Invalid));
     assert_eq!(rename((ROOT, "a"), (ROOT, "b"), RenameMode::Replace), Err(Error::NotEmpty));
     rename((ROOT, "b"), (a, "b"), RenameMode::NoReplace).unwrap();
-    assert_eq!(rig.fs.parent_of(b), Ok(a), "a moved directory knows where it is");
+    assert_eq!(rig.fs.parent_of(b), Ok(a), "a moved directory has its new parent");
     assert_eq!(rename((ROOT, "none"), (ROOT, "n"), RenameMode::Replace), Err(Error::NotFound));
 
     rig.fs.rename(b, b"y", ROOT, b"z", RenameMode::Replace, true).unwrap();
@@ -114,11 +114,11 @@ fn renames_replace_refuse_swap_and_leave_whiteouts() {
     assert_eq!((whiteout.kind, whiteout.rdev), (FileKind::CharDevice, 0));
     assert_eq!(rig.lookup(ROOT, "z"), Ok(y));
     let exchange = rig.fs.rename(b, b"y", ROOT, b"z", RenameMode::Exchange, true);
-    assert_eq!(exchange, Err(Error::Invalid), "nothing is left to white out");
+    assert_eq!(exchange, Err(Error::Invalid), "an exchange leaves no name for a whiteout");
 }
 
 #[test]
-fn create_opens_what_is_there_unless_exclusive() {
+fn create_opens_an_existing_file_unless_exclusive() {
     let rig = Rig::plain();
     let create = |name: &str, options| rig.fs.create(&USER, ROOT, name.as_bytes(), 0o666, options);
     let (made, _) = create("f", OpenOptions { exclusive: true, ..OpenOptions::default() }).unwrap();
@@ -166,7 +166,7 @@ fn a_read_only_file_system_refuses_every_change_until_it_is_switched() {
     assert_eq!(rig.read(file, 0, 10), b"text");
     rig.fs.create(&USER, ROOT, b"f", 0o600, OpenOptions::default()).unwrap();
     rig.fs.fsync(file, false).unwrap();
-    assert_eq!(rig.fs.getattr(file), Ok(before), "not even a read is noted");
+    assert_eq!(rig.fs.getattr(file), Ok(before), "not even atime changes");
     rig.fs.set_read_only(false).unwrap();
     rig.fs.unlink(ROOT, b"f").unwrap();
 }
@@ -180,7 +180,7 @@ fn access_times_follow_the_policy() {
     let before = atime();
     rig.read(file, 0, 1);
     let first = atime();
-    assert!(first > before, "relatime: the write was younger");
+    assert!(first > before, "relatime: mtime was newer");
     rig.read(file, 0, 1);
     assert_eq!(atime(), first, "relatime: nothing changed since");
     rig.clock.advance(24 * 60 * 60);
@@ -219,7 +219,7 @@ fn attributes_change_and_statfs_counts() {
 }
 
 #[test]
-fn a_metastore_is_all_it_needs_and_it_finds_its_files_again() {
+fn a_metastore_alone_is_enough_and_files_persist() {
     let store = Arc::new(TestMetastore::default());
     let fs = NexusFs::builder(store.clone()).build().unwrap();
     let (made, _) = fs.create(&USER, ROOT, b"f", 0o644, OpenOptions::default()).unwrap();

@@ -1,4 +1,4 @@
-//! Inodes that outlive their name, and the reaper that frees them.
+//! Tests of unlinked inodes and the reaper that frees them.
 
 use super::*;
 use crate::command::RenameMode;
@@ -30,7 +30,7 @@ fn an_open_file_outlives_its_name_until_the_last_release() {
 }
 
 #[test]
-fn without_handles_a_file_goes_with_its_name() {
+fn unlink_frees_a_file_that_is_not_open() {
     let rig = Rig::plain();
     for replaced in [false, true] {
         let file = rig.file(ROOT, "f");
@@ -67,7 +67,7 @@ fn a_caching_client_keeps_inodes_until_it_forgets_them() {
     rig.fs.rmdir(ROOT, b"d").unwrap();
     rig.fs.reap_now().unwrap();
     assert_eq!(rig.fs.getattr(file).unwrap().inode.nlink, 0);
-    assert_eq!(rig.fs.getattr(dir).unwrap().inode.nlink, 0, "somebody's current directory");
+    assert_eq!(rig.fs.getattr(dir).unwrap().inode.nlink, 0, "it may be a working directory");
     assert_eq!(rig.make(dir, "x", NewKind::Regular), Err(Error::NotFound));
     rig.fs.forget(&[FileId(4711), file, dir]);
     rig.fs.forget(&[file, dir]);
@@ -103,14 +103,14 @@ fn a_forgotten_orphan_with_a_handle_waits_for_its_release() {
 }
 
 #[test]
-fn the_thread_reaps_without_being_asked() {
+fn orphans_are_reaped_in_the_background() {
     let rig = Rig::caching();
     for n in 0..200 {
-        let node = rig.file(ROOT, &n.to_string());
+        let file_id = rig.file(ROOT, &n.to_string());
         rig.fs.unlink(ROOT, n.to_string().as_bytes()).unwrap();
-        rig.fs.forget(&[node]);
+        rig.fs.forget(&[file_id]);
     }
-    // Waits for the thread; a reaper that never runs hangs here, and the test runner tells.
+    // Wait for the thread. If the reaper never runs, the test times out here.
     while rig.count(Table::Orphan) > 0 {
         std::thread::yield_now();
     }
@@ -159,7 +159,7 @@ fn a_file_of_many_extents_is_reaped_in_bounded_steps() {
 }
 
 #[test]
-fn a_file_without_a_name_lives_while_it_is_open_or_once_it_is_linked() {
+fn a_tmpfile_exists_while_open_or_once_linked() {
     let rig = Rig::plain();
     let (gone, handle) = rig.fs.tmpfile(&USER, ROOT, 0o600).unwrap();
     rig.write(gone.node, 0, b"scratch");

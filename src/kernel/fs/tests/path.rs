@@ -1,4 +1,4 @@
-//! Metadata by path.
+//! Tests of metadata access by path.
 
 use super::*;
 use crate::command::{AttrChange, XattrMode};
@@ -11,7 +11,7 @@ fn link(rig: &Rig, parent: FileId, name: &str, target: &str) -> FileId {
 }
 
 #[test]
-fn paths_lead_through_directories_and_links() {
+fn paths_resolve_through_directories_and_symlinks() {
     let rig = Rig::plain();
     let a = rig.dir(ROOT, "a");
     let b = rig.dir(a, "b");
@@ -38,7 +38,7 @@ fn paths_lead_through_directories_and_links() {
 }
 
 #[test]
-fn loops_of_links_end() {
+fn symlink_loops_are_detected() {
     let rig = Rig::plain();
     link(&rig, ROOT, "me", "me");
     assert_eq!(rig.fs.stat(b"me", LastLink::Follow), Err(Error::LinkLoop));

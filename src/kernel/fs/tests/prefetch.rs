@@ -1,4 +1,4 @@
-//! What is fetched ahead of readers of a file whose content lies in many blobs.
+//! Tests of prefetching for a file that spans many blobs.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -10,8 +10,8 @@ use crate::model::Extent;
 const FRAME: u64 = 64 << 10;
 const FRAMES: u64 = 64;
 
-/// A file that is in a store that has to be asked.
-fn far() -> (Rig, FileId) {
+/// Returns a file whose data is in a remote store.
+fn remote_file() -> (Rig, FileId) {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     rig.write(file, 0, &pattern(1, (FRAMES * FRAME) as usize));
@@ -26,7 +26,7 @@ fn read(rig: &Rig, file: FileId, frame: u64) {
     );
 }
 
-/// The frames of the file of which all bytes were wanted, and how many bytes were in all.
+/// Returns the frames that were prefetched completely, and the total bytes prefetched.
 fn wanted(rig: &Rig, file: FileId) -> (BTreeSet<u64>, u64) {
     let mut extents: Vec<(u64, Extent)> = Vec::new();
     rig.fs
@@ -53,19 +53,19 @@ fn wanted(rig: &Rig, file: FileId) -> (BTreeSet<u64>, u64) {
 }
 
 #[test]
-fn one_who_reads_in_order_is_served_across_blobs() {
-    let (rig, file) = far();
+fn sequential_reads_are_prefetched_across_blobs() {
+    let (rig, file) = remote_file();
     for frame in 0..FRAMES {
         read(&rig, file, frame);
     }
     let (frames, bytes) = wanted(&rig, file);
     assert_eq!(frames, (2..FRAMES).collect());
-    assert_eq!(bytes, (FRAMES - 2) * FRAME, "nothing twice");
+    assert_eq!(bytes, (FRAMES - 2) * FRAME, "nothing is prefetched twice");
 }
 
 #[test]
-fn one_who_reads_backward_is_too() {
-    let (rig, file) = far();
+fn backward_reads_are_prefetched_across_blobs() {
+    let (rig, file) = remote_file();
     for frame in (0..FRAMES).rev() {
         read(&rig, file, frame);
     }
@@ -73,8 +73,8 @@ fn one_who_reads_backward_is_too() {
 }
 
 #[test]
-fn one_in_steps_gets_its_steps_and_nothing_between() {
-    let (rig, file) = far();
+fn strided_reads_prefetch_only_their_strides() {
+    let (rig, file) = remote_file();
     for frame in (0..FRAMES).step_by(4) {
         read(&rig, file, frame);
     }
@@ -84,8 +84,8 @@ fn one_in_steps_gets_its_steps_and_nothing_between() {
 }
 
 #[test]
-fn random_reads_and_local_content_fetch_nothing_ahead() {
-    let (rig, file) = far();
+fn random_reads_and_local_content_prefetch_nothing() {
+    let (rig, file) = remote_file();
     for frame in [5, 60, 17, 30, 2, 44, 9, 51] {
         read(&rig, file, frame);
     }
@@ -98,14 +98,14 @@ fn random_reads_and_local_content_fetch_nothing_ahead() {
 }
 
 #[test]
-fn what_was_too_much_is_asked_for_again() {
-    let (rig, file) = far();
-    rig.content.most_wanted.store(4 * FRAME, Ordering::SeqCst);
+fn rejected_prefetches_are_retried() {
+    let (rig, file) = remote_file();
+    rig.content.prefetch_limit.store(4 * FRAME, Ordering::SeqCst);
     for frame in 0..FRAMES / 2 {
         read(&rig, file, frame);
         assert!(wanted(&rig, file).1 <= 4 * FRAME);
     }
-    rig.content.most_wanted.store(u64::MAX, Ordering::SeqCst);
+    rig.content.prefetch_limit.store(u64::MAX, Ordering::SeqCst);
     for frame in FRAMES / 2..FRAMES {
         read(&rig, file, frame);
     }

@@ -1,4 +1,4 @@
-//! Immutable and append-only files and directories.
+//! Tests of immutable and append-only files and directories.
 
 use super::{ROOT, Rig, USER};
 use crate::Timestamp;

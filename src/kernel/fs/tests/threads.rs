@@ -1,18 +1,18 @@
-//! Many threads at once.
+//! Tests of concurrent calls from many threads.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use fastrand::Rng;
+
 use super::*;
 use crate::command::RenameMode;
 use crate::error::Error;
-use crate::fs::testing::Rng;
 
-/// Every thread opens, reads, replaces and removes the same few names. A file that was
-/// opened can be read until it is released, whatever became of its name, and nothing is
-/// left over at the end.
+/// All threads open, read, replace and unlink the same few names. An open file stays readable until it is released,
+/// whatever happens to its name, and nothing leaks.
 #[test]
-fn open_files_stay_whole_while_names_come_and_go() {
+fn open_files_survive_concurrent_renames_and_unlinks() {
     const THREADS: u64 = 4;
     let rig = Rig::plain();
     let start = Barrier::new(THREADS as usize);
@@ -20,18 +20,18 @@ fn open_files_stay_whole_while_names_come_and_go() {
         for thread in 0..THREADS {
             let (rig, start) = (&rig, &start);
             scope.spawn(move || {
-                let mut rng = Rng::new(thread);
+                let mut rng = Rng::with_seed(thread);
                 start.wait();
                 for _ in 0..2000 {
-                    let name = format!("n{}", rng.below(3));
-                    match rng.below(4) {
+                    let name = format!("n{}", rng.u64(..3));
+                    match rng.u64(..4) {
                         0 | 1 => use_file(rig, &name),
                         2 => match rig.fs.unlink(ROOT, name.as_bytes()) {
                             Ok(()) | Err(Error::NotFound) => {}
                             Err(error) => panic!("{error}"),
                         },
                         _ => {
-                            let other = format!("n{}", rng.below(3));
+                            let other = format!("n{}", rng.u64(..3));
                             match rig.fs.rename(
                                 ROOT,
                                 name.as_bytes(),
@@ -65,9 +65,9 @@ fn use_file(rig: &Rig, name: &str) {
     rig.fs.release(attr.node, handle).unwrap();
 }
 
-/// Appending readers see whole writes or none: a file of one byte repeated never shows two.
+/// Overwrites are atomic for readers: a file filled with one byte value never shows two.
 #[test]
-fn a_read_sees_one_write_or_another() {
+fn reads_never_see_a_torn_write() {
     let rig = Rig::plain();
     let file = rig.file(ROOT, "f");
     const LEN: usize = 5_000;
@@ -78,7 +78,7 @@ fn a_read_sees_one_write_or_another() {
             let mut reads = 0;
             while !done.load(Ordering::SeqCst) || reads == 0 {
                 let bytes = rig.read(file, 0, LEN);
-                assert!(bytes.iter().all(|byte| *byte == bytes[0]), "half a write");
+                assert!(bytes.iter().all(|byte| *byte == bytes[0]), "torn write");
                 reads += 1;
             }
         });
@@ -91,7 +91,7 @@ fn a_read_sees_one_write_or_another() {
 }
 
 #[test]
-fn threads_make_every_name_exactly_once() {
+fn concurrent_creates_of_a_name_succeed_exactly_once() {
     let rig = Rig::caching();
     let won: usize = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..4)

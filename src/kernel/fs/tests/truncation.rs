@@ -1,4 +1,4 @@
-//! Changes of files with very many extents: no command gets huge.
+//! Tests that changes to heavily fragmented files are split into bounded commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +11,11 @@ use crate::model::{Dentry, Inode, Usage, ZoneInfo};
 use crate::ports::metastore::MetaRead;
 use crate::ports::zone::{Zone, ZoneStats};
 
-/// A zone that notes how many extents one command removed at most.
+/// A zone that records the largest change in the number of extents made by one command.
 struct Watched {
     zone: DirectZone,
     store: Arc<TestMetastore>,
-    most: AtomicU64,
+    max_change: AtomicU64,
 }
 
 impl Watched {
@@ -37,7 +37,7 @@ impl Zone for Watched {
         let before = if watch { self.extents() } else { 0 };
         let outcome = self.zone.propose(command)?;
         if watch {
-            self.most.fetch_max(before.abs_diff(self.extents()), Ordering::SeqCst);
+            self.max_change.fetch_max(before.abs_diff(self.extents()), Ordering::SeqCst);
         }
         Ok(outcome)
     }
@@ -88,7 +88,7 @@ const EXTENTS: u64 = 10_000;
 fn watched() -> (NexusFs, Arc<Watched>, FileId) {
     let (store, content, clock) = (Arc::new(TestMetastore::default()), TestContent::new(), TestClock::new());
     let zone = DirectZone::open_or_format_as(store.clone(), content.clone(), clock, &FORMAT).unwrap();
-    let watched = Arc::new(Watched { zone, store, most: AtomicU64::new(0) });
+    let watched = Arc::new(Watched { zone, store, max_change: AtomicU64::new(0) });
     let fs = NexusFs::with_zone(watched.clone(), content, FsOptions::default()).unwrap();
     let (file, _) = fs.create(&USER, ROOT, b"f", 0o644, OpenOptions::default()).unwrap();
     for n in 0..EXTENTS {
@@ -98,18 +98,18 @@ fn watched() -> (NexusFs, Arc<Watched>, FileId) {
 }
 
 #[test]
-fn truncation_goes_in_steps() {
+fn truncation_uses_bounded_commands() {
     let (fs, zone, file) = watched();
     let size = |size| AttrChange { size: Some(size), ..AttrChange::default() };
     fs.setattr(&USER, file, &size(1001)).unwrap();
     assert_eq!((zone.extents(), fs.getattr(file).unwrap().inode.size), (501, 1001));
     fs.setattr(&USER, file, &size(0)).unwrap();
     assert_eq!((zone.extents(), fs.getattr(file).unwrap().inode.allocated), (0, 0));
-    assert!(zone.most.load(Ordering::SeqCst) <= 4096);
+    assert!(zone.max_change.load(Ordering::SeqCst) <= 4096);
 }
 
 #[test]
-fn reserved_space_beyond_the_end_is_cut_without_growing_the_file() {
+fn truncation_frees_reserved_space_past_the_end_without_growing_the_file() {
     let (fs, zone, file) = watched();
     for n in 0..EXTENTS {
         fs.fallocate(file, RangeOp::AllocateKeepSize, 100_000 + n * 2, 1).unwrap();
@@ -117,20 +117,20 @@ fn reserved_space_beyond_the_end_is_cut_without_growing_the_file() {
     let size = |size| AttrChange { size: Some(size), ..AttrChange::default() };
     let cut = fs.setattr(&USER, file, &size(19_998)).unwrap();
     assert_eq!((cut.inode.size, zone.extents()), (19_998, EXTENTS - 1));
-    assert!(zone.most.load(Ordering::SeqCst) <= 4096);
+    assert!(zone.max_change.load(Ordering::SeqCst) <= 4096);
 }
 
 #[test]
-fn ranges_and_clones_go_in_steps() {
+fn fallocate_and_clone_use_bounded_commands() {
     let (fs, zone, file) = watched();
     let (copy, _) = fs.create(&USER, ROOT, b"g", 0o644, OpenOptions::default()).unwrap();
     let len = EXTENTS * 2;
     assert_eq!(fs.copy_file_range(file, 0, copy.node, 1, len), Ok(len - 1), "to the end");
     assert_eq!(zone.extents(), EXTENTS * 2);
-    assert_eq!(fs.copy_file_range(file, 0, copy.node, 0, len), Ok(len - 1), "over what is there");
-    let read = |node| {
+    assert_eq!(fs.copy_file_range(file, 0, copy.node, 0, len), Ok(len - 1), "over existing extents");
+    let read = |file_id| {
         let mut bytes = vec![0xa5; len as usize];
-        let count = fs.read(node, 0, 0, &mut bytes).unwrap();
+        let count = fs.read(file_id, 0, 0, &mut bytes).unwrap();
         bytes.truncate(count);
         bytes
     };
@@ -144,5 +144,5 @@ fn ranges_and_clones_go_in_steps() {
     assert!(b[..a.len()] == a && b[a.len()..] == [0]);
     fs.fallocate(file, RangeOp::ZeroRange, 0, len).unwrap();
     assert!(read(file).iter().all(|byte| *byte == 0));
-    assert!(zone.most.load(Ordering::SeqCst) <= 4200, "{}", zone.most.load(Ordering::SeqCst));
+    assert!(zone.max_change.load(Ordering::SeqCst) <= 4200, "{}", zone.max_change.load(Ordering::SeqCst));
 }

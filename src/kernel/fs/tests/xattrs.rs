@@ -1,4 +1,4 @@
-//! Extended attributes: namespaces, limits, modes.
+//! Tests of extended attributes: namespaces, limits and modes.
 
 use super::*;
 use crate::command::XattrMode;
@@ -27,7 +27,7 @@ fn attributes_are_set_read_listed_and_removed() {
     assert_eq!(rig.fs.listxattr(&USER, file).unwrap(), b"security.capability\0user.a\0");
     assert_eq!(rig.fs.listxattr(&Caller::ROOT, file).unwrap(), b"security.capability\0trusted.t\0user.a\0");
     rig.fs.write(file, 0, 0, b"x", true).unwrap();
-    assert_eq!(rig.fs.getxattr(file, b"security.capability"), Err(Error::NoAttribute), "a write takes it away");
+    assert_eq!(rig.fs.getxattr(file, b"security.capability"), Err(Error::NoAttribute), "a write removes it");
     rig.fs.removexattr(file, b"user.a").unwrap();
     assert_eq!(rig.fs.removexattr(file, b"user.a"), Err(Error::NoAttribute));
     rig.fs.unlink(ROOT, b"f").unwrap();
@@ -59,11 +59,11 @@ fn only_files_and_directories_carry_user_attributes() {
     let rig = Rig::plain();
     let fifo = rig.make(ROOT, "p", NewKind::Fifo).unwrap().node;
     let link = rig.make(ROOT, "l", NewKind::Symlink(b"x".to_vec())).unwrap().node;
-    for node in [fifo, link] {
-        assert_eq!(rig.fs.setxattr(node, b"user.a", b"1", SET), Err(Error::NotPermitted));
-        assert_eq!(rig.fs.removexattr(node, b"user.a"), Err(Error::NotPermitted));
-        assert_eq!(rig.fs.getxattr(node, b"user.a"), Err(Error::NoAttribute));
-        rig.fs.setxattr(node, b"trusted.a", b"1", SET).unwrap();
+    for file_id in [fifo, link] {
+        assert_eq!(rig.fs.setxattr(file_id, b"user.a", b"1", SET), Err(Error::NotPermitted));
+        assert_eq!(rig.fs.removexattr(file_id, b"user.a"), Err(Error::NotPermitted));
+        assert_eq!(rig.fs.getxattr(file_id, b"user.a"), Err(Error::NoAttribute));
+        rig.fs.setxattr(file_id, b"trusted.a", b"1", SET).unwrap();
     }
     rig.fs.setxattr(ROOT, b"user.a", b"1", SET).unwrap();
 }

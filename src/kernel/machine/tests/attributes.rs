@@ -1,4 +1,4 @@
-//! Changes of attributes that change none.
+//! Tests of attribute changes that modify only ctime.
 
 use super::{State, at, small};
 use crate::command::{AttrChange, Command, NewKind, XattrMode};
@@ -6,14 +6,14 @@ use crate::ids::Ino;
 use crate::model::Inode;
 
 #[test]
-fn a_change_that_spares_an_inode_leaves_all_but_its_ctime() {
+fn changes_only_ctime_agrees_with_the_state_machine() {
     let mut acl = vec![2, 0, 0, 0];
     for (tag, id) in [(1u16, u32::MAX), (2, 7), (4, u32::MAX), (16, u32::MAX), (32, u32::MAX)] {
         acl.extend([tag.to_le_bytes(), 5u16.to_le_bytes()].concat());
         acl.extend(id.to_le_bytes());
     }
     let extras = [None, Some(("security.capability", vec![1; 20])), Some(("system.posix_acl_access", acl))];
-    let mut spared = 0;
+    let mut ctime_only = 0;
     for case in 0..2 * 3 * 3 * 3 * 3 * 2 * 2 {
         let mut left = case;
         let mut one_of = |count: usize| (left % count, left /= count).0;
@@ -39,9 +39,9 @@ fn a_change_that_spares_an_inode_leaves_all_but_its_ctime() {
         let expected = Inode { ctime: at(12 + case as i64), ..before.node(2) };
         let is_same = state.node(2) == expected && state.0.len() == before.0.len();
         if change.changes_only_ctime(&before.node(2)) {
-            assert!(is_same, "{change:?} of {:?} makes {:?}", before.node(2), state.node(2));
-            spared += 1;
+            assert!(is_same, "{change:?} applied to {:?} gave {:?}", before.node(2), state.node(2));
+            ctime_only += 1;
         }
     }
-    assert!(spared > 50, "{spared}");
+    assert!(ctime_only > 50, "{ctime_only}");
 }

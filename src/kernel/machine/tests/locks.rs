@@ -1,4 +1,4 @@
-//! Locks in a zone's state: who gets them, who waits, who would wait for ever, and how they end.
+//! Tests of file locks in the state machine: granting, waiting, deadlock detection and session expiry.
 
 use super::State;
 use crate::command::{AttrChange, Command, NewKind, SmallBytes};
@@ -32,18 +32,18 @@ fn files() -> State {
     state
 }
 
-/// Whether it is waited for, or was cancelled in time.
+/// Applies a lock change. Returns whether the request was queued, or cancelled while queued.
 fn set(state: &mut State, ino: Ino, lock: FileLock, change: LockChange) -> Result<bool> {
     state.run(Command::SetLock { ino, lock, change }).map(|outcome| outcome.count == 1)
 }
 
-fn nothing_is_left(state: &State) {
+fn assert_no_locks(state: &State) {
     let waits = state.get(Table::Sys, &keys::sys("lockwaits")).unwrap();
     assert!(lock_sessions(state).unwrap().is_empty() && waits.is_none(), "{waits:?}");
 }
 
 #[test]
-fn one_waits_for_another_and_is_given_what_that_gives_back() {
+fn a_waiter_is_granted_the_lock_on_release() {
     let mut state = files();
     assert_eq!(set(&mut state, FILE, lock(1, 1, true, 0, 9), LockChange::Try), Ok(false));
     assert_eq!(set(&mut state, FILE, lock(2, 1, false, 5, 5), LockChange::Try), Err(Error::Conflict));
@@ -53,17 +53,17 @@ fn one_waits_for_another_and_is_given_what_that_gives_back() {
     assert_eq!(set(&mut state, FILE, lock(1, 1, true, 9, 9), LockChange::Release), Ok(false));
     let locks = locks_of(&state, FILE).unwrap();
     assert!(!locks.is_waiting(session(2), 7) && locks.has(&lock(2, 2, true, 9, 9).owner));
-    assert_eq!(set(&mut state, FILE, lock(2, 2, true, 9, 9), LockChange::Cancel(7)), Ok(false), "it was given");
+    assert_eq!(set(&mut state, FILE, lock(2, 2, true, 9, 9), LockChange::Cancel(7)), Ok(false), "already granted");
     assert_eq!(set(&mut state, FILE, lock(3, 3, true, 0, 0), LockChange::Wait(8)), Ok(true));
     assert_eq!(set(&mut state, FILE, lock(3, 3, true, 0, 0), LockChange::Cancel(8)), Ok(true));
     for (member, owner) in [(1, 1), (2, 1), (2, 2), (3, 3)] {
         set(&mut state, FILE, lock(member, owner, true, 0, LAST_BYTE), LockChange::Release).unwrap();
     }
-    nothing_is_left(&state);
+    assert_no_locks(&state);
 }
 
 #[test]
-fn a_ring_of_waits_is_refused_across_files_and_members() {
+fn deadlocks_are_detected_across_files_and_members() {
     let mut state = files();
     set(&mut state, FILE, lock(1, 1, true, 0, 0), LockChange::Try).unwrap();
     set(&mut state, OTHER, lock(2, 2, true, 0, 0), LockChange::Try).unwrap();
@@ -74,9 +74,9 @@ fn a_ring_of_waits_is_refused_across_files_and_members() {
     assert_eq!(
         set(&mut state, OTHER, lock(4, 1, true, 0, 0), LockChange::Wait(1)),
         Ok(true),
-        "another's of that number"
+        "the same owner id on another member"
     );
-    // Of flock's, nobody looks for rings: they end at a signal.
+    // flock has no deadlock detection: only a signal ends the wait.
     let flock = |member, ino: Ino| {
         let owner = LockOwner { flock: true, ..lock(member, 9, true, 0, LAST_BYTE).owner };
         (ino, FileLock { owner, ..lock(member, 9, true, 0, LAST_BYTE) })
@@ -92,7 +92,7 @@ fn a_ring_of_waits_is_refused_across_files_and_members() {
 }
 
 #[test]
-fn two_that_share_a_flock_and_both_want_it_alone_do_not_block_each_other() {
+fn concurrent_flock_upgrades_do_not_deadlock() {
     let mut state = files();
     let flock = |member, exclusive| {
         let lock = lock(member, 9, exclusive, 0, LAST_BYTE);
@@ -102,14 +102,18 @@ fn two_that_share_a_flock_and_both_want_it_alone_do_not_block_each_other() {
     set(&mut state, FILE, flock(2, false), LockChange::Try).unwrap();
     assert_eq!(set(&mut state, FILE, flock(1, true), LockChange::Try), Err(Error::Conflict));
     assert_eq!(set(&mut state, FILE, flock(1, true), LockChange::Wait(1)), Ok(true));
-    assert_eq!(set(&mut state, FILE, flock(2, true), LockChange::Wait(1)), Ok(false), "the first gave its own up");
+    assert_eq!(
+        set(&mut state, FILE, flock(2, true), LockChange::Wait(1)),
+        Ok(false),
+        "the first owner released its lock"
+    );
     assert!(locks_of(&state, FILE).unwrap().is_waiting(session(1), 1));
     set(&mut state, FILE, flock(2, true), LockChange::Release).unwrap();
     assert!(!locks_of(&state, FILE).unwrap().is_waiting(session(1), 1));
 }
 
 #[test]
-fn with_a_session_end_its_locks_and_what_is_done_under_them() {
+fn ending_a_session_releases_its_locks_and_fences_its_commands() {
     let mut state = files();
     set(&mut state, FILE, lock(1, 1, true, 0, 9), LockChange::Try).unwrap();
     set(&mut state, OTHER, lock(1, 1, true, 0, 9), LockChange::Try).unwrap();
@@ -123,19 +127,19 @@ fn with_a_session_end_its_locks_and_what_is_done_under_them() {
     state.run(Command::EndLocks { session: session(1) }).unwrap();
     assert!(locks_ended(&state, session(1)).unwrap() && !locks_ended(&state, session(2)).unwrap());
     assert_eq!(lock_sessions(&state).unwrap().into_iter().collect::<Vec<_>>(), [session(2)]);
-    assert!(locks_of(&state, FILE).unwrap().has(&lock(2, 2, true, 0, 9).owner), "who waited has it");
+    assert!(locks_of(&state, FILE).unwrap().has(&lock(2, 2, true, 0, 9).owner), "the waiter got the lock");
     assert_eq!(state.run(cut(10)).unwrap_err(), Error::LockLost);
     assert_eq!(set(&mut state, OTHER, lock(1, 1, true, 0, 9), LockChange::Try), Err(Error::LockLost));
-    assert!(state.run(cut(11)).is_ok(), "a later session is another");
+    assert!(state.run(cut(11)).is_ok(), "a later session is unaffected");
     state.run(Command::EndLocks { session: LockSession { member: 1, number: 3 } }).unwrap();
-    assert!(locks_ended(&state, session(1)).unwrap(), "an end is never taken back");
+    assert!(locks_ended(&state, session(1)).unwrap(), "an ended session stays ended");
     state.run(Command::EndLocks { session: LockSession { number: u64::MAX, ..session(2) } }).unwrap();
-    nothing_is_left(&state);
+    assert_no_locks(&state);
     assert!(!locks_ended(&state, session(2)).unwrap());
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_and_there_is_an_end_to_locks() {
+fn invalid_requests_are_rejected_and_limits_are_enforced() {
     let mut state = files();
     assert_eq!(set(&mut state, FILE, lock(1, 1, true, 9, 0), LockChange::Try), Err(Error::Invalid));
     assert_eq!(set(&mut state, FILE, lock(1, 1, true, 0, u64::MAX), LockChange::Try), Err(Error::Invalid));

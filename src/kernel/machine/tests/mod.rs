@@ -1,10 +1,12 @@
-//! The state machine against plain models: random commands, every counter recounted, and
-//! the cases that POSIX is particular about. Hashes have few bits here, so names collide.
+//! Tests of the state machine: random commands against simple models, counter consistency, and POSIX edge cases.
+//!
+//! Name hashes have few bits in tests, so collisions are common.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use fastrand::Rng;
 
 use crate::command::{AttrChange, Command, NewKind, Outcome, RangeOp, Relocation, RenameMode, SmallBytes, XattrMode};
 use crate::error::{Error, Result};
@@ -18,7 +20,7 @@ mod attributes;
 mod locks;
 mod orphans;
 
-/// A state in ordinary maps.
+/// A zone's state in an in-memory map.
 #[derive(Default, Clone)]
 pub(super) struct State(BTreeMap<(Table, Key), Bytes>);
 
@@ -114,7 +116,7 @@ impl State {
         all.map(|((_, key), value)| (key.clone(), model::decode("test", value).unwrap())).collect()
     }
 
-    /// Recounts everything that is kept as a count.
+    /// Recomputes every counter and compares it with the stored value.
     fn check(&self) {
         let inodes: Vec<(Key, Inode)> = self.table(Table::Inode);
         let dentries: Vec<(Key, Dentry)> = self.table(Table::Dentry);
@@ -169,24 +171,8 @@ fn small(text: &str) -> SmallBytes {
     SmallBytes::from_slice(text.as_bytes())
 }
 
-/// xorshift64*, enough for tests.
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D)
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-}
-
 #[test]
-fn names_that_collide_are_told_apart_and_keep_their_place() {
+fn colliding_names_are_distinguished_and_keep_their_positions() {
     let mut state = State::new();
     for i in 0..200u64 {
         state.make(1, &format!("n{i}"), 2 + i, NewKind::Regular).unwrap();
@@ -238,7 +224,7 @@ fn default_acls_reach_new_files_and_chmod_moves_the_mask() {
     };
     state.run(set(2, "system.posix_acl_default")).unwrap();
     state.make(2, "f", 3, NewKind::Regular).unwrap();
-    // umask does not count, the requested mode does; the group bits are the mask's.
+    // The requested mode applies but the umask does not. The group bits show the mask.
     assert_eq!(state.node(3).mode, 0o660);
     let change = AttrChange { mode: Some(0o640), ..AttrChange::default() };
     state.run(Command::SetAttr { ino: Ino(3), change, now: at(3) }).unwrap();
@@ -269,7 +255,7 @@ fn rename_follows_posix() {
     state.rename((1, "f"), (1, "g"), Replace).unwrap();
     assert_eq!((state.find(1, "f"), state.find(1, "g")), (None, Some(4)));
     assert!(state.inode(Ino(5)).unwrap().is_none());
-    // A file and a directory change places, across parents.
+    // Exchange a file and a directory that have different parents.
     state.rename((1, "g"), (2, "b"), Exchange).unwrap();
     assert_eq!((state.find(1, "g"), state.find(2, "b")), (Some(3), Some(4)));
     assert_eq!((state.node(2).nlink, state.node(3).parent), (2, Ino(1)));
@@ -303,7 +289,7 @@ fn whiteout_leaves_a_device_behind() {
 }
 
 #[test]
-fn a_removed_directory_takes_no_names() {
+fn a_removed_directory_accepts_no_entries() {
     let mut state = State::new();
     state.make(1, "d", 2, NewKind::Directory).unwrap();
     state.run(Command::RemoveDir { parent: Ino(1), name: small("d"), keep: true, now: at(1) }).unwrap();
@@ -313,7 +299,7 @@ fn a_removed_directory_takes_no_names() {
 }
 
 #[test]
-fn a_live_blob_is_neither_dropped_nor_cut() {
+fn a_live_blob_cannot_be_dropped_or_shortened() {
     let mut state = State::new();
     state.make(1, "f", 2, NewKind::Regular).unwrap();
     write(&mut state, 2, 0, 100, BlobId(9), 0).unwrap();
@@ -335,7 +321,7 @@ fn write(state: &mut State, ino: u64, offset: u64, len: u64, blob: BlobId, blob_
 }
 
 #[test]
-fn appends_go_to_the_end_wherever_it_is() {
+fn appends_go_to_the_current_end() {
     let mut state = State::new();
     state.make(1, "f", 2, NewKind::Regular).unwrap();
     let mut ends = Vec::new();
@@ -370,7 +356,7 @@ fn sequential_writes_are_one_extent() {
     state.check();
 }
 
-/// What a byte of the model file is: a hole, a reserved zero, or a byte of a blob.
+/// One byte of the model file: a hole, a reserved zero, or a byte of a blob.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Byte {
     Hole,
@@ -397,17 +383,17 @@ fn bytes_of(state: &State, ino: u64) -> Vec<Byte> {
 #[test]
 fn random_ranges_match_a_byte_model() {
     for seed in 1..=60u64 {
-        let mut rng = Rng(seed * 77_777);
+        let mut rng = Rng::with_seed(seed);
         let mut state = State::new();
         let mut files = [Vec::new(), Vec::new()];
         state.make(1, "a", 2, NewKind::Regular).unwrap();
         state.make(1, "b", 3, NewKind::Regular).unwrap();
         let mut next = 0u64;
         for step in 0..150 {
-            let which = rng.below(2) as usize;
+            let which = rng.u64(..2) as usize;
             let ino = 2 + which as u64;
-            let unit = if rng.below(2) == 0 { 4096 } else { 1 };
-            let (offset, len) = (rng.below(40_000 / unit) * unit, (1 + rng.below(12_000 / unit)) * unit);
+            let unit = if rng.u64(..2) == 0 { 4096 } else { 1 };
+            let (offset, len) = (rng.u64(..40_000 / unit) * unit, (1 + rng.u64(..12_000 / unit)) * unit);
             let end = (offset + len) as usize;
             let file = &mut files[which];
             let grow = |file: &mut Vec<Byte>, end: usize| {
@@ -416,7 +402,7 @@ fn random_ranges_match_a_byte_model() {
                 }
             };
             let range = |op| Command::Range { ino: Ino(ino), op, offset, len, kill_privileges: false, now: at(50) };
-            let kind = rng.below(8);
+            let kind = rng.u64(..8);
             match kind {
                 0 | 1 => {
                     let blob = 1 + next / 60_000;
@@ -450,7 +436,7 @@ fn random_ranges_match_a_byte_model() {
                     file.resize(offset as usize, Byte::Hole);
                 }
                 6 => {
-                    let op = if rng.below(2) == 0 { RangeOp::Collapse } else { RangeOp::Insert };
+                    let op = if rng.u64(..2) == 0 { RangeOp::Collapse } else { RangeOp::Insert };
                     let fits = unit == 4096
                         && match op {
                             RangeOp::Collapse => end < file.len(),
@@ -465,8 +451,8 @@ fn random_ranges_match_a_byte_model() {
                     }
                 }
                 _ => {
-                    let from = rng.below(2) as usize;
-                    let from_offset = rng.below(40_000);
+                    let from = rng.u64(..2) as usize;
+                    let from_offset = rng.u64(..40_000);
                     let command = Command::Clone {
                         from: Ino(2 + from as u64),
                         from_offset,
@@ -502,7 +488,7 @@ fn random_ranges_match_a_byte_model() {
 }
 
 #[test]
-fn relocation_moves_only_what_is_still_there() {
+fn relocation_skips_overwritten_ranges() {
     let mut state = State::new();
     state.make(1, "f", 2, NewKind::Regular).unwrap();
     write(&mut state, 2, 0, 300, BlobId(1), 0).unwrap();
@@ -519,9 +505,9 @@ fn relocation_moves_only_what_is_still_there() {
 }
 
 #[test]
-fn random_names_keep_every_counter() {
+fn random_namespace_commands_keep_counters_consistent() {
     for seed in 1..=40u64 {
-        let mut rng = Rng(seed * 1_000_003);
+        let mut rng = Rng::with_seed(seed);
         let mut state = State::new();
         for next in 2..302 {
             let dirs: Vec<u64> = state
@@ -530,12 +516,12 @@ fn random_names_keep_every_counter() {
                 .filter(|(_, i)| i.is_dir())
                 .map(|(k, _)| keys::parse_one(k).unwrap())
                 .collect();
-            let mut dir = || dirs[rng.below(dirs.len() as u64) as usize];
+            let mut dir = || dirs[rng.u64(..dirs.len() as u64) as usize];
             let (a, b) = (dir(), dir());
-            let (n, m) = (format!("n{}", rng.below(12)), format!("n{}", rng.below(12)));
-            let keep = rng.below(2) == 0;
-            let any = Ino(1 + rng.below(next));
-            let _ = match rng.below(9) {
+            let (n, m) = (format!("n{}", rng.u64(..12)), format!("n{}", rng.u64(..12)));
+            let keep = rng.u64(..2) == 0;
+            let any = Ino(1 + rng.u64(..next));
+            let _ = match rng.u64(..9) {
                 0 | 1 => state.make(a, &n, next, NewKind::Regular),
                 2 => state.make(a, &n, next, NewKind::Directory),
                 3 => state.make(a, &n, next, NewKind::Symlink(b"t".to_vec())),
@@ -545,7 +531,7 @@ fn random_names_keep_every_counter() {
                 7 => state.run(Command::Reap { inos: vec![any], budget: 4 }),
                 _ => {
                     let mode = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
-                    state.rename((a, &n), (b, &m), mode[rng.below(3) as usize])
+                    state.rename((a, &n), (b, &m), mode[rng.u64(..3) as usize])
                 }
             };
             state.check();

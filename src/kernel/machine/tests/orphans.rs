@@ -1,4 +1,4 @@
-//! Inodes without a name: what lost its last one, and what never had one.
+//! Tests of unlinked and O_TMPFILE inodes in the state machine.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn unlinked_files_wait_for_their_last_user() {
 }
 
 #[test]
-fn a_file_made_without_a_name_may_get_its_first_one_once() {
+fn a_tmpfile_cannot_be_linked_again_after_unlink() {
     let mut state = State::new();
     let unnamed = |ino| Command::CreateUnnamed {
         parent: Ino(1),
@@ -45,10 +45,10 @@ fn a_file_made_without_a_name_may_get_its_first_one_once() {
     state.run(link("f")).unwrap();
     assert_eq!(state.node(2).nlink, 1);
     assert_eq!(state.run(Command::Reap { inos: vec![Ino(2)], budget: 8 }).unwrap().count, 0);
-    assert_eq!(state.find(1, "f"), Some(2), "it is no orphan any more");
+    assert_eq!(state.find(1, "f"), Some(2), "it is no longer an orphan");
     state.check();
     state.unlink(1, "f", true).unwrap();
-    assert_eq!(state.run(link("g")), Err(Error::NotFound), "it had a name");
+    assert_eq!(state.run(link("g")), Err(Error::NotFound), "an unlinked file cannot be linked again");
     state.run(unnamed(3)).unwrap();
     assert_eq!(state.run(Command::Reap { inos: vec![Ino(2), Ino(3)], budget: 8 }).unwrap().count, 0);
     assert!(state.inode(Ino(3)).unwrap().is_none());
