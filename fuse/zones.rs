@@ -2,11 +2,11 @@
 //! stands in, so that the kernel treats its files as those of a file system that others
 //! change too, while all else stays as fast as what this mount alone changes.
 
-mod asks;
 mod audit;
 mod changes;
 mod nesting;
-mod views;
+mod requests;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -253,7 +253,7 @@ impl ZoneMounts {
         let not_joined = places.iter().filter(|place| place.joined.is_none());
         let unknown = not_joined.filter(|place| !known.contains(&ZoneId(place.target.zone)));
         let view = |place: &Place| ElsewhereView {
-            path: views::lossy(&place.path),
+            path: status::lossy(&place.path),
             name: place.target.name.clone(),
             id: ZoneId(place.target.zone).to_string(),
             addresses: place.target.addresses.clone(),

@@ -6,6 +6,8 @@ mod health;
 mod protocol;
 mod server;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod zones;
 
 pub use client::{Client, ControlError};

@@ -145,7 +145,3 @@ fn answer(mut stream: &UnixStream, answer: Result<Reply, String>) -> io::Result<
     }
     stream.write_all(&bytes)
 }
-
-#[cfg(test)]
-#[path = "server_tests.rs"]
-mod tests;

@@ -2,8 +2,11 @@
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::super::client::{Client, ControlError};
+use super::protocol::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
 use super::*;
 
 struct Echo;
