@@ -4,6 +4,7 @@
 pub mod adapter;
 pub mod attach;
 pub mod cli;
+mod compat;
 pub mod control;
 pub mod daemon;
 pub mod mount;

@@ -13,7 +13,7 @@ use nexus_kernel::text::printable;
 
 use super::args::MetricsArgs;
 use super::status::{Known, ask_all};
-use crate::control::{AttachmentStatus, Health, Status, StoreStatus, ZoneMember, ZoneView};
+use crate::control::{AttachmentStatus, Health, SharedZoneStatus, Status, StoreStatus, ZoneMember};
 
 /// Labels beside those that all have, and the value.
 type Sample = (&'static str, f64);
@@ -27,7 +27,7 @@ enum Of {
     Conditions,
     StoreHealth,
     Attachment(fn(&AttachmentStatus) -> Vec<Sample>),
-    Zone(fn(&ZoneView) -> Vec<Sample>),
+    Zone(fn(&SharedZoneStatus) -> Vec<Sample>),
     Member(fn(&ZoneMember) -> Vec<Sample>),
 }
 
@@ -308,7 +308,7 @@ fn series(of: &Of, known: &Known) -> Vec<(String, Vec<Sample>)> {
     let stores = status.iter().flat_map(|status| status.store.iter().chain(&status.stores));
     let stores = stores.chain(attachments.clone().map(|attached| &attached.store));
     let zones = status.iter().flat_map(|status| &status.shared_zones);
-    let zone_labels = |zone: &ZoneView| with(&[("zone", &zone.name), ("zone_id", &zone.id)]);
+    let zone_labels = |zone: &SharedZoneStatus| with(&[("zone", &zone.name), ("zone_id", &zone.id)]);
     match of {
         Of::Health(of) => vec![(own.clone(), of(health))],
         Of::Conditions => {

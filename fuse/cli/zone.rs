@@ -16,7 +16,7 @@ use super::status::{json_text, text_lines};
 use super::zone_args::{
     DestroyArgs, JoinArgs, LsArgs, MOST_REPLICAS, MemberArgs, MountOnly, Named, PlaceArgs, ShareArgs, ZoneCommand,
 };
-use crate::control::{ClosedView, ControlError, ElsewhereView, Reply, Request, ZoneAsk, ZoneView};
+use crate::control::{ControlError, FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
 use target::Target;
 
 /// A zone of some size takes a while to be made, or to arrive.
@@ -73,15 +73,15 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
         ZoneCommand::Status(args) => render(status(args), args.on.json),
         ZoneCommand::Invite(args) => on_zone(args.named.zone.as_deref(), &args.named.on, |target, zone| {
             let (ttl_sec, witness) = (args.ttl.as_secs(), args.witness);
-            let invite = text_of(target.ask(|name| ZoneAsk::Invite { name, ttl_sec, witness })?)?;
+            let invite = text_of(target.ask(|name| ZoneRequest::Invite { name, ttl_sec, witness })?)?;
             Ok(Output { json: json!({ "zone": zone, "invitation": invite }), lines: vec![invite] })
         }),
         ZoneCommand::RemoveMember(args) => on_member(args, |target, zone, member| {
-            target.ask(|name| ZoneAsk::RemoveMember { name, member: member.to_owned() })?;
+            target.ask(|name| ZoneRequest::RemoveMember { name, member: member.to_owned() })?;
             Ok(format!("{member} is no member of {zone} any more; invitations from before are void"))
         }),
         ZoneCommand::TransferLeader(args) => on_member(args, |target, zone, member| {
-            target.ask(|name| ZoneAsk::TransferLeader { name, member: member.to_owned() })?;
+            target.ask(|name| ZoneRequest::TransferLeader { name, member: member.to_owned() })?;
             Ok(format!("{member} leads {zone}"))
         }),
         ZoneCommand::Locate(args) => {
@@ -91,7 +91,7 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
             };
             let address = nexus::input::peer_address(address)?;
             on_zone(word, &args.on, |target, zone| {
-                target.ask(|name| ZoneAsk::Locate { name, member: member.clone(), address: address.clone() })?;
+                target.ask(|name| ZoneRequest::Locate { name, member: member.clone(), address: address.clone() })?;
                 let message = format!("{member} answers at {address}, and the members of {zone} tell each other");
                 Ok(Output::message(zone, message))
             })
@@ -101,12 +101,12 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
             let replicas = count.filter(|count| (1..=MOST_REPLICAS).contains(count)).ok_or_else(|| {
                 format!("give a number of copies from 1 to {MOST_REPLICAS}: `nexus-fuse zone replicas [ZONE] COUNT`")
             })?;
-            target.ask(|name| ZoneAsk::SetReplicas { name, replicas })?;
+            target.ask(|name| ZoneRequest::SetReplicas { name, replicas })?;
             let message = format!("content of {zone} is kept on {replicas} nodes from now on");
             Ok(Output::message(zone, message).with("replicas", replicas))
         }),
         ZoneCommand::Open(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
-            target.ask(|name| ZoneAsk::Open { name, open: !args.no })?;
+            target.ask(|name| ZoneRequest::Open { name, open: !args.no })?;
             let message = match args.no {
                 true => format!("zone {zone} is joined by invitation alone"),
                 false => format!("members of the zones that it stands in may join zone {zone}"),
@@ -123,17 +123,17 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
                 return Err(format!("this can't be undone, so name the zone: `nexus-fuse zone recover {zone} --yes`"));
             }
             let (keep, yes) = (args.keep.clone(), args.yes);
-            let done = text_of(target.ask(|name| ZoneAsk::Recover { name, keep, yes, user })?)?;
+            let done = text_of(target.ask(|name| ZoneRequest::Recover { name, keep, yes, user })?)?;
             Ok(Output::message(zone, format!("zone {zone}: {done}")))
         }),
         ZoneCommand::Watch(args) => super::zone_watch::watch(args).map_err(|error| printable(&error).to_string()),
         ZoneCommand::Audit(on) => render(audit(on), on.json),
         ZoneCommand::Leave(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
-            target.ask(|name| ZoneAsk::Leave { name })?;
+            target.ask(|name| ZoneRequest::Leave { name })?;
             Ok(Output::message(zone, format!("this node has left zone {zone}")))
         }),
         ZoneCommand::Digest(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
-            let text = text_of(target.ask(|name| ZoneAsk::Digest { name })?)?;
+            let text = text_of(target.ask(|name| ZoneRequest::Digest { name })?)?;
             let (digest, index) = text.split_once(" at ").unwrap_or((&text, ""));
             let json = json!({ "zone": zone, "digest": digest, "index": index.parse::<u64>().ok() });
             Ok(Output { lines: vec![text], json })
@@ -202,7 +202,7 @@ fn status(args: &Named) -> Result<Output, String> {
         }
     };
     let fits = |name: &str, id: &str| wanted.as_ref().is_none_or(|wanted| name == wanted || id.starts_with(wanted));
-    let mut zones: Vec<&ZoneView> = listed.zones.iter().filter(|zone| fits(&zone.name, &zone.id)).collect();
+    let mut zones: Vec<&SharedZoneStatus> = listed.zones.iter().filter(|zone| fits(&zone.name, &zone.id)).collect();
     if error.is_none() && zones.len() > 1 {
         // A short name can also be the beginning of another zone's id.
         zones.retain(|zone| [&zone.name, &zone.id].into_iter().any(|key| Some(key) == wanted.as_ref()));
@@ -218,7 +218,8 @@ fn status(args: &Named) -> Result<Output, String> {
 
 fn create(name: &str, on: &MountOnly) -> Result<Output, String> {
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let id = text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneAsk::Create { name: name.to_owned(), owner })?)?;
+    let id =
+        text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneRequest::Create { name: name.to_owned(), owner })?)?;
     let message = format!("zone {name} ({id}) is there, and stands nowhere yet: `nexus-fuse zone mount`");
     Ok(Output::message(name, message).with("id", id))
 }
@@ -230,7 +231,7 @@ fn mount(args: &PlaceArgs, from_trash: bool) -> Result<Output, String> {
             Some(_) => Target::find(Some(&args.first), volume.data.as_deref())?,
             None => Target::only(volume.clone(), |in_trash| in_trash || !from_trash)?,
         };
-        ask_volume(volume, ZoneAsk::Mount { name: target.key, inode })?;
+        ask_volume(volume, ZoneRequest::Mount { name: target.key, inode })?;
         Ok(Output::mounted(&target.zone.name, path).with("id", target.zone.id))
     })
 }
@@ -240,7 +241,7 @@ fn unmount(args: &Named) -> Result<Output, String> {
     let by_path = args.zone.as_deref().and_then(|path| find::containing_zones(path).ok());
     let (volume, path) = match (by_path, Target::find(args.zone.as_deref(), args.on.mount.as_deref())) {
         (Some(directory), Err(_)) => directory,
-        (Some((volume, path)), _) if list(&volume, ZoneAsk::List)?.has_zone_at(&path) => (volume, path),
+        (Some((volume, path)), _) if list(&volume, ZoneRequest::List)?.has_zone_at(&path) => (volume, path),
         (_, target) => {
             let Target { volume, zone, place, .. } = target?;
             match (place, zone.places.as_slice()) {
@@ -251,7 +252,7 @@ fn unmount(args: &Named) -> Result<Output, String> {
             }
         }
     };
-    let what = text_of(ask_volume(&volume, ZoneAsk::Unmount { path: path.clone() })?)?;
+    let what = text_of(ask_volume(&volume, ZoneRequest::Unmount { path: path.clone() })?)?;
     let message = format!("no zone is at {} any more; {what}", path.display());
     Ok(Output { json: json!({ "path": path.to_string_lossy(), "message": message }), lines: vec![message] })
 }
@@ -269,12 +270,12 @@ fn destroy(target: &Target, args: &DestroyArgs, user: u32) -> Result<Output, Str
             if is_explicit { "" } else { "give the zone's name and " }
         ));
     }
-    let done = text_of(target.ask(|name| ZoneAsk::Destroy { name, here: args.here, user })?)?;
+    let done = text_of(target.ask(|name| ZoneRequest::Destroy { name, here: args.here, user })?)?;
     Ok(Output::message(zone, format!("zone {zone}: {done}")))
 }
 
 fn audit(on: &MountOnly) -> Result<Output, String> {
-    let text = text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneAsk::Audit)?)?;
+    let text = text_of(ask_volume(&volume_of(on.mount.as_deref())?, ZoneRequest::Audit)?)?;
     let entries = text.lines().filter_map(|line| line.split_once(' '));
     let json = entries.map(|(time, message)| json!({ "time": time, "message": message })).collect();
     Ok(Output { lines: text.lines().map(str::to_owned).collect(), json })
@@ -283,9 +284,9 @@ fn audit(on: &MountOnly) -> Result<Output, String> {
 /// The zones of a volume.
 #[derive(Default, Serialize)]
 struct Listed {
-    zones: Vec<ZoneView>,
-    closed: Vec<ClosedView>,
-    elsewhere: Vec<ElsewhereView>,
+    zones: Vec<SharedZoneStatus>,
+    closed: Vec<FailedZoneStatus>,
+    elsewhere: Vec<UnjoinedZone>,
 }
 
 impl Listed {
@@ -296,7 +297,7 @@ impl Listed {
     }
 }
 
-fn list(volume: &find::Volume, ask: ZoneAsk) -> Result<Listed, String> {
+fn list(volume: &find::Volume, ask: ZoneRequest) -> Result<Listed, String> {
     match ask_volume(volume, ask)? {
         Reply::Zones { zones, closed, elsewhere } => Ok(Listed { zones, closed, elsewhere }),
         other => Err(find::unexpected(&other)),
@@ -305,7 +306,7 @@ fn list(volume: &find::Volume, ask: ZoneAsk) -> Result<Listed, String> {
 
 /// Lists the zones with the state of their members. Older daemons can only list them.
 fn probe(volume: &find::Volume) -> Result<Listed, String> {
-    list(volume, ZoneAsk::Probe).or_else(|_| list(volume, ZoneAsk::List))
+    list(volume, ZoneRequest::Probe).or_else(|_| list(volume, ZoneRequest::List))
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value, String> {
@@ -320,7 +321,7 @@ fn volume_of(mount: Option<&Path>) -> Result<find::Volume, String> {
     find::nearest()
 }
 
-fn ask_volume(volume: &find::Volume, ask: ZoneAsk) -> Result<Reply, String> {
+fn ask_volume(volume: &find::Volume, ask: ZoneRequest) -> Result<Reply, String> {
     volume.ask(&Request::Zone { ask }, PATIENCE).map_err(|error| match error {
         ControlError::NobodyThere(_) => format!("the daemon of {} is gone: mount it again", volume.name()),
         error => error.to_string(),

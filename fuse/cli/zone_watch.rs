@@ -8,7 +8,7 @@ use super::find;
 use super::status::json_text;
 use super::zone::target::Target;
 use super::zone_args::WatchArgs;
-use crate::control::{Reply, ZoneAsk, ZoneChange};
+use crate::control::{Reply, ZoneChange, ZoneRequest};
 
 /// How long one question waits for a change.
 const WAIT_MS: u64 = 5000;
@@ -21,7 +21,7 @@ pub fn watch(args: &WatchArgs) -> Result<String, String> {
     while left > 0 {
         // The first question only tells where the zone is.
         let wait_ms = if from.is_none() { 0 } else { WAIT_MS };
-        let ask = |name| ZoneAsk::Changes { name, from, member: args.member.clone(), wait_ms };
+        let ask = |name| ZoneRequest::Changes { name, from, member: args.member.clone(), wait_ms };
         let (next, changes) = match target.ask(ask)? {
             Reply::Changes { next, changes } => (next, changes),
             other => return Err(find::unexpected(&other)),

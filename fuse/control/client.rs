@@ -1,4 +1,4 @@
-//! The command line's side: one request, one answer.
+//! The client of the control socket: one connection for each request.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -7,42 +7,42 @@ use std::time::Duration;
 use super::protocol::{MAX_REPLY_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly};
 use super::socket;
 
-/// Where a daemon listens.
+/// A client for one daemon.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
 }
 
-/// Why there is no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Nobody listens.
-    #[error("no daemon answers at {}", .0.display())]
+    /// No daemon listens on the socket.
+    #[error("no daemon is listening on {}", .0.display())]
     NobodyThere(PathBuf),
-    /// The socket belongs to somebody else.
+    /// The socket belongs to another user.
     #[error("the daemon of {} belongs to another user", .0.display())]
     NotOurs(PathBuf),
-    /// The conversation broke off.
-    #[error("talking to the daemon at {}: {error}", socket.display())]
+    /// The connection failed or timed out, or the reply was malformed.
+    #[error("request to the daemon at {} failed: {error}", socket.display())]
     Io {
         /// Its socket.
         socket: PathBuf,
-        /// What happened.
+        /// The cause.
         error: io::Error,
     },
-    /// The daemon refused.
+    /// The daemon returned an error.
     #[error("{0}")]
     Refused(String),
 }
 
 impl Client {
-    /// The daemon that listens at `socket`.
+    /// Creates a client for the daemon that listens on `socket`.
     pub fn new(socket: &Path) -> Client {
         Client { socket: socket.to_owned() }
     }
 
-    /// Asks, and waits at most `patience` for the answer.
-    pub fn ask(&self, request: &Request, patience: Duration) -> Result<Reply, ControlError> {
+    /// Sends a request and waits up to `timeout` for the reply.
+    pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
         let failed = |error: io::Error| ControlError::Io { socket: self.socket.clone(), error };
         let mut stream = socket::connect(&self.socket).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused | io::ErrorKind::NotADirectory => {
@@ -51,8 +51,8 @@ impl Client {
             io::ErrorKind::PermissionDenied => ControlError::NotOurs(self.socket.clone()),
             _ => failed(error),
         })?;
-        stream.set_read_timeout(Some(patience)).map_err(failed)?;
-        stream.set_write_timeout(Some(patience)).map_err(failed)?;
+        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
+        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
         let mut line = serde_json::to_vec(&RequestLine { version: VERSION, request: request.clone() })
             .map_err(|error| failed(error.into()))?;
         line.push(b'\n');
@@ -60,12 +60,12 @@ impl Client {
         let line = match socket::read_line(&stream, MAX_REPLY_BYTES) {
             Ok(Some(line)) => line,
             Ok(None) => {
-                return Err(failed(io::Error::new(io::ErrorKind::UnexpectedEof, "it hung up without an answer")));
+                return Err(failed(io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed without a reply")));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(failed(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("no answer within {} seconds", patience.as_secs()),
+                    format!("no reply within {} seconds", timeout.as_secs()),
                 )));
             }
             Err(error) => return Err(failed(error)),
@@ -74,14 +74,14 @@ impl Client {
         let VersionOnly { version } = serde_json::from_slice(&line).map_err(bad)?;
         if version != VERSION {
             return Err(ControlError::Refused(format!(
-                "the daemon speaks version {version} of the control protocol, this nexus-fuse version {VERSION}"
+                "the daemon speaks version {version} of the control protocol, but this nexus-fuse speaks version {VERSION}"
             )));
         }
         let line: ReplyLine = serde_json::from_slice(&line).map_err(bad)?;
         match (line.reply, line.error) {
             (Some(reply), None) => Ok(reply),
             (_, Some(error)) => Err(ControlError::Refused(error)),
-            (None, None) => Err(failed(io::Error::new(io::ErrorKind::InvalidData, "the answer is empty"))),
+            (None, None) => Err(failed(io::Error::new(io::ErrorKind::InvalidData, "empty reply"))),
         }
     }
 }

@@ -3,7 +3,7 @@
 use nexus::state::{Condition, problems};
 use serde::{Deserialize, Serialize};
 
-/// Whether all is well.
+/// A volume's health conditions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Health {
     /// No condition is an error.

@@ -1,5 +1,5 @@
-//! How the command line talks to the daemon: a Unix socket in the data folder, for the
-//! folder's owner only, and a line of JSON each way. What the daemon does is not here.
+//! The control protocol between the command line and the daemon: one line of JSON each way, over a Unix socket in the
+//! data directory that only its owner can use.
 
 mod client;
 mod health;
@@ -10,6 +10,8 @@ mod socket;
 mod tests;
 mod zones;
 
+#[expect(deprecated, reason = "the released names")]
+pub use crate::compat::{ClosedView, ElsewhereView, ZoneAsk, ZoneView};
 pub use client::{Client, ControlError};
 pub use health::Health;
 pub use protocol::{
@@ -17,4 +19,4 @@ pub use protocol::{
     StorePlace, StoreStatus, VERSION, ZoneStatus,
 };
 pub use server::{Handler, Server};
-pub use zones::{ClosedView, ElsewhereView, ZoneAsk, ZoneChange, ZoneMember, ZoneView};
+pub use zones::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone, ZoneChange, ZoneMember, ZoneRequest};

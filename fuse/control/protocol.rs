@@ -1,4 +1,4 @@
-//! The messages: one line of JSON each, with the protocol's version in front.
+//! The messages of the control protocol. Each is one line of JSON that starts with the protocol version.
 //!
 //! ```text
 //! > {"version":1,"request":{"do":"status"}}
@@ -10,168 +10,164 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Version of the protocol; both sides refuse another.
+/// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
-/// Longest request in bytes, its line end included.
+/// Maximum size of a request, including its newline.
 pub const MAX_REQUEST_BYTES: u64 = 64 << 10;
-/// Longest reply in bytes, its line end included.
+/// Maximum size of a reply, including its newline.
 pub const MAX_REPLY_BYTES: u64 = 16 << 20;
 
-/// What the daemon can be asked for.
+/// A request to the daemon. Long operations run in steps: the client repeats the request with the cursor from the last
+/// reply.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// How it is.
+    /// Report the daemon's [`Status`].
     Status,
     /// Make everything durable.
     Sync,
-    /// Write the newest state into the metastore and give log space back.
+    /// Flush applied changes to the metastore and truncate the WAL.
     Checkpoint,
-    /// Give the space of dead content back, now.
+    /// Run garbage collection now.
     Gc,
     /// Count what [`Request::Gc`] would free.
     Garbage,
-    /// Read a part of all sealed content back and hold it against its checksums; to be asked
-    /// again, with where the last answer stopped, until there is no more.
+    /// Verify the checksums of the next batch of sealed blobs.
     Scrub {
-        /// Blobs up to this one were read.
+        /// The cursor: the id of the last blob that was verified.
         #[serde(default)]
         after: u64,
     },
-    /// Seal a part of what is not sealed, which sends it to a store in the cloud; to be asked
-    /// again, with the mark of the first answer, until nothing is left.
+    /// Seal the next batch of unsealed content, which uploads it. Repeat until nothing is left.
     Flush {
-        /// What of the content is meant; all that there is if nothing is said.
+        /// The mark from the first reply, which excludes later writes. `None` starts a new flush.
         #[serde(default)]
         mark: Option<u64>,
     },
-    /// Count what of files is meant for a store elsewhere and is only here, and send a part of
-    /// it; to be asked again, with the mark of the first answer, until nothing is left.
+    /// Count the content of these files that awaits upload, and optionally upload the next batch. Repeat until nothing
+    /// is left.
     FlushFiles {
-        /// Their inode numbers.
+        /// The files' inode numbers.
         inodes: Vec<u64>,
-        /// What of the content is meant; all that there is if nothing is said.
+        /// The mark from the first reply, which excludes later writes. `None` starts a new flush.
         #[serde(default)]
         mark: Option<u64>,
-        /// Whether to send, or only to count.
+        /// Upload as well as count.
         send: bool,
     },
-    /// Look for damage; `deep` reads all content too.
+    /// Check the volume for damage (fsck).
     Check {
-        /// Read content.
+        /// Also read all content and verify its checksums.
         deep: bool,
     },
     /// Add a store to the volume.
     StoreAdd {
-        /// What it is to be called.
+        /// The new store's name.
         name: String,
-        /// Where it is, and how content is stored there.
+        /// Its location and encoding.
         place: StorePlace,
-        /// What fsync waits for: store, local or remote.
+        /// The fsync level: `store`, `local` or `remote`.
         fsync: String,
-        /// What it may be asked for.
+        /// Its request and bandwidth limits.
         #[serde(default)]
         limits: StoreLimitsText,
     },
-    /// Change limits of a store; answered with [`Reply::Done`].
+    /// Change a store's limits. Returns [`Reply::Done`].
     StoreSet {
-        /// What it is called.
+        /// The store's name.
         name: String,
-        /// What is to change.
+        /// The limits to change.
         limits: StoreLimitsText,
     },
-    /// Take a store away that holds nothing; answered with [`Reply::Done`], or with [`Reply::Text`] that
-    /// tells what is left there.
+    /// Remove an unused store. Returns [`Reply::Done`], or [`Reply::Text`] if objects had to be left in it.
     StoreRemove {
-        /// What it is called.
+        /// The store's name.
         name: String,
     },
-    /// Say where new content of files, or of what is made in directories, goes.
+    /// Set the placement (store and fsync level) of files and directories. It applies to new content.
     Place {
-        /// Their inode numbers, as stat tells them.
+        /// Their inode numbers, as stat(2) reports them.
         inodes: Vec<u64>,
-        /// The store; as it is if not said.
+        /// The store's name. `None` leaves it unchanged.
         #[serde(default)]
         store: Option<String>,
-        /// What fsync waits for; as it is if not said.
+        /// The fsync level. `None` leaves it unchanged.
         #[serde(default)]
         fsync: Option<String>,
     },
-    /// Tell where new content of a file, or of what is made in a directory, goes.
+    /// Report the placement of a file or directory.
     Placement {
         /// Its inode number.
         inode: u64,
     },
-    /// Move a part of what files have elsewhere to a store; to be asked again until there is
-    /// no more.
+    /// Move the next batch of these files' content to a store. Repeat until nothing is left.
     Migrate {
         /// The files' inode numbers.
         inodes: Vec<u64>,
-        /// The store.
+        /// The destination store.
         store: String,
     },
-    /// Tell where the bytes of files are.
+    /// Report how much of these files' content is on the local disk.
     Residency {
-        /// Their inode numbers.
+        /// The files' inode numbers.
         inodes: Vec<u64>,
     },
-    /// Fetch a part of what of files is not on this disk; to be asked again, with where the
-    /// last answer stopped, until there is no more.
+    /// Download the next batch of these files' content into the local cache.
     Warm {
         /// The files' inode numbers.
         inodes: Vec<u64>,
-        /// Which of them to go on with.
+        /// The cursor: an index into `inodes`.
         #[serde(default)]
         file: usize,
-        /// Where in it.
+        /// The cursor: an offset in that file.
         #[serde(default)]
         offset: u64,
     },
-    /// Throw out what is kept on this disk of files' content that is elsewhere.
+    /// Evict these files' content from the local cache.
     Evict {
         /// The files' inode numbers.
         inodes: Vec<u64>,
     },
-    /// Take these mount options from now on, comma-separated.
+    /// Apply new mount options.
     Remount {
-        /// As after `-o remount,`.
+        /// The options, comma-separated.
         options: String,
     },
-    /// Show a bucket's objects as files at a directory of the mount, from now on.
+    /// Attach a bucket at a directory of the mount. The attachment is persistent.
     Attach {
-        /// The directory, absolute and without links.
+        /// The directory's canonical path.
         target: PathBuf,
-        /// The bucket; its path is not looked at.
+        /// The bucket. Its `path` field is ignored.
         spec: crate::attach::Spec,
     },
-    /// Have such a bucket be asked for no more than this.
+    /// Change the limits of an attached bucket.
     AttachmentSet {
         /// The directory.
         target: PathBuf,
-        /// What changes.
+        /// The limits to change.
         limits: StoreLimitsText,
     },
-    /// Take such a bucket away, and forget it.
+    /// Detach a bucket permanently.
     Detach {
         /// The directory.
         target: PathBuf,
-        /// Files that wait for the bucket are given up.
+        /// Discard files that have not been uploaded.
         #[serde(default)]
         discard: bool,
     },
-    /// Take all attached buckets away, for the mount is about to go; they stay remembered.
+    /// Unmount all nested mounts (attached buckets and zones) before the volume is unmounted. They stay configured.
     Suspend {
-        /// Whether they may be in use.
+        /// Detach them even if they are in use.
         lazy: bool,
     },
-    /// Bring them back, for the mount stays.
+    /// Undo [`Request::Suspend`].
     Resume,
-    /// Something about zones.
+    /// A request about zones.
     Zone {
-        /// What.
-        ask: super::zones::ZoneAsk,
+        /// The request.
+        ask: super::zones::ZoneRequest,
     },
-    /// Unmount, and end once the volume is closed.
+    /// Unmount, close the volume and exit.
     Unmount,
     /// Attach a bucket, with modification times kept in object metadata. An older daemon refuses this request.
     AttachKeepingMtime {
@@ -182,25 +178,25 @@ pub enum Request {
     },
 }
 
-/// Where a store is, and how content is stored there. Keys are named, never sent.
+/// A store's location and encoding. Keys and credentials are referred to, never sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StorePlace {
     /// Bucket and prefix.
     pub url: String,
-    /// Where its service answers, if not at its usual address.
+    /// The service's URL, if it is not the provider's default.
     #[serde(default)]
     pub endpoint: Option<String>,
     /// Its region.
     #[serde(default)]
     pub region: Option<String>,
-    /// How content is compressed.
+    /// The compression algorithm.
     #[serde(default)]
     pub compression: Option<String>,
-    /// Where the key is that encrypts it.
+    /// The source of the encryption key.
     #[serde(default)]
     pub key: Option<String>,
-    /// The file with its own credentials, which the daemon reads.
+    /// A credentials file for this store alone, which the daemon reads.
     #[serde(default)]
     pub credentials: Option<PathBuf>,
     /// The profile in that file.
@@ -211,216 +207,216 @@ pub struct StorePlace {
     pub no_fencing: bool,
 }
 
-/// Limits of a store as the command line takes them; as they are where nothing is said.
+/// Changes to a store's limits, in command-line syntax. `None` leaves a limit unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoreLimitsText {
-    /// Requests at once, or `none`.
+    /// Maximum concurrent requests, or `none`.
     #[serde(default)]
     pub max_requests: Option<String>,
-    /// Bytes sent a second, or `none`.
+    /// Upload bandwidth in bytes per second, or `none`.
     #[serde(default)]
     pub upload: Option<String>,
-    /// Bytes fetched a second, or `none`.
+    /// Download bandwidth in bytes per second, or `none`.
     #[serde(default)]
     pub download: Option<String>,
 }
 
-/// What the daemon answers.
+/// The daemon's reply to a successful request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "snake_case")]
 pub enum Reply {
-    /// It is done.
+    /// Success, with nothing to report.
     Done,
-    /// Answer to [`super::ZoneAsk::Changes`].
+    /// Reply to [`super::ZoneRequest::Changes`].
     Changes {
-        /// Where to go on.
+        /// The cursor for the next request.
         next: u64,
-        /// What there was.
+        /// The changes, in log order.
         changes: Vec<super::ZoneChange>,
     },
-    /// Answer to [`Request::AttachmentSet`].
+    /// Reply to [`Request::AttachmentSet`].
     Limits {
-        /// What holds now.
+        /// The limits that are in effect.
         limits: crate::attach::SpecLimits,
     },
-    /// Answer to [`Request::Status`].
+    /// Reply to [`Request::Status`].
     Status(Box<Status>),
-    /// Answer to [`Request::Gc`].
+    /// Reply to [`Request::Gc`].
     Reclaimed {
-        /// Bytes given back.
+        /// Bytes freed.
         bytes: u64,
     },
-    /// Answer to [`Request::Garbage`].
+    /// Reply to [`Request::Garbage`].
     Garbage {
-        /// Blobs that nothing refers to.
+        /// Unreferenced blobs.
         dead: u64,
-        /// Bytes of them.
+        /// Their size.
         dead_bytes: u64,
-        /// Blobs that would be emptied because little of them is live.
+        /// Mostly dead blobs that would be compacted.
         sparse: u64,
-        /// Bytes of those that are dead.
+        /// The dead bytes in those blobs.
         sparse_bytes: u64,
-        /// Files and objects that belong to nothing.
+        /// Unrecognised files and objects.
         unknown: u64,
     },
-    /// Answer to [`Request::Scrub`].
+    /// Reply to [`Request::Scrub`].
     Scrubbed {
-        /// Where to go on; nothing if all was read.
+        /// The cursor for the next request, or `None` at the end.
         after: Option<u64>,
-        /// Blobs that were read.
+        /// Blobs verified in this step.
         blobs: u64,
-        /// Bytes of them.
+        /// Their size.
         bytes: u64,
-        /// Bytes that are left.
+        /// Bytes still to verify.
         left_bytes: u64,
-        /// What is wrong, a sentence each.
+        /// One message for each damaged blob.
         damage: Vec<String>,
     },
-    /// Answer to [`Request::Flush`] and [`Request::FlushFiles`].
+    /// Reply to [`Request::Flush`] and [`Request::FlushFiles`].
     Flushed {
-        /// Bytes of what was meant that are still only on the local disk.
+        /// Bytes before the mark that still await upload.
         left_bytes: u64,
-        /// What is meant.
+        /// The write position at which the flush started.
         mark: u64,
     },
-    /// Answer to [`Request::Place`].
+    /// Reply to [`Request::Place`].
     Placed {
-        /// How many were placed elsewhere before.
+        /// The number of inodes whose placement changed.
         changed: u64,
     },
-    /// Answer to [`Request::Placement`].
+    /// Reply to [`Request::Placement`].
     Placement {
         /// The store.
         store: String,
-        /// What fsync waits for: store, local or remote.
+        /// The fsync level: `store`, `local` or `remote`.
         fsync: String,
     },
-    /// Answer to [`Request::Migrate`].
+    /// Reply to [`Request::Migrate`].
     Migrated {
-        /// Bytes that were moved.
+        /// Bytes moved in this step.
         bytes: u64,
-        /// Whether there are more.
+        /// Whether content is left to move.
         more: bool,
     },
-    /// Answer to [`Request::Residency`].
+    /// Reply to [`Request::Residency`].
     Residency {
-        /// Bytes in all, without holes.
+        /// Total bytes, excluding holes.
         bytes: u64,
-        /// Bytes on this disk that are in their store, too.
+        /// Bytes that are both on the local disk and in their store.
         cached: u64,
-        /// Bytes that are nowhere but on this disk, though their store is elsewhere.
+        /// Bytes that await upload.
         only_here: u64,
-        /// Written by other members of a zone.
+        /// Bytes written by other members of a zone.
         #[serde(default)]
         of_others: u64,
-        /// Most bytes that are kept here; nothing if no store is elsewhere.
+        /// The cache's capacity, or `None` if the volume has no remote store.
         limit: Option<u64>,
     },
-    /// Answer to [`Request::Warm`].
+    /// Reply to [`Request::Warm`].
     Warmed {
-        /// Bytes that are here now, of those looked at.
+        /// Bytes of this step that are now on the local disk.
         bytes: u64,
-        /// Which file to go on with, and where in it; nothing if that was all.
+        /// The cursor for the next request (file index and offset), or `None` at the end.
         next: Option<(usize, u64)>,
     },
-    /// Answer to [`Request::Evict`].
+    /// Reply to [`Request::Evict`].
     Evicted {
-        /// Bytes that are not here any more.
+        /// Bytes evicted.
         bytes: u64,
     },
-    /// Answer to questions about zones.
+    /// Reply to [`super::ZoneRequest::List`] and [`super::ZoneRequest::Probe`].
     Zones {
-        /// How they are.
-        zones: Vec<super::zones::ZoneView>,
-        /// Those that can't be opened.
+        /// The open zones.
+        zones: Vec<super::zones::SharedZoneStatus>,
+        /// Zones that failed to open.
         #[serde(default)]
-        closed: Vec<super::zones::ClosedView>,
-        /// Those that stand in the mount, and that this node takes no part in.
+        closed: Vec<super::zones::FailedZoneStatus>,
+        /// Zones that are mounted in the volume, but that this node has not joined.
         #[serde(default)]
-        elsewhere: Vec<super::zones::ElsewhereView>,
+        elsewhere: Vec<super::zones::UnjoinedZone>,
     },
-    /// An invitation, or another text to be handed on, as what is left of a store.
+    /// Free-form text, such as an invitation or a note for the user.
     Text {
         /// The text.
         text: String,
     },
-    /// Answer to [`Request::Check`]: a line for each finding.
+    /// Reply to [`Request::Check`].
     Findings {
-        /// The damage; empty is well.
+        /// One line for each finding. Lines that start with `note: ` are not damage.
         findings: Vec<String>,
-        /// What was looked at, in a few words.
+        /// A summary of what was checked.
         checked: String,
     },
 }
 
-/// How a daemon is.
+/// The state of a daemon and its volume. `status --json` prints it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// Version of the program.
     pub version: String,
-    /// The daemon's process.
+    /// The daemon's process id.
     pub pid: u32,
-    /// Seconds since its start.
+    /// Seconds since the daemon started.
     pub uptime_sec: u64,
-    /// The data folder.
+    /// The data directory.
     pub data: PathBuf,
     /// The volume's id.
     pub volume: String,
-    /// Driver of the metadata.
+    /// The metastore driver.
     pub metastore: String,
-    /// Driver of sealed content.
+    /// The object store driver.
     pub object_store: String,
-    /// Whether all is well.
+    /// Current errors and warnings.
     pub health: super::Health,
     /// Where the volume is mounted.
     pub mounts: Vec<MountStatus>,
-    /// Buckets that are attached to it.
+    /// Attached buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attachments: Vec<AttachmentStatus>,
-    /// Its zones.
+    /// Storage statistics of each zone, including the root zone.
     pub zones: Vec<ZoneStatus>,
-    /// Zones that stand in it, and that this node takes no part in.
+    /// Zones that are mounted in the volume, but that this node has not joined.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub elsewhere: Vec<super::zones::ElsewhereView>,
-    /// Content.
+    pub elsewhere: Vec<super::zones::UnjoinedZone>,
+    /// Content statistics.
     pub content: ContentStatus,
-    /// The store in the cloud, if there is one.
+    /// The default store, unless content is kept in the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreStatus>,
-    /// Backups of the metadata in that store, if any are made.
+    /// Metadata backups in the default store, if they are enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
-    /// Stores that were added since.
+    /// The stores added with `store add`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<StoreStatus>,
-    /// The disk below.
+    /// Disk space of the data directory's file system.
     pub space: SpaceStatus,
     /// Memory limit in bytes.
     pub memory_limit_bytes: u64,
-    /// Memory that the daemon has in use, in bytes.
+    /// The daemon's resident memory in bytes.
     pub memory_used_bytes: u64,
-    /// Services that are loaded.
+    /// The names of the loaded services.
     pub services: Vec<String>,
     /// The zones that it shares with other nodes, with their members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shared_zones: Vec<super::zones::ZoneView>,
+    pub shared_zones: Vec<super::zones::SharedZoneStatus>,
 }
 
 /// A mount.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MountStatus {
-    /// Where.
+    /// The mount point.
     pub target: PathBuf,
     /// What /proc/mounts shows as the source.
     pub source: String,
     /// Options, as given.
     pub options: String,
-    /// Whether changes are refused.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// What carries the kernel's requests: `device` or `io_uring`.
+    /// The FUSE transport, such as `device` or `io_uring`.
     pub transport: String,
-    /// Why that is not io_uring.
+    /// Why io_uring is not used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transport_note: Option<String>,
 }
@@ -428,163 +424,163 @@ pub struct MountStatus {
 /// An attached bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AttachmentStatus {
-    /// Where.
+    /// The directory that it is attached at.
     pub target: PathBuf,
     /// Bucket and prefix.
     pub url: String,
-    /// Whether changes are refused.
+    /// Whether it is read-only.
     pub read_only: bool,
     /// Whether it is mounted there.
     pub mounted: bool,
-    /// Files that wait on this disk for the bucket.
+    /// Files that await upload.
     #[serde(default)]
     pub waiting_files: usize,
-    /// What the bucket may be asked for, where there is a limit.
+    /// Its request and bandwidth limits.
     #[serde(default, skip_serializing_if = "crate::attach::SpecLimits::is_empty")]
     pub limits: crate::attach::SpecLimits,
-    /// What it was asked for, by the name of the directory.
+    /// Its request counters, named after the directory.
     #[serde(default)]
     pub store: StoreStatus,
 }
 
-/// A zone.
+/// Storage statistics of a zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ZoneStatus {
-    /// Its place in the mount table; 0 is the root zone.
+    /// Its index in the mount table; 0 is the root zone.
     pub index: u16,
     /// Its id.
     pub id: String,
     /// Inodes.
     pub inodes: u64,
-    /// Bytes of content that files have.
+    /// Bytes allocated to files.
     pub content_bytes: u64,
-    /// Last command in the log.
+    /// The last WAL index.
     pub log_last: u64,
-    /// Last command that is durable.
+    /// The last durable WAL index.
     pub log_durable: u64,
-    /// Last command that the metastore has.
+    /// The last WAL index that is flushed to the metastore.
     pub log_checkpoint: u64,
-    /// Bytes of log files.
+    /// The WAL's size on disk.
     pub log_bytes: u64,
-    /// Bytes of changes that the metastore does not have yet.
+    /// Bytes of changes in memory that are not yet flushed to the metastore.
     pub pending_bytes: u64,
-    /// Bytes of the metastore.
+    /// The metastore's size on disk.
     pub metastore_bytes: u64,
 }
 
-/// Content on disk.
+/// Content statistics.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ContentStatus {
     /// Segments that are open for writing.
     pub segments: u64,
-    /// Bytes in them.
+    /// Their size.
     pub segment_bytes: u64,
     /// Sealed blobs.
     pub blobs: u64,
-    /// Bytes in them.
+    /// Their size.
     pub blob_bytes: u64,
-    /// Bytes of both that files refer to.
+    /// Bytes in segments and blobs that files refer to.
     pub live_bytes: u64,
 }
 
 /// Backups of the metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackupStatus {
-    /// How old the state is that would be restored now; not there if there is none yet.
+    /// The age of the newest backup, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_sec: Option<u64>,
-    /// A store that has lacked content for long: the next one waits for the volume's own store, and is made without what
-    /// others lack.
+    /// A store whose uploads are long overdue. The next backup waits for the default store, but omits content that
+    /// other stores lack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_store: Option<String>,
 }
 
-/// A store in the cloud: what it costs since the daemon started, and what it does not have yet.
+/// A store's configuration, upload backlog, and request counters since the daemon started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoreStatus {
-    /// What the volume calls it.
+    /// Its name in the volume.
     #[serde(default)]
     pub name: String,
-    /// Which.
+    /// Its URL.
     pub url: String,
-    /// Whether it is in memory, and gone when the daemon ends.
+    /// Whether it is in memory, and so lost when the daemon exits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
-    /// Most requests at once; not there if there is no limit.
+    /// Maximum concurrent requests, if limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_requests: Option<u32>,
-    /// Most bytes sent a second, likewise.
+    /// Upload bandwidth in bytes per second, if limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_limit: Option<u64>,
-    /// Most bytes fetched a second, likewise.
+    /// Download bandwidth in bytes per second, if limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download_limit: Option<u64>,
-    /// Bytes of content that are only on the local disk.
+    /// Bytes that await upload.
     pub waiting_bytes: u64,
-    /// Bytes of its content that are kept on the local disk too.
+    /// Bytes cached on the local disk.
     pub cached_bytes: u64,
-    /// Requests that store bytes.
+    /// PUT requests.
     pub puts: u64,
-    /// Requests that read bytes.
+    /// GET requests.
     pub gets: u64,
-    /// Requests for an object's length.
+    /// HEAD requests.
     pub heads: u64,
-    /// Requests for a list of objects.
+    /// List requests.
     pub lists: u64,
-    /// Requests that delete.
+    /// Delete requests.
     pub deletes: u64,
-    /// Requests that failed after all tries.
+    /// Requests that failed after all retries.
     pub failures: u64,
-    /// Tries that got no answer, or one that asks to try again.
+    /// Attempts that got no response or a retryable error.
     #[serde(default)]
     pub failed_tries: u64,
-    /// Requests that waited for the store's limits.
+    /// Requests that were delayed by the store's limits.
     #[serde(default)]
     pub throttled: u64,
-    /// Milliseconds that they waited, all together.
+    /// Their total delay in milliseconds.
     #[serde(default)]
     pub throttled_ms: u64,
-    /// Reads that were answered from this disk alone.
+    /// Reads served entirely from the local cache.
     #[serde(default)]
     pub cache_hits: u64,
-    /// Bytes of those.
+    /// Bytes read by cache hits.
     #[serde(default)]
     pub cache_hit_bytes: u64,
     /// Reads that waited for the store.
     #[serde(default)]
     pub cache_misses: u64,
-    /// Bytes of those.
+    /// Bytes read by cache misses.
     #[serde(default)]
     pub cache_miss_bytes: u64,
-    /// Bytes stored.
+    /// Bytes uploaded.
     pub bytes_up: u64,
-    /// Bytes read.
+    /// Bytes downloaded.
     pub bytes_down: u64,
 }
 
-/// Space of the disk below, in bytes.
+/// Disk space, in bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SpaceStatus {
-    /// In all.
+    /// The file system's size.
     pub total_bytes: u64,
-    /// Free for the daemon's user.
+    /// Space available to the daemon's user.
     pub available_bytes: u64,
 }
 
-/// A request as it travels.
+/// A request on the wire.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RequestLine {
     pub version: u32,
     pub request: Request,
 }
 
-/// Only the version, to tell a foreign one from a broken line.
+/// The version alone, parsed first to distinguish a version mismatch from a malformed message.
 #[derive(Debug, Deserialize)]
 pub(super) struct VersionOnly {
     pub version: u32,
 }
 
-/// A reply as it travels; exactly one of the two is there.
+/// A reply on the wire. Exactly one of `reply` and `error` is set.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ReplyLine {
     pub version: u32,

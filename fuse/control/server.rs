@@ -1,5 +1,4 @@
-//! The daemon's side: a thread that takes connections, and one for each of a bounded number
-//! of them.
+//! The server of the control socket: an accept thread, and one thread for each connection up to a limit.
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -14,21 +13,21 @@ use rustix::event::{PollFd, PollFlags, poll};
 use super::protocol::{
     MAX_REPLY_BYTES, MAX_REQUEST_BYTES, Reply, ReplyLine, Request, RequestLine, VERSION, VersionOnly,
 };
-use super::socket;
+use super::{ZoneRequest, socket};
 
-/// Connections that are served at once; more are turned away.
+/// Maximum concurrent connections. Further ones get an error.
 const MAX_CONNECTIONS: usize = 16;
-/// How long a client may take to say what it wants, or to take the answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a client may take to send its request or read the reply.
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Does what clients ask for. Called from several threads at once.
+/// Executes control requests. Called from several threads at once.
 pub trait Handler: Send + Sync {
-    /// Answers, or says in a sentence why not.
+    /// Returns the reply, or an error message for the user.
     fn handle(&self, request: Request) -> Result<Reply, String>;
 }
 
-/// A listening socket. Dropping it removes the socket and waits for the accepting thread;
-/// connections that are being served end by themselves.
+/// A listening socket. Dropping it removes the socket and joins the accept thread. Requests in flight run to
+/// completion.
 pub struct Server {
     path: PathBuf,
     stop: Option<PipeWriter>,
@@ -36,7 +35,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens at `path`, replacing a socket that a dead daemon left.
+    /// Listens on `path`, replacing a stale socket.
     pub fn start(path: &Path, handler: Arc<dyn Handler>) -> io::Result<Server> {
         let listener = socket::listen(path)?;
         let (stopped, stop) = io::pipe()?;
@@ -86,10 +85,10 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
         };
         if serving.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
             serving.fetch_sub(1, Ordering::AcqRel);
-            let _ = answer(&stream, Err("too many requests at once: try again".to_owned()));
+            let _ = send_reply(&stream, Err("too many requests at once: try again".to_owned()));
             continue;
         }
-        let guard = Serving(serving.clone());
+        let guard = ConnectionGuard(serving.clone());
         let handler = handler.clone();
         let spawned = std::thread::Builder::new().name("control-request".to_owned()).spawn(move || {
             if let Err(error) = serve(&stream, handler.as_ref()) {
@@ -104,44 +103,57 @@ fn accept_all(listener: &UnixListener, stopped: &PipeReader, handler: &Arc<dyn H
 }
 
 /// Counts a connection for as long as it is served.
-struct Serving(Arc<AtomicUsize>);
+struct ConnectionGuard(Arc<AtomicUsize>);
 
-impl Drop for Serving {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 fn serve(stream: &UnixStream, handler: &dyn Handler) -> io::Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     match socket::read_line(stream, MAX_REQUEST_BYTES) {
         Ok(None) => Ok(()),
-        Ok(Some(line)) => answer(stream, parse(&line).and_then(|request| handler.handle(request))),
-        Err(error) => answer(stream, Err(error.to_string())),
+        Ok(Some(line)) => {
+            send_reply(stream, parse(&line).inspect(log_request).and_then(|request| handler.handle(request)))
+        }
+        Err(error) => send_reply(stream, Err(error.to_string())),
+    }
+}
+
+/// Logs a request, leaving out invitations and key commands, which are secret.
+fn log_request(request: &Request) {
+    match request {
+        Request::Zone { ask: ZoneRequest::Join { .. } | ZoneRequest::Witness { .. } } => {
+            tracing::debug!("control request: join a zone");
+        }
+        Request::StoreAdd { name, .. } => tracing::debug!("control request: add store {name}"),
+        _ => tracing::debug!("control request: {request:?}"),
     }
 }
 
 fn parse(line: &[u8]) -> Result<Request, String> {
-    let bad = |error: serde_json::Error| format!("this is no request: {error}");
+    let bad = |error: serde_json::Error| format!("invalid request: {error}");
     let VersionOnly { version } = serde_json::from_slice(line).map_err(bad)?;
     if version != VERSION {
         return Err(format!(
-            "the daemon speaks version {VERSION} of the control protocol, the command line version {version}: use the same nexus-fuse for both"
+            "the daemon speaks version {VERSION} of the control protocol, but the command line speaks version {version}: use the same nexus-fuse for both"
         ));
     }
     serde_json::from_slice::<RequestLine>(line).map(|line| line.request).map_err(bad)
 }
 
-fn answer(mut stream: &UnixStream, answer: Result<Reply, String>) -> io::Result<()> {
-    let line = match answer {
+fn send_reply(mut stream: &UnixStream, result: Result<Reply, String>) -> io::Result<()> {
+    let line = match result {
         Ok(reply) => ReplyLine { version: VERSION, reply: Some(reply), error: None },
         Err(error) => ReplyLine { version: VERSION, reply: None, error: Some(error) },
     };
     let mut bytes = serde_json::to_vec(&line)?;
     bytes.push(b'\n');
     if bytes.len() as u64 > MAX_REPLY_BYTES {
-        bytes = format!("{{\"version\":{VERSION},\"error\":\"the answer is too long\"}}\n").into_bytes();
+        bytes = format!("{{\"version\":{VERSION},\"error\":\"the reply is too long\"}}\n").into_bytes();
     }
     stream.write_all(&bytes)
 }

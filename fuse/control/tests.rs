@@ -26,52 +26,52 @@ impl Handler for Echo {
     }
 }
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn requests_are_answered_at_a_path_of_any_length() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("long".repeat(50));
-    std::fs::create_dir(&folder).unwrap();
-    let path = folder.join("control.sock");
+    let dir = dir.path().join("long".repeat(50));
+    std::fs::create_dir(&dir).unwrap();
+    let path = dir.join("control.sock");
     let server = Server::start(&path, Arc::new(Echo)).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let client = Client::new(&path);
-    assert_eq!(client.ask(&Request::Sync, LONG).unwrap(), Reply::Done);
-    let reply = client.ask(&Request::Check { deep: true }, LONG).unwrap();
+    assert_eq!(client.ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
+    let reply = client.ask(&Request::Check { deep: true }, TIMEOUT).unwrap();
     assert_eq!(reply, Reply::Findings { findings: vec!["deep true".to_owned()], checked: String::new() });
-    let error = client.ask(&Request::Status, LONG).unwrap_err().to_string();
+    let error = client.ask(&Request::Status, TIMEOUT).unwrap_err().to_string();
     assert_eq!(error, "no Status today");
-    let error = client.ask(&Request::Gc, LONG).unwrap_err().to_string();
-    assert_eq!(error, "the answer is too long");
+    let error = client.ask(&Request::Gc, TIMEOUT).unwrap_err().to_string();
+    assert_eq!(error, "the reply is too long");
     drop(server);
     assert!(!path.exists());
-    assert!(matches!(client.ask(&Request::Sync, LONG), Err(ControlError::NobodyThere(_))));
+    assert!(matches!(client.ask(&Request::Sync, TIMEOUT), Err(ControlError::NobodyThere(_))));
 }
 
 #[test]
-fn a_dead_daemons_socket_is_replaced() {
+fn a_stale_socket_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     drop(UnixListener::bind(&path).unwrap());
-    assert!(matches!(Client::new(&path).ask(&Request::Sync, LONG), Err(ControlError::NobodyThere(_))));
+    assert!(matches!(Client::new(&path).ask(&Request::Sync, TIMEOUT), Err(ControlError::NobodyThere(_))));
     let _server = Server::start(&path, Arc::new(Echo)).unwrap();
-    assert_eq!(Client::new(&path).ask(&Request::Sync, LONG).unwrap(), Reply::Done);
+    assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
 }
 
 #[test]
-fn bad_lines_are_refused_and_do_no_harm() {
+fn malformed_requests_are_rejected_and_the_server_survives() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     let _server = Server::start(&path, Arc::new(Echo)).unwrap();
     let too_long = vec![b'x'; MAX_REQUEST_BYTES as usize];
     let cases: [(&[u8], &str); 7] = [
-        (b"hello\n", "this is no request"),
+        (b"hello\n", "invalid request"),
         (b"{\"version\":2,\"request\":{\"do\":\"sync\"}}\n", "speaks version 1"),
         (b"{\"version\":1,\"request\":{\"do\":\"format\"}}\n", "unknown variant"),
         (b"{\"version\":1,\"request\":{\"do\":\"check\"}}\n", "missing field"),
-        (b"{\"version\":1,\"request\":{\"do\":\"sync\"}}", "ends before its line"),
-        (b"\xff\xfe\n", "this is no request"),
+        (b"{\"version\":1,\"request\":{\"do\":\"sync\"}}", "truncated message"),
+        (b"\xff\xfe\n", "invalid request"),
         (&too_long, "longer than 65536"),
     ];
     for (line, expected) in cases {
@@ -82,5 +82,19 @@ fn bad_lines_are_refused_and_do_no_harm() {
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.contains(expected), "{:?}: {answer}", String::from_utf8_lossy(line));
     }
-    assert_eq!(Client::new(&path).ask(&Request::Sync, LONG).unwrap(), Reply::Done);
+    assert_eq!(Client::new(&path).ask(&Request::Sync, TIMEOUT).unwrap(), Reply::Done);
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config { cases: 64, failure_persistence: None, ..Default::default() })]
+
+    #[test]
+    fn any_text_survives_a_round_trip(options in "(?s).{0,100}") {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("control.sock");
+        let _server = Server::start(&path, Arc::new(Echo)).unwrap();
+        let request = Request::Remount { options };
+        let error = Client::new(&path).ask(&request, TIMEOUT).unwrap_err();
+        assert_eq!(error.to_string(), format!("no {request:?} today"));
+    }
 }

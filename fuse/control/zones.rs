@@ -1,80 +1,80 @@
-//! Messages about zones.
+//! The control protocol's messages about zones.
 
 use nexus::state::Condition;
 use serde::{Deserialize, Serialize};
 
-/// What can be asked of a daemon about zones.
+/// A request about zones. Unless stated otherwise, `name` is a zone's name or a prefix of its id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "zone", rename_all = "snake_case", deny_unknown_fields)]
-pub enum ZoneAsk {
-    /// Make a directory a zone; answered with an invitation.
+pub enum ZoneRequest {
+    /// Turn a directory into a zone. Returns an invitation.
     Share {
         /// The directory's inode number.
         inode: u64,
-        /// What to call the zone.
+        /// The new zone's name.
         name: String,
-        /// For how many seconds the invitation is to hold.
+        /// The invitation's lifetime in seconds.
         ttl_sec: u64,
-        /// On how many nodes content is to be, if that is said.
+        /// The replication factor, or `None` for the default.
         replicas: Option<u32>,
-        /// Whether members of the zone around it may join it without an invitation.
+        /// Whether members of the parent zone may join without an invitation.
         open: bool,
     },
     /// Join a zone, and mount it on an empty directory.
     Join {
-        /// The invitation; none for a zone that stands there and is open to members of the zone around it.
+        /// The invitation, or `None` to join the open zone that is already mounted on the directory.
         invite: Option<String>,
         /// The directory's inode number.
         inode: u64,
     },
-    /// Join the zone that stands at a path, from the root of a zone that has a member at an address, and mount it.
+    /// Join and mount an open zone, given a node and a path from the root of a zone shared with that node.
     JoinByPath {
-        /// The address, `HOST:PORT`.
+        /// The node's address, `HOST:PORT`.
         address: String,
-        /// The names that lead there.
+        /// The path's components.
         names: Vec<String>,
         /// The inode number of an empty directory.
         inode: u64,
     },
-    /// Join a zone as a witness, which is mounted nowhere.
+    /// Join a zone as a witness, which stores no files and is not mounted.
     Witness {
         /// The invitation.
         invite: String,
     },
-    /// Say whether members of the zones that it stands in may join a zone without an invitation.
+    /// Set whether members of a parent zone may join without an invitation.
     Open {
         /// The zone.
         name: String,
-        /// Whether.
+        /// `false` requires an invitation.
         open: bool,
     },
-    /// Tell of all zones.
+    /// List all zones.
     List,
-    /// Invite one more node.
+    /// Create an invitation.
     Invite {
-        /// The zone: its name, or the beginning of its id.
+        /// The zone.
         name: String,
-        /// For how many seconds the invitation is to hold.
+        /// The invitation's lifetime in seconds.
         ttl_sec: u64,
-        /// Whether for a witness.
+        /// Whether it invites a witness.
         #[serde(default)]
         witness: bool,
     },
-    /// Take a member out.
+    /// Remove a member.
     RemoveMember {
         /// The zone.
         name: String,
-        /// The member: its name, or the beginning of its id.
+        /// The member's name, or a prefix of its id.
         member: String,
     },
-    /// Have another member lead.
+    /// Transfer leadership to another member.
     TransferLeader {
         /// The zone.
         name: String,
         /// The member.
         member: String,
     },
-    /// Look for a member at another address than the zone knows.
+    /// Supply the new address of a member that has moved.
     Locate {
         /// The zone.
         name: String,
@@ -83,104 +83,104 @@ pub enum ZoneAsk {
         /// The address, `HOST:PORT`.
         address: String,
     },
-    /// Have content on so many nodes from now on.
+    /// Set the replication factor.
     SetReplicas {
         /// The zone.
         name: String,
-        /// How many, the writer among them.
+        /// The number of nodes that store content, including the writer.
         replicas: u32,
     },
-    /// Make an empty zone that stands nowhere yet.
+    /// Create an empty, unmounted zone.
     Create {
-        /// What to call it.
+        /// The new zone's name.
         name: String,
-        /// Who its root belongs to: user and group.
+        /// The uid and gid of its root directory.
         owner: (u32, u32),
     },
-    /// Have a zone stand at an empty directory.
+    /// Mount a zone on an empty directory.
     Mount {
         /// The zone.
         name: String,
         /// The directory's inode number.
         inode: u64,
     },
-    /// Take a zone away from where it stands.
+    /// Unmount a zone.
     Unmount {
-        /// Where.
+        /// Its mount point.
         path: std::path::PathBuf,
     },
     /// Delete a zone.
     Destroy {
         /// The zone.
         name: String,
-        /// Only what this node has of it, whatever others have.
+        /// Delete only this node's copy.
         here: bool,
-        /// Who asks, for the record.
+        /// The caller's uid, for the audit log.
         user: u32,
     },
-    /// Go on with a zone whose majority is lost for good.
+    /// Force a new membership on a zone that has permanently lost its quorum.
     Recover {
         /// The zone.
         name: String,
-        /// Members that are left beside this node.
+        /// The surviving members other than this node.
         keep: Vec<String>,
-        /// Whether to do it, and not only tell what it would do.
+        /// `false` only describes the consequences, as an error.
         yes: bool,
-        /// Who asks, for the record.
+        /// The caller's uid, for the audit log.
         user: u32,
     },
-    /// What was done to zones that can't be undone.
+    /// Read the audit log of destroyed and recovered zones.
     Audit,
     /// Leave a zone.
     Leave {
         /// The zone.
         name: String,
     },
-    /// The next changes of a zone.
+    /// Wait for the next changes in a zone (a long poll).
     Changes {
         /// The zone.
         name: String,
-        /// From this index of its log on; none: from now on.
+        /// The first log index to report, or `None` to start at the end of the log.
         from: Option<u64>,
-        /// The member to ask; none: this node.
+        /// The member whose change feed to read, or `None` for this node.
         member: Option<String>,
         /// How long to wait for a change.
         wait_ms: u64,
     },
-    /// A sum over the zone's state, the same at every member that is up to date.
+    /// Compute a checksum of the zone's state, which is equal on all up-to-date members.
     Digest {
         /// The zone.
         name: String,
     },
-    /// Like [`ZoneAsk::List`], after asking the members how they are.
+    /// List all zones, after probing their members.
     Probe,
 }
 
-/// How a zone is, from this node.
+/// The state of a replicated zone, as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ZoneView {
-    /// What people call it.
+pub struct SharedZoneStatus {
+    /// Its name.
     pub name: String,
     /// Its id.
     pub id: String,
     /// Where it is mounted.
     pub mounts: Vec<std::path::PathBuf>,
-    /// What this node does in it: leader, follower, candidate, learner, stopped.
+    /// This node's Raft role: leader, follower, candidate, learner or stopped.
     pub role: String,
-    /// Whether it is a witness.
+    /// Whether this node is a witness.
     #[serde(default)]
     pub witness: bool,
-    /// Since when it is in the trash, if it is, in seconds since 1970.
+    /// When it was moved to the trash, in seconds since the Unix epoch.
     #[serde(default)]
     pub trashed_since: Option<i64>,
-    /// Whether a majority of its members is known to be there.
+    /// Whether a quorum is known to be reachable.
     pub has_quorum: bool,
-    /// Whether the others have taken this node out.
+    /// Whether another member has removed this node.
     #[serde(default)]
     pub removed: bool,
-    /// Whether its group rests, as nothing happens in it.
+    /// Whether the Raft group is quiescent: idle, with its timers stopped.
     pub resting: bool,
-    /// The term.
+    /// The Raft term.
     pub term: u64,
     /// The last entry in this node's log.
     pub last: Option<u64>,
@@ -188,33 +188,33 @@ pub struct ZoneView {
     pub committed: Option<u64>,
     /// The last entry that is applied here.
     pub applied: Option<u64>,
-    /// The last entry that this node's metastore has.
+    /// The last entry that is flushed to this node's metastore.
     pub checkpoint: u64,
-    /// Bytes of entries that are kept for the others.
+    /// Bytes of log entries retained for other members.
     pub log_bytes: u64,
-    /// Bytes of the metastore.
+    /// The metastore's size on disk.
     pub metastore_bytes: u64,
-    /// On how many nodes each byte of content is to be.
+    /// The replication factor of content.
     pub replicas: u32,
-    /// Bytes that this node has written, of which there are too few copies.
+    /// Under-replicated bytes that this node wrote.
     pub lacking_bytes: u64,
-    /// Bytes of copies that this node keeps for others.
+    /// Bytes of replicas that this node stores for other members.
     pub mirror_bytes: u64,
-    /// Blobs that members with the same bucket can read there.
+    /// Blobs that members with access to the same bucket read from it directly.
     #[serde(default)]
     pub bucket_objects: u64,
-    /// Whether this node falls behind the others because its disk is full.
+    /// Whether replication to this node is stalled because its disk is full.
     pub lacks_room: bool,
-    /// The newest version of commands that all members know.
+    /// The highest command version that all members support.
     pub commands: u8,
-    /// Whether members of the zones that it stands in may join without an invitation.
+    /// Whether members of a parent zone may join without an invitation.
     pub open: bool,
     /// Its members.
     pub members: Vec<ZoneMember>,
-    /// The directories that it belongs on, whether or not it could be mounted there.
+    /// Its configured mount points, whether or not mounting succeeded.
     #[serde(default)]
     pub places: Vec<std::path::PathBuf>,
-    /// Bytes with too few copies, as reported by all members that responded.
+    /// Under-replicated bytes, as reported by all members that responded.
     #[serde(default)]
     pub under_replicated_bytes: u64,
     /// What is wrong with it or its members.
@@ -222,57 +222,57 @@ pub struct ZoneView {
     pub conditions: Vec<Condition>,
 }
 
-/// A zone that can't be opened.
+/// A zone that failed to open.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ClosedView {
-    /// Its name, or what else is known of it.
+pub struct FailedZoneStatus {
+    /// Its name, or another identifier if the name is unknown.
     pub name: String,
     /// Its id, if that is known.
     pub id: Option<String>,
-    /// Why it can't be opened, and what to do about it.
+    /// Why it failed to open, and what to do about it.
     pub why: String,
-    /// The directories that it belongs on.
+    /// Its configured mount points.
     #[serde(default)]
     pub places: Vec<std::path::PathBuf>,
 }
 
-/// A zone that stands in the mount, and that this node takes no part in.
+/// A zone that is mounted in the volume, but that this node has not joined.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct ElsewhereView {
-    /// Where.
+pub struct UnjoinedZone {
+    /// Its mount point.
     pub path: std::path::PathBuf,
-    /// What people call it.
+    /// Its name.
     pub name: String,
     /// Its id.
     pub id: String,
-    /// Where members of it were heard of.
+    /// The last known addresses of its members.
     pub addresses: Vec<String>,
 }
 
-impl ElsewhereView {
-    /// What it is, and how to take part in it.
+impl UnjoinedZone {
+    /// A message that explains how to join the zone.
     pub fn advice(&self) -> String {
-        let ElsewhereView { path, name, addresses, .. } = self;
+        let UnjoinedZone { path, name, addresses, .. } = self;
         let (path, members) = (
             path.display(),
             if addresses.is_empty() { String::new() } else { format!(" (at {})", addresses.join(", ")) },
         );
         format!(
-            "zone {name} stands at {path}, and this node takes no part in it: `nexus-fuse join {path}` if it is open \
-             to members of the zone around it; else ask a member{members} for an invitation (`nexus-fuse zone invite \
+            "this node has not joined zone {name} at {path}: `nexus-fuse join {path}` if it is open \
+             to members of its parent zone; otherwise ask a member{members} for an invitation (`nexus-fuse zone invite \
              {name}` there), then `nexus-fuse join INVITATION {path}`"
         )
     }
 }
 
-/// What an entry of a zone's log changed.
+/// A change made by an entry of a zone's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ZoneChange {
-    /// Where to go on after it: one more than the entry's index.
+    /// The cursor that resumes after this change: the entry's index plus one.
     pub next: u64,
-    /// What happened: `made`, `removed`, `changed`, or `missed` where changes were left out.
+    /// The kind of change: `made`, `removed`, `changed`, or `missed` for a gap in the feed.
     pub change: String,
-    /// Where, from the zone's root on, if that is known.
+    /// The path relative to the zone's root, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// The inode, if that is known.
@@ -285,22 +285,22 @@ pub struct ZoneChange {
 pub struct ZoneMember {
     /// Its id in the zone.
     pub id: String,
-    /// What people call it.
+    /// Its name.
     pub name: String,
     /// Where it listens.
     pub addresses: Vec<String>,
-    /// Whether it votes.
+    /// Whether it is a voter.
     pub votes: bool,
-    /// Whether it has none of the files.
+    /// Whether it is a witness, which stores no files.
     #[serde(default)]
     pub witness: bool,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leads: bool,
     /// Whether it is this node.
     pub here: bool,
-    /// Entries that it lags behind, if this node leads or has just probed it.
+    /// Its replication lag in log entries, if this node is the leader or has just probed it.
     pub lag: Option<u64>,
-    /// What it has to itself for now (`zone_commit=async`): `all`, `part` or nothing.
+    /// The scope of its write delegation (`zone_commit=async`), if it holds one: `all` or `part`.
     #[serde(default)]
     pub alone: Option<String>,
     /// Whether it responded to a probe just now; absent if there was none.

@@ -219,7 +219,6 @@ impl DaemonHandler {
 
 impl Handler for DaemonHandler {
     fn handle(&self, request: Request) -> Result<Reply, String> {
-        tracing::debug!("asked for {request:?}");
         let text = |error: nexus::Error| error.to_string();
         match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status()))),

@@ -14,16 +14,16 @@ use crate::attach::{Attachments, Listed};
 
 /// How often the stores' counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Failed attempts without progress from which a store counts as unreachable. Single ones are normal.
+/// A store counts as unreachable after this many failed attempts without progress. Isolated failures are normal.
 const MIN_FAILED_TRIES: u64 = 3;
-/// How long a store counts as unreachable after its last failure, unless content moves before.
+/// How long a store counts as unreachable after its last failure, unless a transfer succeeds first.
 const FAILURE_AGE: Duration = Duration::from_secs(60);
 
 /// Finds failing stores from their request counters, so that health reports cost no requests.
 #[derive(Default)]
 pub(super) struct StoreMonitor(Mutex<BTreeMap<String, Trend>>);
 
-/// A store's counters at the last sample, and its failures since content last moved.
+/// A store's counters at the last sample, and its failures since the last successful transfer.
 #[derive(Default)]
 struct Trend {
     seen: Traffic,
@@ -38,7 +38,7 @@ impl Trend {
         if has_moved || self.failed_at.is_some_and(|at| now.duration_since(at) > FAILURE_AGE) {
             (self.failed_tries, self.failed_at) = (0, None);
         }
-        // A request that failed for good counts even beside progress: a store may serve reads and refuse writes.
+        // A request that exhausted its retries counts despite progress: a store may serve reads and reject writes.
         let given_up = traffic.failures.saturating_sub(seen.failures).saturating_mul(MIN_FAILED_TRIES);
         let retried = if has_moved { 0 } else { traffic.failed_tries.saturating_sub(seen.failed_tries) };
         if given_up + retried > 0 {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_fails_until_content_moves_or_the_failures_are_old() {
+    fn a_store_is_failing_until_a_transfer_succeeds_or_the_failures_expire() {
         let (mut trend, start) = (Trend::default(), Instant::now());
         let mut is_failing = |second, failed_tries, failures, bytes_up| {
             let traffic = Traffic { failed_tries, failures, bytes_up, ..Traffic::default() };
@@ -130,7 +130,7 @@ mod tests {
         };
         assert!(!is_failing(1, 1, 0, 0), "one retry is normal");
         assert!(is_failing(2, 4, 0, 0));
-        assert!(!is_failing(3, 9, 0, 100), "content moves again");
+        assert!(!is_failing(3, 9, 0, 100), "transfers succeed again");
         assert!(is_failing(4, 9, 1, 100), "a request was refused");
         assert!(is_failing(64, 9, 1, 100));
         assert!(!is_failing(65, 9, 1, 100));

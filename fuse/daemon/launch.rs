@@ -1,5 +1,5 @@
-//! Going to the background: the command starts the same program again as the daemon, and
-//! waits on a pipe, the daemon's standard output, until the mount answers or cannot be.
+//! Starts the daemon in the background. The command re-executes itself, then waits on a pipe (the daemon's standard
+//! output) for a report that the mount is ready or has failed.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -14,26 +14,26 @@ use serde::{Deserialize, Serialize};
 
 use super::run::Plan;
 
-/// Longest report in bytes.
+/// Maximum size of the report.
 const MAX_REPORT_BYTES: u64 = 64 << 10;
 
-/// The variable of the C library's tunables, and what is put into it.
+/// The environment variable for glibc's tunables, and the tunable to add.
 const TUNABLES: (&str, &str) = ("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
 
-/// What is told once the mount answers.
+/// The daemon's report that the mount is ready.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ready {
-    /// The daemon.
+    /// The daemon's process id.
     pub pid: u32,
-    /// Where it is mounted.
+    /// The mount point.
     pub target: PathBuf,
-    /// Where the data lies.
+    /// The data directory.
     pub data: PathBuf,
-    /// Whether the volume was made just now.
+    /// Whether the volume was just created.
     pub made: bool,
-    /// Whether all is gone when the daemon ends.
+    /// Whether the volume is volatile: lost when the daemon exits.
     pub throwaway: bool,
-    /// What else the user should know, a sentence each.
+    /// Warnings for the user.
     pub notes: Vec<String>,
 }
 
@@ -45,15 +45,14 @@ enum Report {
     Failed(String),
 }
 
-/// Starts a daemon, and waits until its mount answers. On an error no daemon is left.
+/// Starts a daemon and waits until its mount is ready. On an error, no daemon is left running.
 pub fn start(plan: &Plan) -> Result<Ready, String> {
     let cannot = |error: io::Error| format!("cannot start the daemon: {error}");
-    keep_descriptors_here().map_err(cannot)?;
+    close_inherited_fds_on_exec().map_err(cannot)?;
     let (reports, pipe) = io::pipe().map_err(cannot)?;
     let mut child = command(plan).stdin(Stdio::null()).stdout(pipe).spawn().map_err(cannot)?;
     let mut line = Vec::new();
-    // The command that holds the pipe's writing end is gone by now, so that the daemon's
-    // death ends the reading.
+    // The `Command` that held the pipe's write end has been dropped, so the read ends if the daemon dies.
     let read = BufReader::new(reports).take(MAX_REPORT_BYTES).read_until(b'\n', &mut line);
     match read.map(|_| serde_json::from_slice(&line)) {
         Ok(Ok(Report::Ready(ready))) => Ok(ready),
@@ -63,23 +62,20 @@ pub fn start(plan: &Plan) -> Result<Ready, String> {
         }
         _ => {
             let ended = child.wait().map_or_else(|error| error.to_string(), describe);
-            Err(format!("the daemon {ended} before the mount answered; its log is {}", plan.daemon_log().display()))
+            Err(format!("the daemon {ended} before the mount was ready; see {}", plan.daemon_log().display()))
         }
     }
 }
 
-/// Whatever this process got from its parent beyond the standard streams (a lock that a
-/// script holds, say) ends with it, and is not kept open by the daemon.
-fn keep_descriptors_here() -> io::Result<()> {
+/// Sets close-on-exec on all inherited descriptors except the standard streams, so that the daemon does not keep them
+/// open (a script's lock file, for example).
+fn close_inherited_fds_on_exec() -> io::Result<()> {
     let open: Vec<i32> = std::fs::read_dir("/proc/self/fd")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|fd| *fd > 2)
         .collect();
     for fd in open {
-        #[expect(
-            unsafe_code,
-            reason = "the number is only handed to fcntl(2), which answers EBADF for one that is closed"
-        )]
+        #[expect(unsafe_code, reason = "the number is only passed to fcntl(2), which returns EBADF if it is closed")]
         let fd = unsafe { BorrowedFd::borrow_raw(fd) };
         match rustix::io::fcntl_setfd(fd, FdFlags::CLOEXEC) {
             Ok(()) | Err(rustix::io::Errno::BADF) => {}
@@ -94,7 +90,7 @@ fn command(plan: &Plan) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("nexus-fuse").arg("mount").arg("--daemon").arg(&plan.source);
     command.env(TUNABLES.0, tunables(std::env::var_os(TUNABLES.0)));
-    // Credentials are looked for there, and /etc/fstab's mounts are made without it when the machine starts.
+    // Credentials are looked up under HOME, which is unset when /etc/fstab is mounted at boot.
     command.envs(std::env::home_dir().map(|home| ("HOME", home)));
     command.arg("--data").arg(&config.data);
     command.arg("--metastore").arg(config.drivers.metastore.to_string());
@@ -143,9 +139,8 @@ fn command(plan: &Plan) -> Command {
     command
 }
 
-/// The C library's tunables for the daemon. It registers each thread for restartable sequences,
-/// which nothing here uses, and the kernel then writes to the thread's memory each time that it
-/// begins to run: a twentieth of what a request costs.
+/// The daemon's glibc tunables, which switch restartable sequences off. Nexus does not use them, and with them Linux
+/// writes to a thread's memory each time it is scheduled, which costs about 5% of a request.
 fn tunables(given: Option<OsString>) -> OsString {
     let mut tunables = given.filter(|given| !given.is_empty()).map_or_else(OsString::new, |mut given| {
         given.push(":");
@@ -159,8 +154,8 @@ fn describe(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (_, Some(signal)) => format!("was killed by signal {signal}"),
-        (Some(code), _) => format!("ended with status {code}"),
-        (None, None) => "ended".to_owned(),
+        (Some(code), _) => format!("exited with status {code}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
@@ -168,28 +163,28 @@ fn describe(status: ExitStatus) -> String {
 pub struct Reporter(());
 
 impl Reporter {
-    /// Leaves the session of the terminal. Standard output is the pipe.
+    /// Starts a new session, detached from the terminal. Standard output is the pipe.
     pub fn begin() -> Reporter {
-        // Fails only where this process leads a session already, which is as good.
+        // Fails only if this process is already a group leader, which is harmless.
         let _ = rustix::process::setsid();
-        // Else it would be called "exe", as it was started through /proc.
+        // The process was started as /proc/self/exe, and would otherwise be named "exe".
         let _ = rustix::thread::set_name(c"nexus-fuse");
         Reporter(())
     }
 
-    /// Tells that the mount answers, and lets go of the terminal.
+    /// Reports that the mount is ready, and releases the standard streams.
     pub fn ready(&self, ready: &Ready) {
-        // All but the pipe before the command goes on, so that it leaves nothing half done.
-        let null = let_go().inspect_err(|error| tracing::warn!("cannot let go of the terminal: {error}"));
+        // Release everything but the pipe first, so that the daemon is fully detached when the command returns.
+        let null = detach_stdio().inspect_err(|error| tracing::warn!("cannot detach from the terminal: {error}"));
         self.send(&Report::Ready(ready.clone()));
         if let Ok(null) = null
             && let Err(error) = rustix::stdio::dup2_stdout(&null)
         {
-            tracing::warn!("cannot let go of the pipe: {error}");
+            tracing::warn!("cannot close the report pipe: {error}");
         }
     }
 
-    /// Tells why there is no mount.
+    /// Reports that mounting failed.
     pub fn failed(&self, problem: &str) {
         self.send(&Report::Failed(problem.to_owned()));
     }
@@ -202,15 +197,15 @@ impl Reporter {
             stdout.flush()
         });
         if let Err(error) = sent {
-            // The command was interrupted; the mount is there all the same.
-            tracing::warn!("nobody waits for the report: {error}");
+            // The command was interrupted. The mount is unaffected.
+            tracing::warn!("cannot report to the mount command: {error}");
         }
     }
 }
 
-/// Input and errors go nowhere, and the working folder holds no medium back; answers what
-/// stands for nowhere.
-fn let_go() -> io::Result<File> {
+/// Redirects standard input and error to /dev/null, and changes to `/` so that no file system is kept busy. Returns
+/// /dev/null.
+fn detach_stdio() -> io::Result<File> {
     let null = OpenOptions::new().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
     rustix::stdio::dup2_stderr(&null)?;
@@ -223,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunables_are_added_to_those_that_are_there() {
+    fn tunables_are_appended_to_existing_ones() {
         assert_eq!(tunables(None), "glibc.pthread.rseq=0");
         assert_eq!(tunables(Some("".into())), "glibc.pthread.rseq=0");
         assert_eq!(tunables(Some("glibc.malloc.check=1".into())), "glibc.malloc.check=1:glibc.pthread.rseq=0");

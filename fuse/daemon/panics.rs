@@ -1,6 +1,7 @@
-//! A thread that panics may leave anything half done behind, so the daemon stops at once:
-//! what was acknowledged is in the log, and the next start recovers it. Users of the mount
-//! get errors instead of waiting for answers that never come.
+//! Stops the daemon when any thread panics.
+//!
+//! A panic may leave shared state inconsistent. Everything acknowledged is in the WAL and is recovered at the next
+//! start, and users of the mount get errors instead of hanging.
 
 use std::panic::PanicHookInfo;
 use std::sync::mpsc::Sender;
@@ -10,24 +11,24 @@ use parking_lot::Mutex;
 
 use super::run::Event;
 
-/// Status of a daemon that ended this way (EX_SOFTWARE of sysexits(3)).
+/// The exit status after a panic (EX_SOFTWARE in sysexits(3)).
 pub const EXIT_STATUS: i32 = 70;
 
-/// How long the mount may take to go before the daemon ends without that.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long unmounting may take before the daemon exits anyway.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tells `events` of the first panic of any thread from now on.
+/// Installs a panic hook that logs each panic and reports the first to `events`.
 pub fn watch(events: Sender<Event>) {
     let events = Mutex::new(Some(events));
     std::panic::set_hook(Box::new(move |info| {
         tracing::error!("{}", describe(info));
-        if info.location().is_some_and(|place| is_caught(place.file())) {
+        if info.location().is_some_and(|location| is_caught(location.file())) {
             return;
         }
         if let Some(events) = events.lock().take() {
-            // Should the daemon not be able to end in order, it ends all the same.
+            // Exit even if the orderly shutdown hangs.
             let _ = std::thread::Builder::new().name("last-resort".to_owned()).spawn(|| {
-                std::thread::sleep(PATIENCE);
+                std::thread::sleep(SHUTDOWN_TIMEOUT);
                 std::process::exit(EXIT_STATUS);
             });
             let _ = events.send(Event::Panicked);
@@ -35,21 +36,21 @@ pub fn watch(events: Sender<Event>) {
     }));
 }
 
-/// Whether the metastore's driver catches a panic at this place: redb's, which mean a damaged
-/// page, become errors there.
+/// Whether a panic in this source file is caught. redb panics on a damaged page, and its driver turns that into an
+/// error.
 fn is_caught(file: &str) -> bool {
     file.contains("/redb-")
 }
 
 fn describe(info: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
-    let place = info.location().map_or_else(|| "an unknown place".to_owned(), ToString::to_string);
+    let location = info.location().map_or_else(|| "an unknown location".to_owned(), ToString::to_string);
     let payload = info.payload();
     let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
     let message = text.unwrap_or("no message");
     format!(
-        "thread {} panicked at {place}: {message}\n{}",
-        thread.name().unwrap_or("without a name"),
+        "thread {} panicked at {location}: {message}\n{}",
+        thread.name().unwrap_or("<unnamed>"),
         std::backtrace::Backtrace::capture()
     )
 }
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_driver_catches_is_survived() {
+    fn only_redb_panics_are_survived() {
         assert!(is_caught("/home/ann/.cargo/registry/src/index.crates.io-0/redb-4.6.0/src/tree_store/btree.rs"));
         assert!(!is_caught("src/drivers/metastore/redb_metastore.rs"));
         assert!(!is_caught("fuse/adapter/ops.rs"));

@@ -1,4 +1,4 @@
-//! What changes in a zone, as people read it: paths instead of numbers, as far as they are known.
+//! Serves `zone watch`: a zone's change feed, with inode numbers resolved to paths where possible.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use nexus::zones::{JoinedZone, ZoneMemberId};
 use super::ZoneMounts;
 use crate::control::{Reply, ZoneChange};
 
-/// Longest that one question waits.
-const MOST: Duration = Duration::from_secs(60);
+/// The longest that one request waits for a change.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 impl ZoneMounts {
-    /// The next changes of a zone.
+    /// Returns the next changes of a zone, from this node's feed or that of member `by`.
     pub(super) fn changes(
         &self,
         joined: &JoinedZone,
@@ -19,9 +19,9 @@ impl ZoneMounts {
         by: Option<ZoneMemberId>,
         wait: Duration,
     ) -> Result<Reply, String> {
-        let events = joined.changes(from, by, wait.min(MOST)).map_err(|error| error.to_string())?;
+        let events = joined.changes(from, by, wait.min(MAX_WAIT)).map_err(|error| error.to_string())?;
         let Some(next) = events.last().map(|event| event.next) else {
-            return Err("the zone has not said where it is; is it being closed?".to_owned());
+            return Err("the zone did not report its log position; it may be closing".to_owned());
         };
         let changes = joined.path_changes(&events).map_err(|error| error.to_string())?;
         let changes = changes.into_iter().map(|change| ZoneChange {

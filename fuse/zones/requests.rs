@@ -1,4 +1,4 @@
-//! What people ask about zones, done.
+//! Executes the control protocol's zone requests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,47 +8,50 @@ use nexus::zones::{Invite, JoinedZone, NoRecovery, Role, Unmounted, plan_recover
 use nexus_kernel::{Clock, NodeId, SystemClock, ZoneIndex};
 
 use super::{ZoneMounts, audit};
-use crate::control::{Reply, ZoneAsk};
+use crate::control::{Reply, ZoneRequest};
 use crate::mount::{self, MountError, Unmount};
 
-/// How long members may take to hear that a zone is destroyed before those that know of it go.
-const TO_HEAR: Duration = Duration::from_secs(10);
+/// How long a destroyed zone is kept so that the remaining members can learn of its destruction.
+const DESTROY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 fn text(error: nexus::Error) -> String {
     error.to_string()
 }
 
 impl ZoneMounts {
-    /// Does what is asked; `node` is the directory that an inode number of the outer mount means.
-    pub fn handle(&self, ask: ZoneAsk, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
+    /// Executes a request. `node` maps an inode number of the mount to a file id.
+    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
         if matches!(
-            ask,
-            ZoneAsk::Share { .. } | ZoneAsk::Join { .. } | ZoneAsk::JoinByPath { .. } | ZoneAsk::Mount { .. }
+            request,
+            ZoneRequest::Share { .. }
+                | ZoneRequest::Join { .. }
+                | ZoneRequest::JoinByPath { .. }
+                | ZoneRequest::Mount { .. }
         ) {
             self.check_mountable().map_err(|why| format!("{why}. Nothing was changed"))?;
         }
-        let changed = self.zone_changed_by(&ask, &node);
-        self.execute(ask, node).map_err(|error| match changed.and_then(|joined| self.quorum_advice(&joined)) {
+        let changed = self.zone_changed_by(&request, &node);
+        self.execute(request, node).map_err(|error| match changed.and_then(|joined| self.quorum_advice(&joined)) {
             Some(advice) => format!("{error}; {advice}"),
             None => error,
         })
     }
 
     /// The existing zone whose quorum a request needs.
-    fn zone_changed_by(&self, ask: &ZoneAsk, node: &impl Fn(u64) -> NodeId) -> Option<Arc<JoinedZone>> {
-        match ask {
-            ZoneAsk::Share { inode, .. }
-            | ZoneAsk::Join { inode, .. }
-            | ZoneAsk::JoinByPath { inode, .. }
-            | ZoneAsk::Mount { inode, .. } => self.joined_at(node(*inode).zone()),
-            ZoneAsk::Invite { name, .. }
-            | ZoneAsk::RemoveMember { name, .. }
-            | ZoneAsk::TransferLeader { name, .. }
-            | ZoneAsk::SetReplicas { name, .. }
-            | ZoneAsk::Open { name, .. }
-            | ZoneAsk::Destroy { name, here: false, .. }
-            | ZoneAsk::Leave { name } => self.named(name).ok(),
-            ZoneAsk::Unmount { path } => {
+    fn zone_changed_by(&self, request: &ZoneRequest, node: &impl Fn(u64) -> NodeId) -> Option<Arc<JoinedZone>> {
+        match request {
+            ZoneRequest::Share { inode, .. }
+            | ZoneRequest::Join { inode, .. }
+            | ZoneRequest::JoinByPath { inode, .. }
+            | ZoneRequest::Mount { inode, .. } => self.joined_at(node(*inode).zone()),
+            ZoneRequest::Invite { name, .. }
+            | ZoneRequest::RemoveMember { name, .. }
+            | ZoneRequest::TransferLeader { name, .. }
+            | ZoneRequest::SetReplicas { name, .. }
+            | ZoneRequest::Open { name, .. }
+            | ZoneRequest::Destroy { name, here: false, .. }
+            | ZoneRequest::Leave { name } => self.named(name).ok(),
+            ZoneRequest::Unmount { path } => {
                 let place = self.survey().into_iter().find(|place| place.path == *path)?;
                 self.joined_at(place.node.zone()).or_else(|| self.joined_at(place.joined?))
             }
@@ -61,13 +64,13 @@ impl ZoneMounts {
         quorum_advice(&joined.report().ok()?)
     }
 
-    fn execute(&self, ask: ZoneAsk, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
-        match ask {
-            ZoneAsk::Share { inode, name, ttl_sec, replicas, open } => {
+    fn execute(&self, request: ZoneRequest, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
+        match request {
+            ZoneRequest::Share { inode, name, ttl_sec, replicas, open } => {
                 self.ensure_listening()?;
                 let dir = node(inode);
                 let shared = self.volume.share(dir, &name, &|joined| self.show(dir, joined.index()));
-                // Where it failed, what was shown already is taken away.
+                // On failure, remove the mount that was already made.
                 let joined = shared.inspect_err(|_| self.refresh()).map_err(text)?;
                 if let Some(replicas) = replicas {
                     joined.set_replicas(replicas).map_err(|error| error.to_string())?;
@@ -78,7 +81,7 @@ impl ZoneMounts {
                 self.refresh();
                 self.invitation(&joined, ttl_sec)
             }
-            ZoneAsk::Join { invite, inode } => {
+            ZoneRequest::Join { invite, inode } => {
                 let parsed = invite.map(|invite| Invite::parse(&invite, SystemClock.now()).map_err(|e| e.to_string()));
                 let invite = parsed.transpose()?;
                 self.ensure_listening()?;
@@ -90,87 +93,90 @@ impl ZoneMounts {
                 self.refresh();
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
-            ZoneAsk::JoinByPath { address, names, inode } => {
+            ZoneRequest::JoinByPath { address, names, inode } => {
                 self.ensure_listening()?;
                 let names: Vec<_> = names.into_iter().map(String::into_bytes).collect();
                 let joined = self.volume.join_by_path(&address, &names, node(inode)).map_err(text)?;
                 self.refresh();
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
-            ZoneAsk::Witness { invite } => {
+            ZoneRequest::Witness { invite } => {
                 let invite = Invite::parse(&invite, SystemClock.now()).map_err(|error| error.to_string())?;
                 self.ensure_listening()?;
                 let joined = self.volume.join_as_witness(&invite).map_err(text)?;
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
-            ZoneAsk::List => Ok(self.list()),
-            ZoneAsk::Probe => {
+            ZoneRequest::List => Ok(self.list()),
+            ZoneRequest::Probe => {
                 self.volume.probe_members();
                 Ok(self.list())
             }
-            ZoneAsk::Invite { name, ttl_sec, witness: true } => {
-                let invite = self.volume.invite_witness(&*self.member_of(&name)?, Duration::from_secs(ttl_sec));
+            ZoneRequest::Invite { name, ttl_sec, witness: true } => {
+                let invite = self.volume.invite_witness(&*self.writable_zone(&name)?, Duration::from_secs(ttl_sec));
                 Ok(Reply::Text { text: invite.map_err(text)? })
             }
-            ZoneAsk::Invite { name, ttl_sec, witness: false } => self.invitation(&*self.member_of(&name)?, ttl_sec),
-            ZoneAsk::RemoveMember { name, member } => {
-                let joined = self.member_of(&name)?;
+            ZoneRequest::Invite { name, ttl_sec, witness: false } => {
+                self.invitation(&*self.writable_zone(&name)?, ttl_sec)
+            }
+            ZoneRequest::RemoveMember { name, member } => {
+                let joined = self.writable_zone(&name)?;
                 let member = find_member(&joined, &member)?;
                 if member == joined.member() {
-                    return Err("that is this node: use `nexus-fuse zone leave`".to_owned());
+                    return Err("that member is this node: use `nexus-fuse zone leave`".to_owned());
                 }
                 self.volume.remove_member(&joined, member).map_err(text)?;
                 Ok(Reply::Done)
             }
-            ZoneAsk::TransferLeader { name, member } => {
+            ZoneRequest::TransferLeader { name, member } => {
                 let joined = self.named(&name)?;
                 let member = find_member(&joined, &member)?;
                 let node = self.volume.node().map_err(text)?;
                 node.transfer(&joined, member).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
-            ZoneAsk::Locate { name, member, address } => {
+            ZoneRequest::Locate { name, member, address } => {
                 let joined = self.named(&name)?;
                 let member = find_member(&joined, &member)?;
                 if member == joined.member() {
-                    return Err("that is this node: mount it with --listen or --advertise".to_owned());
+                    return Err("that member is this node: to change its address, mount with --listen or --advertise"
+                        .to_owned());
                 }
                 let node = self.volume.node().map_err(text)?;
                 node.locate(&joined, member, &address).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
-            ZoneAsk::SetReplicas { name, replicas } => {
-                self.member_of(&name)?.set_replicas(replicas).map_err(|error| error.to_string())?;
+            ZoneRequest::SetReplicas { name, replicas } => {
+                self.writable_zone(&name)?.set_replicas(replicas).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
-            ZoneAsk::Open { name, open } => {
-                self.member_of(&name)?.set_open(open).map_err(|error| error.to_string())?;
+            ZoneRequest::Open { name, open } => {
+                self.writable_zone(&name)?.set_open(open).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
-            ZoneAsk::Create { name, owner } => {
+            ZoneRequest::Create { name, owner } => {
                 self.ensure_listening()?;
                 let joined = self.volume.create_zone(&name, owner).map_err(text)?;
                 Ok(Reply::Text { text: joined.id().to_string() })
             }
-            ZoneAsk::Mount { name, inode } => {
+            ZoneRequest::Mount { name, inode } => {
                 self.volume.mount_zone(&*self.named(&name)?, node(inode)).map_err(text)?;
                 self.refresh();
                 Ok(Reply::Done)
             }
-            ZoneAsk::Unmount { path } => {
+            ZoneRequest::Unmount { path } => {
                 let unmounted = self.unmount(&path);
                 self.refresh();
                 Ok(Reply::Text { text: unmounted?.to_owned() })
             }
-            ZoneAsk::Destroy { name, here, user } => self.destroy(&name, here, user),
-            ZoneAsk::Recover { name, keep, yes, user } => self.recover(&name, &keep, yes, user),
-            ZoneAsk::Audit => Ok(Reply::Text { text: audit::read(self.volume.path())? }),
-            ZoneAsk::Leave { name } => {
+            ZoneRequest::Destroy { name, here, user } => self.destroy(&name, here, user),
+            ZoneRequest::Recover { name, keep, yes, user } => self.recover(&name, &keep, yes, user),
+            ZoneRequest::Audit => Ok(Reply::Text { text: audit::read(self.volume.path())? }),
+            ZoneRequest::Leave { name } => {
                 let joined = self.named(&name)?;
                 let report = joined.report().map_err(|error| error.to_string())?;
                 if report.members.len() < 2 && report.group.role != Role::Stopped {
                     return Err(format!(
-                        "this node is the last member of zone {name}, whose files would be gone: unmount it, which \
+                        "this node is the last member of zone {name}, so leaving would delete its files: unmount it, which \
                          puts it in the trash, or have another node join first"
                     ));
                 }
@@ -179,15 +185,15 @@ impl ZoneMounts {
                 self.refresh();
                 left.map(|()| Reply::Done)
             }
-            ZoneAsk::Changes { name, from, member, wait_ms } => {
+            ZoneRequest::Changes { name, from, member, wait_ms } => {
                 let joined = self.named(&name)?;
                 let by = member.map(|member| find_member(&joined, &member)).transpose()?;
                 self.changes(&joined, from, by, Duration::from_millis(wait_ms))
             }
-            ZoneAsk::Digest { name } => {
+            ZoneRequest::Digest { name } => {
                 let joined = self.named(&name)?;
                 if joined.is_witness() {
-                    return Err(format!("this node is a witness of zone {name}, and has none of its files"));
+                    return Err(format!("this node is a witness of zone {name}, and stores none of its files"));
                 }
                 let (index, digest) = joined.zone().digest().map_err(|error| error.to_string())?;
                 Ok(Reply::Text { text: format!("{digest:032x} at {index}") })
@@ -202,8 +208,8 @@ impl ZoneMounts {
         })
     }
 
-    /// The same, where the zone is to be changed.
-    fn member_of(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
+    /// Looks up a zone that is to be changed. Fails if this node has been removed from it.
+    fn writable_zone(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
         let joined = self.named(name)?;
         match joined.is_removed() {
             true => Err(format!(
@@ -219,33 +225,36 @@ impl ZoneMounts {
         Ok(Reply::Text { text: invite })
     }
 
-    /// Takes the zone at `path` away from there; what became of it.
+    /// Unmounts the zone at `path`, and describes what happened to the zone.
     fn unmount(&self, path: &Path) -> Result<&'static str, String> {
         let place = self.survey().into_iter().find(|place| place.path == path);
         let Some(place) = place else {
-            return Err(format!("no zone stands at {}: see `nexus-fuse zone ls`", path.display()));
+            return Err(format!("no zone is mounted at {}: see `nexus-fuse zone ls`", path.display()));
         };
         self.take_down_at(path)?;
         let unmounted = self.volume.unmount_zone(place.node).map_err(text)?;
         Ok(match unmounted {
-            Unmounted::Elsewhere => "it stands elsewhere, too",
-            Unmounted::NotJoined => "this node took no part in it",
-            Unmounted::Left => "this node has left it; the others go on",
-            Unmounted::InTrash => "nobody else has it, so it is in the trash: `nexus-fuse zone restore` brings it back",
+            Unmounted::Elsewhere => "it is still mounted elsewhere",
+            Unmounted::NotJoined => "this node had not joined it",
+            Unmounted::Left => "this node has left it, and the other members keep it",
+            Unmounted::InTrash => "no other node stores it, so it is in the trash (see `nexus-fuse zone restore`)",
         })
     }
 
     fn destroy(&self, name: &str, here: bool, user: u32) -> Result<Reply, String> {
         let data = self.volume.path();
-        let note = |what: &str, id: String| audit::note(data, &format!("user {user}: zone {name} ({id}) {what}"));
+        let record = |what: &str, id: String| audit::record(data, &format!("user {user}: zone {name} ({id}) {what}"));
         if let Some(closed) = self.volume.closed_zone_named(name) {
             if !here {
-                return Err(format!("zone {name} can't be opened: with --here, what this node has of it is deleted"));
+                return Err(format!("zone {name} can't be opened: use --here to delete this node's copy"));
             }
-            note("can't be opened and is given up", closed.id.map(|id| id.to_string()).unwrap_or_default())?;
+            record(
+                "failed to open and is deleted on this node",
+                closed.id.map(|id| id.to_string()).unwrap_or_default(),
+            )?;
             self.volume.give_up_zone(&closed).map_err(text)?;
             self.refresh();
-            return Ok(Reply::Text { text: "what this node had of it is deleted".to_owned() });
+            return Ok(Reply::Text { text: "deleted on this node only".to_owned() });
         }
         let joined = self.named(name)?;
         let report = joined.report().map_err(|error| error.to_string())?;
@@ -253,14 +262,14 @@ impl ZoneMounts {
         let others: Vec<String> = others.map(|member| member.about.name.clone()).collect();
         if here && report.has_quorum && !others.is_empty() && self.quorum_advice(&joined).is_none() {
             return Err(format!(
-                "zone {name} has a majority, which would go on counting this node: use `nexus-fuse zone leave`"
+                "zone {name} still has a quorum, and this node would remain a member: use `nexus-fuse zone leave` instead"
             ));
         }
-        // Here, it ends with this.
-        let _alone = self.ended.lock();
+        // Keeps `end_zones` from deleting the zone concurrently.
+        let _guard = self.ended.lock();
         self.take_down(joined.index())?;
         let what = if here { "is deleted on this node" } else { "is destroyed for all" };
-        note(what, joined.id().to_string()).inspect_err(|_| self.refresh())?;
+        record(what, joined.id().to_string()).inspect_err(|_| self.refresh())?;
         let done = if here {
             self.volume.delete_zone_here(&joined).map(|()| Vec::new())
         } else {
@@ -270,13 +279,13 @@ impl ZoneMounts {
         let left = done.map_err(text)?;
         Ok(Reply::Text {
             text: if here {
-                "what this node had of it is deleted".to_owned()
+                "deleted on this node only".to_owned()
             } else if left.is_empty() {
-                "it is deleted".to_owned()
+                "deleted on all members".to_owned()
             } else {
                 format!(
-                    "it is deleted here; not reached: {}, where `nexus-fuse zone destroy {name} --here --yes` is to be \
-                     run",
+                    "deleted, except on these unreachable members: {}. Run `nexus-fuse zone destroy {name} --here \
+                     --yes` on each of them",
                     left.join(", ")
                 )
             },
@@ -289,27 +298,27 @@ impl ZoneMounts {
         let keep = keep.iter().map(|member| find_member(&joined, member)).collect::<Result<Vec<_>, _>>()?;
         let plan = plan_recovery(&report.group.membership, joined.member(), &keep).map_err(|why| match why {
             NoRecovery::NotNeeded => format!(
-                "those that would be left are a majority of zone {name}: take the others out with `nexus-fuse zone \
+                "the remaining members are a quorum of zone {name}: remove the others with `nexus-fuse zone \
                  remove-member`"
             ),
-            NoRecovery::NotWithout => format!("this node is no member of zone {name} any more: recover it elsewhere"),
+            NoRecovery::NotWithout => format!("this node is no longer a member of zone {name}: recover it on a member"),
             NoRecovery::NoMember => format!("zone {name} has no such member: see `nexus-fuse zone status`"),
         })?;
         // The same verdict as in `zone status`, whose probes notice a lost quorum before Raft does.
         if report.has_quorum && self.quorum_advice(&joined).is_none() {
             return Err(format!(
-                "a majority of zone {name} is there, so nothing is lost: `nexus-fuse zone remove-member` takes \
-                 single members out"
+                "zone {name} has a quorum and needs no recovery: remove lost members with \
+                 `nexus-fuse zone remove-member`"
             ));
         }
         let lost: Vec<String> = plan.lost.iter().map(|(id, name)| format!("{name} ({id})")).collect();
         let at = |index: Option<u64>| index.map_or_else(|| "none".to_owned(), |index| index.to_string());
         if !yes {
             return Err(format!(
-                "zone {name} would go on with {} of {} members, from what this node has: its log up to entry {}, of \
-                 which {} is known to be agreed on. Lost for good, and never let in again: {}. Changes that only \
-                 they had are gone, and content that only they had. Should they still run, they must not go on \
-                 with what they have. Say --yes if that is meant",
+                "zone {name} would continue with {} of {} members, from this node's log (last entry {}, \
+                 committed {}). These members would be removed permanently: {}. Changes and content that only \
+                 they have would be lost. If any of them still runs, it must not keep using its copy. \
+                 Add --yes to proceed",
                 plan.membership.members.len(),
                 report.members.len(),
                 at(report.group.last),
@@ -323,50 +332,50 @@ impl ZoneMounts {
             at(report.group.last),
             lost.join(", ")
         );
-        audit::note(self.volume.path(), &what)?;
+        audit::record(self.volume.path(), &what)?;
         let recovered = self.volume.recover_zone(&joined, &plan);
         self.refresh();
         let lacking = recovered.map_err(text)?;
         let content = if lacking.is_empty() {
-            "all content is there".to_owned()
+            "no content was lost".to_owned()
         } else {
-            format!("content that only these had is gone: {}", lacking.join(", "))
+            format!("content stored only on these members is lost: {}", lacking.join(", "))
         };
-        Ok(Reply::Text { text: format!("it goes on with {} of them; {content}", plan.membership.members.len()) })
+        Ok(Reply::Text { text: format!("recovered (remaining members: {}); {content}", plan.membership.members.len()) })
     }
 
-    /// Deletes zones that another member has destroyed, once all know or have had the time to.
+    /// Deletes zones that another member has destroyed, once all members know or the grace period is over.
     pub(super) fn end_zones(&self) {
         let Some(mut seen) = self.ended.try_lock() else { return };
         for joined in self.volume.ended_zones() {
             let first = match seen.get(&joined.id().0) {
                 Some(first) => *first,
                 None => {
-                    // Without a majority nobody can be told.
+                    // Fails without a quorum.
                     if let Err(error) = joined.note_end() {
-                        tracing::info!("the others are not told that this node knows of the end of a zone: {error}");
+                        tracing::info!("cannot acknowledge the destruction of a zone: {error}");
                     }
                     *seen.entry(joined.id().0).or_insert_with(Instant::now)
                 }
             };
-            if !joined.unaware_of_end().is_empty() && first.elapsed() < TO_HEAR {
+            if !joined.unaware_of_end().is_empty() && first.elapsed() < DESTROY_GRACE_PERIOD {
                 continue;
             }
             let what = format!("zone {} ({}) was destroyed by another member", joined.name(), joined.id());
-            let ended = audit::note(self.volume.path(), &what).and_then(|()| {
+            let ended = audit::record(self.volume.path(), &what).and_then(|()| {
                 for place in self.places(joined.index()) {
                     drop(self.standing().remove(&place));
                 }
                 self.volume.delete_zone_here(&joined).map_err(text)
             });
             if let Err(error) = ended {
-                tracing::warn!("zone {} stays, though it was destroyed: {error}", joined.name());
+                tracing::warn!("cannot delete destroyed zone {}: {error}", joined.name());
             }
             self.refresh();
         }
     }
 
-    /// Unmounts a zone wherever it is mounted, if nobody uses it.
+    /// Unmounts all mounts of a zone. Fails if one is busy.
     fn take_down(&self, index: ZoneIndex) -> Result<(), String> {
         self.places(index).iter().try_for_each(|place| self.take_down_at(place))
     }
@@ -374,7 +383,7 @@ impl ZoneMounts {
     fn take_down_at(&self, place: &Path) -> Result<(), String> {
         let within = mount::table::mounts().map_err(|error| error.to_string())?;
         if within.iter().any(|entry| entry.target != place && entry.target.starts_with(place)) {
-            return Err(format!("something is mounted below {}: take it away first", place.display()));
+            return Err(format!("something is mounted below {}: unmount it first", place.display()));
         }
         let mount = self.standing().remove(place);
         if let Some((index, mount)) = mount
@@ -382,9 +391,9 @@ impl ZoneMounts {
         {
             self.standing().insert(place.to_owned(), (index, mount));
             return Err(match error {
-                // What is done to its zone can't wait for who has it open.
+                // The zone operation cannot wait for open files to be closed.
                 MountError::Busy(_) => {
-                    format!("{0} is in use: end that first (`fuser -vm {0}` tells who it is)", place.display())
+                    format!("{0} is in use: stop the processes that `fuser -vm {0}` lists", place.display())
                 }
                 other => other.to_string(),
             });
@@ -402,6 +411,6 @@ fn find_member(joined: &JoinedZone, wanted: &str) -> Result<nexus::zones::ZoneMe
     match found.as_slice() {
         [one] => Ok(one.id),
         [] => Err(format!("zone {} has no member {wanted}: see `nexus-fuse zone status`", joined.name())),
-        _ => Err(format!("zone {} has several members {wanted}: give the beginning of an id", joined.name())),
+        _ => Err(format!("zone {} has several members named {wanted}: use an id prefix", joined.name())),
     }
 }

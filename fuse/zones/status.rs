@@ -1,4 +1,4 @@
-//! Describes the zones of a mount, and their health, for the command line.
+//! Builds the status of a mount's zones for the control protocol.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use nexus::state::{Condition, ConditionKind};
 use nexus::zones::{Alone, ClosedZone, MemberStatus, Probe, Role, ZoneId, ZoneReport, under_replicated_bytes};
 
 use super::{Place, ZoneMounts};
-use crate::control::{ClosedView, Reply, ZoneMember, ZoneView};
+use crate::control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
 
 impl ZoneMounts {
     /// The conditions that only the daemon knows: zones that are not mounted, and a listener that failed.
@@ -40,7 +40,7 @@ impl ZoneMounts {
         let (reports, mut conditions) = self.volume.zone_health();
         conditions.extend(self.conditions());
         let places = self.survey();
-        let closed = self.volume.closed_zones().into_iter().map(|zone: ClosedZone| ClosedView {
+        let closed = self.volume.closed_zones().into_iter().map(|zone: ClosedZone| FailedZoneStatus {
             name: zone.title(),
             id: zone.id.map(|id| id.to_string()),
             places: zone.id.map(|id| places_of(&places, id)).unwrap_or_default(),
@@ -50,19 +50,19 @@ impl ZoneMounts {
         Reply::Zones { zones, closed: closed.collect(), elsewhere }
     }
 
-    /// The zones of these reports, each with its share of the conditions.
-    pub(crate) fn views(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<ZoneView> {
+    /// Converts zone reports to their status, each with the conditions that concern it.
+    pub(crate) fn views(&self, reports: &[ZoneReport], conditions: &[Condition]) -> Vec<SharedZoneStatus> {
         let places = if reports.is_empty() { Vec::new() } else { self.survey() };
-        reports.iter().map(|report| self.view(report, &places, conditions)).collect()
+        reports.iter().map(|report| self.zone_status(report, &places, conditions)).collect()
     }
 
-    fn view(&self, report: &ZoneReport, places: &[Place], conditions: &[Condition]) -> ZoneView {
+    fn zone_status(&self, report: &ZoneReport, places: &[Place], conditions: &[Condition]) -> SharedZoneStatus {
         let id = report.id.to_string();
         let conditions: Vec<_> =
             conditions.iter().filter(|found| found.zone_id.as_ref() == Some(&id)).cloned().collect();
         let lacks_quorum =
             |found: &Condition| matches!(found.kind, ConditionKind::ZoneNoQuorum | ConditionKind::ZoneRemoved);
-        ZoneView {
+        SharedZoneStatus {
             witness: report.members.iter().any(|member| member.id == report.member && member.about.witness),
             name: report.name.clone(),
             id,
@@ -86,7 +86,7 @@ impl ZoneMounts {
             bucket_objects: report.bucket_objects,
             lacks_room: report.lacks_room,
             metastore_bytes: report.stats.metastore_bytes,
-            members: report.members.iter().map(|member| member_view(report, member)).collect(),
+            members: report.members.iter().map(|member| member_status(report, member)).collect(),
             places: places_of(places, report.id),
             under_replicated_bytes: under_replicated_bytes(report),
             conditions,
@@ -94,7 +94,7 @@ impl ZoneMounts {
     }
 }
 
-fn member_view(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
+fn member_status(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
     let here = member.id == report.member;
     let unreplicated = report.group.last.zip(member.matched).map(|(last, matched)| last.saturating_sub(matched));
     ZoneMember {

@@ -4,23 +4,23 @@ use nexus::config::ByteSize;
 use nexus_kernel::Timestamp;
 
 use crate::cli::status::{condition_line, push};
-use crate::control::{ClosedView, ElsewhereView, ZoneView};
+use crate::control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
 use crate::daemon::logger::rfc3339;
 
-pub(super) fn closed_line(zone: &ClosedView) -> String {
+pub(super) fn closed_line(zone: &FailedZoneStatus) -> String {
     format!("{}  CAN'T BE OPENED: {}", zone.name, zone.why)
 }
 
-pub(super) fn elsewhere_line(zone: &ElsewhereView) -> String {
+pub(super) fn elsewhere_line(zone: &UnjoinedZone) -> String {
     format!("{}  not joined: `nexus-fuse status` tells how  {}", zone.name, zone.path.display())
 }
 
-pub(super) fn trash_line(zone: &ZoneView) -> Option<String> {
+pub(super) fn trash_line(zone: &SharedZoneStatus) -> Option<String> {
     let since = Timestamp { sec: zone.trashed_since?, nsec: 0 };
     Some(format!("{}  {}  since {}", zone.name, zone.id, rfc3339(since)))
 }
 
-pub(super) fn line(zone: &ZoneView) -> String {
+pub(super) fn line(zone: &SharedZoneStatus) -> String {
     let quorum = match (zone.removed, zone.has_quorum) {
         (true, _) => ", REMOVED by another member",
         (false, true) if zone.lacks_room => ", DISK FULL",
@@ -39,7 +39,7 @@ pub(super) fn line(zone: &ZoneView) -> String {
     format!("{}  {} members, {}{quorum}  {places}", zone.name, zone.members.len(), zone.role)
 }
 
-pub(super) fn describe(zone: &ZoneView) -> Vec<String> {
+pub(super) fn describe(zone: &SharedZoneStatus) -> Vec<String> {
     let mut out = Vec::new();
     let number = |at: Option<u64>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
     let quorum = match (zone.removed, zone.has_quorum) {

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{Output, ask_volume, text_of, volume_of};
 use crate::cli::find;
 use crate::cli::zone_args::{JoinArgs, ShareArgs};
-use crate::control::ZoneAsk;
+use crate::control::ZoneRequest;
 
 /// Makes a directory a zone.
 pub(super) fn share(args: &ShareArgs) -> Result<Output, String> {
@@ -41,7 +41,7 @@ pub(super) fn share(args: &ShareArgs) -> Result<Output, String> {
     let synced = std::fs::File::open(&path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
     synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
     let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
-    let ask = ZoneAsk::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
+    let ask = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
     let invite = text_of(ask_volume(&volume, ask)?)?;
     if !args.json {
         eprintln!("{} is zone {} from now on. To join it, elsewhere:", printable(&path), printable(&name));
@@ -83,7 +83,7 @@ pub(super) fn join(args: &JoinArgs) -> Result<Output, String> {
         {
             return Err("a witness is mounted nowhere: give the invitation alone, and --mount to say which node".into());
         }
-        let ask = ZoneAsk::Witness { invite: invitation(&joined(&args.places))? };
+        let ask = ZoneRequest::Witness { invite: invitation(&joined(&args.places))? };
         let name = text_of(ask_volume(&volume_of(args.mount.as_deref())?, ask)?)?;
         return Ok(Output::message(&name, format!("this node is a witness of zone {name}")));
     }
@@ -108,8 +108,8 @@ pub(super) fn join(args: &JoinArgs) -> Result<Output, String> {
     };
     on_empty_directory(directory, |volume, path, inode| {
         let ask = match source {
-            Source::Invitation(invite) => ZoneAsk::Join { invite, inode },
-            Source::Node((address, names)) => ZoneAsk::JoinByPath { address, names, inode },
+            Source::Invitation(invite) => ZoneRequest::Join { invite, inode },
+            Source::Node((address, names)) => ZoneRequest::JoinByPath { address, names, inode },
         };
         Ok(Output::mounted(&text_of(ask_volume(volume, ask)?)?, path))
     })

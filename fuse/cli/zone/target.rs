@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Listed, ask_volume, list, volume_of};
 use crate::cli::find::{self, Volume};
-use crate::control::{Reply, ZoneAsk};
+use crate::control::{Reply, ZoneRequest};
 
 /// Shortest beginning of an id that names a zone.
 const MIN_ID_PREFIX: usize = 4;
@@ -40,7 +40,7 @@ impl Known {
 
 impl Target {
     /// Sends the request that `ask` builds from the zone's key.
-    pub fn ask(&self, ask: impl FnOnce(String) -> ZoneAsk) -> Result<Reply, String> {
+    pub fn ask(&self, ask: impl FnOnce(String) -> ZoneRequest) -> Result<Reply, String> {
         ask_volume(&self.volume, ask(self.key.clone()))
     }
 
@@ -60,7 +60,7 @@ impl Target {
 
     /// The volume's only zone among those that `is_eligible` accepts, given whether a zone is in the trash.
     pub fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> Result<Target, String> {
-        let listed = list(&volume, ZoneAsk::List)?;
+        let listed = list(&volume, ZoneRequest::List)?;
         let in_trash =
             |zone: &Known| listed.zones.iter().any(|view| view.id == zone.id && view.trashed_since.is_some());
         let mut zones: Vec<Known> = known(&listed).into_iter().filter(|zone| is_eligible(in_trash(zone))).collect();
@@ -80,7 +80,7 @@ impl Target {
 
     /// The volume's zone with this name, or with an id that begins so.
     pub fn named(volume: Volume, word: &str) -> Result<Target, String> {
-        let listed = list(&volume, ZoneAsk::List)?;
+        let listed = list(&volume, ZoneRequest::List)?;
         let found: Vec<Known> = known(&listed).into_iter().filter(|zone| zone.is_called(word)).collect();
         match found.as_slice() {
             [one] => Ok(Target::new(volume, &listed, one.clone(), None)),
@@ -95,7 +95,7 @@ impl Target {
     /// The innermost zone that contains `path`. With `mount`, that mount's membership in the same zone.
     fn at(path: &Path, mount: Option<&Path>) -> Result<Target, String> {
         let (volume, path) = find::containing_zones(path)?;
-        let (listed, path) = (list(&volume, ZoneAsk::List)?, PathBuf::from(&*path.to_string_lossy()));
+        let (listed, path) = (list(&volume, ZoneRequest::List)?, PathBuf::from(&*path.to_string_lossy()));
         if let Some(not_joined) = listed.elsewhere.iter().find(|zone| zone.path == path) {
             return Err(not_joined.advice());
         }
