@@ -1,12 +1,17 @@
 //! Replicated zones of a volume: their metastores, and what is asked of them.
 
 mod check;
+#[path = "share_recovery.rs"]
 mod closed;
 mod health;
+#[path = "path_join.rs"]
 mod hops;
+#[path = "lifecycle.rs"]
 mod life;
 mod metastores;
+#[path = "content_repair.rs"]
 mod missing;
+#[path = "membership.rs"]
 mod places;
 mod share;
 

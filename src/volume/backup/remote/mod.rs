@@ -9,10 +9,14 @@
 //!   (`SegmentStore::retain`).
 //! - Each backup but the first of a chain has what changed since the one before it.
 
+#[path = "../chain_state.rs"]
 mod memory;
 mod parts;
+#[path = "../../restore.rs"]
 mod restore;
+#[path = "../repository.rs"]
 mod shelf;
+#[path = "../worker.rs"]
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,9 @@ use crate::error::Error as VolumeError;
 use crate::folder::DataFolder;
 use crate::limits::StoreLimits;
 
+#[path = "outdated_copies.rs"]
 mod old_copies;
+#[path = "frozen_copy.rs"]
 mod snapshot;
 
 struct Place {

@@ -48,7 +48,6 @@ pub use crate::surroundings::Surroundings;
 pub use crate::units::{BackupTimes, ByteSize};
 use values::{compression, fsync_level, level, list, parsed, store_url};
 
-#[path = "config_values.rs"]
 mod values;
 
 /// Longest configuration file that is read, in bytes.
@@ -541,5 +540,4 @@ impl fmt::Display for ObjectStoreKind {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

@@ -206,5 +206,4 @@ fn note(folder: &Path, backup: &Path, repairs: &[String], lossy: &[String]) -> R
 }
 
 #[cfg(test)]
-#[path = "repair_tests.rs"]
 mod tests;

@@ -544,5 +544,4 @@ fn unescape(text: &[u8]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-#[path = "folder_tests.rs"]
 mod tests;

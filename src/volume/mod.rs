@@ -569,5 +569,4 @@ fn reclaim_config(far: bool) -> ReclaimConfig {
 }
 
 #[cfg(test)]
-#[path = "boot_tests.rs"]
 mod tests;

@@ -348,5 +348,4 @@ impl Volume {
 }
 
 #[cfg(test)]
-#[path = "place_tests.rs"]
 mod tests;
