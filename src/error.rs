@@ -123,6 +123,17 @@ fn in_use(path: &std::path::Path, pid: Option<u32>, mounts: &[PathBuf]) -> Strin
 }
 
 impl Error {
+    /// Reports a problem with `subject`: a setting, a store or a zone.
+    pub(crate) fn setting(subject: impl Into<String>, problem: impl Into<String>) -> Error {
+        Error::Setting { place: subject.into(), problem: problem.into() }
+    }
+
+    /// Reports that `subject` needs a Cargo feature that this build lacks.
+    pub(crate) fn missing_feature(subject: impl Into<String>, need: &str, feature: &str) -> Error {
+        let remedy = format!("this build cannot use: rebuild with the `{feature}` feature of the nexus crate");
+        Error::setting(subject, format!("it needs {need}, which {remedy}"))
+    }
+
     /// Wraps an answer of the operating system.
     pub fn io(what: impl Into<String>, error: std::io::Error) -> Error {
         Error::Io { what: what.into(), error }

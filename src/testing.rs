@@ -5,19 +5,19 @@ use std::path::Path;
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::{Ino, NodeId};
 
-use crate::boot::Volume;
-use crate::config::{ByteSize, Config, Settings, Surroundings};
-use crate::folder::DataFolder;
+use crate::Volume;
+use crate::config::{ByteSize, Config, Environment, Settings};
+use crate::data_dir::DataDir;
 
 /// Settings of a volume in `path`.
 pub fn config(path: &Path) -> Config {
     let settings = Settings { data: Some(path.to_owned()), memory: Some(ByteSize(64 << 20)), ..Settings::default() };
-    settings.decide(&Surroundings::default()).unwrap()
+    settings.resolve(&Environment::default()).unwrap()
 }
 
 /// Opens the volume, or makes it.
 pub fn open(config: &Config) -> Volume {
-    let folder = DataFolder::open_or_make(&config.data, config.drivers).unwrap();
+    let folder = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
     Volume::open(folder, config, FsOptions::default()).unwrap()
 }
 

@@ -8,12 +8,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_drivers::object_store::{CodedStore, KeyRing};
+use nexus_drivers::object_store::{CodedStore, Compression, KeyRing};
 use nexus_kernel::ObjectStore;
 
-pub use nexus_drivers::object_store::Compression;
-
-use crate::input;
+use super::input;
 
 /// Longest keys that are read.
 const MOST_KEY_BYTES: usize = 64 << 10;
@@ -25,7 +23,7 @@ const MOST_COMMAND_SECONDS: u32 = 3600;
 
 /// How content is coded on its way to a store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Coding {
+pub struct Codec {
     /// How new content is compressed.
     pub compression: Compression,
     /// What it is encrypted with, if it is.
@@ -165,14 +163,14 @@ fn run(command: &KeyCommand) -> Result<Vec<u8>, String> {
     })
 }
 
-impl Coding {
+impl Codec {
     /// Whether content is stored as it is.
     pub fn is_plain(&self) -> bool {
-        *self == Coding::default()
+        *self == Codec::default()
     }
 
     /// These with the mark of the keys as they are now, for a store that is used for the first time.
-    pub fn marked(mut self) -> Result<Coding, String> {
+    pub fn with_key_fingerprint(mut self) -> Result<Codec, String> {
         if let Some(key) = &mut self.key {
             key.mark = mark(&key.source.load()?);
         }
@@ -194,7 +192,7 @@ impl Coding {
 
     /// `store`, which is not a plain one, with this coding and its `keys` before it. `scratch` is a
     /// folder for content on its way.
-    pub fn over(
+    pub fn wrap(
         &self,
         store: Arc<dyn ObjectStore>,
         keys: Option<KeyRing>,
@@ -356,8 +354,8 @@ mod tests {
         }
         let store: Arc<dyn ObjectStore> = Arc::new(nexus_drivers::object_store::MemoryStore::new());
         let key = KeyUse { source: from_file, mark: String::new() };
-        let coding = Coding { compression: Compression::Lz4, key: Some(key) }.marked().unwrap();
-        assert!(coding.over(store, coding.keys().unwrap(), folder.path()).is_ok());
+        let coding = Codec { compression: Compression::Lz4, key: Some(key) }.with_key_fingerprint().unwrap();
+        assert!(coding.wrap(store, coding.keys().unwrap(), folder.path()).is_ok());
         std::fs::write(&path, format!("k:{}", "1f".repeat(32))).unwrap();
         let problem = coding.keys().err().unwrap();
         assert!(problem.contains("is not the one"), "{problem}");

@@ -1,4 +1,4 @@
-//! [`Surroundings`]: who runs this, and where that has files looked for.
+//! [`Environment`]: who runs this, and where that has files looked for.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 
 /// What decides where files are looked for: who runs this, and the XDG folders.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Surroundings {
+pub struct Environment {
     /// Whether this is the superuser.
     pub root: bool,
     /// The user's own folder.
@@ -17,11 +17,11 @@ pub struct Surroundings {
     pub state_home: Option<PathBuf>,
 }
 
-impl Surroundings {
+impl Environment {
     /// Those of this process.
-    pub fn of_process() -> Surroundings {
+    pub fn of_process() -> Environment {
         let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        Surroundings {
+        Environment {
             root: rustix::process::geteuid().is_root(),
             // That of the user database where HOME is not set, as under a mount(8) that an ordinary user calls.
             home: std::env::home_dir().filter(|path| path.is_absolute()),

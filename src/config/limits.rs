@@ -3,13 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use nexus_drivers::object_store::Limiter;
-pub use nexus_drivers::object_store::StoreLimits;
-use nexus_kernel::StoreId;
+use nexus_drivers::object_store::StoreLimits;
 
-use crate::boot::Volume;
-use crate::error::{Error, Result};
-use crate::input;
+use super::input;
 
 /// Slowest rate that is taken: below it, requests would wait for hours.
 const MIN_RATE: u64 = 1 << 10;
@@ -39,7 +35,7 @@ pub struct LimitsChange {
 
 impl LimitsChange {
     /// What holds after the change.
-    pub fn over(self, before: StoreLimits) -> StoreLimits {
+    pub fn apply_to(self, before: StoreLimits) -> StoreLimits {
         StoreLimits {
             max_requests: self.max_requests.map_or(before.max_requests, |count| count.0),
             upload: self.upload.map_or(before.upload, |rate| rate.0),
@@ -101,31 +97,6 @@ impl fmt::Display for Count {
     }
 }
 
-impl Volume {
-    /// The limits of a store; none for one that has no requests.
-    pub fn limits(&self, id: StoreId) -> StoreLimits {
-        self.limiters.lock().get(&id).map(|limiter| limiter.limits()).unwrap_or_default()
-    }
-
-    /// Changes limits of a store, from now on and for all later mounts; answers what holds now.
-    pub fn set_limits(&self, name: &str, change: LimitsChange) -> Result<StoreLimits> {
-        let mut stores = self.stores.lock();
-        let id = self.store_id(&stores, name)?;
-        let limiter = self.limiters.lock().get(&id).cloned().ok_or_else(|| Error::Setting {
-            place: format!("store {name}"),
-            problem: "its content is in the data folder, where no requests are made: there is nothing to limit"
-                .to_owned(),
-        })?;
-        let limits = change.over(limiter.limits());
-        stores.set_limits(id, limits)?;
-        limiter.set(limits);
-        Ok(limits)
-    }
-}
-
-/// The part of a volume that lets requests begin, for one store.
-pub(crate) type SharedLimiter = std::sync::Arc<Limiter>;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,9 +121,9 @@ mod tests {
     #[test]
     fn a_change_leaves_what_it_does_not_say() {
         let before = StoreLimits { max_requests: Some(4), upload: Some(5000), download: None };
-        assert_eq!(LimitsChange::default().over(before), before);
+        assert_eq!(LimitsChange::default().apply_to(before), before);
         let change = LimitsChange { upload: Some(Rate(None)), download: Some(Rate(Some(9000))), max_requests: None };
-        assert_eq!(change.over(before), StoreLimits { max_requests: Some(4), upload: None, download: Some(9000) });
+        assert_eq!(change.apply_to(before), StoreLimits { max_requests: Some(4), upload: None, download: Some(9000) });
         assert!(!change.is_empty() && LimitsChange::default().is_empty());
     }
 }

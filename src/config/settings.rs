@@ -1,30 +1,4 @@
-//! Settings: where they come from, and which of several wins. In rising order: the
-//! environment, the configuration file, the flags of the command line.
-//!
-//! ```toml
-//! # /etc/nexus/config.toml for root, else $XDG_CONFIG_HOME/nexus/config.toml
-//! data = "/srv/nexus"        # NEXUS_DATA          --data
-//! metastore = "redb"         # NEXUS_METASTORE     --metastore      redb, memory
-//! object_store = "local"     # NEXUS_OBJECT_STORE  --object-store   local, memory
-//! store = "s3://bucket/dir"  # NEXUS_STORE         --store          sealed content in the cloud, or file:///path
-//! endpoint = "http://h:9000" # NEXUS_ENDPOINT      --endpoint       where that answers, if elsewhere
-//! region = "eu-west-1"       # NEXUS_REGION        --region
-//! no_fencing = true          # NEXUS_NO_FENCING    --no-fencing     for services without conditional writes
-//! store_cache = "10G"        # NEXUS_STORE_CACHE   --store-cache    how much of it is kept on this disk
-//! store_compression = "zstd" # NEXUS_STORE_COMPRESSION --store-compression   none, lz4, zstd, zstd:LEVEL
-//! store_key = "file:/k"       # NEXUS_STORE_KEY  --store-key      encrypts: file:/PATH, env:NAME, command:CMD
-//! store_backup = "1m"        # NEXUS_STORE_BACKUP  --store-backup   how often the metadata is backed up there, or fsync, or none
-//! store_fsync = "remote"    # NEXUS_STORE_FSYNC   --store-fsync    what fsync waits for: remote, local
-//! store_max_requests = 8     # NEXUS_STORE_MAX_REQUESTS   --store-max-requests   at once; none for no limit
-//! store_upload_limit = "10M" # NEXUS_STORE_UPLOAD_LIMIT   --store-upload-limit   bytes a second
-//! store_download_limit = "none" # NEXUS_STORE_DOWNLOAD_LIMIT --store-download-limit
-//! memory = "512M"            # NEXUS_MEMORY        --memory
-//! cache = "96M"              # NEXUS_CACHE         --cache
-//! log = "info"               # NEXUS_LOG           --log
-//! options = "noatime"        # NEXUS_OPTIONS       -o
-//! ```
-//!
-//! Values are read by [`crate::input`]. A relative path in the file starts at the file's directory.
+//! [`Settings`] from one source, and the [`Config`] that layered settings resolve to.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -33,67 +7,28 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-pub use nexus_drivers::object_store::{CredentialsFile, StoreUrl};
+use nexus_drivers::object_store::{Compression, StoreUrl};
 use nexus_kernel::model::FsyncLevel;
 use serde::Deserialize;
 
-use crate::coding::{Coding, Compression, KeySource, KeyUse, parse_compression};
+use super::codec::{Codec, KeySource, KeyUse, parse_compression};
+use super::drivers::{Drivers, MetastoreKind, ObjectStoreKind};
+use super::environment::Environment;
+use super::input::{self, DataPath};
+use super::limits::{Count, LimitsChange, Rate};
+use super::location::{FENCING, NO_FENCING, StoreLocation};
+use super::memory::{self, MemoryPlan};
+use super::units::{BackupTimes, ByteSize};
+use super::values::{compression, fsync_level, level, list, parse_fsync, parse_level, parsed, store_url};
 use crate::error::{Error, Result};
-use crate::folder::Drivers;
-use crate::input::{self, DataPath};
-use crate::limits::{Count, LimitsChange, Rate};
-use crate::memory::{self, MemoryPlan};
-use crate::stores::parse_fsync;
-pub use crate::surroundings::Surroundings;
-pub use crate::units::{BackupTimes, ByteSize};
-use values::{compression, fsync_level, level, list, parsed, store_url};
-
-mod values;
 
 /// Longest configuration file that is read, in bytes.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The volume that is meant when nobody names one.
 pub const DEFAULT_VOLUME: &str = "default";
 
 /// How much of a cloud's content is kept on this disk if nobody says.
 pub const DEFAULT_STORE_CACHE: u64 = 10 << 30;
-
-/// Which metastore keeps the metadata.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum MetastoreKind {
-    /// redb, in the data folder.
-    #[default]
-    Redb,
-    /// Memory: gone when the daemon ends.
-    Memory,
-}
-
-/// Which object store keeps sealed content.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ObjectStoreKind {
-    /// Files in the data folder.
-    #[default]
-    Local,
-    /// Memory: gone when the daemon ends.
-    Memory,
-    /// A bucket of S3, Google Cloud Storage or Azure; see [`CloudPlace`].
-    Cloud,
-}
-
-/// Where in the cloud a volume's sealed content lies. Credentials are no part of it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CloudPlace {
-    /// How content is coded there.
-    pub coding: Coding,
-    /// Bucket and prefix.
-    pub url: StoreUrl,
-    /// Where the service answers, if not at its usual address.
-    pub endpoint: Option<String>,
-    /// The bucket's region, where that counts.
-    pub region: Option<String>,
-    /// Its own credentials, by the file that has them; else those of the daemon.
-    pub credentials: Option<CredentialsFile>,
-}
 
 /// What to open, with every setting decided.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,7 +38,7 @@ pub struct Config {
     /// Where the volume keeps what.
     pub drivers: Drivers,
     /// Where in the cloud a new volume's content goes; a volume that is there knows itself.
-    pub cloud: Option<CloudPlace>,
+    pub cloud: Option<StoreLocation>,
     /// Where the cloud answers this time, in place of what the volume remembers.
     pub endpoint: Option<String>,
     /// Its region, likewise.
@@ -286,8 +221,8 @@ impl Settings {
     }
 
     /// The configuration file where it is looked for; no settings if there is none.
-    pub fn from_default_file(surroundings: &Surroundings) -> Result<Settings> {
-        match surroundings.config_file().map(|path| Settings::from_file(&path)) {
+    pub fn from_default_file(environment: &Environment) -> Result<Settings> {
+        match environment.config_file().map(|path| Settings::from_file(&path)) {
             None => Ok(Settings::default()),
             Some(Err(Error::Io { error, .. }))
                 if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
@@ -302,7 +237,7 @@ impl Settings {
     /// of this process.
     pub fn layered(file: Option<&Path>, flags: Settings) -> Result<Settings> {
         let (environment, from_file) = Settings::sources(file)?;
-        Ok(environment.under(from_file).under(flags))
+        Ok(environment.overridden_by(from_file).overridden_by(flags))
     }
 
     /// The settings from the environment of this process, and those from `file` or the default file.
@@ -310,13 +245,13 @@ impl Settings {
         let environment = Settings::from_environment(|name| std::env::var_os(name))?;
         let from_file = match file {
             Some(path) => Settings::from_file(path)?,
-            None => Settings::from_default_file(&Surroundings::of_process())?,
+            None => Settings::from_default_file(&Environment::of_process())?,
         };
         Ok((environment, from_file))
     }
 
     /// These settings, where `stronger` leaves them open. Mount options add up.
-    pub fn under(self, stronger: Settings) -> Settings {
+    pub fn overridden_by(self, stronger: Settings) -> Settings {
         Settings {
             data_base: if stronger.data.is_some() { stronger.data_base } else { self.data_base },
             data: stronger.data.or(self.data),
@@ -347,17 +282,17 @@ impl Settings {
     }
 
     /// The data folder that these settings name, or that of the default volume.
-    pub fn data_path(&self, surroundings: &Surroundings) -> Result<DataPath> {
+    pub fn data_path(&self, environment: &Environment) -> Result<DataPath> {
         match &self.data {
-            Some(data) => input::data_path(data, self.data_base.as_deref(), surroundings)
+            Some(data) => input::data_path(data, self.data_base.as_deref(), environment)
                 .map_err(|problem| setting("data", problem)),
-            None => Ok(DataPath { path: surroundings.volume(Path::new(DEFAULT_VOLUME))?, warning: None }),
+            None => Ok(DataPath { path: environment.volume(Path::new(DEFAULT_VOLUME))?, warning: None }),
         }
     }
 
     /// Decides what is still open, and checks the whole.
-    pub fn decide(self, surroundings: &Surroundings) -> Result<Config> {
-        let data = self.data_path(surroundings)?.path;
+    pub fn resolve(self, environment: &Environment) -> Result<Config> {
+        let data = self.data_path(environment)?.path;
         let memory = self.memory.map_or(memory::DEFAULT_BYTES, |size| size.0);
         if memory < memory::MIN_BYTES {
             return Err(setting(
@@ -405,11 +340,11 @@ impl Settings {
         let endpoint = endpoint.map_err(|problem| setting("endpoint", problem))?;
         let region = self.region.as_deref().map(input::region).transpose();
         let region = region.map_err(|problem| setting("region", problem))?;
-        let coding = Coding {
+        let coding = Codec {
             compression: self.store_compression.unwrap_or_default(),
             key: self.store_key.clone().map(|source| KeyUse { source, mark: String::new() }),
         };
-        let cloud = store.map(|url| CloudPlace {
+        let cloud = store.map(|url| StoreLocation {
             coding,
             url,
             endpoint: endpoint.clone(),
@@ -439,8 +374,7 @@ impl Settings {
             cache,
             log: self.log.unwrap_or(log::LevelFilter::Info),
             options: {
-                let fencing =
-                    self.no_fencing.map(|is_off| if is_off { crate::cloud::NO_FENCING } else { crate::cloud::FENCING });
+                let fencing = self.no_fencing.map(|is_off| if is_off { NO_FENCING } else { FENCING });
                 fencing.into_iter().chain(self.options.as_deref()).collect::<Vec<_>>().join(",")
             },
         })
@@ -456,19 +390,7 @@ impl Config {
 
     /// Decides all settings; see [`Settings::layered`].
     pub fn load(file: Option<&Path>, flags: Settings) -> Result<Config> {
-        Settings::layered(file, flags)?.decide(&Surroundings::of_process())
-    }
-}
-
-/// Refuses what is no address, or holds a password that would be written down.
-pub(crate) fn check_endpoint(endpoint: &str) -> std::result::Result<(), String> {
-    let host = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
-    match host {
-        None | Some("") => Err(format!("{endpoint:?} is no address: write it like https://host:port")),
-        Some(host) if host.contains(['@', '\n', ' ']) => {
-            Err("an address has no user and no password; credentials come from the environment or files".to_owned())
-        }
-        Some(_) => Ok(()),
+        Settings::layered(file, flags)?.resolve(&Environment::of_process())
     }
 }
 
@@ -484,60 +406,3 @@ fn line_at(text: &[u8], offset: usize) -> usize {
 fn parse_variable<T: FromStr<Err = String>>(name: &str, value: Option<String>) -> Result<Option<T>> {
     value.map(|value| value.parse().map_err(|problem| setting(name, problem))).transpose()
 }
-
-/// A level by its name: off, error, warn, info, debug, trace.
-pub fn parse_level(text: &str) -> std::result::Result<log::LevelFilter, String> {
-    let level = match input::keyword(text).as_str() {
-        _ if input::is_none(text) => Ok(log::LevelFilter::Off),
-        "warning" => Ok(log::LevelFilter::Warn),
-        name => name.parse(),
-    };
-    level.map_err(|_| format!("{text:?} is no log level: use off, error, warn, info, debug or trace"))
-}
-
-impl FromStr for MetastoreKind {
-    type Err = String;
-
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match input::keyword(text).as_str() {
-            "redb" => Ok(MetastoreKind::Redb),
-            "memory" => Ok(MetastoreKind::Memory),
-            _ => Err(format!("{text:?} is no metastore: use redb or memory")),
-        }
-    }
-}
-
-impl fmt::Display for MetastoreKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            MetastoreKind::Redb => "redb",
-            MetastoreKind::Memory => "memory",
-        })
-    }
-}
-
-impl FromStr for ObjectStoreKind {
-    type Err = String;
-
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match input::keyword(text).as_str() {
-            "local" => Ok(ObjectStoreKind::Local),
-            "memory" => Ok(ObjectStoreKind::Memory),
-            "cloud" => Ok(ObjectStoreKind::Cloud),
-            _ => Err(format!("{text:?} is no object store: use local or memory, or --store for one in the cloud")),
-        }
-    }
-}
-
-impl fmt::Display for ObjectStoreKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ObjectStoreKind::Local => "local",
-            ObjectStoreKind::Memory => "memory",
-            ObjectStoreKind::Cloud => "cloud",
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -1,9 +1,14 @@
 //! Tests of [`super`]: which source wins, and what is said about bad values.
 
-use super::*;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
-fn root() -> Surroundings {
-    Surroundings { root: true, ..Surroundings::default() }
+use super::settings::MAX_FILE_BYTES;
+use super::*;
+use crate::error::{Error, Result};
+
+fn root() -> Environment {
+    Environment { root: true, ..Environment::default() }
 }
 
 fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
@@ -25,7 +30,8 @@ fn flags_beat_the_file_and_the_file_beats_the_environment() {
     .unwrap();
     let (_dir, path) = file("object_store = 'local'\nmemory = \"128M\"\nlog = 'debug'\noptions = 'noatime'\n");
     let flags = Settings { memory: Some(ByteSize(1 << 30)), ..Settings::default() };
-    let config = environment.under(Settings::from_file(&path).unwrap()).under(flags).decide(&root()).unwrap();
+    let config =
+        environment.overridden_by(Settings::from_file(&path).unwrap()).overridden_by(flags).resolve(&root()).unwrap();
     assert_eq!(
         config,
         Config {
@@ -116,7 +122,7 @@ fn sizes_are_read_and_written_as_people_do() {
 #[test]
 fn too_little_memory_is_refused() {
     let settings = Settings { memory: Some(ByteSize(1 << 20)), ..Settings::default() };
-    let error = settings.decide(&root()).unwrap_err().to_string();
+    let error = settings.resolve(&root()).unwrap_err().to_string();
     assert!(error.contains("1 MiB is too little") && error.contains("32 MiB"), "{error}");
 }
 
@@ -124,22 +130,22 @@ fn too_little_memory_is_refused() {
 fn too_much_cache_is_refused() {
     let with =
         |cache| Settings { memory: Some(ByteSize(64 << 20)), cache: Some(ByteSize(cache)), ..Settings::default() };
-    assert_eq!(with(32 << 20).decide(&root()).unwrap().cache, Some(32 << 20));
-    let error = with(33 << 20).decide(&root()).unwrap_err().to_string();
+    assert_eq!(with(32 << 20).resolve(&root()).unwrap().cache, Some(32 << 20));
+    let error = with(33 << 20).resolve(&root()).unwrap_err().to_string();
     assert!(error.contains("33 MiB is too much for caches") && error.contains("32 MiB"), "{error}");
 }
 
 #[test]
 fn volumes_are_found_by_name_or_path() {
-    let user = Surroundings { home: Some("/home/ann".into()), ..Surroundings::default() };
-    let state = Surroundings { state_home: Some("/state".into()), ..user.clone() };
+    let user = Environment { home: Some("/home/ann".into()), ..Environment::default() };
+    let state = Environment { state_home: Some("/state".into()), ..user.clone() };
     assert_eq!(root().volume(Path::new("photos")).unwrap(), Path::new("/var/lib/nexus/photos"));
     assert_eq!(user.volume(Path::new("photos")).unwrap(), Path::new("/home/ann/.local/state/nexus/photos"));
     assert_eq!(state.volume(Path::new("photos")).unwrap(), Path::new("/state/nexus/photos"));
     assert_eq!(state.volume(Path::new("/srv/x")).unwrap(), Path::new("/srv/x"));
     assert!(root().volume(Path::new("..")).is_err());
     assert!(root().volume(Path::new("")).is_err());
-    assert!(Surroundings::default().volume(Path::new("photos")).is_err());
+    assert!(Environment::default().volume(Path::new("photos")).is_err());
     assert_eq!(user.config_file().unwrap(), Path::new("/home/ann/.config/nexus/config.toml"));
 }
 
@@ -147,7 +153,7 @@ fn volumes_are_found_by_name_or_path() {
 fn a_store_in_the_cloud_is_a_place_without_secrets() {
     let (_dir, path) =
         file("store = 's3://b/p'\nendpoint = 'https://h:9000'\nregion = 'eu-west-1'\nstore_cache = '1G'\n");
-    let config = Settings::from_file(&path).unwrap().decide(&root()).unwrap();
+    let config = Settings::from_file(&path).unwrap().resolve(&root()).unwrap();
     assert_eq!(config.drivers.object_store, ObjectStoreKind::Cloud);
     assert_eq!(config.store_cache, 1 << 30);
     let place = config.cloud.unwrap();
@@ -161,7 +167,8 @@ fn a_store_in_the_cloud_is_a_place_without_secrets() {
         ("store = 's3://b'\nregion = 'a b'\n", "is no region"),
     ] {
         let (_dir, path) = file(text);
-        let refused = Settings::from_file(&path).and_then(|settings| settings.decide(&root())).unwrap_err().to_string();
+        let refused =
+            Settings::from_file(&path).and_then(|settings| settings.resolve(&root())).unwrap_err().to_string();
         assert!(refused.contains(says) && !refused.contains("secret@"), "{text}: {refused}");
     }
 }
@@ -170,7 +177,7 @@ fn a_store_in_the_cloud_is_a_place_without_secrets() {
 fn volatile_alone_keeps_content_in_memory() {
     let volatile = |metastore| {
         let settings = Settings { volatile: true, metastore, ..Settings::default() };
-        settings.decide(&root()).unwrap().cloud
+        settings.resolve(&root()).unwrap().cloud
     };
     assert!(volatile(None).is_some_and(|place| place.url.is_volatile()));
     assert!(volatile(Some(MetastoreKind::Memory)).is_none(), "all of that is in memory anyhow");
@@ -183,7 +190,7 @@ fn the_file_takes_numbers_arrays_and_a_byte_order_mark() {
          store_max_requests = 8\r\nstore_upload_limit = 1e6\r\nstore_download_limit = false\r\nstore_backup = 90\r\n\
          memory = '1.5 GiB'\r\nlog = 'Warning'\r\nstore_fsync = 'Local'\r\noptions = ['noatime', 'nodev']\r\n",
     );
-    let config = Settings::from_file(&path).unwrap().decide(&root()).unwrap();
+    let config = Settings::from_file(&path).unwrap().resolve(&root()).unwrap();
     let dir = dir.path().canonicalize().unwrap();
     assert_eq!((config.data, config.store_key), (dir.join("volume"), Some(KeySource::File(dir.join("key")))));
     assert_eq!(config.cloud.unwrap().url.to_string(), "s3://b/p");
@@ -199,6 +206,6 @@ fn the_file_takes_numbers_arrays_and_a_byte_order_mark() {
 fn a_relative_flag_does_not_start_at_the_file() {
     let (_dir, path) = file("data = 'one'\n");
     let flags = Settings { data: Some("two".into()), ..Settings::default() };
-    let config = Settings::from_file(&path).unwrap().under(flags).decide(&root()).unwrap();
+    let config = Settings::from_file(&path).unwrap().overridden_by(flags).resolve(&root()).unwrap();
     assert_eq!(config.data, std::env::current_dir().unwrap().join("two"));
 }

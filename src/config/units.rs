@@ -4,8 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::input;
+use super::input;
 
+/// The default interval between metadata backups.
+pub const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest time between two backups, in seconds.
 const MAX_BACKUP_SECONDS: u64 = 30 * 24 * 3600;
 
@@ -30,14 +32,14 @@ impl BackupTimes {
         match self {
             BackupTimes::Never => None,
             BackupTimes::Every(time) => Some(time),
-            BackupTimes::Fsync => Some(crate::backup::DEFAULT_EVERY),
+            BackupTimes::Fsync => Some(DEFAULT_BACKUP_INTERVAL),
         }
     }
 }
 
 impl Default for BackupTimes {
     fn default() -> BackupTimes {
-        BackupTimes::Every(crate::backup::DEFAULT_EVERY)
+        BackupTimes::Every(DEFAULT_BACKUP_INTERVAL)
     }
 }
 

@@ -3,13 +3,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use nexus_drivers::object_store::{Compression, StoreUrl};
 use nexus_kernel::model::FsyncLevel;
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 
-use super::{StoreUrl, parse_level};
-use crate::coding::{Compression, parse_compression};
-use crate::input;
-use crate::stores::parse_fsync;
+use super::codec::parse_compression;
+use super::input;
 
 type Value<T, E> = Result<Option<T>, E>;
 
@@ -93,4 +92,35 @@ pub(super) fn store_url<'de, D: Deserializer<'de>>(value: D) -> Value<StoreUrl, 
 
 pub(super) fn list<'de, D: Deserializer<'de>>(value: D) -> Value<String, D::Error> {
     value.deserialize_any(List).map(Some)
+}
+
+/// A level by its name: off, error, warn, info, debug, trace.
+pub fn parse_level(text: &str) -> Result<log::LevelFilter, String> {
+    let level = match input::keyword(text).as_str() {
+        _ if input::is_none(text) => Ok(log::LevelFilter::Off),
+        "warning" => Ok(log::LevelFilter::Warn),
+        name => name.parse(),
+    };
+    level.map_err(|_| format!("{text:?} is no log level: use off, error, warn, info, debug or trace"))
+}
+
+/// What fsync waits for, by the name that the command line has for it.
+pub fn parse_fsync(text: &str) -> Result<FsyncLevel, String> {
+    match input::keyword(text).as_str() {
+        "store" => Ok(FsyncLevel::Store),
+        "local" => Ok(FsyncLevel::Local),
+        "remote" => Ok(FsyncLevel::Remote),
+        _ => Err(format!(
+            "{text:?} is nothing that fsync can wait for: use local, remote, or store for what the store says"
+        )),
+    }
+}
+
+/// As [`parse_fsync`] takes it.
+pub fn fsync_name(level: FsyncLevel) -> &'static str {
+    match level {
+        FsyncLevel::Store => "store",
+        FsyncLevel::Local => "local",
+        FsyncLevel::Remote => "remote",
+    }
 }

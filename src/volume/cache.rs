@@ -1,98 +1,131 @@
-//! What an open volume keeps on this disk of content that is elsewhere.
+//! [`CacheManager`]: controls which content is on this disk, for content whose home is a store or another node.
 
-use std::collections::hash_map::{Entry, HashMap};
-use std::ops::Range;
 use std::sync::Arc;
 
-use nexus_content::OthersContent;
-use nexus_kernel::{BlobId, Ino, NodeId, Zone, ZoneIndex};
-use nexus_zone::mirror::Ranges;
-use nexus_zone::node::SharedContent;
+use nexus_content::{Cursor, ReclaimConfig, Residency, RoomPolicy};
+use nexus_kernel::{Ino, NodeId, Zone, ZoneIndex};
 
-use crate::boot::{Flushed, Volume};
+use super::backup::BackupManager;
+use super::engine::Engine;
+use super::stores::StoreManager;
+use super::zones::ZoneManager;
 use crate::error::Result;
 
-pub use nexus_content::{Cursor, Residency};
+/// The approximate number of bytes that one flush step uploads: enough to keep two segments in flight.
+const FLUSH_STEP_BYTES: u64 = 128 << 20;
+/// The approximate number of bytes that one warm-up step covers.
+const WARM_STEP_BYTES: u64 = 32 << 20;
 
-/// Bytes that one step of a warm-up looks at, about.
-const WARM_BYTES: u64 = 32 << 20;
-
-/// This node's copies for one zone.
-struct Copies<'a> {
-    content: &'a SharedContent,
-    zone: ZoneIndex,
-    /// Thousands of small files share a blob.
-    known: HashMap<BlobId, Ranges>,
+/// The progress of a flush.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Flushed {
+    /// Bytes that were written before the flush began and are still only on this disk.
+    pub left_bytes: u64,
+    /// The newest segment when the flush began. Pass it to the next step, so that later writes are not waited for.
+    pub mark: u64,
 }
 
-impl OthersContent for Copies<'_> {
-    fn has(&mut self, blob: BlobId, range: Range<u64>) -> nexus_kernel::Result<u64> {
-        let here = match self.known.entry(blob) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(self.content.copied(self.zone, blob)?),
-        };
-        let missing: u64 = here.missing(range.start, range.end).iter().map(|(start, end)| end - start).sum();
-        Ok(range.end - range.start - missing)
-    }
-
-    fn keep(&self, ranges: Vec<(BlobId, Range<u64>)>) -> nexus_kernel::Result<()> {
-        self.content.copy(self.zone, ranges)
-    }
+/// Uploads content that is only on this disk, and fetches or evicts content that is stored elsewhere.
+///
+/// The files passed to one call must all be in the same zone.
+pub struct CacheManager {
+    stores: Arc<StoreManager>,
+    backups: Arc<BackupManager>,
+    engine: Arc<Engine>,
+    zones: Arc<ZoneManager>,
 }
 
-impl Volume {
-    /// The zone of files that are all in one.
-    fn zone_with(&self, nodes: &[NodeId]) -> Result<(Arc<dyn Zone>, Copies<'_>)> {
-        let index = nodes.first().map_or(ZoneIndex(0), |node| node.zone());
-        let zone = self.fs.router().zone(index).map_err(|error| self.failed("look for a zone of", error))?;
-        Ok((zone, Copies { content: &self.shared, zone: index, known: HashMap::new() }))
+impl CacheManager {
+    pub(super) fn new(
+        engine: Arc<Engine>,
+        stores: Arc<StoreManager>,
+        backups: Arc<BackupManager>,
+        zones: Arc<ZoneManager>,
+    ) -> CacheManager {
+        CacheManager { stores, backups, engine, zones }
     }
 
-    /// Where the bytes of files are.
-    pub fn residency(&self, nodes: &[NodeId]) -> Result<Residency> {
-        let (zone, mut copies) = self.zone_with(nodes)?;
-        self.content
-            .residency(&*zone, &mut copies, &inos(nodes))
-            .map_err(|error| self.failed("look for content of", error))
-    }
-
-    /// Counts what of the files is meant for a store elsewhere and is only here; with `send`, has
-    /// a part of it sent before. To be called until nothing is left of what there was at first:
-    /// with no `mark`, then with the one of the first answer.
-    pub fn flush_files(&self, nodes: &[NodeId], mark: Option<u64>, send: bool) -> Result<Flushed> {
-        let newest = mark.unwrap_or_else(|| self.content.newest_segment());
-        let left = self.content.flush_files(&*self.zone_with(nodes)?.0, &inos(nodes), newest, send);
-        let left_bytes = left.map_err(|error| self.failed("flush content of", error))?;
-        if send && left_bytes == 0 {
-            // Only now: what has left meanwhile need not be brought to this disk first.
-            self.sync()?;
+    /// Seals a batch of open segments, which uploads them if their store is remote. Call it with no `mark` first, then
+    /// with the returned one until no bytes are left. The last step also syncs and backs up the metadata.
+    pub fn flush(&self, mark: Option<u64>) -> Result<Flushed> {
+        let engine = &self.engine;
+        let mark = mark.unwrap_or_else(|| engine.content.newest_segment());
+        let config =
+            ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, pass_bytes: FLUSH_STEP_BYTES, ..Default::default() };
+        let progress = engine.reclaimer(config).seal_once().map_err(|error| engine.error("flush", error))?;
+        let left_bytes = engine.content.unsealed_bytes(mark);
+        if left_bytes > 0 && progress.sealed == 0 && engine.zones.holds_everything() {
+            // No open zone refers to these segments, so they are neither uploaded nor deleted.
+            let problem = "the remaining content may belong to a zone that can't be opened: see `nexus-fuse status`";
+            return Err(engine.error("flush", nexus_kernel::Error::Unavailable(problem.to_owned())));
         }
-        Ok(Flushed { left_bytes, mark: newest })
+        if left_bytes == 0 {
+            // Syncing last avoids writing uploaded content to this disk first.
+            engine.sync()?;
+            self.backups.back_up()?;
+        }
+        Ok(Flushed { left_bytes, mark })
     }
 
-    /// Fetches a part of what of the files is not here; answers how many bytes were looked at,
-    /// and where to go on.
-    pub fn warm(&self, nodes: &[NodeId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
-        let (zone, copies) = self.zone_with(nodes)?;
-        let warmed = self.content.warm(&*zone, &copies, &inos(nodes), from, WARM_BYTES);
-        warmed.map_err(|error| self.failed("fetch content of", error))
+    /// Counts the bytes of `files` that are waiting for upload; with `upload`, uploads a batch of them first. Call it
+    /// with no `mark` first, then with the returned one until no bytes are left.
+    pub fn flush_files(&self, files: &[NodeId], mark: Option<u64>, upload: bool) -> Result<Flushed> {
+        let mark = mark.unwrap_or_else(|| self.engine.content.newest_segment());
+        let left = self.engine.content.flush_files(&*self.zone_of(files)?, &inos(files), mark, upload);
+        let left_bytes = left.map_err(|error| self.engine.error("flush content of", error))?;
+        if upload && left_bytes == 0 {
+            // Syncing last avoids writing uploaded content to this disk first.
+            self.engine.sync()?;
+        }
+        Ok(Flushed { left_bytes, mark })
     }
 
-    /// Throws out what is kept here of what the files' blobs have elsewhere; answers the bytes.
-    pub fn evict(&self, nodes: &[NodeId]) -> Result<u64> {
-        self.content
-            .evict(&*self.zone_with(nodes)?.0, &inos(nodes))
-            .map_err(|error| self.failed("evict content of", error))
+    /// Reports how much of the content of `files` is on this disk.
+    pub fn residency(&self, files: &[NodeId]) -> Result<Residency> {
+        let mut replicas = self.zones.replicas(zone_index(files));
+        let residency = self.engine.content.residency(&*self.zone_of(files)?, &mut replicas, &inos(files));
+        residency.map_err(|error| self.engine.error("locate content of", error))
     }
 
-    /// Most bytes that are kept here, of all stores together; `None` if none is elsewhere.
-    pub fn cache_limit(&self) -> Option<u64> {
-        let added = self.stores.lock().stores().iter().map(|store| store.id).collect::<Vec<_>>();
-        let limits = std::iter::once(nexus_kernel::StoreId(0)).chain(added);
-        limits.filter_map(|id| self.content.cache_limit(id)).reduce(u64::saturating_add)
+    /// Fetches a batch of the content of `files` to this disk. Returns the bytes covered, and the cursor for the next
+    /// step if there is more.
+    pub fn warm(&self, files: &[NodeId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
+        let replicas = self.zones.replicas(zone_index(files));
+        let warmed = self.engine.content.warm(&*self.zone_of(files)?, &replicas, &inos(files), from, WARM_STEP_BYTES);
+        warmed.map_err(|error| self.engine.error("fetch content of", error))
+    }
+
+    /// Evicts the blobs of `files` from the cache. Returns the bytes evicted.
+    pub fn evict(&self, files: &[NodeId]) -> Result<u64> {
+        let evicted = self.engine.content.evict(&*self.zone_of(files)?, &inos(files));
+        evicted.map_err(|error| self.engine.error("evict content of", error))
+    }
+
+    /// The combined cache limit of all stores, in bytes; `None` if no store has a cache.
+    pub fn limit_bytes(&self) -> Option<u64> {
+        let ids = self.stores.list().ids();
+        ids.into_iter().filter_map(|id| self.engine.content.cache_limit(id)).reduce(u64::saturating_add)
+    }
+
+    /// What writes do when this disk is full, and how much content may wait for upload.
+    pub fn disk_full_policy(&self) -> RoomPolicy {
+        self.engine.content.room_policy()
+    }
+
+    /// Changes the disk-full policy, including for writes that are already waiting.
+    pub fn set_disk_full_policy(&self, policy: RoomPolicy) {
+        self.engine.content.set_room_policy(policy);
+    }
+
+    fn zone_of(&self, files: &[NodeId]) -> Result<Arc<dyn Zone>> {
+        self.engine.fs.router().zone(zone_index(files)).map_err(|error| self.engine.error("find a zone of", error))
     }
 }
 
-fn inos(nodes: &[NodeId]) -> Vec<Ino> {
-    nodes.iter().map(|node| node.ino()).collect()
+fn zone_index(files: &[NodeId]) -> ZoneIndex {
+    files.first().map_or(ZoneIndex(0), |file| file.zone())
+}
+
+fn inos(files: &[NodeId]) -> Vec<Ino> {
+    files.iter().map(|file| file.ino()).collect()
 }

@@ -15,16 +15,16 @@ use nexus_drivers::object_store::{Claimant, CloudStore};
 use nexus_kernel::disk::Disk;
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
-use nexus_zone::backup::{Header, apply, read_header};
+use nexus_zone::backup::{Header, apply};
 
-use super::memory::write_whole;
-use super::{Shelf, know_last};
-use crate::boot::Volume;
-use crate::cloud;
-use crate::config::{BackupTimes, CloudPlace, Config};
+use super::Volume;
+use super::backup::chain_state::{know_last, write_whole};
+use super::backup::repository::{BackupRepository, chain_of};
+use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
+use super::repair::repair_metadata;
+use super::stores::{StoreList, cloud};
+use crate::config::{BackupTimes, Config, StoreLocation};
 use crate::error::{Error, Result};
-use crate::folder::{DataFolder, Found, Identity, Layout, id_text, parse_format};
-use crate::stores::StoreList;
 
 /// Folder in the data folder that is filled first.
 const WORK: &str = "restoring";
@@ -48,7 +48,7 @@ pub struct Restored {
 /// the volume open may not change its store any more.
 pub fn restore(config: &Config, told: &mut dyn FnMut(&str)) -> Result<Restored> {
     let Some(place) = &config.cloud else {
-        return Err(setting("restore", "say where the volume has its content: s3://BUCKET/PREFIX".to_owned()));
+        return Err(Error::setting("restore", "say where the volume has its content: s3://BUCKET/PREFIX".to_owned()));
     };
     let work = config.data.join(WORK);
     // What is left of a try that was cut short.
@@ -57,12 +57,12 @@ pub fn restore(config: &Config, told: &mut dyn FnMut(&str)) -> Result<Restored> 
     {
         return Err(Error::io(format!("remove {}", work.display()), error));
     }
-    if DataFolder::inspect(&config.data)? != Found::Nothing {
+    if DataDir::inspect(&config.data)? != Found::Nothing {
         let problem = format!(
             "{} has a volume already: choose another name with --volume, or another folder with --data",
             config.data.display()
         );
-        return Err(setting("restore", problem));
+        return Err(Error::setting("restore", problem));
     }
     let was_there = config.data.exists();
     let made = begin(config, place, &work, told);
@@ -75,22 +75,22 @@ pub fn restore(config: &Config, told: &mut dyn FnMut(&str)) -> Result<Restored> 
     made
 }
 
-fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(&str)) -> Result<Restored> {
-    let place = cloud::marked(place.clone())?;
+fn begin(config: &Config, place: &StoreLocation, work: &Path, told: &mut dyn FnMut(&str)) -> Result<Restored> {
+    let place = place.clone().with_key_fingerprint()?;
     let store = cloud::store_to_read(&config.data, &place)?;
-    let at = |problem: String| setting(format!("store {}", place.url), problem);
+    let at = |problem: String| Error::setting(format!("store {}", place.url), problem);
     let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &place, error))? else {
         return Err(at("no volume has its content there".to_owned()));
     };
     make_folder(work)?;
     let layout = Layout::of(work);
-    let shelf = open_shelf(Arc::new(store), &place, &layout.cache).map_err(at)?;
+    let repository = open_repository(Arc::new(store), &place, &layout.cache).map_err(at)?;
     let failed = |error| match error {
         // There is no volume here yet that could be looked at.
         nexus_kernel::Error::Corrupt(problem) => at(problem),
         other => cloud::failed_at(&config.data, &place, other),
     };
-    let numbers = shelf.numbers().map_err(failed)?;
+    let numbers = repository.numbers().map_err(failed)?;
     let Some(newest) = numbers.last() else {
         let key = match place.coding.key {
             Some(_) => " that this key opens: its last line has to be that of the volume's own",
@@ -98,7 +98,7 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
         };
         return Err(at(format!("volume {owner} has no backup of its metadata there{key}")));
     };
-    let (chain, header) = chain_of(&shelf, *newest).map_err(failed)?;
+    let (chain, header) = chain_of(&repository, *newest).map_err(failed)?;
     let identity = identity_of(&header, &place, work)?;
     if id_text(&identity.id) != owner {
         return Err(at(format!("the backup there is of volume {}, not of {owner}", id_text(&identity.id))));
@@ -107,10 +107,10 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
         let path = work.join(Path::new(name).file_name().unwrap_or_default());
         write_whole(&path, bytes).map_err(failed)?;
     }
-    let folder = DataFolder::make_as(work, identity)?;
+    let folder = DataDir::make_as(work, identity)?;
     told(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    fill(&disk, &layout, &shelf, &chain, folder.identity().writer).map_err(failed)?;
+    fill(&disk, &layout, &repository, &chain, folder.identity().writer).map_err(failed)?;
     know_last(&layout.last_backup, *newest).map_err(failed)?;
     follow_claims(&folder, &place, &layout)?;
     let mut lossy = Vec::new();
@@ -121,7 +121,7 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
     let mut notes = Vec::new();
     let opened = open(folder);
     let is_whole = match &opened {
-        Ok(volume) => volume.content.never_sent().is_empty(),
+        Ok(volume) => volume.engine.content.never_sent().is_empty(),
         Err(error) => !matches!(error, Error::Damaged { .. }),
     };
     let volume = if is_whole {
@@ -130,8 +130,8 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
         told("some content is missing; looking for what can be saved");
         let can_go_on = opened.is_ok();
         drop(opened);
-        let folder = DataFolder::open(work)?;
-        match Volume::repair(&folder, &config, Some(&mut |_| Ok(()))) {
+        let folder = DataDir::open(work)?;
+        match repair_metadata(&folder, &config, Some(&mut |_| Ok(()))) {
             Ok(plan) => lossy = plan.lossy,
             Err(error) if can_go_on => notes.push(format!(
                 "some files lack content that was never sent; `nexus-fuse fsck --repair` tells which, once all stores \
@@ -141,9 +141,9 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
         }
         open(folder)?
     };
-    notes.extend_from_slice(volume.away());
+    notes.extend_from_slice(volume.store_manager().startup_warnings());
     // Nobody else can make one from here on.
-    if shelf.numbers().map_err(failed)?.last() != Some(newest) {
+    if repository.numbers().map_err(failed)?.last() != Some(newest) {
         notes.push(
             "another daemon still had the volume open: what it changed in the last moments is not there".to_owned(),
         );
@@ -154,36 +154,24 @@ fn begin(config: &Config, place: &CloudPlace, work: &Path, told: &mut dyn FnMut(
     Ok(Restored { taken: header.taken, inodes: header.inodes, lossy, notes })
 }
 
-fn setting(place: impl Into<String>, problem: String) -> Error {
-    Error::Setting { place: place.into(), problem }
-}
-
 fn make_folder(path: &Path) -> Result<()> {
     fs::create_dir_all(path).map_err(|error| Error::io(format!("make {}", path.display()), error))
 }
 
-fn open_shelf(store: Arc<CloudStore>, place: &CloudPlace, scratch: &Path) -> std::result::Result<Shelf, String> {
+fn open_repository(
+    store: Arc<CloudStore>,
+    place: &StoreLocation,
+    scratch: &Path,
+) -> std::result::Result<BackupRepository, String> {
     match place.coding.keys()? {
-        Some(keys) => Shelf::over(place.coding.over(store, Some(keys), scratch)?, false, scratch),
+        Some(keys) => BackupRepository::new(place.coding.wrap(store, Some(keys), scratch)?, false, scratch),
         // One that compresses only codes as backups themselves are coded.
-        None => Shelf::over(store, true, scratch),
+        None => BackupRepository::new(store, true, scratch),
     }
-}
-
-/// The backups that make up a state, the first one first, and the last one's header.
-pub(crate) fn chain_of(shelf: &Shelf, newest: u64) -> nexus_kernel::Result<(Vec<u64>, Header)> {
-    let header = read_header(&mut shelf.open(newest)?)?;
-    let (mut chain, mut base) = (vec![newest], header.base);
-    while let Some(number) = base.filter(|number| chain.last().is_some_and(|after| number < after)) {
-        chain.push(number);
-        base = read_header(&mut shelf.open(number)?)?.base;
-    }
-    chain.reverse();
-    Ok((chain, header))
 }
 
 /// Who the volume is, and where its content is now.
-fn identity_of(header: &Header, place: &CloudPlace, work: &Path) -> Result<Identity> {
+fn identity_of(header: &Header, place: &StoreLocation, work: &Path) -> Result<Identity> {
     let format = header.files.iter().find(|(name, _)| name == "FORMAT");
     let Some((_, text)) = format else {
         return Err(Error::Damaged { path: work.to_owned(), problem: "the backup has no FORMAT".to_owned() });
@@ -201,11 +189,17 @@ fn identity_of(header: &Header, place: &CloudPlace, work: &Path) -> Result<Ident
 }
 
 /// Brings the backups into a new metastore, and has blobs counted from where none was before.
-fn fill(disk: &Arc<dyn Disk>, layout: &Layout, shelf: &Shelf, chain: &[u64], writer: u32) -> nexus_kernel::Result<()> {
+fn fill(
+    disk: &Arc<dyn Disk>,
+    layout: &Layout,
+    repository: &BackupRepository,
+    chain: &[u64],
+    writer: u32,
+) -> nexus_kernel::Result<()> {
     disk.create_dir_all(&layout.meta)?;
     let metastore = RedbMetastore::open_or_create(disk.clone(), &layout.root_meta, RedbOptions::default())?;
     for number in chain {
-        apply(&mut BufReader::with_capacity(1 << 20, shelf.open(*number)?), &metastore)?;
+        apply(&mut BufReader::with_capacity(1 << 20, repository.open(*number)?), &metastore)?;
     }
     let mut highest = 0;
     metastore.snapshot()?.scan(Table::Blob, &[], &[0xff; 9], &mut |key, _| {
@@ -218,7 +212,7 @@ fn fill(disk: &Arc<dyn Disk>, layout: &Layout, shelf: &Shelf, chain: &[u64], wri
 }
 
 /// Has the folder follow the claims that its stores have, as if it had made them; those that are away, once they answer.
-fn follow_claims(folder: &DataFolder, place: &CloudPlace, layout: &Layout) -> Result<()> {
+fn follow_claims(folder: &DataDir, place: &StoreLocation, layout: &Layout) -> Result<()> {
     let list = StoreList::load(folder.path())?;
     let others = list.stores().iter().filter(|store| !store.place.url.is_volatile());
     for (id, place) in others.map(|store| (store.id, &store.place)).chain([(StoreId(0), place)]) {

@@ -7,10 +7,10 @@ use nexus_kernel::disk::Disk;
 use nexus_kernel::{Metastore, StoreId};
 use nexus_zone::{LocalZone, NewZone, ZoneConfig, ZoneParts};
 
+use super::data_dir::{DataDir, Layout, random_u64};
 use crate::config::MetastoreKind;
+use crate::config::memory::MemoryPlan;
 use crate::error::{Error, Result};
-use crate::folder::{DataFolder, Layout, random_u64};
-use crate::memory::MemoryPlan;
 
 /// Mode of the root directory of a new volume.
 const ROOT_MODE: u32 = 0o755;
@@ -31,7 +31,7 @@ pub fn clear(layout: &Layout) -> Result<()> {
 
 /// Opens the root zone's metastore. Only a volume that is still being made may have none.
 pub fn open_metastore(
-    folder: &DataFolder,
+    folder: &DataDir,
     layout: &Layout,
     disk: &Arc<dyn Disk>,
     plan: &MemoryPlan,
@@ -64,7 +64,7 @@ pub fn open_metastore(
 
 /// Opens the root zone over its log and metastore. Only a volume that is still being made,
 /// or that begins anew each time, may have none.
-pub fn open_zone(folder: &DataFolder, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
+pub fn open_zone(folder: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
     let failed =
         |error| Error::kernel(folder.path(), format!("open the root zone of {}", folder.path().display()), error);
     match LocalZone::open(parts.clone(), config.clone()) {
@@ -86,6 +86,6 @@ pub fn open_zone(folder: &DataFolder, parts: ZoneParts, config: ZoneConfig) -> R
 }
 
 /// Whether what is missing is to be made.
-fn may_be_new(folder: &DataFolder) -> bool {
-    !folder.is_finished() || folder.identity().is_throwaway()
+fn may_be_new(folder: &DataDir) -> bool {
+    !folder.is_finished() || folder.identity().is_ephemeral()
 }

@@ -1,7 +1,5 @@
 //! How an open volume is: what `status` tells of its zones, its content and its disk.
 
-mod health;
-
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -12,17 +10,16 @@ use nexus_kernel::scan::find_blob;
 use nexus_kernel::zone::ZoneStats;
 use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 
-use crate::backup::Backups;
-use crate::boot::Volume;
-use crate::stores::DEFAULT_STORE;
-use crate::zones::ZoneReport;
+use super::backup::BackupManager;
+use super::backup::remote::Backups;
+use super::engine::Engine;
+use super::health::{Condition, ConditionKind, problems};
+use super::stores::{DEFAULT_STORE, StoreManager};
+use super::zones::{ZoneManager, ZoneReport};
 
-pub use health::{Condition, ConditionKind, Severity, problems};
-
-/// How long the next backup of the metadata waits for a store before that is told, and before it is a problem: much that
-/// is written in a hurry may take a while to get there.
-const SLOW: Duration = Duration::from_secs(60);
-const LATE: Duration = Duration::from_secs(24 * 3600);
+/// A store that content has waited for this long makes the volume unhealthy. Shorter delays are only warnings, because
+/// a burst of writes takes time to upload.
+const UPLOAD_OVERDUE: Duration = Duration::from_secs(24 * 3600);
 
 /// How a volume is.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +32,7 @@ pub struct VolumeState {
     pub space: DiskSpace,
     /// The messages of the conditions that are errors.
     pub problems: Vec<String>,
-    /// Everything that is wrong. Covers the members of zones only after [`Volume::probe_members`].
+    /// Everything that is wrong. Covers the members of zones only after `ZoneManager::probe_members`.
     pub conditions: Vec<Condition>,
     /// The replicated zones, as the conditions saw them.
     pub zone_reports: Vec<ZoneReport>,
@@ -69,97 +66,111 @@ pub struct ContentState {
     pub live_bytes: u64,
 }
 
-impl Volume {
-    /// How it is, without waiting for anything slow.
-    pub fn state(&self) -> VolumeState {
-        use ConditionKind::{ContentMissing, DiskError, DiskFull};
-        let (zone_reports, conditions) = self.zone_health();
-        let mut state = VolumeState { zone_reports, conditions, ..VolumeState::default() };
-        let mut errors = Vec::new();
-        for (index, zone) in self.fs.router().zones() {
-            match zone.usage().and_then(|usage| Ok((usage, zone.stats()?))) {
-                Ok((usage, stats)) => state.zones.push(ZoneState { index, info: zone.info(), usage, stats }),
-                Err(error) => errors.push(format!("zone {index}: {error}")),
-            }
-            if let Err(error) = count_content(&*zone, &mut state.content) {
-                errors.push(format!("content of zone {index}: {error}"));
-            }
+/// Collects the state of a volume without waiting for stores or other nodes.
+pub(super) fn collect(
+    engine: &Engine,
+    stores: &StoreManager,
+    backups: &BackupManager,
+    zones: &ZoneManager,
+) -> VolumeState {
+    use ConditionKind::{ContentMissing, DiskError, DiskFull};
+    let (zone_reports, conditions) = zones.health();
+    let mut state = VolumeState { zone_reports, conditions, ..VolumeState::default() };
+    let mut errors = Vec::new();
+    for (index, zone) in engine.fs.router().zones() {
+        match zone.usage().and_then(|usage| Ok((usage, zone.stats()?))) {
+            Ok((usage, stats)) => state.zones.push(ZoneState { index, info: zone.info(), usage, stats }),
+            Err(error) => errors.push(format!("zone {index}: {error}")),
         }
-        if let Err(error) = self.log.check() {
-            errors.push(format!("log: {error}"));
+        if let Err(error) = count_content(&*zone, &mut state.content) {
+            errors.push(format!("content of zone {index}: {error}"));
         }
-        match self.content.space() {
-            Ok(space) => state.space = space,
-            Err(error) => errors.push(format!("content: {error}")),
-        }
-        state.conditions.extend(errors.into_iter().map(|error| Condition::new(DiskError, error)));
-        let missing = [self.missing_problem(), self.never_sent_problem(), self.damage_problem()];
-        state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
-        if self.content.check_space(1).is_err() {
-            let problem = "the disk below is full, so writes are refused until there is space";
-            state.conditions.push(Condition::new(DiskFull, problem));
-        }
-        state.conditions.extend(self.store_conditions());
-        state.problems = problems(&state.conditions);
-        state
     }
+    if let Err(error) = engine.wal.check() {
+        errors.push(format!("log: {error}"));
+    }
+    match engine.content.space() {
+        Ok(space) => state.space = space,
+        Err(error) => errors.push(format!("content: {error}")),
+    }
+    state.conditions.extend(errors.into_iter().map(|error| Condition::new(DiskError, error)));
+    let missing = [missing_blobs(engine), never_uploaded(engine, stores), lost_ranges(engine)];
+    state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
+    if engine.content.check_space(1).is_err() {
+        let problem = "the disk below is full, so writes are refused until there is space";
+        state.conditions.push(Condition::new(DiskFull, problem));
+    }
+    state.conditions.extend(store_conditions(stores, backups.remote()));
+    state.problems = problems(&state.conditions);
+    state
+}
 
-    fn store_conditions(&self) -> Vec<Condition> {
-        let mut conditions = Vec::new();
-        let backup = self.backups().and_then(Backups::problem).map(str::to_owned).or_else(|| {
-            let why = self.backups()?.failure()?;
-            Some(format!("the metadata could not be backed up, which is retried: {why}"))
-        });
-        conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(DEFAULT_STORE)));
-        if let Some(store) = self.late_store(LATE) {
-            let meanwhile = match store == DEFAULT_STORE {
-                true => "the metadata is not backed up, and what was deleted takes up space in every store",
-                false => "that is lost if this disk is",
-            };
+fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Condition> {
+    let mut conditions = Vec::new();
+    let backup = backups.and_then(Backups::problem).map(str::to_owned).or_else(|| {
+        let why = backups?.failure()?;
+        Some(format!("the metadata could not be backed up, which is retried: {why}"))
+    });
+    conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(DEFAULT_STORE)));
+    if let Some(store) = stores.lagging_for(UPLOAD_OVERDUE) {
+        let meanwhile = match store == DEFAULT_STORE {
+            true => "the metadata is not backed up, and what was deleted takes up space in every store",
+            false => "that is lost if this disk is",
+        };
+        let message = format!(
+            "store {store} has not taken all that was written for it since yesterday: until it has, {meanwhile}"
+        );
+        conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store));
+    } else if let Some(store) = stores.lagging_store() {
+        let message = format!("content has waited more than a minute for store {store}, and is only on this disk");
+        conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store).warning());
+    }
+    let added = stores.added();
+    let traffic = added.iter().map(|other| (other.store.name.as_str(), other.traffic));
+    for (name, traffic) in traffic.chain(stores.default_traffic().map(|traffic| (DEFAULT_STORE, traffic))) {
+        if traffic.is_taken_over {
             let message = format!(
-                "store {store} has not taken all that was written for it since yesterday: until it has, {meanwhile}"
-            );
-            conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store));
-        } else if let Some(store) = self.slow_store() {
-            let message = format!("content has waited more than a minute for store {store}, and is only on this disk");
-            conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store).warning());
-        }
-        let others = self.stores();
-        let stores = others.iter().map(|other| (other.store.name.as_str(), other.traffic));
-        for (name, traffic) in stores.chain(self.traffic().map(|traffic| (DEFAULT_STORE, traffic))) {
-            if traffic.is_taken_over {
-                let message = format!(
-                    "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
+                "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
                      Unmount it; if the other is gone for good, `nexus-fuse restore` brings back the newest backup"
-                );
-                conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
-            }
+            );
+            conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
         }
-        conditions
     }
+    conditions
+}
 
-    /// The store that backups of the metadata lack content of: the next one waits for the volume's own store, and is made
-    /// without what others have not taken.
-    pub fn slow_store(&self) -> Option<String> {
-        self.late_store(SLOW)
-    }
+/// Reports content that a restored backup refers to but that was never uploaded, as long as a file uses it.
+fn never_uploaded(engine: &Engine, stores: &StoreManager) -> Option<String> {
+    let is_used = |id: &BlobId| find_blob(&*engine.root, *id).is_ok_and(|blob| blob.is_some_and(|blob| blob.live > 0));
+    let blob = engine.content.never_sent().into_iter().find(is_used)?;
+    let store = stores.list().name(blob.store())?.to_owned();
+    Some(format!(
+        "store {store} lacks content that had not been uploaded when the volume was lost, so reading it fails: unmount \
+         and run `nexus-fuse fsck --repair` to list the affected files"
+    ))
+}
 
-    /// What is said of content that a backup was made without, while files have any of it.
-    fn never_sent_problem(&self) -> Option<String> {
-        let has_files =
-            |id: &BlobId| find_blob(&*self.root, *id).is_ok_and(|blob| blob.is_some_and(|blob| blob.live > 0));
-        let missing = self.content.never_sent().into_iter().filter(has_files).collect::<Vec<_>>();
-        let store = self.stores.lock().name(missing.first()?.store())?.to_owned();
-        Some(format!(
-            "store {store} lacks content that was not sent before the volume was lost, and reading it fails: unmount, and \
-             `nexus-fuse fsck --repair` tells which files it is of"
-        ))
-    }
+/// Reports zone content that this disk lost in a power failure, until it is repaired.
+fn lost_ranges(engine: &Engine) -> Option<String> {
+    let bytes: u64 = engine.content.damaged().iter().map(|slice| slice.len).sum();
+    (bytes > 0).then(|| {
+        format!(
+            "{bytes} bytes that were written to zones are lost from this disk after a power failure: they are read and \
+             restored from other members' copies; bytes without a copy can't be read"
+        )
+    })
+}
 
-    fn late_store(&self, longer: Duration) -> Option<String> {
-        let store = *self.backups()?.late(longer).first()?;
-        self.stores.lock().name(store).map(str::to_owned)
-    }
+/// Reports content files of zones that are missing or truncated.
+fn missing_blobs(engine: &Engine) -> Option<String> {
+    let missing = engine.content.missing();
+    let first = missing.first()?;
+    Some(format!(
+        "{} content files of zones are missing here or truncated, such as {:016x}: they are read and restored from \
+         other members' copies; content without a copy can't be read",
+        missing.len(),
+        first.0
+    ))
 }
 
 /// Adds a zone's blobs to `content`.

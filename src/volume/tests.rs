@@ -1,9 +1,11 @@
 //! Tests of [`super`]: what an open volume keeps, and what it leaves behind.
 
-use nexus_kernel::NodeId;
-use nexus_kernel::fs::{Caller, OpenOptions};
+use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
+use nexus_kernel::{NodeId, Zone};
 
+use super::data_dir::Layout;
 use super::*;
+use crate::error::Error;
 use crate::testing::{config, open, write};
 
 fn read(volume: &Volume, name: &[u8]) -> Vec<u8> {
@@ -66,7 +68,7 @@ fn a_volume_without_its_metastore_is_not_taken_for_a_new_one() {
     open(&config).close().unwrap();
     let root_meta = Layout::of(&config.data).root_meta;
     std::fs::remove_file(&root_meta).unwrap();
-    let folder = DataFolder::open_or_make(&config.data, config.drivers).unwrap();
+    let folder = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
     let error = Volume::open(folder, &config, FsOptions::default()).err().unwrap();
     assert!(matches!(&error, Error::Damaged { problem, .. } if problem.contains("root.redb is missing")), "{error}");
     assert!(!root_meta.exists());
@@ -83,14 +85,14 @@ fn what_a_zone_was_put_in_place_of_goes_at_the_next_start() {
     let shared = volume.fs().make(&Caller::ROOT, NodeId::ROOT, b"shared", NewKind::Directory, 0o755).unwrap();
     volume.fs().make(&Caller::ROOT, shared.node, b"file", NewKind::Regular, 0o644).unwrap();
     let target = nexus_kernel::model::encode(&MountTarget::default()).unwrap().to_vec();
-    let (name, now) = (b"shared"[..].into(), volume.root.now());
+    let (name, now) = (b"shared"[..].into(), volume.engine.root.now());
     let mount = nexus_kernel::Command::MountZone { parent: nexus_kernel::Ino::ROOT, name, replace: true, target, now };
-    volume.root.propose(&mount).unwrap();
-    let before = volume.root.usage().unwrap().inodes;
+    volume.engine.root.propose(&mount).unwrap();
+    let before = volume.engine.root.usage().unwrap().inodes;
     drop(volume);
     let volume = open(&config);
     volume.fs().reap_now().unwrap();
-    assert_eq!(volume.root.usage().unwrap().inodes, before - 1);
+    assert_eq!(volume.engine.root.usage().unwrap().inodes, before - 1);
     assert!(volume.check(false).unwrap().findings.is_empty(), "{:?}", volume.check(false));
     // Nothing is in the way of the directory any more.
     volume.fs().unmount_zone(NodeId::ROOT, b"shared").unwrap();

@@ -4,7 +4,9 @@ use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use super::clean;
-use crate::zones::DEFAULT_PORT;
+
+/// The default port on which a node listens for its peers.
+pub const DEFAULT_PORT: u16 = 7420;
 
 const EXPECTED: &str = "expected HOST:PORT, such as 192.168.1.5:7420, nas.local:7420 or [::1]:7420";
 

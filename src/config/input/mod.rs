@@ -13,7 +13,7 @@ mod size;
 mod tests;
 mod url;
 
-pub use address::{HostPort, listen_address, peer_address};
+pub use address::{DEFAULT_PORT, HostPort, listen_address, peer_address};
 pub use duration::{duration, duration_with_unit, seconds, whole_seconds};
 pub use number::count;
 pub use path::{DataPath, data_path, group_id, path, path_from, user_id};

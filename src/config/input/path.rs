@@ -5,8 +5,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::{clean, count};
-use crate::config::Surroundings;
-use crate::folder::{DataFolder, Found};
+use crate::config::environment::Environment;
+
+/// Files that mark a data directory: of a complete volume, an unfinished one, and one that has lost its `FORMAT`.
+const VOLUME_MARKERS: [&str; 3] = ["FORMAT", "FORMAT.new", "rescue/FORMAT"];
 
 /// The data directory that a setting names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,10 +27,10 @@ pub fn path(typed: &Path) -> Result<PathBuf, String> {
     if cleaned == typed && !matches!(typed.as_os_str().as_bytes(), [b'~' | b'$', ..]) || exists(typed) {
         return Ok(typed.to_owned());
     }
-    let surroundings = Surroundings::of_process();
-    match expand_home(cleaned, &surroundings) {
+    let environment = Environment::of_process();
+    match expand_home(cleaned, &environment) {
         Ok(expanded) if exists(&expanded) => Ok(expanded),
-        _ => expand_home(typed, &surroundings),
+        _ => expand_home(typed, &environment),
     }
 }
 
@@ -47,12 +49,12 @@ pub fn path_from(typed: &Path, base: Option<&Path>) -> Result<PathBuf, String> {
 ///
 /// Earlier releases took the text literally and always started at the current directory. A volume that they
 /// created there is still opened, with a warning, so that an empty one never takes its place.
-pub fn data_path(typed: &Path, base: Option<&Path>, surroundings: &Surroundings) -> Result<DataPath, String> {
+pub fn data_path(typed: &Path, base: Option<&Path>, environment: &Environment) -> Result<DataPath, String> {
     let cleaned = if typed.is_absolute() && cleaned(typed) != typed && typed.is_dir() { typed } else { cleaned(typed) };
     if cleaned.as_os_str().is_empty() {
         return Err("the data folder has no name".to_owned());
     }
-    let meant = expand_home(cleaned, surroundings);
+    let meant = expand_home(cleaned, environment);
     let meant = meant.and_then(|path| absolute(&base.unwrap_or(Path::new("")).join(path)));
     let literal = absolute(typed).ok();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -72,7 +74,7 @@ pub fn data_path(typed: &Path, base: Option<&Path>, surroundings: &Surroundings)
     }
     let meant = meant?;
     // Services start in the root directory, and login shells in the home directory.
-    let usual = [Some(Path::new("/")), surroundings.home.as_deref()];
+    let usual = [Some(Path::new("/")), environment.home.as_deref()];
     match usual.into_iter().flatten().map(|start| start.join(typed)).find(|earlier| holds_volume(earlier)) {
         Some(earlier) if !holds_volume(&meant) => Err(format!(
             "{typed:?} means {}, which holds no volume, but there is one in {}: write the absolute path of the one you \
@@ -108,10 +110,10 @@ fn field(database: &str, name: &[u8], index: usize) -> Option<String> {
 }
 
 /// Replaces a leading `~`, `~user`, `$HOME` or `${HOME}` with the home directory.
-pub(super) fn expand_home(path: &Path, surroundings: &Surroundings) -> Result<PathBuf, String> {
+pub(super) fn expand_home(path: &Path, environment: &Environment) -> Result<PathBuf, String> {
     let mut components = path.components();
     let home = match components.next().map_or(&[][..], |first| first.as_os_str().as_bytes()) {
-        b"~" | b"$HOME" | b"${HOME}" => surroundings.home.clone().ok_or("HOME is not set".to_owned()),
+        b"~" | b"$HOME" | b"${HOME}" => environment.home.clone().ok_or("HOME is not set".to_owned()),
         [b'~', user @ ..] => field("/etc/passwd", user, 5)
             .map(PathBuf::from)
             .ok_or_else(|| format!("there is no user {:?}", OsStr::from_bytes(user))),
@@ -131,11 +133,7 @@ fn exists(path: &Path) -> bool {
 
 /// Whether a volume is there, even a damaged one.
 fn holds_volume(path: &Path) -> bool {
-    use crate::Error::{Damaged, OtherVersion};
-    matches!(
-        DataFolder::inspect(path),
-        Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(Damaged { .. } | OtherVersion { .. })
-    )
+    VOLUME_MARKERS.iter().any(|marker| path.join(marker).is_file())
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, String> {

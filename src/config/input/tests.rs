@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
-use crate::config::{ByteSize, Surroundings};
-use crate::folder::{DataFolder, Drivers};
+use crate::config::{ByteSize, Drivers, Environment};
+use crate::volume::data_dir::DataDir;
 
 #[track_caller]
 fn reads<T: Debug + PartialEq<U>, U: Debug>(parse: impl Fn(&str) -> Result<T, String>, cases: &[(&str, U)]) {
@@ -113,7 +113,7 @@ fn store_urls_are_normalized() {
     for text in ["file:///no/where", "FILE:/no/where/", "file://localhost/no//where", "/no/where"] {
         reads(url, &[(text, "file:///no/where")]);
     }
-    let home = Surroundings::of_process().home.unwrap().join("x");
+    let home = Environment::of_process().home.unwrap().join("x");
     for text in ["~/x", "file://~/x", "file:~/x"] {
         assert_eq!(store_url(text).unwrap().folder(), Some(home.as_path()), "{text}");
     }
@@ -153,22 +153,22 @@ fn users_and_groups_may_be_named() {
 
 #[test]
 fn data_paths_do_not_depend_on_the_current_directory() {
-    let user = Surroundings { home: Some("/home/ann".into()), ..Surroundings::default() };
+    let user = Environment { home: Some("/home/ann".into()), ..Environment::default() };
     let resolve = |text: &str| {
         data_path(Path::new(text), Some(Path::new("/etc/nexus")), &user).map(|data| data.path.display().to_string())
     };
     reads(resolve, &[("~/v", "/home/ann/v"), ("$HOME/v", "/home/ann/v"), ("v", "/etc/nexus/v"), ("/a/~", "/a/~")]);
     refuses(resolve, "there is no user", &["~nobody-at-all/v"]);
     refuses(resolve, "no name", &["", " "]);
-    assert!(data_path(Path::new("~/v"), None, &Surroundings::default()).unwrap_err().contains("HOME is not set"));
+    assert!(data_path(Path::new("~/v"), None, &Environment::default()).unwrap_err().contains("HOME is not set"));
 }
 
 #[test]
 fn a_volume_where_a_path_used_to_lead_is_not_replaced_by_a_new_one() {
     let home = tempfile::tempdir().unwrap();
-    let user = Surroundings { home: Some(home.path().to_owned()), ..Surroundings::default() };
+    let user = Environment { home: Some(home.path().to_owned()), ..Environment::default() };
     let old = home.path().join("~/v");
-    drop(DataFolder::open_or_make(&old, Drivers::default()).unwrap());
+    drop(DataDir::open_or_create(&old, Drivers::default(), None).unwrap());
     let error = data_path(Path::new("~/v"), None, &user).unwrap_err();
     assert!(error.contains(&format!("there is one in {}", old.display())), "{error}");
 }

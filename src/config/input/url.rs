@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use nexus_drivers::object_store::StoreUrl;
+
 use super::address::HostPort;
 use super::clean;
 use super::path::expand_home;
-use crate::config::{StoreUrl, Surroundings};
+use crate::config::environment::Environment;
 
 /// Parses the URL of a store. Repeated slashes count as one.
 pub fn store_url(text: &str) -> Result<StoreUrl, String> {
@@ -58,7 +60,7 @@ fn folder_url(text: &str, rest: &str) -> Result<String, String> {
     // Stores in folders whose names end in a blank keep working.
     let literal =
         text.strip_prefix("file://").filter(|literal| literal.starts_with('/') && Path::new(literal).is_dir());
-    let path = expand_home(Path::new(literal.unwrap_or(path)), &Surroundings::of_process())?;
+    let path = expand_home(Path::new(literal.unwrap_or(path)), &Environment::of_process())?;
     let path = path.to_str().ok_or_else(|| format!("invalid store {text:?}: the home directory is not UTF-8"))?;
     Ok(format!("file://{path}"))
 }

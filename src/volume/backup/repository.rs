@@ -1,7 +1,7 @@
-//! [`Shelf`]: where a volume's backups lie: in its first store, as blobs of writer 0, whose numbers are the backups'.
+//! [`BackupRepository`]: where a volume's backups lie: in its first store, as blobs of writer 0, whose numbers are the backups'.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,30 +9,35 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nexus_drivers::object_store::Compression;
 use nexus_kernel::object_store::BlobSource;
-use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
+use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result, block_on};
+use nexus_zone::backup::{Changes, Header, read_header};
 
-use crate::coding::Coding;
+use crate::config::Codec;
 
 /// Backups that are listed at a time.
 const LIST: usize = 1000;
 /// Bytes of a backup that are fetched at a time.
 const PIECE: u64 = 4 << 20;
 /// Metadata is full of what is alike.
-const CODING: Coding = Coding { compression: Compression::Zstd(3), key: None };
+const CODING: Codec = Codec { compression: Compression::Zstd(3), key: None };
 
 /// A volume's backups.
 #[derive(Clone)]
-pub struct Shelf {
+pub struct BackupRepository {
     /// Lists them without a look at all content, where that is possible.
     list: Arc<dyn ObjectStore>,
     objects: Arc<dyn ObjectStore>,
 }
 
-impl Shelf {
+impl BackupRepository {
     /// In `store`, which codes what it is given unless `is_plain`; then backups are compressed here.
-    pub fn over(store: Arc<dyn ObjectStore>, is_plain: bool, scratch: &Path) -> std::result::Result<Shelf, String> {
-        let objects = if is_plain { CODING.over(store.clone(), None, scratch)? } else { store.clone() };
-        Ok(Shelf { list: store, objects })
+    pub fn new(
+        store: Arc<dyn ObjectStore>,
+        is_plain: bool,
+        scratch: &Path,
+    ) -> std::result::Result<BackupRepository, String> {
+        let objects = if is_plain { CODING.wrap(store.clone(), None, scratch)? } else { store.clone() };
+        Ok(BackupRepository { list: store, objects })
     }
 
     /// Numbers of those that are there, in order.
@@ -123,4 +128,34 @@ impl Read for Stored {
         out.get_mut(..part.len()).unwrap_or_default().copy_from_slice(&part);
         Ok(part.len())
     }
+}
+
+/// The backups that make up a state, the first one first, and the last one's header.
+pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Vec<u64>, Header)> {
+    let header = read_header(&mut repository.open(newest)?)?;
+    let (mut chain, mut base) = (vec![newest], header.base);
+    while let Some(number) = base.filter(|number| chain.last().is_some_and(|after| number < after)) {
+        chain.push(number);
+        base = read_header(&mut repository.open(number)?)?.base;
+    }
+    chain.reverse();
+    Ok((chain, header))
+}
+
+/// Writes a backup into a file without a name, which has the one at `path` for a moment. Without a base it has everything.
+pub(crate) fn write_file(path: &Path, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<File> {
+    let make = || {
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
+        std::fs::remove_file(path)?;
+        Ok(file)
+    };
+    let file = make().map_err(|error: std::io::Error| Error::from_io(format!("make {}", path.display()), &error))?;
+    let mut out = BufWriter::new(&file);
+    match header.base {
+        Some(_) => nexus_zone::backup::write(&mut out, header, changes, state)?,
+        None => nexus_zone::backup::write(&mut out, header, &Changes::all(), state)?,
+    };
+    out.flush().map_err(|error| Error::from_io("write a backup of the metadata", &error))?;
+    drop(out);
+    Ok(file)
 }

@@ -5,10 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{Error, Zone};
 use parking_lot::{Condvar, Mutex};
-
-use super::Backups;
 
 /// How long the end of a volume waits for a backup that is being made.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -49,11 +46,6 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Has a backup made this often, if there is something new.
-    pub fn start(backups: Arc<Backups>, every: Duration) -> std::io::Result<Worker> {
-        Worker::spawn("nexus-backup", move |stop| run(&backups, every, stop))
-    }
-
     /// Has a thread do this until it is to stop.
     pub fn spawn(name: &str, work: impl FnOnce(&Stop) + Send + 'static) -> std::io::Result<Worker> {
         let (stop, is_done) = (Arc::<Stop>::default(), Arc::<AtomicBool>::default());
@@ -63,26 +55,6 @@ impl Worker {
             done.store(true, Ordering::Release);
         })?;
         Ok(Worker { stop, is_done, thread: Some(thread) })
-    }
-}
-
-fn run(backups: &Backups, every: Duration, stop: &Stop) {
-    let mut seen = (None, None);
-    while !stop.wait(every) {
-        let now = (backups.root.stats().map(|stats| stats.last).ok(), backups.files().ok());
-        if now == seen && backups.content.retained().is_empty() {
-            continue;
-        }
-        match backups.make(stop) {
-            Ok(()) => seen = now,
-            Err(Error::Interrupted) => return,
-            Err(error) => {
-                // Once, as the store may be away for long.
-                if backups.failure.lock().replace(error.to_string()).is_none() {
-                    tracing::warn!("the metadata could not be backed up, which is tried again: {error}");
-                }
-            }
-        }
     }
 }
 

@@ -1,8 +1,11 @@
-//! [`Layout`]: the paths of what lies in a data folder. [`crate::folder`] tells what each is.
+//! [`Layout`]: the paths of what lies in a data folder. [`crate::data_dir`] tells what each is.
 
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::StoreId;
+
+use super::format::FORMAT;
+use crate::error::{Error, Result};
 
 /// Places in a data folder.
 #[derive(Clone, Debug)]
@@ -59,6 +62,23 @@ impl Layout {
             restored: path.join("restored"),
             socket: path.join("control.sock"),
             daemon_log: path.join("daemon.log"),
+        }
+    }
+
+    /// The backup copy of `FORMAT`.
+    pub(crate) fn format_copy(&self) -> PathBuf {
+        self.rescue.join(FORMAT)
+    }
+
+    /// Below which number blobs were sent before the volume was restored; 0 if it was not.
+    pub(crate) fn restored_below(&self) -> Result<u64> {
+        match std::fs::read_to_string(&self.restored) {
+            Ok(text) => text.trim().parse().map_err(|_| Error::Damaged {
+                path: self.folder.clone(),
+                problem: format!("{} has no number in it", self.restored.display()),
+            }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(Error::io(format!("read {}", self.restored.display()), error)),
         }
     }
 

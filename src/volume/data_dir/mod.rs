@@ -24,8 +24,10 @@
 //! of it is durable: a making that was cut short is taken up again, and a volume that has
 //! lost its log is never taken for a new one.
 
+mod format;
+mod layout;
+
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -33,17 +35,14 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::coding::{Coding, Compression, KeyUse, compression_name, parse_compression};
-use crate::config::{CloudPlace, MetastoreKind, ObjectStoreKind, check_endpoint};
+pub(crate) use format::{FORMAT, parse_format};
+use format::{FORMAT_NEW, format_text};
+pub use format::{FORMAT_VERSION, Identity, id_text};
+pub use layout::Layout;
+
+use crate::config::{Drivers, ObjectStoreKind, StoreLocation};
 use crate::error::{Error, Result};
-pub use crate::layout::Layout;
 
-/// The volume format that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
-
-pub(crate) const FORMAT: &str = "FORMAT";
-const FORMAT_NEW: &str = "FORMAT.new";
-const FORMAT_TITLE: &str = "nexus volume format ";
 const LOCK: &str = "LOCK";
 /// Longest FORMAT or LOCK that is read.
 const MAX_TEXT_BYTES: u64 = 64 << 10;
@@ -52,48 +51,6 @@ const LOCK_TRIES: u32 = 40;
 const LOCK_PAUSE: Duration = Duration::from_millis(25);
 /// Names that a folder may have and still count as empty.
 const NOT_CONTENT: [&str; 6] = [LOCK, "control.sock", "daemon.log", "daemon.log.1", "lost+found", "FORMAT.tmp"];
-
-/// What FORMAT says.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Identity {
-    /// Random name of the volume.
-    pub id: [u8; 16],
-    /// This writer's part of blob ids: 24 bits, never zero.
-    pub writer: u32,
-    /// Where it keeps what.
-    pub drivers: Drivers,
-    /// Where in the cloud, if that is where its sealed content lies.
-    pub cloud: Option<CloudPlace>,
-}
-
-impl Identity {
-    /// Whether nothing of the volume outlives its daemon.
-    pub fn is_throwaway(&self) -> bool {
-        self.drivers.are_throwaway() || self.cloud.as_ref().is_some_and(|place| place.url.is_volatile())
-    }
-}
-
-/// The drivers that a volume was made with. They never change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Drivers {
-    /// Of its metadata.
-    pub metastore: MetastoreKind,
-    /// Of its sealed content.
-    pub object_store: ObjectStoreKind,
-}
-
-impl Drivers {
-    /// Whether nothing of the volume outlives its daemon.
-    pub fn are_throwaway(self) -> bool {
-        self.metastore == MetastoreKind::Memory || self.object_store == ObjectStoreKind::Memory
-    }
-}
-
-impl fmt::Display for Drivers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "metastore {} and object store {}", self.metastore, self.object_store)
-    }
-}
 
 /// What stands at a path, found out without changing anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -117,14 +74,14 @@ pub struct Holder {
 
 /// A data folder that this process has locked. Dropping it lets go of the lock.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDir {
     path: PathBuf,
     lock: File,
     identity: Identity,
     finished: bool,
 }
 
-impl DataFolder {
+impl DataDir {
     /// Looks at what stands at `path`, and changes nothing.
     pub fn inspect(path: &Path) -> Result<Found> {
         let entries = match fs::read_dir(path) {
@@ -138,7 +95,7 @@ impl DataFolder {
         if let Some(text) = read_text(&path.join(FORMAT_NEW))? {
             return Ok(Found::Unfinished(parse_format(path, &text)?));
         }
-        if crate::rescue::format_copy(path).exists() {
+        if Layout::of(path).format_copy().exists() {
             return Err(Error::Damaged { path: path.to_owned(), problem: format!("{FORMAT} is missing") });
         }
         for entry in entries {
@@ -151,34 +108,29 @@ impl DataFolder {
     }
 
     /// Locks the volume at `path`, which must be there.
-    pub fn open(path: &Path) -> Result<DataFolder> {
+    pub fn open(path: &Path) -> Result<DataDir> {
         match Self::inspect(path)? {
             Found::Nothing => Err(Error::NoVolume(path.to_owned())),
             Found::Unfinished(identity) | Found::Volume(identity) => Self::lock(path, identity.drivers, identity.cloud),
         }
     }
 
-    /// Locks the volume at `path`, which must have been made with `drivers`; begins to make
-    /// one if there is none.
-    pub fn open_or_make(path: &Path, drivers: Drivers) -> Result<DataFolder> {
-        Self::open_or_make_with(path, drivers, None)
-    }
-
-    /// As [`DataFolder::open_or_make`]; `cloud` says where in the cloud a new volume's content
-    /// goes. A volume that has its content there already is opened without it, too.
-    pub fn open_or_make_with(path: &Path, drivers: Drivers, cloud: Option<CloudPlace>) -> Result<DataFolder> {
+    /// Locks the volume at `path`, which must use `drivers`, or starts creating one if there is none. `cloud` is the
+    /// default store of a new volume; an existing volume has recorded its own, so it may be omitted.
+    pub fn open_or_create(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<DataDir> {
         check_drivers(path, &Self::inspect(path)?, drivers, cloud.as_ref())?;
         make_folders(path)?;
         Self::lock(path, drivers, cloud)
     }
 
     /// Begins to make the volume that `identity` is in the empty folder `path`, and locks it.
-    pub(crate) fn make_as(path: &Path, identity: Identity) -> Result<DataFolder> {
+    #[cfg(feature = "cloud")]
+    pub(crate) fn make_as(path: &Path, identity: Identity) -> Result<DataDir> {
         let identity = begin_as(path, identity)?;
         Self::lock(path, identity.drivers, identity.cloud)
     }
 
-    fn lock(path: &Path, drivers: Drivers, cloud: Option<CloudPlace>) -> Result<DataFolder> {
+    fn lock(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<DataDir> {
         let path = fs::canonicalize(path).map_err(|error| Error::io(format!("reach {}", path.display()), error))?;
         let lock_path = path.join(LOCK);
         let lock = OpenOptions::new()
@@ -198,8 +150,8 @@ impl DataFolder {
             Found::Unfinished(identity) => (identity, false),
             Found::Nothing => (begin(&path, drivers, cloud)?, false),
         };
-        let folder = DataFolder { path, lock, identity, finished };
-        folder.note_mounts(&[])?;
+        let folder = DataDir { path, lock, identity, finished };
+        folder.record_mounts(&[])?;
         Ok(folder)
     }
 
@@ -220,7 +172,7 @@ impl DataFolder {
     }
 
     /// Tells others who has the volume, and where it is mounted.
-    pub fn note_mounts(&self, mounts: &[PathBuf]) -> Result<()> {
+    pub fn record_mounts(&self, mounts: &[PathBuf]) -> Result<()> {
         let mut text = format!("pid {}\n", std::process::id()).into_bytes();
         for mount in mounts {
             text.extend_from_slice(b"mount ");
@@ -261,14 +213,19 @@ impl DataFolder {
     }
 }
 
-impl Drop for DataFolder {
+impl Drop for DataDir {
     fn drop(&mut self) {
         // What LOCK says is only a hint to others; the lock itself goes with the descriptor.
         let _ = self.lock.set_len(0);
     }
 }
 
-fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&CloudPlace>) -> Result<()> {
+/// Whether the volume at `path` is a member of any replicated zone.
+pub fn has_zones(path: &Path) -> bool {
+    fs::read_dir(path.join("zones")).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&StoreLocation>) -> Result<()> {
     let (Found::Volume(identity) | Found::Unfinished(identity)) = found else { return Ok(()) };
     let same = match (&identity.cloud, cloud) {
         // Nobody has to say again where it is.
@@ -284,7 +241,7 @@ fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&Clo
     if same {
         return Ok(());
     }
-    let text = |drivers: Drivers, cloud: Option<&CloudPlace>| match cloud {
+    let text = |drivers: Drivers, cloud: Option<&StoreLocation>| match cloud {
         Some(place) => format!("metastore {} and store {}", drivers.metastore, place.url),
         None => drivers.to_string(),
     };
@@ -332,7 +289,7 @@ fn make_folders(path: &Path) -> Result<()> {
 }
 
 /// Writes FORMAT.new for a new volume, durably.
-fn begin(path: &Path, drivers: Drivers, cloud: Option<CloudPlace>) -> Result<Identity> {
+fn begin(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<Identity> {
     let make = || -> io::Result<Identity> {
         let id = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
         let writer = (random_u64()? as u32 & 0x00ff_ffff).max(1);
@@ -385,128 +342,6 @@ fn read_text(path: &Path) -> Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::io(format!("read {}", path.display()), error)),
     }
-}
-
-fn format_text(identity: &Identity) -> String {
-    let Drivers { metastore, object_store } = identity.drivers;
-    let mut text = format!(
-        "{FORMAT_TITLE}{FORMAT_VERSION}\nid {}\nwriter {}\nmetastore {metastore}\nobject_store {object_store}\n",
-        id_text(&identity.id),
-        identity.writer
-    );
-    if let Some(CloudPlace { coding, url, endpoint, region, credentials: _ }) = &identity.cloud {
-        text.push_str(&format!("store {url}\n"));
-        let compression = (coding.compression != Compression::None).then(|| compression_name(coding.compression));
-        let key = coding.key.as_ref().map(|key| format!("{} {}", key.mark, key.source));
-        for (name, value) in [
-            ("endpoint", endpoint.as_ref()),
-            ("region", region.as_ref()),
-            ("compression", compression.as_ref()),
-            ("key", key.as_ref()),
-        ] {
-            if let Some(value) = value {
-                text.push_str(&format!("{name} {value}\n"));
-            }
-        }
-    }
-    text
-}
-
-/// An id as the 36 characters of a UUID.
-pub fn id_text(id: &[u8; 16]) -> String {
-    let mut text = String::with_capacity(36);
-    for (place, byte) in id.iter().enumerate() {
-        if matches!(place, 4 | 6 | 8 | 10) {
-            text.push('-');
-        }
-        text.push_str(&format!("{byte:02x}"));
-    }
-    text
-}
-
-pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
-    let damaged = |problem: &str| Error::Damaged { path: path.to_owned(), problem: format!("FORMAT {problem}") };
-    let text = std::str::from_utf8(text).map_err(|_| damaged("is not text"))?;
-    let mut lines = text.lines();
-    let version = lines
-        .next()
-        .and_then(|line| line.strip_prefix(FORMAT_TITLE))
-        .ok_or_else(|| damaged("does not begin with \"nexus volume format\""))?;
-    if version != FORMAT_VERSION.to_string() {
-        return Err(Error::OtherVersion { path: path.to_owned(), found: version.to_owned(), known: FORMAT_VERSION });
-    }
-    let mut field = |name: &str| -> Result<&str> {
-        let line = lines.next().and_then(|line| line.strip_prefix(name));
-        line.and_then(|line| line.strip_prefix(' ')).ok_or_else(|| damaged(&format!("has no {name} line")))
-    };
-    let id = parse_id(field("id")?).ok_or_else(|| damaged("has an id that is none"))?;
-    let writer = field("writer")?
-        .parse::<u32>()
-        .ok()
-        .filter(|writer| (1..1 << 24).contains(writer))
-        .ok_or_else(|| damaged("has a writer id out of range"))?;
-    let drivers = Drivers {
-        metastore: field("metastore")?
-            .parse()
-            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
-        object_store: field("object_store")?
-            .parse()
-            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
-    };
-    let cloud = match drivers.object_store {
-        ObjectStoreKind::Local | ObjectStoreKind::Memory => None,
-        ObjectStoreKind::Cloud => {
-            let url =
-                field("store")?.parse().map_err(|problem: String| damaged(&format!("names a store: {problem}")))?;
-            let mut rest = lines.clone().peekable();
-            let mut optional = |name: &str| {
-                let value = rest.peek().and_then(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned);
-                if value.is_some() {
-                    rest.next();
-                }
-                value
-            };
-            let (endpoint, region) = (optional("endpoint"), optional("region"));
-            let (compression, key) = (optional("compression"), optional("key"));
-            let given = [&endpoint, &region, &compression, &key];
-            let taken = given.into_iter().filter(|value| value.is_some()).count();
-            if let Some(endpoint) = &endpoint {
-                check_endpoint(endpoint).map_err(|problem| damaged(&format!("names an endpoint: {problem}")))?;
-            }
-            for _ in 0..taken {
-                lines.next();
-            }
-            let coding = parse_coding(compression.as_deref(), key.as_deref())
-                .map_err(|problem| damaged(&format!("names a coding: {problem}")))?;
-            Some(CloudPlace { coding, url, endpoint, region, credentials: None })
-        }
-    };
-    if lines.next().is_some() || !text.ends_with('\n') {
-        return Err(damaged("does not end where it should"));
-    }
-    Ok(Identity { id, writer, drivers, cloud })
-}
-
-/// How content is coded, from FORMAT's lines on it.
-fn parse_coding(compression: Option<&str>, key: Option<&str>) -> std::result::Result<Coding, String> {
-    let key = key.map(|text| {
-        let (mark, source) = text.split_once(' ').ok_or("a key has a mark and a source")?;
-        Ok::<_, String>(KeyUse { source: source.parse()?, mark: mark.to_owned() })
-    });
-    let compression = compression.map_or(Ok(Compression::None), parse_compression)?;
-    Ok(Coding { compression, key: key.transpose()? })
-}
-
-fn parse_id(text: &str) -> Option<[u8; 16]> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let mut id = [0u8; 16];
-    if digits.len() != 32 || text.len() != 36 {
-        return None;
-    }
-    for (byte, pair) in id.iter_mut().zip(digits.chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(id)
 }
 
 fn parse_holder(text: &[u8]) -> Holder {

@@ -1,20 +1,21 @@
 //! Tests of [`super`]: making, locking, refusing.
 
 use super::*;
+use crate::config::MetastoreKind;
 
 #[test]
 fn a_volume_is_made_finished_and_found_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a/b");
-    assert_eq!(DataFolder::inspect(&path).unwrap(), Found::Nothing);
-    let mut folder = DataFolder::open_or_make(&path, Drivers::default()).unwrap();
+    assert_eq!(DataDir::inspect(&path).unwrap(), Found::Nothing);
+    let mut folder = DataDir::open_or_create(&path, Drivers::default(), None).unwrap();
     let identity = folder.identity().clone();
     assert!(!folder.is_finished());
-    assert_eq!(DataFolder::inspect(&path).unwrap(), Found::Unfinished(identity.clone()));
+    assert_eq!(DataDir::inspect(&path).unwrap(), Found::Unfinished(identity.clone()));
     folder.finish().unwrap();
     drop(folder);
-    assert_eq!(DataFolder::inspect(&path).unwrap(), Found::Volume(identity.clone()));
-    let again = DataFolder::open(&path).unwrap();
+    assert_eq!(DataDir::inspect(&path).unwrap(), Found::Volume(identity.clone()));
+    let again = DataDir::open(&path).unwrap();
     assert!(again.is_finished());
     assert_eq!(again.identity(), &identity);
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
@@ -24,9 +25,9 @@ fn a_volume_is_made_finished_and_found_again() {
 fn a_making_that_was_cut_short_keeps_its_identity() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-    let first = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap().identity().clone();
+    let first = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap().identity().clone();
     assert_eq!(fs::metadata(dir.path()).unwrap().permissions().mode() & 0o777, 0o700);
-    let again = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap();
+    let again = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
     assert_eq!(again.identity(), &first);
     assert!(!again.is_finished());
 }
@@ -34,27 +35,27 @@ fn a_making_that_was_cut_short_keeps_its_identity() {
 #[test]
 fn a_second_opener_is_told_who_has_it() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap();
+    let folder = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
     let mount = PathBuf::from(OsString::from_vec(b"/mnt/a\nb\\ \xff".to_vec()));
-    folder.note_mounts(std::slice::from_ref(&mount)).unwrap();
-    match DataFolder::open_or_make(dir.path(), Drivers::default()) {
+    folder.record_mounts(std::slice::from_ref(&mount)).unwrap();
+    match DataDir::open_or_create(dir.path(), Drivers::default(), None) {
         Err(Error::InUse { pid, mounts, .. }) => {
             assert_eq!(pid, Some(std::process::id()));
             assert_eq!(mounts, vec![mount.clone()]);
         }
         other => panic!("{other:?}"),
     }
-    let holder = DataFolder::holder(dir.path()).unwrap().unwrap();
+    let holder = DataDir::holder(dir.path()).unwrap().unwrap();
     assert_eq!(holder.mounts, vec![mount]);
     drop(folder);
-    assert_eq!(DataFolder::holder(dir.path()).unwrap(), None);
+    assert_eq!(DataDir::holder(dir.path()).unwrap(), None);
 }
 
 #[test]
 fn a_folder_of_other_things_is_refused_and_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("letter.txt"), "dear").unwrap();
-    let error = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap_err();
+    let error = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap_err();
     assert!(matches!(&error, Error::NotAVolume { found, .. } if found == "letter.txt"), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
@@ -76,7 +77,7 @@ fn other_versions_and_damage_are_refused_and_left_alone() {
     for (case, text, expected) in cases {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), &text).unwrap();
-        let error = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap_err().to_string();
+        let error = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap_err().to_string();
         assert!(error.contains(expected), "{case}: {error}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{case}: nothing may be added");
         assert_eq!(fs::read_to_string(dir.path().join(FORMAT)).unwrap(), text, "{case}");
@@ -86,26 +87,26 @@ fn other_versions_and_damage_are_refused_and_left_alone() {
 #[test]
 fn a_volume_keeps_the_drivers_it_was_made_with() {
     let dir = tempfile::tempdir().unwrap();
-    drop(DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap());
+    drop(DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap());
     let memory = Drivers { metastore: MetastoreKind::Memory, ..Drivers::default() };
-    let error = DataFolder::open_or_make(dir.path(), memory).unwrap_err().to_string();
+    let error = DataDir::open_or_create(dir.path(), memory, None).unwrap_err().to_string();
     assert!(error.contains("made with metastore redb") && error.contains("not metastore memory"), "{error}");
-    assert_eq!(DataFolder::open(dir.path()).unwrap().identity().drivers, Drivers::default());
+    assert_eq!(DataDir::open(dir.path()).unwrap().identity().drivers, Drivers::default());
 }
 
 #[test]
 fn opening_needs_a_volume() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(DataFolder::open(dir.path()), Err(Error::NoVolume(_))));
-    assert!(matches!(DataFolder::open(&dir.path().join("none")), Err(Error::NoVolume(_))));
+    assert!(matches!(DataDir::open(dir.path()), Err(Error::NoVolume(_))));
+    assert!(matches!(DataDir::open(&dir.path().join("none")), Err(Error::NoVolume(_))));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[test]
 fn a_volume_knows_where_in_the_cloud_its_content_is() {
-    let key = crate::coding::KeyUse { source: "command:pass show x".parse().unwrap(), mark: "00ff".to_owned() };
-    let coding = crate::coding::Coding { compression: crate::coding::Compression::Zstd(3), key: Some(key) };
-    let place = |url: &str| CloudPlace {
+    let key = crate::config::KeyUse { source: "command:pass show x".parse().unwrap(), mark: "00ff".to_owned() };
+    let coding = crate::config::Codec { compression: crate::config::Compression::Zstd(3), key: Some(key) };
+    let place = |url: &str| StoreLocation {
         coding: Default::default(),
         url: url.parse().unwrap(),
         endpoint: Some("http://127.0.0.1:9000".to_owned()),
@@ -115,26 +116,26 @@ fn a_volume_knows_where_in_the_cloud_its_content_is() {
     let cloud = Drivers { object_store: ObjectStoreKind::Cloud, ..Drivers::default() };
     for place in [
         place("s3://b/p"),
-        CloudPlace { endpoint: None, ..place("gs://b") },
-        CloudPlace { coding: coding.clone(), ..place("s3://b/coded") },
-        CloudPlace { endpoint: None, region: None, coding, ..place("s3://b/coded") },
-        CloudPlace { region: None, ..place("az://b/x/y") },
+        StoreLocation { endpoint: None, ..place("gs://b") },
+        StoreLocation { coding: coding.clone(), ..place("s3://b/coded") },
+        StoreLocation { endpoint: None, region: None, coding, ..place("s3://b/coded") },
+        StoreLocation { region: None, ..place("az://b/x/y") },
     ] {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataFolder::open_or_make_with(dir.path(), cloud, Some(place.clone())).unwrap());
+        drop(DataDir::open_or_create(dir.path(), cloud, Some(place.clone())).unwrap());
         // Nobody has to say it again, but nobody may say something else.
-        let again = DataFolder::open_or_make(dir.path(), Drivers::default()).unwrap();
+        let again = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
         assert_eq!(again.identity().cloud.as_ref(), Some(&place));
         drop(again);
-        let other = CloudPlace { url: "s3://other".parse().unwrap(), ..place };
-        let refused = DataFolder::open_or_make_with(dir.path(), cloud, Some(other)).unwrap_err().to_string();
+        let other = StoreLocation { url: "s3://other".parse().unwrap(), ..place };
+        let refused = DataDir::open_or_create(dir.path(), cloud, Some(other)).unwrap_err().to_string();
         assert!(refused.contains("s3://other") && refused.contains("leave the drivers"), "{refused}");
         let memory = Drivers { object_store: ObjectStoreKind::Memory, ..Drivers::default() };
-        assert!(DataFolder::open_or_make(dir.path(), memory).is_err());
+        assert!(DataDir::open_or_create(dir.path(), memory, None).is_err());
     }
     let local = tempfile::tempdir().unwrap();
-    drop(DataFolder::open_or_make(local.path(), Drivers::default()).unwrap());
-    assert!(DataFolder::open_or_make_with(local.path(), cloud, Some(place("s3://b"))).is_err());
+    drop(DataDir::open_or_create(local.path(), Drivers::default(), None).unwrap());
+    assert!(DataDir::open_or_create(local.path(), cloud, Some(place("s3://b"))).is_err());
 }
 
 #[test]

@@ -1,18 +1,25 @@
 //! Repairing a volume that no daemon has open: a copy of the metastore first, then what
 //! [`nexus_content::plan_repair`] says, in one commit, with a line for each thing in `repair.log`.
 
+mod check;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use nexus_content::RepairPlan;
+use nexus_kernel::metastore::{Durability, WriteBatch};
 use nexus_zone::Cut;
 
-use crate::boot::{CheckReport, Volume};
+pub use self::check::offline;
+use super::backup::chain_state::{self, write_whole};
+use super::backup::local::{self, Damage};
+use super::check::CheckReport;
+use super::data_dir::{DataDir, FORMAT, Layout, has_zones, parse_format};
+use super::recovery::{self, Purpose, free_name};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
-use crate::folder::{DataFolder, FORMAT, Layout, parse_format};
-use crate::rescue::{self, Damage};
 
 /// Name, in the data folder, of the file that tells what repairs did.
 pub const LOG: &str = "repair.log";
@@ -40,7 +47,7 @@ pub fn dry_run(config: &Config) -> Result<RepairReport> {
     if let Some(damage) = damage(&folder)? {
         return Ok(RepairReport { repairs: vec![rebuilt(&damage) + MORE], ..RepairReport::default() });
     }
-    let plan = Volume::repair(&folder, config, None)?;
+    let plan = repair_metadata(&folder, config, None)?;
     Ok(RepairReport { repairs: plan.repairs, lossy: plan.lossy, backup: None })
 }
 
@@ -51,7 +58,7 @@ pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)
     let (mut backup, mut first) = (None, Vec::new());
     if let Some((line, text)) = lost_format(&config.data) {
         let failed = |error| Error::kernel(&config.data, "write FORMAT", error);
-        crate::backup::write_whole(&config.data.join(FORMAT), &text).map_err(failed)?;
+        write_whole(&config.data.join(FORMAT), &text).map_err(failed)?;
         first.push(line);
     }
     let folder = folder_of(config)?;
@@ -59,12 +66,12 @@ pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)
         let (layout, line) = (Layout::of(folder.path()), rebuilt(&damage));
         let aside = free_name(&layout.root_meta);
         note(folder.path(), &aside, std::slice::from_ref(&line), &[])?;
-        rescue::rebuild(&layout, &damage, &aside)
+        local::rebuild(&layout, &damage, &aside)
             .map_err(|error| Error::kernel(folder.path(), "rebuild the metadata", error))?;
         backup = Some(aside);
         first.push(line);
     }
-    let plan = Volume::repair(
+    let plan = repair_metadata(
         &folder,
         config,
         Some(&mut |plan| {
@@ -75,29 +82,62 @@ pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)
         }),
     )?;
     drop(folder);
-    let checked = crate::check::offline(config, deep)?;
+    let checked = offline(config, deep)?;
     let repairs = first.into_iter().chain(plan.repairs).collect();
     Ok((RepairReport { repairs, lossy: plan.lossy, backup }, checked))
 }
 
+/// A callback that sees a repair plan before it is applied, and can veto it.
+type BeforeRepair<'a> = dyn FnMut(&RepairPlan) -> Result<()> + 'a;
+
+/// Plans the repair of the root zone. With `before_apply`, calls it and then applies the plan; without, changes nothing.
+pub(super) fn repair_metadata(
+    dir: &DataDir,
+    config: &Config,
+    before_apply: Option<&mut BeforeRepair<'_>>,
+) -> Result<RepairPlan> {
+    let purpose = if before_apply.is_some() { Purpose::Repair } else { Purpose::PlanRepair };
+    let storage = recovery::recover(dir, config, purpose)?;
+    let failed = |error| Error::kernel(dir.path(), format!("repair {}", dir.path().display()), error);
+    if before_apply.is_some() {
+        storage.root.checkpoint().map_err(failed)?;
+    }
+    let mut plan = nexus_content::plan_repair(&*storage.root, &storage.content).map_err(failed)?;
+    if let Some(truncation) = &storage.truncation {
+        plan.repairs.insert(0, told(truncation));
+    }
+    let Some(before_apply) = before_apply else { return Ok(plan) };
+    storage.root.close().map_err(failed)?;
+    storage.wal.close().map_err(failed)?;
+    if !plan.repairs.is_empty() {
+        before_apply(&plan)?;
+        // These writes bypass the WAL and change tracking, so no incremental backup can build on an earlier one.
+        let layout = Layout::of(dir.path());
+        chain_state::forget(&layout.backup).and_then(|()| local::forget(&layout)).map_err(failed)?;
+        let batch = WriteBatch { expect: Vec::new(), writes: plan.writes.clone() };
+        storage.metastore.commit(&batch, Durability::Durable).map_err(failed)?;
+    }
+    Ok(plan)
+}
+
 /// A sentence about FORMAT if it is damaged or missing, and what was in it.
 fn lost_format(data: &Path) -> Option<(String, Vec<u8>)> {
-    let Err(Error::Damaged { .. }) = DataFolder::inspect(data) else { return None };
-    let text = fs::read(rescue::format_copy(data)).ok()?;
+    let Err(Error::Damaged { .. }) = DataDir::inspect(data) else { return None };
+    let text = fs::read(Layout::of(data).format_copy()).ok()?;
     parse_format(data, &text).ok()?;
     Some((format!("{} is damaged or missing, and is written again from its copy", data.join(FORMAT).display()), text))
 }
 
 /// What is wrong with the metastore itself.
-fn damage(folder: &DataFolder) -> Result<Option<Damage>> {
+fn damage(folder: &DataDir) -> Result<Option<Damage>> {
     if folder.identity().drivers.metastore != MetastoreKind::Redb {
         return Ok(None);
     }
-    let found = rescue::damage(&Layout::of(folder.path()))
+    let found = local::damage(&Layout::of(folder.path()))
         .map_err(|error| Error::kernel(folder.path(), "read the metadata", error))?;
     match found {
         // The others count on what this node has confirmed in the same log, which would have to begin anew.
-        Some(Damage { problem, is_whole: false, .. }) if crate::zones::has_zones(folder.path()) => {
+        Some(Damage { problem, is_whole: false, .. }) if has_zones(folder.path()) => {
             Err(Error::Damaged { path: folder.path().to_owned(), problem })
         }
         found => Ok(found),
@@ -119,20 +159,21 @@ fn rebuilt(damage: &Damage) -> String {
     format!("{problem}; the metadata is put together again from its copy and {since}")
 }
 
-fn folder_of(config: &Config) -> Result<DataFolder> {
-    let folder = DataFolder::open(&config.data)?;
+fn folder_of(config: &Config) -> Result<DataDir> {
+    let folder = DataDir::open(&config.data)?;
+    recovery::check_features(&folder)?;
     let refused = |problem: &str| Error::Setting { place: "--repair".to_owned(), problem: problem.to_owned() };
     if !folder.is_finished() {
         return Err(refused("the volume was never finished, so there is nothing in it: mount it"));
     }
-    if folder.identity().is_throwaway() {
+    if folder.identity().is_ephemeral() {
         return Err(refused("the volume was in memory, so nothing of it is left"));
     }
     Ok(folder)
 }
 
 /// A sentence about what was cut off a damaged log.
-pub(crate) fn told(cut: &Cut) -> String {
+fn told(cut: &Cut) -> String {
     let lost = match cut.changes {
         Some(0) => "all changes in it are in the metastore, so nothing is lost".to_owned(),
         Some(1) => "the newest change is lost".to_owned(),
@@ -140,38 +181,6 @@ pub(crate) fn told(cut: &Cut) -> String {
         None => "what was changed last may be lost".to_owned(),
     };
     format!("{}; the log ends before that now: {lost}", cut.problem)
-}
-
-/// Copies a damaged log beside itself, before it is cut.
-pub(crate) fn keep_log(log: &Path) -> Result<()> {
-    let copy = free_name(log);
-    let copied = || -> std::io::Result<()> {
-        fs::create_dir(&copy)?;
-        for entry in fs::read_dir(log)? {
-            let entry = entry?;
-            if entry.path().extension().is_some_and(|extension| extension == "log") {
-                fs::copy(entry.path(), copy.join(entry.file_name()))?;
-            }
-        }
-        Ok(())
-    };
-    match copied() {
-        // All of it may be missing.
-        Err(error) if log.exists() => {
-            let _ = fs::remove_dir_all(&copy);
-            Err(Error::io(format!("copy {} before the repair; nothing was changed", log.display()), error))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Where the copy of what is to be repaired goes.
-fn free_name(original: &Path) -> PathBuf {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let base = format!("{}.before-repair-{seconds}", original.display());
-    let names = (1u32..).map(|number| PathBuf::from(format!("{base}.{number}")));
-    let free = std::iter::once(PathBuf::from(&base)).chain(names).find(|path| !path.exists());
-    free.unwrap_or_else(|| PathBuf::from(&base))
 }
 
 /// Copies the metastore beside itself, durably.

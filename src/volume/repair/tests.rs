@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
-use nexus_kernel::metastore::{Durability, Metastore, WriteBatch};
+use nexus_kernel::metastore::Metastore;
 use nexus_kernel::model::keys;
 use nexus_kernel::{Ino, NodeId, Table};
 
 use super::*;
+use crate::Volume;
 use crate::testing::{config, open, write};
 
 fn read(volume: &Volume, parent: NodeId, name: &[u8]) -> Vec<u8> {

@@ -31,10 +31,11 @@ use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
 use serde::{Deserialize, Serialize};
 
-use crate::coding::{Coding, Compression, KeyUse, compression_name, parse_compression};
-use crate::config::{CloudPlace, CredentialsFile, check_endpoint};
+use crate::config::{
+    Codec, Compression, CredentialsFile, KeyUse, StoreLimits, StoreLocation, check_endpoint, compression_name,
+    fsync_name, parse_compression, parse_fsync,
+};
 use crate::error::{Error, Result};
-use crate::limits::StoreLimits;
 
 /// What the store that a volume was made with is called.
 pub const DEFAULT_STORE: &str = "default";
@@ -54,7 +55,7 @@ pub struct NamedStore {
     /// What it is called.
     pub name: String,
     /// Where it is.
-    pub place: CloudPlace,
+    pub place: StoreLocation,
     /// Whether fsync waits for it, where a directory's placement leaves that open.
     pub fsync: FsyncLevel,
     /// What it may be asked for.
@@ -168,6 +169,22 @@ impl StoreList {
         self.stores.iter().find(|store| store.name == name).map(|store| store.id)
     }
 
+    /// Returns the id of the store `name`, or an error that lists the known stores.
+    pub(crate) fn require(&self, name: &str) -> Result<StoreId> {
+        self.id(name).ok_or_else(|| {
+            let added = self.stores.iter().map(|store| format!(", {}", store.name)).collect::<String>();
+            Error::setting(
+                format!("store {name}"),
+                format!("there is no such store; there are: {DEFAULT_STORE}{added}"),
+            )
+        })
+    }
+
+    /// The ids of all stores, including the default store.
+    pub(crate) fn ids(&self) -> Vec<StoreId> {
+        std::iter::once(StoreId(0)).chain(self.stores.iter().map(|store| store.id)).collect()
+    }
+
     /// A store's name by its number.
     pub fn name(&self, id: StoreId) -> Option<&str> {
         if id == StoreId(0) {
@@ -185,7 +202,7 @@ impl StoreList {
     pub fn propose(
         &self,
         name: &str,
-        place: CloudPlace,
+        place: StoreLocation,
         fsync: FsyncLevel,
         limits: StoreLimits,
     ) -> std::result::Result<NamedStore, String> {
@@ -304,10 +321,10 @@ impl WrittenStore {
             .key
             .map(|source| Ok::<_, String>(KeyUse { source: source.parse()?, mark: self.mark.unwrap_or_default() }));
         let compression = self.compression.as_deref().map_or(Ok(Compression::None), parse_compression)?;
-        let coding = Coding { compression, key: key.transpose()? };
+        let coding = Codec { compression, key: key.transpose()? };
         let credentials = self.credentials.map(|file| CredentialsFile { file, profile: self.profile });
         let (url, endpoint, region) = (self.url.parse()?, self.endpoint, self.region);
-        let place = CloudPlace { coding, url, endpoint, region, credentials };
+        let place = StoreLocation { coding, url, endpoint, region, credentials };
         let fsync = self.fsync.as_deref().map_or(Ok(FsyncLevel::Store), parse_fsync)?;
         let limits = StoreLimits { max_requests: self.max_requests, upload: self.upload, download: self.download };
         Ok(NamedStore { id: StoreId(self.id), name: self.name, place, fsync, limits })
@@ -315,7 +332,7 @@ impl WrittenStore {
 }
 
 /// Refuses a place that is store `name` already, or where objects of the two could be taken for each other's.
-pub(crate) fn check_apart(place: &CloudPlace, name: &str, other: &CloudPlace) -> std::result::Result<(), String> {
+pub(crate) fn check_apart(place: &StoreLocation, name: &str, other: &StoreLocation) -> std::result::Result<(), String> {
     let (url, there) = (&place.url, &other.url);
     // Buckets of one name at two services have nothing in common.
     if !url.overlaps(there) || url.is_bucket() && place.endpoint != other.endpoint {
@@ -325,27 +342,6 @@ pub(crate) fn check_apart(place: &CloudPlace, name: &str, other: &CloudPlace) ->
         true => format!("{url} is store {name} already"),
         false => format!("it and store {name} ({there}) must not lie in each other: choose a place beside it"),
     })
-}
-
-/// What fsync waits for, by the name that the command line has for it.
-pub fn parse_fsync(text: &str) -> std::result::Result<FsyncLevel, String> {
-    match crate::input::keyword(text).as_str() {
-        "store" => Ok(FsyncLevel::Store),
-        "local" => Ok(FsyncLevel::Local),
-        "remote" => Ok(FsyncLevel::Remote),
-        _ => Err(format!(
-            "{text:?} is nothing that fsync can wait for: use local, remote, or store for what the store says"
-        )),
-    }
-}
-
-/// As [`parse_fsync`] takes it.
-pub fn fsync_name(level: FsyncLevel) -> &'static str {
-    match level {
-        FsyncLevel::Store => "store",
-        FsyncLevel::Local => "local",
-        FsyncLevel::Remote => "remote",
-    }
 }
 
 fn check_name(name: &str) -> std::result::Result<(), String> {
@@ -364,11 +360,11 @@ mod tests {
 
     const LIMITS: StoreLimits = StoreLimits { max_requests: Some(3), upload: Some(1 << 20), download: None };
 
-    fn place(url: &str) -> CloudPlace {
-        let coding = Coding { compression: Compression::Lz4, key: None };
+    fn place(url: &str) -> StoreLocation {
+        let coding = Codec { compression: Compression::Lz4, key: None };
         let credentials = Some(CredentialsFile { file: "/k".into(), profile: Some("work".to_owned()) });
         let endpoint = Some("http://h:9000".to_owned());
-        CloudPlace { coding, url: url.parse().unwrap(), endpoint, region: None, credentials }
+        StoreLocation { coding, url: url.parse().unwrap(), endpoint, region: None, credentials }
     }
 
     #[test]
@@ -411,7 +407,7 @@ mod tests {
             let refused = list.propose("near", place(url), FsyncLevel::Store, LIMITS).unwrap_err();
             assert!(refused.contains(says), "{refused}");
         }
-        let elsewhere = CloudPlace { endpoint: Some("http://other:9000".to_owned()), ..place("s3://b") };
+        let elsewhere = StoreLocation { endpoint: Some("http://other:9000".to_owned()), ..place("s3://b") };
         assert!(list.propose("near", elsewhere, FsyncLevel::Store, LIMITS).is_ok());
     }
 

@@ -1,351 +1,262 @@
-//! What an open volume does with its stores: adds and takes them away, says where content
-//! goes, and moves what is there.
+//! [`StoreManager`]: lists, adds, removes and limits the stores of an open volume.
 
-use std::ops::ControlFlow;
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-pub use nexus_content::{Garbage, Migrated, Scrubbed};
-use nexus_content::{ReclaimConfig, RoomPolicy};
-use nexus_drivers::object_store::{Limiter, TransferMemory};
-use nexus_kernel::metastore::Table;
-use nexus_kernel::model::{FsyncLevel, Inode, Placement, decode};
+use nexus_drivers::object_store::TransferMemory;
+use nexus_kernel::StoreId;
+use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::object_store::Traffic;
-use nexus_kernel::scan::zone_blobs;
-use nexus_kernel::{BlobId, Ino, NodeId, StoreId, Zone, ZoneIndex};
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::boot::Volume;
-use crate::cloud::{self, Access};
-use crate::config::CloudPlace;
+use super::cloud::Connector;
+use super::list::{NamedStore, StoreList};
+use super::opener::StoreOpener;
+use super::path::resolve_symlinks;
+use super::usage::{self, StoreUsage};
+use crate::config::{ByteSize, LimitsChange, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
-use crate::folder::{Layout, id_text};
-use crate::limits::StoreLimits;
-use crate::stores::{DEFAULT_STORE, NamedStore, StoreList, check_apart, fsync_name};
+use crate::volume::backup::BackupManager;
+use crate::volume::data_dir::Layout;
+use crate::volume::engine::Engine;
+use crate::volume::gc::GarbageCollector;
+use crate::volume::tuning;
 
-/// Bytes that one step of a migration moves at the most.
-const MIGRATE_BYTES: u64 = 32 << 20;
-/// Bytes that one step of a scrub reads, about.
-const SCRUB_BYTES: u64 = 64 << 20;
-/// Bytes on their way to a store above which a migration first sends some of them.
-const WAITING_BYTES: u64 = 256 << 20;
-/// Blobs that are emptied at a time, for zones that have content in a store that is taken away.
-const BROUGHT_AT_ONCE: usize = 16;
+/// A store counts as lagging once content has waited this long for it.
+const LAGGING_AFTER: Duration = Duration::from_secs(60);
 
-/// A store, and how it is.
+/// An added store and its current state.
 #[derive(Clone, Debug)]
 pub struct StoreState {
-    /// Which.
+    /// The store's entry in the store list.
     pub store: NamedStore,
-    /// Bytes that are to go there and are only on this disk.
+    /// Bytes that are waiting for upload to it.
     pub waiting_bytes: u64,
-    /// What it may be asked for.
+    /// Its request and bandwidth limits.
     pub limits: StoreLimits,
-    /// What it was asked for since the start.
+    /// Its request counters since the volume was opened.
     pub traffic: Traffic,
 }
 
-impl Volume {
-    /// The stores beside the one that the volume was made with.
-    pub fn stores(&self) -> Vec<StoreState> {
-        let stores = self.stores.lock();
+/// Manages the object stores of an open volume.
+pub struct StoreManager {
+    list: Mutex<StoreList>,
+    connector: Connector,
+    memory: Arc<TransferMemory>,
+    startup_warnings: Vec<String>,
+    gc: Arc<GarbageCollector>,
+    backups: Arc<BackupManager>,
+    engine: Arc<Engine>,
+}
+
+impl StoreManager {
+    pub(in crate::volume) fn new(
+        opener: StoreOpener,
+        engine: Arc<Engine>,
+        gc: Arc<GarbageCollector>,
+        backups: Arc<BackupManager>,
+    ) -> StoreManager {
+        let StoreOpener { list, connector, memory, warnings, .. } = opener;
+        StoreManager { list: Mutex::new(list), connector, memory, startup_warnings: warnings, gc, backups, engine }
+    }
+
+    /// The stores other than the default store.
+    pub fn added(&self) -> Vec<StoreState> {
         let state = |store: &NamedStore| StoreState {
-            waiting_bytes: self.content.unsealed_bytes_of(store.id),
+            waiting_bytes: self.engine.content.unsealed_bytes_of(store.id),
             limits: self.limits(store.id),
-            traffic: self.content.traffic(store.id).unwrap_or_default(),
+            traffic: self.engine.content.traffic(store.id).unwrap_or_default(),
             store: store.clone(),
         };
-        stores.stores().iter().map(state).collect()
+        self.list().stores().iter().map(state).collect()
     }
 
-    /// What was asked of a store in the cloud since the start; `None` for one on this disk.
-    pub fn traffic(&self) -> Option<Traffic> {
-        self.content.traffic(StoreId(0))
+    /// The request counters of the default store; `None` if it is in the data directory.
+    pub fn default_traffic(&self) -> Option<Traffic> {
+        self.engine.content.traffic(StoreId(0))
     }
 
-    /// The memory that content has on its way to and from stores.
-    pub fn transfers(&self) -> &Arc<TransferMemory> {
-        &self.transfers
+    /// Bytes that are waiting for upload to the default store.
+    pub fn default_waiting_bytes(&self) -> u64 {
+        self.engine.content.unsealed_bytes_of(StoreId(0))
     }
 
-    /// Bytes of content that are only on this disk, if it is to go elsewhere.
-    pub fn waiting_bytes(&self) -> u64 {
-        self.content.unsealed_bytes_of(StoreId(0))
+    /// The memory budget for uploads and downloads in flight.
+    pub fn transfer_memory(&self) -> &Arc<TransferMemory> {
+        &self.memory
     }
 
-    /// What writes do where this disk has no room for more, and how much may wait for stores.
-    pub fn room_policy(&self) -> RoomPolicy {
-        self.content.room_policy()
+    /// One message for each store that did not respond when the volume was opened.
+    pub fn startup_warnings(&self) -> &[String] {
+        &self.startup_warnings
     }
 
-    /// Changes that, also for writes that wait.
-    pub fn set_room_policy(&self, policy: RoomPolicy) {
-        self.content.set_room_policy(policy);
+    /// The name of a store that a metadata backup has been waiting for for over a minute. Backups keep waiting for the
+    /// default store, but go ahead without the content of an added store.
+    pub fn lagging_store(&self) -> Option<String> {
+        self.lagging_for(LAGGING_AFTER)
     }
 
-    /// Adds a store, from now on and for all later mounts. It has to answer, and to belong to
-    /// no other volume.
-    pub fn add_store(&self, name: &str, place: CloudPlace, fsync: FsyncLevel, limits: StoreLimits) -> Result<()> {
-        self.add_store_with(name, place, fsync, limits, true)
+    /// The directories of the volume's `file://` stores, with symlinks resolved.
+    pub fn directories(&self) -> Vec<PathBuf> {
+        let list = self.list();
+        let locations = list.stores().iter().map(|store| &store.place).chain(&self.engine.dir.identity().cloud);
+        locations.filter_map(|location| resolve_symlinks(location.url.folder()?).ok()).collect()
     }
 
-    /// Like [`add_store`](Self::add_store); without `fencing` the service need not support conditional writes.
-    pub fn add_store_with(
+    /// The names of added `memory://` stores that files have content in. After a restart, that content is lost.
+    pub fn volatile_in_use(&self) -> Vec<String> {
+        let stores = self.list().stores().to_vec();
+        let is_used = |store: &NamedStore| self.usage(store.id).is_ok_and(|usage| usage.blob_bytes > 0);
+        let volatile = stores.into_iter().filter(|store| store.place.url.is_volatile());
+        volatile.filter(is_used).map(|store| store.name).collect()
+    }
+
+    /// The limits of a store. A store in the data directory has none.
+    pub fn limits(&self, id: StoreId) -> StoreLimits {
+        self.connector.limits(id).unwrap_or_default()
+    }
+
+    /// Changes a store's limits, now and for later mounts. Returns the resulting limits.
+    pub fn set_limits(&self, name: &str, change: LimitsChange) -> Result<StoreLimits> {
+        let mut list = self.list();
+        let id = list.require(name)?;
+        let Some(current) = self.connector.limits(id) else {
+            return Err(refused(name, "its content is in the data directory, so there is nothing to limit"));
+        };
+        let limits = change.apply_to(current);
+        list.set_limits(id, limits)?;
+        self.connector.set_limits(id, limits);
+        Ok(limits)
+    }
+
+    /// Adds a store, now and for later mounts. It must be reachable and must not belong to another volume. Without
+    /// `fencing`, the service need not support conditional writes.
+    pub fn add(
         &self,
         name: &str,
-        place: CloudPlace,
+        location: StoreLocation,
         fsync: FsyncLevel,
         limits: StoreLimits,
         fencing: bool,
     ) -> Result<()> {
-        self.check_writable()?;
-        let refused = |problem| Error::Setting { place: format!("store {name}"), problem };
-        let mut stores = self.stores.lock();
-        let store = stores.propose(name, cloud::marked(place)?, fsync, limits).map_err(refused)?;
-        if let Some(first) = &self.identity().cloud {
-            let endpoint = self.config.endpoint.clone().or_else(|| first.endpoint.clone());
-            check_apart(&store.place, DEFAULT_STORE, &CloudPlace { endpoint, ..first.clone() }).map_err(refused)?;
-        }
-        let layout = Layout::of(self.path());
-        let made = crate::folders::prepare(&store.place, self.path())?;
-        match cloud::owner(self.path(), &store.place)? {
-            Some(owner) if owner != id_text(&self.identity().id) => {
-                let problem =
-                    format!("volume {owner} has its content in {}: choose a prefix of its own", store.place.url);
-                return Err(refused(problem));
-            }
-            // Unless this very store was about to be added when something went wrong.
-            Some(_) if !layout.claim_of(store.id).exists() => {
-                let url = &store.place.url;
-                return Err(refused(format!(
-                    "{url} is marked as this volume's by a store that it does not know, taken away or added after its backup: \
-                     choose another prefix, or delete the object NEXUS in {url} if nobody needs what is there"
-                )));
-            }
-            Some(_) => {}
-            None => cloud::try_changes_with(self.path(), &store.place, fencing)?,
-        }
-        let access = Access::Change { new: true };
-        let limiter = Limiter::new(limits);
-        let place = (store.id, &store.place);
-        let share = cloud::Share { limiter: limiter.clone(), memory: self.transfers.share() };
-        // The volume's own option is about its first store.
-        let options = if fencing { cloud::FENCING } else { cloud::NO_FENCING }.to_owned();
-        let config = crate::config::Config { options, ..self.config.clone() };
-        let opened = cloud::open_place(&self.folder, &config, place, &layout, access, share)?;
-        // Known before content can go there.
-        stores.add(store.clone())?;
-        made.keep();
-        self.limiters.lock().insert(store.id, limiter);
-        let mounted = self.content.mount_store(store.id, opened.objects, cloud::shape(store.fsync, &store.place));
-        mounted.map_err(|error| self.failed("mount a store of", error))
+        let engine = &self.engine;
+        engine.check_writable()?;
+        let mut list = self.list();
+        let store = list.propose(name, location.with_key_fingerprint()?, fsync, limits);
+        let store = store.map_err(|problem| refused(name, problem))?;
+        // The store is durably in the list before any content can go there.
+        let opened = self.connector.add(&engine.dir, &mut list, &store, fencing)?;
+        let mounted = engine.content.mount_store(store.id, opened.objects, tuning::shape(store.fsync, &store.place));
+        mounted.map_err(|error| engine.error("mount a store of", error))
     }
 
-    /// Takes a store away that holds nothing of the volume, and where nothing is to go. What says
-    /// there whose it is goes, too; answers a sentence if it had to stay.
-    pub fn remove_store(&self, name: &str) -> Result<Option<String>> {
-        self.check_writable()?;
-        let refused = |problem| Error::Setting { place: format!("store {name}"), problem };
-        let id = match self.stores.lock().id(name) {
-            Some(StoreId(0)) => return Err(refused("the volume was made with it".to_owned())),
+    /// Removes a store that holds no content of the volume and that no placement names, and deletes the volume's
+    /// ownership marker in it. Returns a warning if the marker had to stay.
+    pub fn remove(&self, name: &str) -> Result<Option<String>> {
+        let engine = &self.engine;
+        engine.check_writable()?;
+        let id = match self.list().id(name) {
+            Some(StoreId(0)) => return Err(refused(name, "the volume was made with it, so it cannot be removed")),
             Some(id) => id,
-            None => return Err(refused("there is no such store".to_owned())),
+            None => return Err(refused(name, "there is no such store")),
         };
-        if self.zones.holds_everything() {
-            return Err(refused(
-                "a zone that can't be opened may have content there: see `nexus-fuse status`".to_owned(),
-            ));
+        if engine.zones.holds_everything() {
+            return Err(refused(name, "a zone that can't be opened may have content there: see `nexus-fuse status`"));
         }
-        self.bring_home(id).map_err(|error| self.failed("move content of the zones of", error))?;
-        // What is dead there does not count, once it is gone.
-        self.reclaim()?;
-        let mut stores = self.stores.lock();
-        let (placed, bytes) = self.uses_of(id)?;
-        if bytes > 0 {
-            let bytes = crate::config::ByteSize(bytes);
-            return Err(refused(format!("{bytes} of content are there: move them with `nexus-fuse migrate` first")));
-        }
-        if placed > 0 {
-            return Err(refused(format!(
-                "{placed} files and directories are placed there: place them elsewhere with `nexus-fuse place` first"
-            )));
-        }
-        // Once more, now that nothing can begin to go there.
-        let taken = self.content.unmount_store(id);
-        let uses = self.uses_of(id);
-        if !matches!(uses, Ok((0, 0)))
-            && let Some((objects, shape)) = taken
+        usage::evacuate_zones(engine, id).map_err(|error| engine.error("move content of the zones of", error))?;
+        // Garbage must not count as content.
+        self.gc.reclaim()?;
+        let mut list = self.list();
+        self.check_unused(name, id)?;
+        // Check again once no new content can go there.
+        let unmounted = engine.content.unmount_store(id);
+        let usage = self.usage(id);
+        if !usage.as_ref().is_ok_and(|usage| *usage == StoreUsage::default())
+            && let Some((objects, shape)) = unmounted
         {
-            let again = self.content.mount_store(id, objects, shape);
-            again.map_err(|error| self.failed("mount a store of", error))?;
-            uses?;
-            return Err(refused("something was written there just now: try again".to_owned()));
+            engine.content.mount_store(id, objects, shape).map_err(|error| engine.error("mount a store of", error))?;
+            usage?;
+            return Err(refused(name, "something was written there just now: try again"));
         }
-        let url = stores.stores().iter().find(|store| store.id == id).map(|store| store.place.url.to_string());
-        // First, so that no start looks for a claim that is gone.
-        stores.remove(id)?;
-        drop(stores);
-        // Another volume may have the place from then on, so nobody who restores this one is to look for the store there.
-        if let Err(error) = self.back_up() {
-            tracing::warn!("backups of the metadata still name store {name}: {error}");
+        let url = list.stores().iter().find(|store| store.id == id).map(|store| store.place.url.to_string());
+        // The list changes first, so that a later start never looks for a claim that is gone.
+        list.remove(id)?;
+        drop(list);
+        // Another volume may use the location from now on, so a restore must not look for this store there.
+        if let Err(error) = self.backups.back_up() {
+            tracing::warn!("the metadata backups still name store {name}: {error}");
         }
-        let released = taken.map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
-        let note = released.err().map(|error| match error {
-            nexus_kernel::Error::Conflict => format!(
-                "{0} still has objects that no file refers to, so it stays marked as this volume's: delete what is below \
-                 {0} before another volume uses it",
-                url.unwrap_or_default()
+        let released = unmounted.map_or(Ok(()), |(objects, _)| nexus_kernel::block_on(objects.release()));
+        self.connector.remove(id);
+        self.remove_local_files(name, id);
+        Ok(released.err().map(|error| release_warning(&url.unwrap_or_default(), &error)))
+    }
+
+    /// Locks the store list. No store can be added or removed while the guard is held.
+    pub(in crate::volume) fn list(&self) -> MutexGuard<'_, StoreList> {
+        self.list.lock()
+    }
+
+    /// The name of a store that a metadata backup has been waiting for for longer than `delay`.
+    pub(in crate::volume) fn lagging_for(&self, delay: Duration) -> Option<String> {
+        let store = *self.backups.remote()?.late(delay).first()?;
+        self.list().name(store).map(str::to_owned)
+    }
+
+    /// Shortens retries from now on, so that an outage does not delay closing the volume.
+    pub(in crate::volume) fn begin_closing(&self) {
+        self.connector.begin_closing();
+    }
+
+    fn usage(&self, id: StoreId) -> Result<StoreUsage> {
+        usage::measure(&self.engine, id).map_err(|error| self.engine.error("look for content in", error))
+    }
+
+    fn check_unused(&self, name: &str, id: StoreId) -> Result<()> {
+        let problem = match self.usage(id)? {
+            StoreUsage { blob_bytes: 0, placed_inodes: 0 } => return Ok(()),
+            StoreUsage { blob_bytes: 0, placed_inodes } => format!(
+                "{placed_inodes} files and directories are placed there: place them elsewhere with `nexus-fuse place` first"
             ),
-            error => format!(
-                "{0} stays marked as this volume's, as that could not be changed there ({error}): delete the object NEXUS \
-                 in {0} before another volume uses it",
-                url.unwrap_or_default()
-            ),
-        });
-        self.limiters.lock().remove(&id);
-        let layout = Layout::of(self.path());
-        if let Err(error) = std::fs::remove_file(layout.claim_of(id))
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!("what store {name} was told can't be removed: {error}");
-        }
-        if let Err(error) = std::fs::remove_dir_all(layout.cache_of(id))
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!("the cache of store {name} can't be removed: {error}");
-        }
-        Ok(note)
+            StoreUsage { blob_bytes, .. } => {
+                format!("{} of content are there: move them with `nexus-fuse migrate` first", ByteSize(blob_bytes))
+            }
+        };
+        Err(refused(name, problem))
     }
 
-    /// Moves what zones have in a store to the volume's first one. A directory that is placed elsewhere may become a
-    /// zone, and `place` and `migrate` are for the volume's own files.
-    fn bring_home(&self, id: StoreId) -> nexus_kernel::Result<()> {
-        for place in self.fs.zone_mounts(ZoneIndex(0))? {
-            let placement = self.fs.placement(place.node)?;
-            if placement.store == id {
-                self.fs.place(place.node, Placement { store: StoreId(0), ..placement })?;
+    /// Deletes the claim file and the cache of a removed store.
+    fn remove_local_files(&self, name: &str, id: StoreId) {
+        let layout = Layout::of(self.engine.path());
+        let claim = std::fs::remove_file(layout.claim_of(id));
+        let cache = std::fs::remove_dir_all(layout.cache_of(id));
+        for (what, removed) in [("claim file", claim), ("cache", cache)] {
+            if let Err(error) = removed
+                && error.kind() != ErrorKind::NotFound
+            {
+                tracing::warn!("cannot remove the {what} of store {name}: {error}");
             }
         }
-        for zone in self.zones.all().iter().filter(|zone| zone.is_replicated()) {
-            let blobs: Vec<BlobId> = self.blobs_in(id, &**zone)?.into_iter().map(|(blob, _)| blob).collect();
-            // The collector has other things to do between them.
-            for some in blobs.chunks(BROUGHT_AT_ONCE) {
-                self.collector(ReclaimConfig::default()).reading(self.shared.clone()).take_over(zone, some)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Blobs in a store that a zone knows, of those that this node looks after, with their bytes.
-    fn blobs_in(&self, id: StoreId, zone: &dyn Zone) -> nexus_kernel::Result<Vec<(BlobId, u64)>> {
-        let is_meant = |blob: &BlobId| blob.store() == id && blob.origin().0 == self.identity().writer;
-        let known = zone_blobs(zone)?.into_iter().filter(|(blob, _)| is_meant(blob));
-        Ok(known.map(|(blob, known)| (blob, known.len)).collect())
-    }
-
-    /// Bytes of the blobs that are in a store; none if nobody can tell.
-    pub(crate) fn blob_bytes_of(&self, id: StoreId) -> u64 {
-        self.uses_of(id).map_or(0, |(_, bytes)| bytes)
-    }
-
-    /// How many inodes are placed in a store, and how many bytes its blobs have.
-    fn uses_of(&self, id: StoreId) -> Result<(u64, u64)> {
-        let mut placed = 0u64;
-        let counted = self.root.read(&mut |state| {
-            placed = 0;
-            state.try_scan(Table::Inode, &[], &[0xff; 9], &mut |_, value| {
-                let inode: Inode = decode("inode", value)?;
-                placed += u64::from(inode.flags.placement().store == id);
-                Ok(ControlFlow::Continue(()))
-            })
-        });
-        let failed = |error| self.failed("look for content in", error);
-        counted.map_err(failed)?;
-        let mut bytes = 0;
-        for zone in self.zones.all() {
-            bytes += self.blobs_in(id, &*zone).map_err(failed)?.iter().map(|(_, len)| len.max(&1)).sum::<u64>();
-        }
-        Ok((placed, bytes.max(self.content.unsealed_bytes_of(id))))
-    }
-
-    /// Has new content of these files, or of what is made in these directories, go to a store,
-    /// and fsync wait for `fsync`; `None` leaves either as it is. Answers how many changed.
-    pub fn place(&self, nodes: &[NodeId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64> {
-        self.check_writable()?;
-        // Held, so that no store is taken away meanwhile.
-        let stores = self.stores.lock();
-        let store = store.map(|name| self.store_id(&stores, name)).transpose()?;
-        let mut changed = 0;
-        for node in nodes {
-            let one = || -> nexus_kernel::Result<bool> {
-                let before = self.fs.placement(*node)?;
-                let after = Placement { store: store.unwrap_or(before.store), fsync: fsync.unwrap_or(before.fsync) };
-                self.fs.place(*node, after).map(|()| after != before)
-            };
-            match one() {
-                Ok(now) => changed += u64::from(now),
-                // Deleted since somebody listed it.
-                Err(nexus_kernel::Error::Stale) => {}
-                Err(error) => return Err(self.failed("place content of", error)),
-            }
-        }
-        Ok(changed)
-    }
-
-    /// Where new content of a file or directory goes, in words: the store's name and what
-    /// fsync waits for.
-    pub fn placement(&self, node: NodeId) -> Result<(String, &'static str)> {
-        let placement = self.fs.placement(node).map_err(|error| self.failed("look up a file in", error))?;
-        let name = self.stores.lock().name(placement.store).unwrap_or("a store that is gone").to_owned();
-        Ok((name, fsync_name(placement.fsync)))
-    }
-
-    /// Moves a part of what these files have elsewhere to a store; to be called again with the
-    /// same files while there is more.
-    pub fn migrate(&self, nodes: &[NodeId], store: &str) -> Result<Migrated> {
-        self.check_writable()?;
-        let target = self.store_id(&self.stores.lock(), store)?;
-        let config = ReclaimConfig { idle_seal_ms: 0, idle_seal_bytes: 1, ..cloud::reclaim_config() };
-        let collector = self.collector(config);
-        // What waits to be sent takes space of this disk.
-        while self.content.unsealed_bytes_of(target) > WAITING_BYTES {
-            let sent = collector.seal_once().map_err(|error| self.failed("migrate content of", error))?;
-            if sent.sealed == 0 {
-                break;
-            }
-        }
-        let zone: std::sync::Arc<dyn Zone> = self.root.clone();
-        let inos: Vec<Ino> = nodes.iter().map(|node| node.ino()).collect();
-        let mut migrated = collector.migrate(&zone, &inos, target, MIGRATE_BYTES);
-        // A full disk has room again once what was moved is deleted here.
-        if migrated == Err(nexus_kernel::Error::NoSpace) && self.reclaim()? > 0 {
-            migrated = collector.migrate(&zone, &inos, target, MIGRATE_BYTES);
-        }
-        migrated.map_err(|error| self.failed("migrate content of", error))
-    }
-
-    /// Refuses what changes a volume that is mounted read-only.
-    pub(crate) fn check_writable(&self) -> Result<()> {
-        if self.fs.is_read_only() { Err(Error::ReadOnly(self.path().to_owned())) } else { Ok(()) }
-    }
-
-    /// What a collection would free.
-    pub fn garbage(&self) -> Result<Garbage> {
-        self.collector(ReclaimConfig::default()).survey().map_err(|error| self.failed("look for garbage in", error))
-    }
-
-    /// Reads a part of the sealed content above blob `after` back from where it is.
-    pub fn scrub(&self, after: BlobId) -> Result<Scrubbed> {
-        let collector = self.collector(ReclaimConfig::default());
-        collector.scrub(after, SCRUB_BYTES).map_err(|error| self.failed("scrub", error))
-    }
-
-    pub(crate) fn store_id(&self, stores: &StoreList, name: &str) -> Result<StoreId> {
-        stores.id(name).ok_or_else(|| {
-            let known = stores.stores().iter().map(|store| format!(", {}", store.name)).collect::<String>();
-            let problem = format!("there is no such store; there are: {}{known}", crate::stores::DEFAULT_STORE);
-            Error::Setting { place: format!("store {name}"), problem }
-        })
     }
 }
 
-#[cfg(test)]
-mod tests;
+fn refused(store: &str, problem: impl Into<String>) -> Error {
+    Error::setting(format!("store {store}"), problem)
+}
+
+/// Explains why the ownership marker at `url` was not deleted, and what to do about it.
+fn release_warning(url: &str, error: &nexus_kernel::Error) -> String {
+    match error {
+        nexus_kernel::Error::Conflict => format!(
+            "{url} still has objects that no file refers to, so it stays marked as this volume's: delete everything \
+             under {url} before another volume uses it"
+        ),
+        error => format!(
+            "{url} stays marked as this volume's, because the marker could not be deleted ({error}): delete the object \
+             NEXUS in {url} before another volume uses it"
+        ),
+    }
+}

@@ -3,51 +3,33 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_content::ReclaimConfig;
 use nexus_kernel::model::{BlobState, Piece};
 use nexus_kernel::scan::{blob_extents, find_blob};
-use nexus_kernel::{BlobId, Command, ContentStore, Interest, Result as KernelResult, Zone};
+use nexus_kernel::{BlobId, Command, Interest, Result as KernelResult, Zone};
 
-use crate::boot::Volume;
+use super::ZoneManager;
+use crate::volume::engine::Engine;
 
 /// Extents of a blob that are looked at.
 const EXTENTS: usize = 1 << 18;
 /// How long is spent on what can't be mended now.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-impl Volume {
-    /// What `status` says of what a power cut took of zones' content, until it is back.
-    pub(crate) fn damage_problem(&self) -> Option<String> {
-        let bytes: u64 = self.content.damaged().iter().map(|piece| piece.len).sum();
-        let told = || {
-            format!(
-                "{bytes} bytes that were written to zones are lost from this disk since its power was cut: what other members \
-                 have copies of is read from those and put back here; the rest can't be read"
-            )
-        };
-        (bytes > 0).then(told)
-    }
+/// Repairs of lost zone content; see [`ZoneManager::content_repair`].
+pub struct ContentRepair<'a> {
+    pub(super) engine: &'a Engine,
+    pub(super) zones: &'a ZoneManager,
+}
 
-    /// What `status` says of content files that are missing, if any are.
-    pub(crate) fn missing_problem(&self) -> Option<String> {
-        let missing = self.content.missing();
-        let first = missing.first()?;
-        Some(format!(
-            "{} content files of zones are missing here, or cut short, such as {:016x}: what other members have copies of is \
-             read from those and written anew here; the rest can't be read",
-            missing.len(),
-            first.0
-        ))
-    }
-
+impl ContentRepair<'_> {
     /// Writes anew what zones' files have in content files that are missing here, from other members'
     /// copies, as far as there are any.
-    pub fn mend_missing(&self) {
-        for blob in self.content.missing() {
+    pub fn missing_blobs(&self) {
+        for blob in self.engine.content.missing() {
             match self.mend_blob(blob) {
                 Ok(true) => {
                     tracing::info!("no file has anything in blob {:016x} any more, which was missing", blob.0);
-                    self.content.not_missed(blob);
+                    self.engine.content.not_missed(blob);
                 }
                 Ok(false) => {}
                 Err(error) => tracing::debug!("blob {:016x} is missing, and not made up for yet: {error}", blob.0),
@@ -57,9 +39,9 @@ impl Volume {
 
     /// Takes from other members' copies what this disk has lost with its power, after they were told of it. Whether that
     /// is all of it; the rest is to be tried later.
-    pub fn mend_damaged(&self) -> bool {
+    pub fn damaged_ranges(&self) -> bool {
         let (began, mut is_whole) = (Instant::now(), true);
-        for piece in self.content.damaged() {
+        for piece in self.engine.content.damaged() {
             match self.mend_piece(&piece) {
                 Ok(()) => tracing::info!("{} bytes of blob {:016x} are whole again", piece.len, piece.blob.0),
                 Err(error) => {
@@ -77,16 +59,16 @@ impl Volume {
 
     fn mend_piece(&self, piece: &Piece) -> KernelResult<()> {
         if !self.may_need(piece)? {
-            return self.content.mend(piece, None);
+            return self.engine.content.mend(piece, None);
         }
         let mut bytes = vec![0; piece.len as usize];
-        self.shared.read(piece.blob, piece.blob_offset, &mut bytes)?;
-        self.content.mend(piece, Some(&bytes))
+        self.engine.all_content.read(piece.blob, piece.blob_offset, &mut bytes)?;
+        self.engine.content.mend(piece, Some(&bytes))
     }
 
     /// Whether a file of a zone may have any of these bytes.
     fn may_need(&self, piece: &Piece) -> KernelResult<bool> {
-        let Some(node) = self.node_if_any() else { return Ok(false) };
+        let Some(node) = self.zones.running_node() else { return Ok(false) };
         let has_any = |zone: &dyn Zone| -> KernelResult<bool> {
             let (extents, all) = blob_extents(zone, piece.blob, EXTENTS)?;
             let (start, end) = (piece.blob_offset, piece.blob_offset + piece.len);
@@ -110,13 +92,12 @@ impl Volume {
     /// Whether no file needs the blob any more.
     fn mend_blob(&self, blob: BlobId) -> KernelResult<bool> {
         let mut done = true;
-        for joined in self.node_if_any().map(|node| node.zones()).unwrap_or_default() {
+        for joined in self.zones.joined() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             zone.be_current(Interest::Anything)?;
             if known.live > 0 {
-                let collector = self.collector(ReclaimConfig::default()).reading(self.shared.clone());
-                let bytes = collector.take_over(&zone, &[blob])?;
+                let bytes = self.engine.rewriter().take_over(&zone, &[blob])?;
                 tracing::info!("{bytes} bytes of zone {} were written anew from other members' copies", joined.name());
             }
             let Some(known) = find_blob(&*zone, blob)? else { continue };

@@ -1,50 +1,39 @@
 //! The health conditions of zones and their members.
 
 use nexus_zone::net::PeerHealth;
+use nexus_zone::node::{MemberStatus, Probe, ZoneNode, ZoneReport};
+use nexus_zone::raft::Role;
 
-use super::{MemberStatus, Probe, Role, ZoneReport};
-use crate::boot::Volume;
 use crate::config::ByteSize;
-use crate::state::{Condition, ConditionKind};
+use crate::volume::health::{Condition, ConditionKind};
 
 /// Unapplied log entries from which a member counts as lagging. A busy member is often a few hundred behind.
 const MAX_LAG: u64 = 1024;
 
-impl Volume {
-    /// Asks the members of all zones how they are, for at most two seconds. [`Volume::state`] and
-    /// [`Volume::zone_health`] include the results for the next five.
-    pub fn probe_members(&self) {
-        if let Some(node) = self.node_if_any() {
-            node.probe_members();
-        }
-    }
-
-    /// The reports of the open zones, and the conditions of all zones.
-    pub fn zone_health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
-        let (mut reports, mut conditions) = (Vec::new(), Vec::new());
-        let Some(node) = self.node_if_any() else { return (reports, conditions) };
-        for joined in node.zones() {
-            match joined.report() {
-                Ok(report) => reports.push(report),
-                Err(error) => {
-                    let message = format!("the state of zone {} can't be read: {error}", joined.name());
-                    let condition = Condition::new(ConditionKind::DiskError, message);
-                    conditions.push(condition.of_zone(joined.name(), Some(joined.id())));
-                }
+/// The reports of the open zones, and the conditions of all zones.
+pub(super) fn collect(node: &ZoneNode) -> (Vec<ZoneReport>, Vec<Condition>) {
+    let (mut reports, mut conditions) = (Vec::new(), Vec::new());
+    for joined in node.zones() {
+        match joined.report() {
+            Ok(report) => reports.push(report),
+            Err(error) => {
+                let message = format!("the state of zone {} can't be read: {error}", joined.name());
+                let condition = Condition::new(ConditionKind::DiskError, message);
+                conditions.push(condition.of_zone(joined.name(), Some(joined.id())));
             }
         }
-        conditions.extend(reports.iter().flat_map(zone_conditions));
-        for zone in node.closed() {
-            let message = format!(
-                "zone {} can't be opened: {}. Until then no content is deleted, since it may be that zone's; space is \
-                 not given back",
-                zone.title(),
-                zone.why
-            );
-            conditions.push(Condition::new(ConditionKind::ZoneNotOpen, message).of_zone(&zone.title(), zone.id));
-        }
-        (reports, conditions)
     }
+    conditions.extend(reports.iter().flat_map(zone_conditions));
+    for zone in node.closed() {
+        let message = format!(
+            "zone {} can't be opened: {}. Until then no content is deleted, since it may be that zone's; space is \
+                 not given back",
+            zone.title(),
+            zone.why
+        );
+        conditions.push(Condition::new(ConditionKind::ZoneNotOpen, message).of_zone(&zone.title(), zone.id));
+    }
+    (reports, conditions)
 }
 
 /// Bytes of the zone with too few copies: this node's, and those that the probed members reported.
@@ -154,10 +143,10 @@ fn title(member: &MemberStatus) -> String {
 #[cfg(test)]
 mod tests {
     use nexus_kernel::ZoneIndex;
+    use nexus_zone::net::ZoneId;
     use nexus_zone::raft::{GroupStatus, Member, MemberId};
 
     use super::*;
-    use crate::zones::ZoneId;
 
     /// The leader's report of a zone whose other members answered like this.
     fn report(others: &[Probe]) -> ZoneReport {

@@ -1,221 +1,159 @@
-//! The life of a zone on this node beside sharing and joining: made empty, mounted, unmounted, in
-//! the trash, back from there, left, destroyed.
+//! [`Lifecycle`]: creates, mounts, unmounts, trashes and deletes zones on this node.
 
 use std::sync::Arc;
 
-use nexus_content::{Held, ReclaimConfig};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::{NodeId, Zone};
-use nexus_zone::node::{ClosedZone, JoinedZone, NewRoot, RecoveryPlan};
+use nexus_zone::net::ZoneId;
+use nexus_zone::node::{ClosedZone, JoinedZone, NewRoot};
 
-use super::ZoneId;
-use super::closed::holder;
-use crate::boot::Volume;
+use super::startup::{hold_name, publish_failed};
+use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
-use crate::folder::random_u64;
+use crate::volume::data_dir::random_u64;
+use crate::volume::engine::Engine;
 
-/// Mode of the root directory of an empty zone.
+/// The mode of a new zone's root directory.
 const ROOT_MODE: u32 = 0o755;
 
-/// Who holds content while a zone is recovered.
-const RECOVERING: &str = "recovering";
-
-/// What became of a zone that was unmounted somewhere.
+/// What happened to a zone after it was unmounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unmounted {
-    /// It stands elsewhere in this node's tree, too.
+    /// It is still mounted elsewhere on this node.
     Elsewhere,
-    /// This node took no part in it.
+    /// This node was not a member, or only a witness.
     NotJoined,
-    /// Others have it; this node has left it.
+    /// Other members have its files, so this node left it.
     Left,
-    /// Nobody else has its files: it is in the trash.
+    /// No other member has its files, so it was put in the trash.
     InTrash,
 }
 
-impl Volume {
-    /// Makes an empty zone that stands nowhere yet, and belongs to this user and group.
-    pub fn create_zone(&self, name: &str, (uid, gid): (u32, u32)) -> Result<Arc<JoinedZone>> {
-        let failed = |error| self.failed("make a zone with", error);
+/// Operations on the life cycle of zones; see [`ZoneManager::lifecycle`].
+pub struct Lifecycle<'a> {
+    pub(super) engine: &'a Engine,
+    pub(super) zones: &'a ZoneManager,
+}
+
+impl Lifecycle<'_> {
+    /// Creates an empty zone whose root directory has the given owner and group. It is not mounted yet.
+    pub fn create(&self, name: &str, (uid, gid): (u32, u32)) -> Result<Arc<JoinedZone>> {
+        let failed = |error| self.engine.error("create a zone in", error);
         let hash_seed = random_u64().map_err(|error| Error::io("read random numbers", error))?;
         let root = NewRoot { hash_seed, mode: ROOT_MODE, uid, gid, within: None };
-        let joined = self.node()?.found(name, root).map_err(failed)?;
-        self.zones.add(joined.zone().clone());
-        self.fs.attach_at(joined.index(), joined.zone().clone()).map_err(failed)?;
+        let joined = self.zones.node()?.found(name, root).map_err(failed)?;
+        self.engine.zones.add(joined.zone().clone());
+        self.engine.fs.attach_at(joined.index(), joined.zone().clone()).map_err(failed)?;
         Ok(joined)
     }
 
-    /// Has a zone that this node takes part in stand at the empty directory `dir`, too. One that was in the
-    /// trash is there no more.
-    pub fn mount_zone(&self, joined: &JoinedZone, dir: NodeId) -> Result<()> {
+    /// Mounts a zone at the empty directory `dir`, in addition to its other mount points, and takes it out of the trash.
+    pub fn mount(&self, joined: &JoinedZone, dir: NodeId) -> Result<()> {
         if joined.is_witness() {
-            let problem = "this node is only a witness of it and has none of its files: leave it, and join it";
-            return Err(Error::Setting { place: format!("zone {}", joined.name()), problem: problem.to_owned() });
+            return Err(refused(
+                joined,
+                "this node is only a witness and has none of its files: leave it, then join it",
+            ));
         }
-        self.refuse_loop(joined.id(), dir.zone())?;
-        let node = self.node()?;
-        if !self.standing_at(joined.id(), dir)? {
+        let mounts = self.zones.mount_points();
+        mounts.check_no_cycle(self.zones.running_node().as_deref(), joined.id(), dir.zone())?;
+        let node = self.zones.node()?;
+        if !mounts.is_at(joined.id(), dir)? {
             let (zone, name) = (joined.id().0, joined.name().to_owned());
-            self.put_at(dir, &MountTarget { zone, name, addresses: node.addresses() })?;
+            mounts.add(dir, &MountTarget { zone, name, addresses: node.addresses() })?;
         }
-        self.take_out_of_trash(joined)
+        self.untrash(joined)
     }
 
-    /// Takes a zone that stands somewhere again out of the trash.
-    pub fn take_out_of_trash(&self, joined: &JoinedZone) -> Result<()> {
-        self.node()?.set_trashed(joined, None).map_err(|error| self.failed("take a zone out of the trash of", error))
-    }
-
-    /// Takes the zone that stands at `dir` away from there. Its programs must be gone.
-    pub fn unmount_zone(&self, dir: NodeId) -> Result<Unmounted> {
-        let failed = |error| self.failed("unmount a zone of", error);
-        let Some(target) = self.fs.mounted_at(dir).map_err(failed)? else {
-            let problem = "no zone stands there: `nexus-fuse zone ls` tells where they do".to_owned();
-            return Err(Error::Setting { place: "zone unmount".to_owned(), problem });
+    /// Unmounts the zone at `dir`, which no program may be using. If that was its last mount point on this node, leaves
+    /// the zone or puts it in the trash.
+    pub fn unmount(&self, dir: NodeId) -> Result<Unmounted> {
+        let failed = |error| self.engine.error("unmount a zone of", error);
+        let Some(target) = self.engine.fs.mounted_at(dir).map_err(failed)? else {
+            return Err(Error::setting("zone unmount", "no zone is mounted there: see `nexus-fuse zone ls`"));
         };
-        let (parent, name) = self.fs.place_of(dir).map_err(failed)?;
-        self.fs.unmount_zone(parent, &name).map_err(failed)?;
-        let joined = self.node_if_any().and_then(|node| node.zone(ZoneId(target.zone)));
+        self.zones.mount_points().remove(dir).map_err(failed)?;
+        let joined = self.zones.running_node().and_then(|node| node.zone(ZoneId(target.zone)));
         let Some(joined) = joined.filter(|joined| !joined.is_witness()) else { return Ok(Unmounted::NotJoined) };
-        if self.stands_somewhere(&joined)? {
+        if self.is_mounted(&joined)? {
             return Ok(Unmounted::Elsewhere);
         }
-        // Witnesses have none of its files.
-        if joined.zone().group().status().membership.another_keeper(joined.member()).is_some() {
-            // Where it can't be left now, it can be later, or restored.
-            if let Err(error) = self.leave_zone(&joined) {
-                self.put_in_trash(&joined)?;
-                let problem = format!(
-                    "it stands there no more, but this node could not leave it, and has it in the trash: {error}; \
-                     `nexus-fuse zone leave` tries again, `nexus-fuse zone restore` brings it back"
-                );
-                return Err(Error::Setting { place: format!("zone {}", joined.name()), problem });
-            }
-            return Ok(Unmounted::Left);
+        // Witnesses do not count, because they have none of the files.
+        if joined.zone().group().status().membership.another_keeper(joined.member()).is_none() {
+            self.trash(&joined)?;
+            return Ok(Unmounted::InTrash);
         }
-        self.put_in_trash(&joined)?;
-        Ok(Unmounted::InTrash)
-    }
-
-    /// Whether any zone of this node has the zone within it.
-    pub fn stands_somewhere(&self, joined: &JoinedZone) -> Result<bool> {
-        for (index, _) in self.fs.router().zones() {
-            let places = self.fs.zone_mounts(index).map_err(|error| self.failed("look at the zones of", error))?;
-            if places.iter().any(|place| place.target.zone == joined.id().0) {
-                return Ok(true);
-            }
+        if let Err(error) = self.zones.membership().leave(&joined) {
+            // From the trash it can be left later, or restored.
+            self.trash(&joined)?;
+            let problem = format!(
+                "it was unmounted, but this node could not leave it, so it is in the trash: {error}; \
+                 `nexus-fuse zone leave` tries again, `nexus-fuse zone restore` brings it back"
+            );
+            return Err(refused(&joined, problem));
         }
-        Ok(false)
+        Ok(Unmounted::Left)
     }
 
-    /// Puts a zone that stands nowhere any more in the trash: this node stays its member.
-    pub fn put_in_trash(&self, joined: &JoinedZone) -> Result<()> {
-        let since = Some(self.clock.now().sec);
-        self.node()?.set_trashed(joined, since).map_err(|error| self.failed("put a zone in the trash of", error))
+    /// Whether the zone is mounted anywhere on this node.
+    pub fn is_mounted(&self, joined: &JoinedZone) -> Result<bool> {
+        self.zones.mount_points().is_anywhere(joined.id())
     }
 
-    /// Since when a zone is in the trash, in seconds since 1970, if it is.
+    /// Puts an unmounted zone in the trash. This node remains a member.
+    pub fn trash(&self, joined: &JoinedZone) -> Result<()> {
+        let trashed = self.zones.node()?.set_trashed(joined, Some(self.engine.clock.now().sec));
+        trashed.map_err(|error| self.engine.error("put a zone in the trash of", error))
+    }
+
+    /// Takes a zone out of the trash after it was mounted again.
+    pub fn untrash(&self, joined: &JoinedZone) -> Result<()> {
+        let restored = self.zones.node()?.set_trashed(joined, None);
+        restored.map_err(|error| self.engine.error("take a zone out of the trash of", error))
+    }
+
+    /// When the zone was put in the trash, in Unix seconds; `None` if it is not in the trash.
     pub fn trashed_since(&self, joined: &JoinedZone) -> Option<i64> {
-        self.node_if_any().and_then(|node| node.trashed(joined))
+        self.zones.running_node().and_then(|node| node.trashed(joined))
     }
 
-    /// Deletes a zone for all its members. Answers the names of those that were not reached, and
-    /// so still have what they had.
-    pub fn destroy_zone(&self, joined: &Arc<JoinedZone>) -> Result<Vec<String>> {
-        let failed = |error| self.failed("destroy a zone of", error);
-        let node = self.node()?;
-        node.announce_end(joined).map_err(failed)?;
-        self.take_from_places(joined.id())?;
-        let left = node.wait_for_end(joined);
-        self.delete_zone_here(joined)?;
-        Ok(left)
+    /// Deletes a zone on all members. Returns the names of the members that were unreachable and still have their copy.
+    pub fn destroy(&self, joined: &Arc<JoinedZone>) -> Result<Vec<String>> {
+        let node = self.zones.node()?;
+        node.announce_end(joined).map_err(|error| self.engine.error("destroy a zone of", error))?;
+        self.zones.mount_points().remove_all(joined.id())?;
+        let unreachable = node.wait_for_end(joined);
+        self.delete_local(joined)?;
+        Ok(unreachable)
     }
 
-    /// Deletes what this node has of a zone, whatever its other members have.
-    pub fn delete_zone_here(&self, joined: &Arc<JoinedZone>) -> Result<()> {
-        let failed = |error| self.failed("delete a zone of", error);
-        let dynamic: Arc<dyn Zone> = joined.zone().clone();
+    /// The zones that another member has destroyed and that this node has yet to delete.
+    pub fn destroyed(&self) -> Vec<Arc<JoinedZone>> {
+        self.zones.joined().into_iter().filter(|joined| joined.is_ended()).collect()
+    }
+
+    /// Deletes this node's replica of a zone, without involving the other members.
+    pub fn delete_local(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        let failed = |error| self.engine.error("delete a zone of", error);
+        let zone: Arc<dyn Zone> = joined.zone().clone();
         if !joined.is_witness() {
-            self.fs.router().detach(joined.index()).map_err(failed)?;
+            self.engine.fs.router().detach(joined.index()).map_err(failed)?;
         }
-        self.node()?.forget(joined).map_err(failed)?;
-        self.zones.give_up(&dynamic);
-        self.take_from_places(joined.id())
+        self.zones.node()?.forget(joined).map_err(failed)?;
+        self.engine.zones.give_up(&zone);
+        self.zones.mount_points().remove_all(joined.id())
     }
 
-    /// Zones that another member has destroyed.
-    pub fn ended_zones(&self) -> Vec<Arc<JoinedZone>> {
-        let zones = self.node_if_any().map(|node| node.zones()).unwrap_or_default();
-        zones.into_iter().filter(|joined| joined.is_ended()).collect()
-    }
-
-    /// Goes on with a zone whose majority is lost for good, as `plan` says. Answers the names of lost
-    /// members whose content can't be brought together any more.
-    pub fn recover_zone(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Vec<String>> {
-        let failed = |error| self.failed("recover a zone of", error);
-        if joined.is_witness() {
-            let problem = "a witness has none of its files: recover it at a member that has them".to_owned();
-            return Err(Error::Setting { place: format!("zone {}", joined.name()), problem });
-        }
-        let members = joined.zone().group().status().membership.members;
-        let (index, before): (_, Arc<dyn Zone>) = (joined.index(), joined.zone().clone());
-        // It is closed for a moment, in which nobody knows what it refers to.
-        self.zones.hold(RECOVERING, Held::Everything);
-        self.fs.router().detach(index).map_err(failed)?;
-        let recovered = self.node()?.recover(joined, plan).map_err(failed)?;
-        let after: Arc<dyn Zone> = recovered.zone().clone();
-        self.zones.add(after.clone());
-        self.zones.remove(&before);
-        self.fs.attach_at(index, after.clone()).map_err(failed)?;
-        self.zones.let_go(RECOVERING);
-        recovered.agree().map_err(failed)?;
-        let mut lacking = Vec::new();
-        for (id, name) in &plan.lost {
-            let Some(member) = members.get(id) else { continue };
-            let collector = self.collector(ReclaimConfig::default()).reading(self.shared.clone());
-            if let Err(error) = collector.adopt(&after, member.writer) {
-                tracing::error!("content that was on member {id} alone is lost to zone {}: {error}", joined.name());
-                lacking.push(name.clone());
-            }
-        }
-        Ok(lacking)
-    }
-
-    /// Gives up a zone that can't be opened: deletes what this node has of it.
-    pub fn give_up_zone(&self, closed: &ClosedZone) -> Result<()> {
-        let Some(index) = closed.index else {
-            let problem = "the zones of this node can't even be listed: put the data folder right first".to_owned();
-            return Err(Error::Setting { place: "zones".to_owned(), problem });
+    /// Deletes this node's replica of a zone that failed to open.
+    pub fn delete_failed(&self, zone: &ClosedZone) -> Result<()> {
+        let Some(index) = zone.index else {
+            return Err(Error::setting("zones", "this node's zones cannot be listed: repair the data directory first"));
         };
-        let failed = |error| self.failed("give up a zone of", error);
-        let node = self.node()?;
-        node.forget_closed(index).map_err(failed)?;
-        // Its content is sorted out from that of the others at the next start.
-        self.zones.let_go(&holder(closed));
-        self.fs.router().set_closed(node.closed().iter().map(|zone| zone.id.map(|id| id.0)).collect());
-        closed.id.map_or(Ok(()), |id| self.take_from_places(id))
-    }
-
-    /// A zone that can't be opened, by its name or the beginning of its id.
-    pub fn closed_zone_named(&self, name: &str) -> Option<ClosedZone> {
-        let is_it = |zone: &ClosedZone| {
-            zone.title() == name || (name.len() >= 4 && zone.id.is_some_and(|id| id.to_string().starts_with(name)))
-        };
-        self.closed_zones().into_iter().find(is_it)
-    }
-
-    /// Where nothing stands behind a zone's mount entry any more, it becomes a directory again: in all
-    /// zones of this node that take the change.
-    pub(super) fn take_from_places(&self, zone: ZoneId) -> Result<()> {
-        for (index, _) in self.fs.router().zones() {
-            let places = self.fs.zone_mounts(index).map_err(|error| self.failed("look at the zones of", error))?;
-            for place in places.iter().filter(|place| place.target.zone == zone.0) {
-                let taken = self.fs.place_of(place.node).and_then(|(parent, name)| self.fs.unmount_zone(parent, &name));
-                if let Err(error) = taken {
-                    tracing::warn!("the directory of zone {} stays a mount point: {error}", place.target.name);
-                }
-            }
-        }
-        Ok(())
+        let node = self.zones.node()?;
+        node.forget_closed(index).map_err(|error| self.engine.error("delete a zone of", error))?;
+        // Its content is identified as garbage at the next start.
+        self.engine.zones.let_go(&hold_name(zone));
+        publish_failed(&self.engine.fs, &node.closed());
+        zone.id.map_or(Ok(()), |id| self.zones.mount_points().remove_all(id))
     }
 }

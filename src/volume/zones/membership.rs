@@ -1,126 +1,165 @@
-//! Where zones stand in each other: joining one at a place, and no zone within itself.
+//! [`Membership`]: invitations, joining and leaving zones, and recovery from a lost quorum.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use nexus_content::Held;
 use nexus_kernel::model::MountTarget;
-use nexus_kernel::{NodeId, ZoneIndex};
-use nexus_zone::node::{JoinedZone, ZoneNode};
+use nexus_kernel::{NodeId, Zone, ZoneIndex};
+use nexus_zone::net::{Invite, ZoneId};
+use nexus_zone::node::{JoinedZone, RecoveryPlan, ZoneNode};
+use nexus_zone::raft::MemberId;
 
-use super::{Invite, ZoneId};
-use crate::boot::Volume;
+use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
+use crate::volume::engine::Engine;
 
-impl Volume {
-    /// Joins the zone of an invitation, and mounts it on the directory `dir`: an empty one, or one
-    /// where that zone stands already.
+/// The name under which all content is held while a zone is recovered.
+const RECOVERY_HOLD: &str = "recovering";
+
+/// Operations that change the members of zones; see [`ZoneManager::membership`].
+pub struct Membership<'a> {
+    pub(super) engine: &'a Engine,
+    pub(super) zones: &'a ZoneManager,
+}
+
+impl Membership<'_> {
+    /// Creates an invitation that is valid for `ttl`, in its text form.
+    pub fn invite(&self, joined: &JoinedZone, ttl: Duration) -> Result<String> {
+        self.invitation_text(self.zones.node()?.invite(joined, ttl))
+    }
+
+    /// Creates an invitation for a witness that is valid for `ttl`, in its text form.
+    pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<String> {
+        self.invitation_text(self.zones.node()?.invite_witness(joined, ttl))
+    }
+
+    /// Joins the zone of an invitation and mounts it at `dir`, which must be empty or already its mount point.
     pub fn join(&self, invite: &Invite, dir: NodeId) -> Result<Arc<JoinedZone>> {
-        let stands = self.standing_at(invite.zone, dir)?;
-        if !stands {
-            self.check_writable()?;
+        let mounts = self.zones.mount_points();
+        let is_mounted = mounts.is_at(invite.zone, dir)?;
+        if !is_mounted {
+            self.engine.check_writable()?;
         }
-        self.refuse_loop(invite.zone, dir.zone())?;
-        let node = self.node()?;
+        mounts.check_no_cycle(self.zones.running_node().as_deref(), invite.zone, dir.zone())?;
+        let node = self.zones.node()?;
         let joined = match node.zone(invite.zone) {
             Some(joined) if joined.is_witness() => {
-                let problem = "this node is a witness of it: leave it first".to_owned();
-                return Err(Error::Setting { place: format!("zone {}", joined.name()), problem });
+                return Err(refused(&joined, "this node is a witness of it: leave it first"));
             }
-            // What it has of it stands still, and is no part of the zone any more.
+            // This node's replica is frozen and no longer part of the zone.
             Some(joined) if joined.is_removed() => {
-                let problem = "this node was removed from it by another member: `nexus-fuse zone leave` deletes what \
-                               it had, then it can join again";
-                return Err(Error::Setting { place: format!("zone {}", joined.name()), problem: problem.to_owned() });
+                let problem = "this node was removed from it by another member: run `nexus-fuse zone leave` to delete \
+                               the old replica, then join again";
+                return Err(refused(&joined, problem));
             }
             Some(joined) => joined,
-            None => self.become_member(&node, invite)?,
+            None => self.join_unmounted(&node, invite)?,
         };
-        if !stands {
-            self.refuse_loop(invite.zone, dir.zone())?;
-            let target = MountTarget {
-                zone: invite.zone.0,
-                name: joined.name().to_owned(),
-                addresses: invite.addresses.clone(),
-            };
-            self.put_at(dir, &target)?;
+        if !is_mounted {
+            // The zone's own mount points are known only after joining.
+            mounts.check_no_cycle(Some(&node), invite.zone, dir.zone())?;
+            let (zone, name) = (invite.zone.0, joined.name().to_owned());
+            mounts.add(dir, &MountTarget { zone, name, addresses: invite.addresses.clone() })?;
         }
         Ok(joined)
     }
 
-    /// Joins the zone of an invitation, which stands nowhere here yet.
-    pub(super) fn become_member(&self, node: &ZoneNode, invite: &Invite) -> Result<Arc<JoinedZone>> {
-        let failed = |error| self.failed("join a zone with", error);
-        let done = node.join(invite);
-        // Joining may go on where it has taken too long: the zone is this node's from now on.
-        if let Some(joined) = node.zone(invite.zone) {
-            self.zones.add(joined.zone().clone());
-            self.fs.attach_at(joined.index(), joined.zone().clone()).map_err(failed)?;
-        }
-        done.map_err(failed)
-    }
-
-    /// Joins the zone of an invitation as a witness, which has none of its files and shows it nowhere.
+    /// Joins the zone of an invitation as a witness, which votes but has no files and mounts nothing.
     pub fn join_as_witness(&self, invite: &Invite) -> Result<Arc<JoinedZone>> {
-        self.node()?.witness(invite).map_err(|error| self.failed("join a zone with", error))
+        self.zones.node()?.witness(invite).map_err(|error| self.join_failed(error))
     }
 
-    /// Becomes a member of the zone that stands at `dir` within another, if it is open to that one's
-    /// members.
-    pub fn join_within(&self, dir: NodeId) -> Result<Arc<JoinedZone>> {
-        let failed = |error| self.failed("join a zone with", error);
-        let refused = |problem: &str| Error::Setting { place: "join".to_owned(), problem: problem.to_owned() };
-        let target = self.fs.mounted_at(dir).map_err(failed)?;
-        let target = target.ok_or_else(|| refused("no zone stands there: give an invitation, too"))?;
-        let node = self.node()?;
-        let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
-        let outer = outer.ok_or_else(|| {
-            refused("the zone stands in no other zone, whose members could be asked: give an invitation, too")
-        })?;
-        let invite = node.invitation_within(&outer, ZoneId(target.zone), &target.addresses).map_err(failed)?;
-        self.join(&invite, dir)
+    /// Joins the zone that is mounted at `dir` inside another zone, without an invitation. The inner zone must be open
+    /// to the members of the outer one.
+    pub fn join_nested(&self, dir: NodeId) -> Result<Arc<JoinedZone>> {
+        let target = self.engine.fs.mounted_at(dir).map_err(|error| self.join_failed(error))?;
+        let target = target.ok_or_else(|| Error::setting("join", "no zone is mounted there: give an invitation"))?;
+        let node = self.zones.node()?;
+        let Some(outer) = node.zones().into_iter().find(|joined| joined.index() == dir.zone()) else {
+            let problem = "the zone is not inside another zone whose members could admit this node: give an invitation";
+            return Err(Error::setting("join", problem));
+        };
+        let invite = node.invitation_within(&outer, ZoneId(target.zone), &target.addresses);
+        self.join(&invite.map_err(|error| self.join_failed(error))?, dir)
     }
 
-    /// Puts a zone in place of an empty directory.
-    pub(super) fn put_at(&self, dir: NodeId, target: &MountTarget) -> Result<()> {
-        let failed = |error| self.failed("mount a zone in", error);
-        let (parent, entry) = self.fs.place_of(dir).map_err(failed)?;
-        self.fs.mount_zone(parent, &entry, target).map_err(failed)
+    /// Removes another member from a zone.
+    pub fn remove(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
+        let removed = self.zones.node()?.remove_member(joined, member);
+        removed.map_err(|error| self.engine.error("remove a member from a zone of", error))
     }
 
-    /// Whether the zone stands at `dir`; another one there is refused.
-    pub(super) fn standing_at(&self, zone: ZoneId, dir: NodeId) -> Result<bool> {
-        let failed = |error| self.failed("mount a zone in", error);
-        match self.fs.mounted_at(dir).map_err(failed)? {
-            None => Ok(false),
-            Some(target) if target.zone == zone.0 => Ok(true),
-            Some(target) => {
-                let problem = "another zone stands there: give an empty directory, or that zone's invitation";
-                Err(Error::Setting { place: target.name, problem: problem.to_owned() })
-            }
+    /// Leaves a zone, which no program may be using. Its mount points in the root zone become directories again.
+    pub fn leave(&self, joined: &Arc<JoinedZone>) -> Result<()> {
+        let (fs, failed) = (&self.engine.fs, |error| self.engine.error("leave a zone with", error));
+        if joined.is_witness() {
+            return self.zones.node()?.leave(joined).map_err(failed);
         }
-    }
-
-    /// Refuses to have `zone` stand in the zone at `place`, if that is within it, as far as this
-    /// node knows.
-    pub(super) fn refuse_loop(&self, zone: ZoneId, place: ZoneIndex) -> Result<()> {
-        let Some(node) = self.node_if_any() else { return Ok(()) };
-        let mut ahead = vec![zone];
-        let mut seen = BTreeSet::new();
-        while let Some(next) = ahead.pop() {
-            if !seen.insert(next.0) {
-                continue;
+        let zone: Arc<dyn Zone> = joined.zone().clone();
+        let detached = fs.router().detach(joined.index()).map_err(failed)?;
+        if let Err(error) = self.zones.node()?.leave(joined) {
+            // This node is still a member.
+            fs.attach_at(joined.index(), detached).map_err(failed)?;
+            return Err(failed(error));
+        }
+        self.engine.zones.give_up(&zone);
+        let mounts = self.zones.mount_points();
+        for (dir, target) in mounts.list(ZoneIndex(0))? {
+            if target.zone == joined.id().0 {
+                mounts.remove(dir).map_err(failed)?;
             }
-            // Of a zone that it is only a witness of, it does not know either what stands there.
-            let Some(joined) = node.zone(next).filter(|joined| !joined.is_witness()) else { continue };
-            if joined.index() == place {
-                let problem = "the directory is in that zone itself, or in one within it: a zone can't be within \
-                               itself; give a directory elsewhere";
-                return Err(Error::Setting { place: "zone".to_owned(), problem: problem.to_owned() });
-            }
-            let below = self.fs.zone_mounts(joined.index());
-            let below = below.map_err(|error| self.failed("look at the zones in", error))?;
-            ahead.extend(below.into_iter().map(|place| ZoneId(place.target.zone)));
         }
         Ok(())
+    }
+
+    /// Forces a new membership, given by `plan`, on a zone that has lost its quorum for good. Returns the names of the
+    /// lost members whose content could not be fully recovered.
+    pub fn recover(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Vec<String>> {
+        let (engine, failed) = (self.engine, |error| self.engine.error("recover a zone of", error));
+        if joined.is_witness() {
+            return Err(refused(joined, "a witness has none of its files: recover it on a member that has them"));
+        }
+        let members = joined.zone().group().status().membership.members;
+        let (index, old): (_, Arc<dyn Zone>) = (joined.index(), joined.zone().clone());
+        // The zone is closed briefly, and its references are unknown during that time.
+        engine.zones.hold(RECOVERY_HOLD, Held::Everything);
+        engine.fs.router().detach(index).map_err(failed)?;
+        let recovered = self.zones.node()?.recover(joined, plan).map_err(failed)?;
+        let new: Arc<dyn Zone> = recovered.zone().clone();
+        engine.zones.add(new.clone());
+        engine.zones.remove(&old);
+        engine.fs.attach_at(index, new.clone()).map_err(failed)?;
+        engine.zones.let_go(RECOVERY_HOLD);
+        recovered.agree().map_err(failed)?;
+        let mut incomplete = Vec::new();
+        for (id, name) in &plan.lost {
+            let Some(member) = members.get(id) else { continue };
+            if let Err(error) = engine.rewriter().adopt(&new, member.writer) {
+                tracing::error!("zone {} has lost content that only member {id} had: {error}", joined.name());
+                incomplete.push(name.clone());
+            }
+        }
+        Ok(incomplete)
+    }
+
+    /// Joins the zone of an invitation without mounting it.
+    pub(super) fn join_unmounted(&self, node: &ZoneNode, invite: &Invite) -> Result<Arc<JoinedZone>> {
+        let result = node.join(invite);
+        // A join that timed out continues in the background, so the zone is registered either way.
+        if let Some(joined) = node.zone(invite.zone) {
+            self.engine.zones.add(joined.zone().clone());
+            self.engine.fs.attach_at(joined.index(), joined.zone().clone()).map_err(|error| self.join_failed(error))?;
+        }
+        result.map_err(|error| self.join_failed(error))
+    }
+
+    pub(super) fn join_failed(&self, error: nexus_kernel::Error) -> Error {
+        self.engine.error("join a zone with", error)
+    }
+
+    fn invitation_text(&self, invite: nexus_kernel::Result<Invite>) -> Result<String> {
+        let invite = invite.map_err(|error| self.engine.error("invite to a zone of", error))?;
+        invite.to_text().map_err(|error| Error::setting("--listen", error.to_string()))
     }
 }

@@ -1,360 +1,204 @@
-//! Replicated zones of a volume: their metastores, and what is asked of them.
+//! [`ZoneManager`]: a volume's replicated zones.
+//!
+//! The manager owns this machine's [`ZoneNode`], which starts on first use. Operations on zones are grouped by job:
+//!
+//! - [`Lifecycle`]: create, mount, unmount, trash and destroy a zone.
+//! - [`Membership`]: invite, join, leave, remove a member, and recover from a lost quorum.
+//! - [`Sharing`]: turn a directory into a zone.
+//! - [`ContentRepair`]: restore lost content from other members.
 
 mod check;
-#[path = "share_recovery.rs"]
-mod closed;
+mod content_repair;
+mod events;
 mod health;
-#[path = "path_join.rs"]
-mod hops;
-#[path = "lifecycle.rs"]
-mod life;
+mod lifecycle;
+mod membership;
 mod metastores;
-#[path = "content_repair.rs"]
-mod missing;
-#[path = "membership.rs"]
-mod places;
+mod mount_points;
+mod path_join;
+mod replicas;
 mod share;
+mod share_recovery;
+mod startup;
 
-use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::disk::Disk;
-use nexus_kernel::fs::Notice;
-use nexus_kernel::{Command, Ino, NexusFs, NodeId, Result as KernelResult, Zone, ZoneIndex};
-use nexus_zone::node::{Listeners, NodeParts, ZoneNode};
-use nexus_zone::raft::{Change, GroupConfig, Listener, MemberId, Patience, RaftZoneConfig, ReplicaConfig};
-use parking_lot::RwLock;
+use nexus_content::OthersContent;
+use nexus_kernel::{Result as KernelResult, ZoneIndex};
+pub use nexus_zone::node::ZoneReport;
+use nexus_zone::node::{ClosedZone, JoinedZone, ZoneNode};
+use parking_lot::Mutex;
 
-use crate::boot::Volume;
+pub use self::content_repair::ContentRepair;
+pub use self::events::{Watcher, ZoneEvents, ZoneListeners};
+pub use self::health::{quorum_advice, under_replicated_bytes};
+pub use self::lifecycle::{Lifecycle, Unmounted};
+pub use self::membership::Membership;
+pub use self::metastores::RedbZones;
+use self::mount_points::MountPoints;
+use self::replicas::Replicas;
+pub use self::share::Sharing;
+use self::startup::NodeDeps;
+pub(super) use self::startup::ZoneStartup;
+use super::check::Checker;
+use super::engine::Engine;
+use super::health::Condition;
 use crate::error::{Error, Result};
 
-pub(crate) use closed::hold_closed;
-pub use health::{quorum_advice, under_replicated_bytes};
-pub use life::Unmounted;
-pub use metastores::RedbZones;
+/// The shortest prefix of a zone id that can stand for the zone's name.
+const MIN_ID_PREFIX: usize = 4;
 
-pub use nexus_zone::net::{Invite, InviteError, ZoneId};
-pub use nexus_zone::node::{
-    Alone, ClosedZone, JoinedZone, MemberStatus, NamedChange, NoRecovery, PathChange, Probe, RecoveryPlan, WatchEvent,
-    ZoneReport, plan_recovery,
-};
-pub use nexus_zone::raft::{MemberId as ZoneMemberId, Role};
-
-/// Port that a node listens at, if nobody says.
-pub const DEFAULT_PORT: u16 = 7420;
-/// How long members of a zone that this node joins may take to reach it.
-const REACHED_WITHIN: Duration = Duration::from_secs(30);
-/// Part of the memory limit that each zone may take: one in this many.
-const MEMORY_PART: u64 = 16;
-
-/// What other nodes change, for whoever shows files to programs.
-pub trait Watcher: Send + Sync {
-    /// These inodes of a zone were changed by another node.
-    fn changed(&self, index: ZoneIndex, inodes: &[Ino]);
-
-    /// Zones were mounted or unmounted by another node.
-    fn mounts_changed(&self);
+/// Manages the replicated zones of an open volume.
+pub struct ZoneManager {
+    // First, so that the file system is dropped before the node.
+    engine: Arc<Engine>,
+    node: Mutex<Option<Arc<ZoneNode>>>,
+    deps: NodeDeps,
+    /// Held while a directory is being turned into a zone.
+    share_lock: Mutex<()>,
 }
 
-/// Brings changes to the watcher that there is.
-#[derive(Default)]
-pub struct Watch {
-    watcher: RwLock<Option<Arc<dyn Watcher>>>,
-    fs: OnceLock<Weak<NexusFs>>,
-    adopter: RwLock<Option<Adopter>>,
-    content: OnceLock<Arc<dyn ContentSync>>,
-}
-
-/// Takes over a zone's content from the writer that is named.
-type Adopter = Arc<dyn Fn(ZoneIndex, u32) -> KernelResult<()> + Send + Sync>;
-
-struct Heard {
-    watch: Weak<Watch>,
-    index: ZoneIndex,
-}
-
-impl Listener for Heard {
-    fn applied(&self, change: &Change<'_>) {
-        let Some(watch) = self.watch.upgrade() else { return };
-        let Change { command, outcome, inodes, ours } = *change;
-        if let Some(fs) = watch.fs() {
-            fs.noticed(self.index, &Notice { command, outcome, inodes, ours });
-        }
-        let Some(watcher) = watch.watcher.read().clone().filter(|_| !ours) else { return };
-        watcher.changed(self.index, inodes);
-        // A directory takes the zones below it along.
-        let moves_dir =
-            matches!(command, Command::Rename { .. }) && outcome.inode.is_some_and(|(_, inode)| inode.is_dir());
-        // Settings tell of zones that are to be deleted, too.
-        if moves_dir
-            || matches!(
-                command,
-                Command::MountZone { .. }
-                    | Command::UnmountZone { .. }
-                    | Command::MountFilled { .. }
-                    | Command::SetSys { value: Some(_), .. }
-            )
-        {
-            watcher.mounts_changed();
-        }
+impl ZoneManager {
+    /// Creates, mounts, unmounts and deletes zones.
+    pub fn lifecycle(&self) -> Lifecycle<'_> {
+        Lifecycle { engine: &self.engine, zones: self }
     }
 
-    fn inherited(&self, command: &Command) {
-        let Some(watch) = self.watch.upgrade() else { return };
-        let Some(content) = watch.content.get() else { return };
-        for piece in command.pieces() {
-            if let Err(error) = content.doubt(piece) {
-                tracing::warn!("what was written to blob {:016x} can't be looked at: {error}", piece.blob.0);
-            }
-        }
+    /// Changes the members of zones.
+    pub fn membership(&self) -> Membership<'_> {
+        Membership { engine: &self.engine, zones: self }
     }
 
-    fn publishes(&self, command: Option<&Command>) {
-        let Some(watch) = self.watch.upgrade() else { return };
-        let Some(content) = watch.content.get() else { return };
-        match command {
-            None | Some(Command::Import { .. }) => content.published(None),
-            Some(command) => command.pieces().for_each(|piece| content.published(Some(piece))),
-        }
+    /// Turns directories into zones.
+    pub fn sharing(&self) -> Sharing<'_> {
+        Sharing { engine: &self.engine, zones: self }
     }
 
-    fn replaced(&self) {
-        let Some(watch) = self.watch.upgrade() else { return };
-        if let Some(fs) = watch.fs() {
-            fs.replaced(self.index);
-        }
-        let watcher = watch.watcher.read().clone();
-        if let Some(watcher) = watcher {
-            watcher.mounts_changed();
-        }
+    /// Restores lost content from other members.
+    pub fn content_repair(&self) -> ContentRepair<'_> {
+        ContentRepair { engine: &self.engine, zones: self }
     }
 
-    fn lost(&self, ino: Ino) {
-        if let Some(fs) = self.watch.upgrade().and_then(|watch| watch.fs()) {
-            fs.writes_lost(self.index, ino);
-        }
-    }
-
-    fn undone(&self, inodes: &[Ino]) {
-        if let Some(fs) = self.watch.upgrade().and_then(|watch| watch.fs()) {
-            fs.changes_undone(self.index, inodes);
-        }
-    }
-}
-
-/// The watch as the zones see it.
-pub struct Hearing(pub Arc<Watch>);
-
-impl Listeners for Hearing {
-    fn listener(&self, index: ZoneIndex) -> Arc<dyn Listener> {
-        Arc::new(Heard { watch: Arc::downgrade(&self.0), index })
-    }
-
-    fn adopt(&self, index: ZoneIndex, writer: u32) -> KernelResult<()> {
-        let adopter = self.0.adopter.read().clone();
-        adopter.map_or(Ok(()), |adopter| adopter(index, writer))
-    }
-
-    fn held(&self, index: ZoneIndex, inodes: &[Ino]) -> Vec<Ino> {
-        let fs = self.0.fs();
-        let is_open = |ino: &&Ino| fs.as_ref().is_some_and(|fs| fs.is_open(NodeId::new(index, **ino)));
-        inodes.iter().filter(is_open).copied().collect()
-    }
-
-    fn in_use(&self, index: ZoneIndex, inodes: &[Ino], at_most: Duration) -> Option<Vec<Ino>> {
-        self.0.fs().map_or_else(|| Some(Vec::new()), |fs| fs.in_use(index, inodes, at_most))
-    }
-}
-
-impl Watch {
-    fn fs(&self) -> Option<Arc<NexusFs>> {
-        self.fs.get().and_then(Weak::upgrade)
-    }
-
-    /// Says who takes content over.
-    pub(crate) fn adopt_with(&self, adopter: Adopter) {
-        *self.adopter.write() = Some(adopter);
-    }
-
-    /// Says where this node's content is. To be called before zones are opened.
-    pub(crate) fn holds(&self, content: Arc<dyn ContentSync>) {
-        let _ = self.content.set(content);
-    }
-
-    /// Says whose files are open.
-    pub fn of(&self, fs: &Arc<NexusFs>) {
-        let _ = self.fs.set(Arc::downgrade(fs));
-    }
-}
-
-/// Whether the volume at `path` takes part in zones.
-pub fn has_zones(path: &Path) -> bool {
-    fs::read_dir(path.join("zones")).is_ok_and(|mut entries| entries.next().is_some())
-}
-
-impl Volume {
-    /// Has a watcher told of what other nodes change.
-    pub fn watch(&self, watcher: Arc<dyn Watcher>) {
-        *self.watch.watcher.write() = Some(watcher);
-    }
-
-    /// Has changes of zones wait so long for a majority of the members, from now on.
-    pub fn set_zone_timeout(&self, wait: Duration) {
-        self.patience.set(wait);
-    }
-
-    /// Has changes of a zone that only this node uses answered before the others have them, or not any more.
-    pub fn set_zone_async(&self, ahead: bool) {
-        self.zone_async.store(ahead, Ordering::Relaxed);
-    }
-
-    /// This node's part in zones, begun if there is none yet.
+    /// Returns this machine's node, and starts it if it is not running.
     pub fn node(&self) -> Result<Arc<ZoneNode>> {
         let mut node = self.node.lock();
         if let Some(node) = &*node {
             return Ok(node.clone());
         }
-        let made = self.make_node().map_err(|error| self.failed("take part in zones with", error))?;
-        *node = Some(made.clone());
-        Ok(made)
+        let started = self.deps.start_node().map_err(|error| self.engine.error("start the zone node of", error))?;
+        Ok(node.insert(started).clone())
     }
 
-    /// This node's part in zones, if it takes any.
-    pub fn node_if_any(&self) -> Option<Arc<ZoneNode>> {
+    /// Returns this machine's node if it is running.
+    pub fn running_node(&self) -> Option<Arc<ZoneNode>> {
         self.node.lock().clone()
     }
 
-    pub(crate) fn make_node(&self) -> KernelResult<Arc<ZoneNode>> {
-        make_node(
-            self.path(),
-            &NodeMakings {
-                log: self.log.clone(),
-                content: self.content.clone(),
-                shared: self.shared.clone(),
-                writer: self.identity().writer,
-                memory: self.config.memory,
-                name: self.config.node_name(),
-                watch: self.watch.clone(),
-                clock: self.clock.clone(),
-                patience: self.patience.clone(),
-                zone_async: self.zone_async.clone(),
-            },
-        )
-    }
-
-    /// Answers other nodes from now on; see [`ZoneNode::listen`].
+    /// Starts accepting connections from other nodes; see [`ZoneNode::listen`].
     pub fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<SocketAddr> {
-        let node = self.node()?;
-        node.listen(address, advertised).map_err(|error| self.failed("listen for other nodes with", error))
+        self.node()?
+            .listen(address, advertised)
+            .map_err(|error| self.engine.error("listen for other nodes with", error))
     }
 
-    /// A zone that this node takes part in, by its name or the beginning of its id.
-    pub fn zone_named(&self, name: &str) -> Result<Arc<JoinedZone>> {
-        let zones = self.node_if_any().map(|node| node.zones()).unwrap_or_default();
-        let matches = |joined: &&Arc<JoinedZone>| {
-            joined.name() == name || (name.len() >= 4 && joined.id().to_string().starts_with(name))
-        };
-        let found: Vec<_> = zones.iter().filter(matches).collect();
+    /// Sets the receiver of changes that other nodes make.
+    pub fn set_watcher(&self, watcher: Arc<dyn Watcher>) {
+        self.deps.events.set_watcher(watcher);
+    }
+
+    /// Sets how long a change waits for a quorum before it fails.
+    pub fn set_quorum_timeout(&self, timeout: Duration) {
+        self.deps.quorum_timeout.set(timeout);
+    }
+
+    /// Allows or forbids write delegation: acknowledging changes that only this node uses before they are replicated.
+    pub fn set_write_delegation(&self, is_allowed: bool) {
+        self.deps.may_delegate.store(is_allowed, Ordering::Relaxed);
+    }
+
+    /// Finds an open zone by its name or a prefix of its id.
+    pub fn find(&self, name: &str) -> Result<Arc<JoinedZone>> {
+        let mut found = self.joined();
+        found.retain(|zone| zone.name() == name || is_id_prefix(name, zone.id()));
         let problem = match found.as_slice() {
-            [one] => return Ok(Arc::clone(one)),
-            [] => "this node takes part in no zone of that name: see `nexus-fuse zone ls`",
-            _ => "there are several zones of that name: give the beginning of the id instead",
+            [zone] => return Ok(zone.clone()),
+            [] => "this node is a member of no zone of that name: see `nexus-fuse zone ls`",
+            _ => "there are several zones of that name: give a prefix of the id instead",
         };
-        Err(Error::Setting { place: format!("zone {name}"), problem: problem.to_owned() })
+        Err(Error::setting(format!("zone {name}"), problem))
     }
 
-    /// An invitation to a zone, as text.
-    pub fn invite(&self, joined: &JoinedZone, ttl: Duration) -> Result<String> {
-        let invite = self.node()?.invite(joined, ttl).map_err(|error| self.failed("invite to a zone of", error))?;
-        invite.to_text().map_err(|error| Error::Setting { place: "--listen".to_owned(), problem: error.to_string() })
+    /// The zones that failed to open.
+    pub fn failed(&self) -> Vec<ClosedZone> {
+        self.running_node().map(|node| node.closed()).unwrap_or_default()
     }
 
-    /// An invitation for a witness, as text.
-    pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<String> {
-        let invite = self.node()?.invite_witness(joined, ttl);
-        let invite = invite.map_err(|error| self.failed("invite to a zone of", error))?;
-        invite.to_text().map_err(|error| Error::Setting { place: "--listen".to_owned(), problem: error.to_string() })
+    /// Finds a zone that failed to open by its name or a prefix of its id.
+    pub fn find_failed(&self, name: &str) -> Option<ClosedZone> {
+        self.failed().into_iter().find(|zone| zone.title() == name || zone.id.is_some_and(|id| is_id_prefix(name, id)))
     }
 
-    /// How the zones are.
-    pub fn zone_reports(&self) -> Vec<ZoneReport> {
-        let zones = self.node_if_any().map(|node| node.zones()).unwrap_or_default();
-        zones.iter().filter_map(|joined| joined.report().ok()).collect()
+    /// The state of each open zone.
+    pub fn reports(&self) -> Vec<ZoneReport> {
+        self.joined().iter().filter_map(|zone| zone.report().ok()).collect()
     }
 
-    /// Takes a member out of a zone.
-    pub fn remove_member(&self, joined: &JoinedZone, member: MemberId) -> Result<()> {
-        self.node()?.remove_member(joined, member).map_err(|error| self.failed("remove a member from a zone of", error))
-    }
-
-    /// Leaves a zone. It must be mounted nowhere any more.
-    pub fn leave_zone(&self, joined: &Arc<JoinedZone>) -> Result<()> {
-        let failed = |error| self.failed("leave a zone with", error);
-        if joined.is_witness() {
-            return self.node()?.leave(joined).map_err(failed);
+    /// Probes the members of all zones, for at most two seconds. [`health`](Self::health) includes the results for the
+    /// next five.
+    pub fn probe_members(&self) {
+        if let Some(node) = self.running_node() {
+            node.probe_members();
         }
-        let dynamic: Arc<dyn Zone> = joined.zone().clone();
-        let detached = self.fs.router().detach(joined.index()).map_err(failed)?;
-        if let Err(error) = self.node()?.leave(joined) {
-            // It is a member as before.
-            self.fs.attach_at(joined.index(), detached).map_err(failed)?;
-            return Err(failed(error));
+    }
+
+    /// The reports of the open zones, and the conditions of all zones.
+    pub fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
+        self.running_node().map(|node| health::collect(&node)).unwrap_or_default()
+    }
+
+    /// Checks this node's replica of each zone.
+    pub(super) fn check(&self, checker: &mut Checker) -> KernelResult<()> {
+        match self.running_node() {
+            Some(node) => check::open_zones(&self.engine, &node, checker),
+            None => check::stored_zones(&self.engine, checker),
         }
-        self.zones.give_up(&dynamic);
-        // Nothing stands behind these any more; they become directories again.
-        for place in self.fs.zone_mounts(ZoneIndex(0)).map_err(failed)? {
-            if place.target.zone == joined.id().0 {
-                let (parent, name) = self.fs.place_of(place.node).map_err(failed)?;
-                self.fs.unmount_zone(parent, &name).map_err(failed)?;
-            }
+    }
+
+    /// This node's copies of other members' content in a zone.
+    pub(super) fn replicas(&self, zone: ZoneIndex) -> impl OthersContent {
+        Replicas::new(&self.deps.shared, zone)
+    }
+
+    /// Fails all operations that wait for other nodes, which may be gone.
+    pub(super) fn begin_closing(&self) {
+        if let Some(node) = self.running_node() {
+            node.stop_waiting();
         }
-        Ok(())
+    }
+
+    /// Closes all zones and stops the node.
+    pub(super) fn close(&self) -> KernelResult<()> {
+        self.node.lock().take().map_or(Ok(()), |node| node.close())
+    }
+
+    /// The open zones.
+    fn joined(&self) -> Vec<Arc<JoinedZone>> {
+        self.running_node().map(|node| node.zones()).unwrap_or_default()
+    }
+
+    fn mount_points(&self) -> MountPoints<'_> {
+        MountPoints { engine: &self.engine }
     }
 }
 
-/// What a node is made of, from the composition root's view.
-pub(crate) struct NodeMakings {
-    pub log: Arc<nexus_zone::NodeLog>,
-    pub content: Arc<nexus_content::SegmentStore>,
-    pub shared: Arc<nexus_zone::node::SharedContent>,
-    pub writer: u32,
-    pub memory: u64,
-    pub name: String,
-    pub watch: Arc<Watch>,
-    pub clock: Arc<dyn nexus_kernel::Clock>,
-    pub patience: Arc<Patience>,
-    pub zone_async: Arc<AtomicBool>,
+fn is_id_prefix(text: &str, id: impl std::fmt::Display) -> bool {
+    text.len() >= MIN_ID_PREFIX && id.to_string().starts_with(text)
 }
 
-/// Makes a node for the volume at `path`; its zones are still closed.
-pub(crate) fn make_node(path: &Path, makings: &NodeMakings) -> KernelResult<Arc<ZoneNode>> {
-    let share = makings.memory / MEMORY_PART;
-    let disk: Arc<dyn Disk> = Arc::new(nexus_drivers::disk::RealDisk::new());
-    let node = ZoneNode::new(NodeParts {
-        folder: path.join("zones"),
-        mirror: path.join("mirror"),
-        disk: disk.clone(),
-        log: makings.log.clone(),
-        content: makings.content.clone(),
-        writer: makings.writer,
-        name: makings.name.clone(),
-        metastores: Arc::new(RedbZones::new(disk, path.join("meta"), share / 2)),
-        listeners: Arc::new(Hearing(makings.watch.clone())),
-        clock: makings.clock.clone(),
-        replica: ReplicaConfig { memtable_bytes: share / 4, cache_bytes: share / 4 },
-        zone: RaftZoneConfig {
-            patience: makings.patience.clone(),
-            may_be_alone: makings.zone_async.clone(),
-            ..RaftZoneConfig::default()
-        },
-        group: GroupConfig::default(),
-        reached_within: REACHED_WITHIN,
-    })?;
-    makings.shared.connect(&node);
-    Ok(node)
+/// An error about `zone`.
+fn refused(zone: &JoinedZone, problem: impl Into<String>) -> Error {
+    Error::setting(format!("zone {}", zone.name()), problem)
 }

@@ -5,24 +5,24 @@
 use std::sync::Arc;
 
 use nexus_kernel::{Interest, NodeId, Zone};
+use nexus_zone::net::ZoneId;
 use nexus_zone::node::{JoinedZone, ZoneNode};
 
-use super::ZoneId;
-use crate::boot::Volume;
+use super::membership::Membership;
 use crate::error::{Error, Result};
 
 /// Zones on the way at the most.
 const MOST_HOPS: usize = 32;
 
 fn refused(problem: String) -> Error {
-    Error::Setting { place: "join".to_owned(), problem }
+    Error::setting("join", problem)
 }
 
-impl Volume {
+impl Membership<'_> {
     /// Joins the zone that stands where these names lead, from the root of a zone of this node that has a member at
     /// `address`, and mounts it on the empty directory `dir`. All zones on the way must be open.
     pub fn join_by_path(&self, address: &str, names: &[Vec<u8>], dir: NodeId) -> Result<Arc<JoinedZone>> {
-        let node = self.node()?;
+        let node = self.zones.node()?;
         let is_there = |joined: &&Arc<JoinedZone>| {
             let members = joined.zone().group().status().membership.members;
             let mut others = members.iter().filter(|(id, _)| **id != joined.member());
@@ -55,11 +55,11 @@ impl Volume {
         names: &[Vec<u8>],
         dir: NodeId,
     ) -> Result<Arc<JoinedZone>> {
-        let failed = |error| self.failed("join a zone with", error);
+        let failed = |error| self.join_failed(error);
         let (mut outer, mut left) = (start, names);
         for _ in 0..MOST_HOPS {
             outer.zone().be_current(Interest::Anything).map_err(failed)?;
-            let places = self.fs.zone_mounts(outer.index()).map_err(failed)?;
+            let places = self.engine.fs.zone_mounts(outer.index()).map_err(failed)?;
             let place = places.into_iter().find(|place| {
                 place.path.len() <= left.len() && place.path.iter().zip(left).all(|(one, other)| one == other)
             });
@@ -71,7 +71,7 @@ impl Volume {
             let (id, is_last) = (ZoneId(place.target.zone), left.is_empty());
             if let Some(joined) = node.zone(id) {
                 if is_last {
-                    self.mount_zone(&joined, dir)?;
+                    self.zones.lifecycle().mount(&joined, dir)?;
                     return Ok(joined);
                 }
                 outer = joined;
@@ -84,7 +84,7 @@ impl Volume {
                 return self.join(&invite, dir);
             }
             tracing::info!("zone {} is joined on the way", invite.zone_name);
-            outer = self.become_member(node, &invite)?;
+            outer = self.join_unmounted(node, &invite)?;
         }
         Err(refused(format!("more than {MOST_HOPS} zones are on the way")))
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_content::ReclaimConfig;
 use nexus_kernel::failpoint::reach;
 use nexus_kernel::metastore::Table;
 use nexus_kernel::model::{self, MountTarget};
@@ -15,9 +14,10 @@ use nexus_zone::node::{JoinedZone, NewRoot, ZoneNode};
 use nexus_zone::raft::Pause;
 use nexus_zone::{ExportError, export};
 
+use super::ZoneManager;
 use super::metastores::inodes_below_root;
-use crate::boot::Volume;
 use crate::error::{Error, Result};
+use crate::volume::engine::Engine;
 
 /// How long files of the directory may stay open on other nodes before it can't be shared.
 const OPEN_ELSEWHERE: Duration = Duration::from_secs(3);
@@ -50,8 +50,8 @@ impl From<ExportError> for Refused {
 }
 
 /// A directory on its way to be a zone.
-struct Sharing<'a> {
-    volume: &'a Volume,
+struct Conversion<'a> {
+    engine: &'a Engine,
     node: Arc<ZoneNode>,
     dir: NodeId,
     joined: Arc<JoinedZone>,
@@ -59,13 +59,19 @@ struct Sharing<'a> {
     show: &'a dyn Fn(&Arc<JoinedZone>),
 }
 
-impl Volume {
+/// Turns directories into zones; see [`ZoneManager::sharing`].
+pub struct Sharing<'a> {
+    pub(super) engine: &'a Engine,
+    pub(super) zones: &'a ZoneManager,
+}
+
+impl Sharing<'_> {
     /// Makes the directory `dir`, with all that is in it, a zone of its own. `show` is called once
     /// that is filled, right before it is put in place, to have programs see it there.
     pub fn share(&self, dir: NodeId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
-        self.check_writable()?;
+        self.engine.check_writable()?;
         let refused = |problem: String| Error::Setting { place: name.to_owned(), problem };
-        let failed = |error| self.failed("share a directory of", error);
+        let failed = |error| self.engine.error("share a directory of", error);
         if dir.ino() == Ino::ROOT {
             return Err(refused(
                 "only a directory below the root of this volume, or of a zone, can be shared: give the directory \
@@ -73,13 +79,13 @@ impl Volume {
                     .to_owned(),
             ));
         }
-        let _alone = self.sharing.lock();
-        let inode = self.fs.getattr(dir).map_err(failed)?.inode;
+        let _alone = self.zones.share_lock.lock();
+        let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {
             return Err(refused("no directory".to_owned()));
         }
-        let (around, _) = self.fs.router().resolve(dir).map_err(failed)?;
-        let node = self.node()?;
+        let (around, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
+        let node = self.zones.node()?;
         let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
         let info = around.info();
         let root = NewRoot {
@@ -91,11 +97,11 @@ impl Volume {
         };
         let joined = node.found(name, root).map_err(failed)?;
         // Before files of the zone refer to content, so that none of it is taken for garbage.
-        self.zones.add(joined.zone().clone());
-        let sharing = Sharing { volume: self, node: node.clone(), dir, joined: joined.clone(), show };
+        self.engine.zones.add(joined.zone().clone());
+        let conversion = Conversion { engine: self.engine, node: node.clone(), dir, joined: joined.clone(), show };
         let shared = match &outer {
-            Some(outer) => sharing.within_zone(outer, &around),
-            None => sharing.within_volume(),
+            Some(outer) => conversion.within_zone(outer, &around),
+            None => conversion.within_volume(),
         };
         if let Err(why) = shared {
             if !matches!(why, Refused::Unclear(_))
@@ -120,7 +126,7 @@ impl Volume {
             });
         }
         node.made(&joined).map_err(failed)?;
-        if let Err(error) = self.fs.empty_detached(dir.zone()) {
+        if let Err(error) = self.engine.fs.empty_detached(dir.zone()) {
             tracing::warn!("what was shared is not removed from its old place yet: {error}");
         }
         Ok(joined)
@@ -128,29 +134,20 @@ impl Volume {
 
     /// Removes a zone that was made for a directory, and did not take its place.
     pub(super) fn take_back(&self, joined: &Arc<JoinedZone>) -> KernelResult<()> {
-        let _ = self.fs.router().detach(joined.index());
+        let _ = self.engine.fs.router().detach(joined.index());
         let zone: Arc<dyn Zone> = joined.zone().clone();
-        self.zones.remove(&zone);
-        match self.node_if_any() {
+        self.engine.zones.remove(&zone);
+        match self.zones.running_node() {
             Some(node) => node.leave(joined),
             None => Ok(()),
         }
     }
-
-    /// Copies what a zone's files have in these blobs of other nodes into blobs of this one.
-    fn take_over(&self, zone: &Arc<dyn Zone>, blobs: &[BlobId]) -> KernelResult<u64> {
-        self.collector(ReclaimConfig::default()).reading(self.shared.clone()).take_over(zone, blobs)
-    }
-
-    fn is_foreign(&self, blob: BlobId) -> bool {
-        blob.origin().0 != self.identity().writer
-    }
 }
 
-impl Sharing<'_> {
+impl Conversion<'_> {
     /// A directory of the volume: no change of that is made meanwhile.
     fn within_volume(&self) -> std::result::Result<(), Refused> {
-        let root = &self.volume.root;
+        let root = &self.engine.root;
         let mut why = None;
         let mut inner = None;
         let done = root.give_away(|| {
@@ -189,11 +186,11 @@ impl Sharing<'_> {
         export(&*state, self.dir.ino(), &mut |pairs| {
             let blobs = pairs.iter().filter(|(table, ..)| *table == Table::Blob as u8);
             let ids = blobs.filter_map(|(_, key, _)| Some(BlobId(u64::from_be_bytes(key.as_slice().try_into().ok()?))));
-            foreign.extend(ids.filter(|blob| self.volume.is_foreign(*blob)));
+            foreign.extend(ids.filter(|blob| self.is_foreign(*blob)));
             Ok(())
         })?;
         drop(state);
-        self.volume.take_over(around, &foreign.into_iter().collect::<Vec<_>>())?;
+        self.engine.rewriter().take_over(around, &foreign.into_iter().collect::<Vec<_>>())?;
         let pause = Pause::begin(outer.zone(), self.joined.id().0).map_err(|error| match error {
             nexus_kernel::Error::Busy => {
                 nexus_kernel::Error::Unavailable("another directory of the zone is being shared: try again".into())
@@ -204,8 +201,8 @@ impl Sharing<'_> {
         self.fill(&*state)?;
         let inner: Arc<dyn Zone> = self.joined.zone().clone();
         let blobs = zone_blobs(&*inner)?.into_keys();
-        let foreign: Vec<BlobId> = blobs.filter(|blob| self.volume.is_foreign(*blob)).collect();
-        self.volume.take_over(&inner, &foreign)?;
+        let foreign: Vec<BlobId> = blobs.filter(|blob| self.is_foreign(*blob)).collect();
+        self.engine.rewriter().take_over(&inner, &foreign)?;
         self.wait_unused(outer)?;
         pause.check()?;
         let (parent, name, target) = self.place()?;
@@ -223,6 +220,11 @@ impl Sharing<'_> {
         }
     }
 
+    /// Whether another node wrote the blob.
+    fn is_foreign(&self, blob: BlobId) -> bool {
+        blob.origin().0 != self.engine.writer()
+    }
+
     /// Copies the directory's records into the zone.
     fn fill(&self, state: &dyn MetaRead) -> std::result::Result<(), Refused> {
         let zone = self.joined.zone();
@@ -237,14 +239,14 @@ impl Sharing<'_> {
     fn put_up(&self, around: &dyn Zone) -> KernelResult<Pause> {
         self.joined.disclose_filled(around)?;
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
-        self.volume.fs.attach_at(self.joined.index(), self.joined.zone().clone())?;
+        self.engine.fs.attach_at(self.joined.index(), self.joined.zone().clone())?;
         (self.show)(&self.joined);
         Ok(pause)
     }
 
     /// Where the mount entry is to stand, and what it says.
     fn place(&self) -> KernelResult<(Ino, nexus_kernel::command::SmallBytes, Vec<u8>)> {
-        let (parent, entry) = self.volume.fs.place_of(self.dir)?;
+        let (parent, entry) = self.engine.fs.place_of(self.dir)?;
         let joined = &self.joined;
         let target =
             MountTarget { zone: joined.id().0, name: joined.name().to_owned(), addresses: self.node.addresses() };
@@ -255,7 +257,7 @@ impl Sharing<'_> {
     fn wait_unused(&self, outer: &JoinedZone) -> std::result::Result<(), Refused> {
         let inodes = inodes_below_root(&**self.joined.zone())?;
         let until = Instant::now() + OPEN_ELSEWHERE;
-        let is_open_here = || inodes.iter().any(|ino| self.volume.fs.is_open(NodeId::new(outer.index(), *ino)));
+        let is_open_here = || inodes.iter().any(|ino| self.engine.fs.is_open(NodeId::new(outer.index(), *ino)));
         let here = || is_open_here().then(|| "this node".to_owned());
         while let Some(whom) = here().or_else(|| self.node.held_elsewhere(outer, &inodes)) {
             if Instant::now() >= until {

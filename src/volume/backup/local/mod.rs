@@ -12,7 +12,7 @@ mod rebuild;
 
 use std::fs;
 use std::io::BufReader;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,8 +26,10 @@ use nexus_zone::backup::{Changes, Header, Recorder, read_header};
 use nexus_zone::{LocalZone, NodeLog};
 use parking_lot::Mutex;
 
-use crate::backup::{Chain, Shelf, Worker, chain_of, look_up, remember, write_file, write_whole};
-use crate::folder::{FORMAT, Layout};
+use super::chain_state::{Chain, look_up, remember, write_whole};
+use super::repository::{BackupRepository, chain_of, write_file};
+use super::worker::Worker;
+use crate::volume::data_dir::{FORMAT, Layout};
 
 pub(crate) use rebuild::{Damage, damage, problem, rebuild};
 
@@ -45,7 +47,7 @@ const FEW: u64 = 50_000;
 const APPLIED: &str = "applied";
 
 /// Makes the copies of an open volume.
-pub(crate) struct Rescue {
+pub(crate) struct LocalBackups {
     parts: Parts,
     root: Arc<LocalZone>,
     log: Arc<NodeLog>,
@@ -56,7 +58,7 @@ pub(crate) struct Rescue {
 
 /// What copies are made of.
 pub(crate) struct Parts {
-    shelf: Shelf,
+    repository: BackupRepository,
     recorder: Arc<Recorder>,
     layout: Layout,
     volume: [u8; 16],
@@ -66,22 +68,22 @@ pub(crate) struct Parts {
 impl Parts {
     /// Of a volume whose metastore nobody has changed yet since it was opened. It notes its changes from then on.
     pub fn open(layout: &Layout, volume: [u8; 16], metastore: &mut Arc<dyn Metastore>) -> Result<Parts> {
-        let shelf = open_shelf(layout)?;
+        let repository = open_repository(layout)?;
         // Which stays: a volume that can't be opened is not changed.
         let (chain, changes) = look_up(&layout.rescue.join("known"), &**metastore)?;
-        let is_there = newest(&shelf).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
+        let is_there = newest(&repository).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
         let (chain, changes) = if is_there { (chain, changes) } else { (Chain::default(), Changes::all()) };
         let recorder = Arc::new(Recorder::new(metastore.clone(), changes));
         *metastore = recorder.clone();
-        Ok(Parts { shelf, recorder, layout: layout.clone(), volume, chain })
+        Ok(Parts { repository, recorder, layout: layout.clone(), volume, chain })
     }
 }
 
-impl Rescue {
+impl LocalBackups {
     /// For a volume whose log has been opened, and changed by nobody.
-    pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<NodeLog>) -> Rescue {
+    pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<NodeLog>) -> LocalBackups {
         let (chain, is_whole) = (Mutex::new(parts.chain), AtomicBool::new(log.keeps_more()));
-        Rescue { parts, root, log, chain, is_whole }
+        LocalBackups { parts, root, log, chain, is_whole }
     }
 
     /// Has copies made whenever it is time, until the answer is dropped.
@@ -153,18 +155,18 @@ impl Rescue {
         let file = write_file(&self.parts.layout.rescue.join("new"), &header, changes, state)?;
         let mut number = match chain.newest {
             Some((number, _)) => number + 1,
-            None => self.parts.shelf.numbers()?.last().map_or(1, |last| last + 1),
+            None => self.parts.repository.numbers()?.last().map_or(1, |last| last + 1),
         };
         let bytes = loop {
             let again = file.try_clone().map_err(|error| Error::from_io("write a copy of the metadata", &error))?;
-            match self.parts.shelf.put(number, again) {
+            match self.parts.repository.put(number, again) {
                 Err(Error::Exists) => number += 1,
                 stored => break stored?,
             }
         };
         *chain = chain.with((number, header.taken), bytes, 0, header.base.is_some());
         if header.base.is_none() {
-            self.parts.shelf.forget_before(number);
+            self.parts.repository.forget_before(number);
         }
         Ok(applied)
     }
@@ -172,7 +174,7 @@ impl Rescue {
     /// Reads all copies that count. If one can't be read, the next has everything, and is made soon.
     pub fn verify(&self) -> Result<()> {
         let mut chain = self.chain.lock();
-        let read = verify_all(&self.parts.shelf);
+        let read = verify_all(&self.parts.repository);
         if read.is_err() {
             *chain = Chain::default();
             self.log.keep_after(None);
@@ -203,7 +205,7 @@ impl Rescue {
 /// Has the log of a volume that is being opened keep what the newest copy lacks, if it has all of that still.
 pub(crate) fn keep(layout: &Layout, log: &NodeLog) -> Result<()> {
     if layout.rescue.exists() {
-        let (first, newest) = (log.first()?, newest(&open_shelf(layout)?));
+        let (first, newest) = (log.first()?, newest(&open_repository(layout)?));
         log.keep_after(newest.map(|(_, applied)| applied).filter(|applied| first.0 <= applied.0 + 1));
     }
     Ok(())
@@ -211,7 +213,7 @@ pub(crate) fn keep(layout: &Layout, log: &NodeLog) -> Result<()> {
 
 /// Keeps a copy of the file that tells what the volume is.
 pub(crate) fn keep_format(folder: &Path) {
-    let (format, copy) = (folder.join(FORMAT), format_copy(folder));
+    let (format, copy) = (folder.join(FORMAT), Layout::of(folder).format_copy());
     let kept = || -> std::io::Result<()> {
         let text = fs::read(format)?;
         if fs::read(&copy).is_ok_and(|there| there == text) {
@@ -225,22 +227,17 @@ pub(crate) fn keep_format(folder: &Path) {
     }
 }
 
-/// Where that copy is.
-pub(crate) fn format_copy(folder: &Path) -> PathBuf {
-    Layout::of(folder).rescue.join(FORMAT)
-}
-
 /// Reads all copies of a volume that nobody has open.
 pub(crate) fn verify(layout: &Layout) -> Result<()> {
-    verify_all(&open_shelf(layout)?)
+    verify_all(&open_repository(layout)?)
 }
 
-fn verify_all(shelf: &Shelf) -> Result<()> {
-    let Some(newest) = shelf.numbers()?.last().copied() else { return Ok(()) };
-    let (copies, _) = chain_of(shelf, newest)?;
+fn verify_all(repository: &BackupRepository) -> Result<()> {
+    let Some(newest) = repository.numbers()?.last().copied() else { return Ok(()) };
+    let (copies, _) = chain_of(repository, newest)?;
     copies
         .into_iter()
-        .try_for_each(|number| nexus_zone::backup::verify(&mut BufReader::new(shelf.open(number)?)).map(drop))
+        .try_for_each(|number| nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?)).map(drop))
 }
 
 /// Removes all copies, before the metastore is changed past the log.
@@ -253,15 +250,15 @@ pub(crate) fn forget(layout: &Layout) -> Result<()> {
     }
 }
 
-fn open_shelf(layout: &Layout) -> Result<Shelf> {
+fn open_repository(layout: &Layout) -> Result<BackupRepository> {
     let store = LocalDiskStore::open(Arc::new(RealDisk::new()), &layout.rescue)?;
-    Shelf::over(Arc::new(store), true, &layout.rescue.join("tmp")).map_err(Error::Io)
+    BackupRepository::new(Arc::new(store), true, &layout.rescue.join("tmp")).map_err(Error::Io)
 }
 
 /// The number of the newest copy, and up to which record of the log it goes; `None` where that can't be read.
-fn newest(shelf: &Shelf) -> Option<(u64, Lsn)> {
-    let number = shelf.numbers().ok()?.last().copied()?;
-    let header = read_header(&mut shelf.open(number).ok()?).ok()?;
+fn newest(repository: &BackupRepository) -> Option<(u64, Lsn)> {
+    let number = repository.numbers().ok()?.last().copied()?;
+    let header = read_header(&mut repository.open(number).ok()?).ok()?;
     Some((number, applied_of(&header)?))
 }
 

@@ -15,9 +15,9 @@ use nexus_kernel::{Error, Lsn, Metastore, Result, Table, Timestamp};
 use nexus_zone::NodeLog;
 use nexus_zone::backup::apply;
 
-use super::{applied_of, open_shelf};
-use crate::backup::chain_of;
-use crate::folder::Layout;
+use super::{applied_of, open_repository};
+use crate::volume::backup::repository::chain_of;
+use crate::volume::data_dir::Layout;
 
 /// A damaged metastore that can be rebuilt.
 pub(crate) struct Damage {
@@ -49,9 +49,9 @@ pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     if !layout.rescue.exists() {
         return Err(error);
     }
-    let shelf = open_shelf(layout)?;
-    let Some(newest) = shelf.numbers()?.last().copied() else { return Err(error) };
-    let (copies, header) = chain_of(&shelf, newest)?;
+    let repository = open_repository(layout)?;
+    let Some(newest) = repository.numbers()?.last().copied() else { return Err(error) };
+    let (copies, header) = chain_of(&repository, newest)?;
     let Some(applied) = applied_of(&header) else { return Err(error) };
     let first = NodeLog::first_of(&RealDisk::new(), &layout.log)?;
     let is_whole = first.is_some_and(|first| first.0 <= applied.0 + 1);
@@ -75,9 +75,9 @@ fn rebuild_in(work: &Path, layout: &Layout, damage: &Damage, aside: &Path) -> Re
     disk.create_dir_all(work)?;
     let made = work.join("root.redb");
     let metastore = RedbMetastore::create(disk, &made, RedbOptions::default())?;
-    let shelf = open_shelf(layout)?;
+    let repository = open_repository(layout)?;
     for number in &damage.copies {
-        apply(&mut BufReader::with_capacity(1 << 20, shelf.open(*number)?), &metastore)?;
+        apply(&mut BufReader::with_capacity(1 << 20, repository.open(*number)?), &metastore)?;
     }
     let applied = (Table::Sys, keys::sys(APPLIED_KEY), Some(encode(&damage.applied)?));
     metastore.commit(&WriteBatch { expect: Vec::new(), writes: vec![applied] }, Durability::Durable)?;

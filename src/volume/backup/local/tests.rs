@@ -7,7 +7,7 @@ use std::path::Path;
 use nexus_kernel::{NodeId, ZoneIndex};
 
 use super::*;
-use crate::folder::DataFolder;
+use crate::data_dir::DataDir;
 use crate::testing::{self, config, open};
 use crate::{Volume, repair};
 
@@ -17,8 +17,8 @@ fn write(volume: &Volume, name: &str, data: &[u8]) {
     volume.sync().unwrap();
 }
 
-fn rescue(volume: &Volume) -> &Rescue {
-    volume.rescue.as_deref().unwrap()
+fn rescue(volume: &Volume) -> &LocalBackups {
+    volume.backups.local.as_deref().unwrap()
 }
 
 /// Ways to lose a metastore.
@@ -49,7 +49,7 @@ fn nothing_is_lost_with_the_metastore() {
         write(&volume, "third", b"in the metastore and the log");
         volume.checkpoint().unwrap();
         write(&volume, "fourth", b"in the log alone");
-        let digest = volume.root.digest().unwrap();
+        let digest = volume.engine.root.digest().unwrap();
         let is_crash = round % 2 == 0;
         if !is_crash {
             volume.close().unwrap();
@@ -73,7 +73,7 @@ fn nothing_is_lost_with_the_metastore() {
             volume.fs().lookup(NodeId::ROOT, name.as_bytes()).unwrap();
         }
         if is_crash {
-            assert_eq!(volume.root.digest().unwrap(), digest);
+            assert_eq!(volume.engine.root.digest().unwrap(), digest);
         }
         volume.close().unwrap();
     }
@@ -85,7 +85,7 @@ fn the_log_is_kept_until_there_is_a_copy_and_no_longer() {
     let config = config(dir.path());
     let volume = open(&config);
     rescue(&volume).make().unwrap();
-    let newest_copy = || newest(&rescue(&volume).parts.shelf).unwrap();
+    let newest_copy = || newest(&rescue(&volume).parts.repository).unwrap();
     let (first, _) = newest_copy();
     // Content that is synced goes through the log.
     let data = vec![3; 200 << 10];
@@ -93,18 +93,18 @@ fn the_log_is_kept_until_there_is_a_copy_and_no_longer() {
     while newest_copy().0 == first {
         write(&volume, &format!("file {number}"), &data);
         number += 1;
-        assert!(number < 2000, "no copy was made: {:?}", volume.log.stats());
+        assert!(number < 2000, "no copy was made: {:?}", volume.engine.wal.stats());
         volume.checkpoint().unwrap();
     }
     let until = std::time::Instant::now() + Duration::from_secs(60);
-    while volume.log.stats().segments > MOST_SEGMENTS + 1 {
-        assert!(std::time::Instant::now() < until, "{:?}", volume.log.stats());
+    while volume.engine.wal.stats().segments > MOST_SEGMENTS + 1 {
+        assert!(std::time::Instant::now() < until, "{:?}", volume.engine.wal.stats());
         std::thread::sleep(Duration::from_millis(10));
     }
     assert!(number as u64 * (200 << 10) > (MOST_SEGMENTS - 1) * (16 << 20), "a copy for {number} files");
     volume.close().unwrap();
     drop(volume);
-    let (newest, applied) = newest(&open_shelf(&Layout::of(dir.path())).unwrap()).unwrap();
+    let (newest, applied) = newest(&open_repository(&Layout::of(dir.path())).unwrap()).unwrap();
     assert!(newest > first && applied.0 > 2 * number as u64);
     let log = Layout::of(dir.path()).log;
     let segments =
@@ -121,7 +121,7 @@ fn without_the_log_since_a_copy_its_state_is_what_there_is() {
     volume.checkpoint().unwrap();
     rescue(&volume).make().unwrap();
     // As on a full disk.
-    volume.log.keep_after(None);
+    volume.engine.wal.keep_after(None);
     write(&volume, "lost", b"other content");
     volume.checkpoint().unwrap();
     drop(volume);
@@ -162,7 +162,7 @@ fn what_a_repair_changes_past_the_log_ends_the_copies() {
     assert!(report.lossy.is_empty(), "what was lost is known still: {report:?}");
     let volume = open(&config);
     assert_eq!(volume.fs().lookup(NodeId::ROOT, b"gone").unwrap().inode.size, 100_000);
-    assert_eq!(volume.root.info().id, volume.identity().id);
+    assert_eq!(volume.engine.root.info().id, volume.identity().id);
     assert_eq!(volume.fs().router().zone(ZoneIndex(0)).unwrap().usage().unwrap().inodes, 2);
     volume.close().unwrap();
 }
@@ -180,7 +180,7 @@ fn what_tells_what_a_volume_is_has_a_copy_too() {
     let was = fs::read(&format).unwrap();
     for damage in [&b"\0\0\0\0"[..], b"", &was[..40]] {
         fs::write(&format, damage).unwrap();
-        assert!(DataFolder::open(dir.path()).is_err());
+        assert!(DataDir::open(dir.path()).is_err());
         assert!(repair::dry_run(&config).unwrap().repairs[0].contains("FORMAT"));
         let (report, after) = repair::repair(&config, false).unwrap();
         assert!(report.repairs.len() == 1 && after.findings.is_empty(), "{report:?} {after:?}");
@@ -205,7 +205,7 @@ fn a_damaged_copy_is_found_and_made_anew() {
     drop(volume);
     let rescue_dir = Layout::of(dir.path()).rescue;
     let damage = || {
-        let number = newest(&open_shelf(&Layout::of(dir.path())).unwrap()).unwrap().0;
+        let number = newest(&open_repository(&Layout::of(dir.path())).unwrap()).unwrap().0;
         let path = rescue_dir.join(format!("{number:02x}/{number:016x}"));
         let mut bytes = fs::read(&path).unwrap();
         let middle = bytes.len() * 3 / 4;

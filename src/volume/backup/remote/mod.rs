@@ -9,20 +9,11 @@
 //!   (`SegmentStore::retain`).
 //! - Each backup but the first of a chain has what changed since the one before it.
 
-#[path = "../chain_state.rs"]
-mod memory;
 mod parts;
-#[path = "../../restore.rs"]
-mod restore;
-#[path = "../repository.rs"]
-mod shelf;
-#[path = "../worker.rs"]
-mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{BufWriter, Write};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -33,22 +24,19 @@ use nexus_content::{SegmentStore, Sent};
 use nexus_kernel::metastore::MetaSnapshot;
 use nexus_kernel::model::{Blob, BlobState, decode};
 use nexus_kernel::scan::find_blob;
-use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, ObjectStore, Result, StoreId, Table, Timestamp, Zone};
+use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, StoreId, Table, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::folder::Layout;
-
-pub(crate) use memory::{Chain, forget, know_last, last_known, look_up, recall, remember, write_whole};
 pub(crate) use parts::Parts;
-pub(crate) use restore::chain_of;
-pub use restore::{Restored, restore};
-pub(crate) use shelf::Shelf;
-pub(crate) use worker::{Stop, Worker};
+pub use parts::UncachedStore;
 
-/// How old the newest backup of a volume in use gets, about, if nobody says.
-pub const DEFAULT_EVERY: Duration = Duration::from_secs(60);
+use super::chain_state::{Chain, know_last, last_known, remember};
+use super::repository::{BackupRepository, write_file};
+use super::worker::{Stop, Worker};
+use crate::volume::data_dir::Layout;
+
 /// Small files of the data folder that a backup has, too.
 const FILES: [&str; 3] = ["FORMAT", "stores", "attachments.json"];
 /// States that are taken until one has all of its content in the store, where files come and go all the time.
@@ -162,6 +150,32 @@ impl Backups {
         })
     }
 
+    /// Starts the thread that makes a backup at this interval, if anything has changed.
+    pub(super) fn start(self: &Arc<Self>, interval: Duration) -> std::io::Result<Worker> {
+        let this = self.clone();
+        Worker::spawn("nexus-backup", move |stop| this.run(interval, stop))
+    }
+
+    fn run(&self, interval: Duration, stop: &Stop) {
+        let mut seen = (None, None);
+        while !stop.wait(interval) {
+            let now = (self.root.stats().map(|stats| stats.last).ok(), self.files().ok());
+            if now == seen && self.content.retained().is_empty() {
+                continue;
+            }
+            match self.make(stop) {
+                Ok(()) => seen = now,
+                Err(Error::Interrupted) => return,
+                Err(error) => {
+                    // Once, as the store may be away for long.
+                    if self.failure.lock().replace(error.to_string()).is_none() {
+                        tracing::warn!("the metadata could not be backed up, which is tried again: {error}");
+                    }
+                }
+            }
+        }
+    }
+
     fn make_next(&self, chain: &mut Chain, stop: &Stop) -> Result<()> {
         for state in 1..=MOST_STATES {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
@@ -229,7 +243,7 @@ impl Backups {
     fn make_of_drained(&self, chain: &mut Chain, stop: &Stop, is_last: bool) -> Result<bool> {
         if !self.is_newest.load(Ordering::Relaxed) {
             // The store was away when the volume was mounted.
-            if is_old(&self.parts.folder, &self.parts.shelf.numbers()?)? {
+            if is_old(&self.parts.folder, &self.parts.repository.numbers()?)? {
                 self.is_old.store(true, Ordering::Relaxed);
                 return Err(Error::Unavailable(USED_SINCE.to_owned()));
             }
@@ -272,7 +286,7 @@ impl Backups {
         *chain = chain.with((number, header.taken), bytes, mark_of(&header.files), base.is_some());
         *self.newest.lock() = Some(header.taken);
         if base.is_none() && number > 1 {
-            self.parts.shelf.forget_before(number);
+            self.parts.repository.forget_before(number);
         }
         Ok(true)
     }
@@ -282,12 +296,12 @@ impl Backups {
         let last_known_at = Layout::of(&self.parts.folder).last_backup;
         let mut number = match chain.newest {
             Some((number, _)) => number + 1,
-            None => self.parts.shelf.numbers()?.last().copied().unwrap_or(0).max(last_known(&last_known_at)?) + 1,
+            None => self.parts.repository.numbers()?.last().copied().unwrap_or(0).max(last_known(&last_known_at)?) + 1,
         };
         loop {
             know_last(&last_known_at, number)?;
             let again = file.try_clone().map_err(|error| Error::from_io("write a backup of the metadata", &error))?;
-            match self.parts.shelf.put(number, again) {
+            match self.parts.repository.put(number, again) {
                 // An earlier try has arrived after all; whoever restores finds the newest, and what that builds on.
                 Err(Error::Exists) => number += 1,
                 stored => return stored.map(|bytes| (number, bytes)),
@@ -377,24 +391,6 @@ impl Backups {
     }
 }
 
-/// Writes a backup into a file without a name, which has the one at `path` for a moment. Without a base it has everything.
-pub(crate) fn write_file(path: &Path, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<File> {
-    let make = || {
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-        std::fs::remove_file(path)?;
-        Ok(file)
-    };
-    let file = make().map_err(|error: std::io::Error| Error::from_io(format!("make {}", path.display()), &error))?;
-    let mut out = BufWriter::new(&file);
-    match header.base {
-        Some(_) => nexus_zone::backup::write(&mut out, header, changes, state)?,
-        None => nexus_zone::backup::write(&mut out, header, &Changes::all(), state)?,
-    };
-    out.flush().map_err(|error| Error::from_io("write a backup of the metadata", &error))?;
-    drop(out);
-    Ok(file)
-}
-
 /// Tells small files from others; where another version tells them otherwise, there is one more backup.
 fn mark_of(files: &[(String, Vec<u8>)]) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -417,26 +413,20 @@ fn open_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, u64)>> {
     Ok(found)
 }
 
-/// Refuses a data folder that is older than the newest backup in its store: what was stored since would be deleted as
-/// nobody's.
-pub(crate) fn check_newest(folder: &Path, store: &dyn ObjectStore) -> Result<()> {
-    if is_old(folder, &shelf::numbers(store)?)? { Err(Error::Corrupt(USED_SINCE.to_owned())) } else { Ok(()) }
-}
-
 /// Whether backups are there that the data folder does not know of.
-fn is_old(folder: &Path, numbers: &[u64]) -> Result<bool> {
+pub(crate) fn is_old(folder: &Path, numbers: &[u64]) -> Result<bool> {
     let known = last_known(&Layout::of(folder).last_backup)?;
     Ok(numbers.last().is_some_and(|last| *last > known))
 }
 
 /// Removes the backups of a volume that is to have none: what they refer to is not kept any more. Nobody waits for it.
-pub(crate) fn forget_all(shelf: Shelf) {
+pub(crate) fn forget_all(repository: BackupRepository) {
     let forget = move || {
-        let forgotten = shelf.numbers().and_then(|numbers| {
+        let forgotten = repository.numbers().and_then(|numbers| {
             if !numbers.is_empty() {
                 tracing::info!("the backups of the metadata are removed from the store, as there are to be none");
             }
-            shelf.delete(&numbers)
+            repository.delete(&numbers)
         });
         if let Err(error) = forgotten {
             tracing::warn!("old backups of the metadata are still in the store: {error}");
@@ -447,5 +437,5 @@ pub(crate) fn forget_all(shelf: Shelf) {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "cloud"))]
 mod tests;

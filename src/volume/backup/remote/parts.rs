@@ -3,18 +3,29 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nexus_kernel::Metastore;
+use nexus_kernel::{Metastore, ObjectStore};
 use nexus_zone::backup::Recorder;
 
-use super::{Chain, Shelf, forget_all, recall};
-use crate::cloud::Below;
+use super::forget_all;
 use crate::config::{BackupTimes, Config};
 use crate::error::{Error, Result};
-use crate::folder::{DataFolder, Layout};
+use crate::volume::backup::chain_state::{Chain, recall};
+use crate::volume::backup::repository::BackupRepository;
+use crate::volume::data_dir::{DataDir, Layout};
+
+/// A store without its cache.
+pub struct UncachedStore {
+    /// It.
+    pub objects: Arc<dyn ObjectStore>,
+    /// Whether it stores blobs as they are.
+    pub is_plain: bool,
+    /// Whether it has answered that no backup there is newer than the data folder.
+    pub is_newest: bool,
+}
 
 /// What backups are made of, beside the volume's own parts.
 pub(crate) struct Parts {
-    pub shelf: Shelf,
+    pub repository: BackupRepository,
     pub recorder: Arc<Recorder>,
     pub chain: Chain,
     pub folder: PathBuf,
@@ -26,23 +37,23 @@ pub(crate) struct Parts {
 impl Parts {
     /// Of a volume that has its backups in `below`, if it is to have any. The metastore notes its changes from then on.
     pub fn open(
-        folder: &DataFolder,
+        folder: &DataDir,
         config: &Config,
-        Below { objects, is_plain, is_newest }: Below,
+        UncachedStore { objects, is_plain, is_newest }: UncachedStore,
         metastore: &mut Arc<dyn Metastore>,
     ) -> Result<Option<Parts>> {
         let (path, layout) = (folder.path(), Layout::of(folder.path()));
         let failed = |error| Error::kernel(path, format!("read {}", layout.backup.display()), error);
-        let shelf = Shelf::over(objects, is_plain, &layout.cache);
-        let shelf = shelf.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
+        let repository = BackupRepository::new(objects, is_plain, &layout.cache);
+        let repository = repository.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
         let (chain, changes) = recall(&layout.backup, &**metastore).map_err(failed)?;
         if config.store_backup == BackupTimes::Never {
-            forget_all(shelf);
+            forget_all(repository);
             return Ok(None);
         }
         let recorder = Arc::new(Recorder::new(metastore.clone(), changes));
         *metastore = recorder.clone();
         let (folder, volume) = (path.to_owned(), folder.identity().id);
-        Ok(Some(Parts { shelf, recorder, chain, folder, volume, is_newest }))
+        Ok(Some(Parts { repository, recorder, chain, folder, volume, is_newest }))
     }
 }

@@ -1,13 +1,13 @@
 //! Stores that are folders of this machine: which may be one, and making it.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, Read};
+use std::io::Read;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use crate::boot::Volume;
-use crate::config::CloudPlace;
+use crate::config::StoreLocation;
 use crate::error::{Error, Result};
+use crate::volume::stores::path::resolve_symlinks;
 
 /// How the file `FORMAT` of a data folder begins, and the object `NEXUS` of a store.
 const MARKS: [(&str, &str, &str); 2] = [
@@ -36,11 +36,11 @@ impl Drop for Made {
 
 /// Sees that a folder can be a store of the volume in `data`, and makes it if only it itself is
 /// missing. Other places need nothing.
-pub(crate) fn prepare(place: &CloudPlace, data: &Path) -> Result<Made> {
+pub(crate) fn prepare(place: &StoreLocation, data: &Path) -> Result<Made> {
     let Some(folder) = place.url.folder() else { return Ok(Made(None)) };
     let refused = |problem: String| Error::Setting { place: format!("store {}", place.url), problem };
-    let real = real(folder).map_err(|error| refused(error.to_string()))?;
-    let data = self::real(data).unwrap_or_else(|_| data.to_owned());
+    let real = resolve_symlinks(folder).map_err(|error| refused(error.to_string()))?;
+    let data = resolve_symlinks(data).unwrap_or_else(|_| data.to_owned());
     if real.starts_with(&data) || data.starts_with(&real) {
         let problem = format!("it and the data folder {} must not lie in each other: choose another", data.display());
         return Err(refused(problem));
@@ -60,51 +60,19 @@ pub(crate) fn prepare(place: &CloudPlace, data: &Path) -> Result<Made> {
     Ok(Made(Some(real)))
 }
 
-/// A path without links, of which the last part may be missing.
-pub fn real(path: &Path) -> io::Result<PathBuf> {
-    match path.canonicalize() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Err(error) };
-            let missing = |_| {
-                let text = format!("{} is not there: mount the disk that it is on, or make it", parent.display());
-                io::Error::new(io::ErrorKind::NotFound, text)
-            };
-            Ok(parent.canonicalize().map_err(missing)?.join(name))
-        }
-        other => other,
-    }
-}
-
 fn begins_with(path: &Path, text: &str) -> bool {
     let mut begin = vec![0; text.len()];
     let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut begin));
     read.is_ok() && begin == text.as_bytes()
 }
 
-impl Volume {
-    /// The folders that are stores of this volume, without links.
-    pub fn store_folders(&self) -> Vec<PathBuf> {
-        let stores = self.stores.lock();
-        let places = stores.stores().iter().map(|store| &store.place).chain(&self.identity().cloud);
-        places.filter_map(|place| real(place.url.folder()?).ok()).collect()
-    }
-
-    /// Names of stores beside the first that were in memory, and are empty now though files
-    /// have content there.
-    pub fn emptied_stores(&self) -> Vec<String> {
-        let stores = self.stores.lock().stores().to_vec();
-        let volatile = stores.into_iter().filter(|store| store.place.url.is_volatile());
-        volatile.filter(|store| self.blob_bytes_of(store.id) > 0).map(|store| store.name).collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn place(folder: &Path) -> CloudPlace {
+    fn place(folder: &Path) -> StoreLocation {
         let url = format!("file://{}", folder.display()).parse().unwrap();
-        CloudPlace { coding: Default::default(), url, endpoint: None, region: None, credentials: None }
+        StoreLocation { coding: Default::default(), url, endpoint: None, region: None, credentials: None }
     }
 
     #[test]

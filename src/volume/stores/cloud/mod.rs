@@ -1,33 +1,33 @@
-//! A volume whose sealed content is in the cloud: opens its store, claims it, and puts a cache
-//! on the local disk before it.
+//! Opens stores outside the data directory: buckets, `file://` directories and `memory://`. Opening a store for writing
+//! claims it for this data directory (fencing) and puts a cache on the local disk in front of it.
 
+mod connector;
+mod dir_store;
+
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_content::{ContentConfig, KnownObjects, ReclaimConfig, StoreShape};
+use nexus_content::KnownObjects;
 use nexus_drivers::disk::RealDisk;
-pub use nexus_drivers::object_store::{
-    Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, ProbeStep, Properties, Ranges, TransferMemory,
-};
 use nexus_drivers::object_store::{
-    CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, StoreMemory,
+    Bucket, CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, ProbeStep, StoreMemory,
 };
-use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::{ObjectStore, StoreId};
 
-use crate::coding::{Coding, Compression, KeySource};
-use crate::config::{BackupTimes, CloudPlace, Config};
+pub(super) use self::connector::Connector;
+use super::opened::{Access, OpenedStore, check_local};
+use crate::config::{
+    BackupTimes, Codec, Compression, Config, FENCING, KeySource, NO_FENCING, StoreLimits, StoreLocation,
+};
 use crate::error::{Error, Result};
-use crate::folder::{DataFolder, Found, Layout, id_text, random_u64};
-use crate::limits::StoreLimits;
+use crate::volume::backup::remote::{self, UncachedStore};
+use crate::volume::backup::repository;
+use crate::volume::data_dir::{DataDir, Found, Layout, id_text, random_u64};
 
 /// Part of the disk that the cache leaves free, and most bytes of it.
 const KEEP_FREE: (u64, u64) = (20, 10 << 30);
 
-/// The mount option that turns fencing off for the volume's first store.
-pub const NO_FENCING: &str = "x-nexus.no-fencing";
-/// The mount option that turns it on again.
-pub const FENCING: &str = "x-nexus.fencing";
 /// What the user is told about a store without fencing.
 pub const NO_FENCING_RISK: &str = "fencing is off: never mount or restore this volume on two machines at once, or they could overwrite each other's data";
 
@@ -41,7 +41,7 @@ fn chosen_fencing(config: &Config) -> Option<bool> {
 }
 
 /// Refuses to run a command that somebody else's data folder names.
-fn check_command(folder: &DataFolder, config: &Config, id: StoreId, place: &CloudPlace) -> Result<()> {
+fn check_command(folder: &DataDir, config: &Config, id: StoreId, place: &StoreLocation) -> Result<()> {
     let is_given = id == StoreId(0) && config.store_key.is_some();
     let runs = place.coding.key.as_ref().is_some_and(|key| matches!(key.source, KeySource::Command(_)));
     let owner = rustix::fs::stat(folder.path()).map(|stat| stat.st_uid);
@@ -57,45 +57,13 @@ fn check_command(folder: &DataFolder, config: &Config, id: StoreId, place: &Clou
 }
 
 /// Whether the volume's first store was made without any coding; others say so themselves.
-fn config_is_plain(folder: &DataFolder, id: StoreId) -> bool {
+fn config_is_plain(folder: &DataDir, id: StoreId) -> bool {
     id != StoreId(0) || folder.identity().cloud.as_ref().is_none_or(|place| place.coding.is_plain())
-}
-
-/// What a store is opened for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
-    /// Only to be read.
-    Look,
-    /// To be written to; for a `new` volume it has to answer at once.
-    Change {
-        /// Whether the volume is being made.
-        new: bool,
-    },
-}
-
-/// A store that was opened.
-pub struct Opened {
-    /// It.
-    pub objects: Arc<dyn ObjectStore>,
-    /// It without its cache.
-    pub below: Below,
-    /// What is to be told if it does not answer now.
-    pub away: Option<String>,
-}
-
-/// A store without its cache.
-pub struct Below {
-    /// It.
-    pub objects: Arc<dyn ObjectStore>,
-    /// Whether it stores blobs as they are.
-    pub is_plain: bool,
-    /// Whether it has answered that no backup there is newer than the data folder.
-    pub is_newest: bool,
 }
 
 /// What a store may have of what it shares with others.
 #[derive(Clone)]
-pub struct Share {
+pub struct TransferBudget {
     /// Requests, and bytes a second.
     pub limiter: Arc<Limiter>,
     /// Memory of content on its way.
@@ -104,11 +72,17 @@ pub struct Share {
 
 /// Opens the store of the volume in `folder`. One that does not answer is opened all the same,
 /// unless the volume is new: what is cached can be read, and the rest comes back with it.
-pub fn open(folder: &DataFolder, config: &Config, layout: &Layout, access: Access, share: Share) -> Result<Opened> {
+pub fn open(
+    folder: &DataDir,
+    config: &Config,
+    layout: &Layout,
+    access: Access,
+    share: TransferBudget,
+) -> Result<OpenedStore> {
     let Some(place) = &folder.identity().cloud else {
         return Err(Error::Damaged { path: folder.path().to_owned(), problem: "FORMAT names no store".to_owned() });
     };
-    let place = CloudPlace {
+    let place = StoreLocation {
         coding: coding_now(place, config)?,
         url: place.url.clone(),
         endpoint: config.endpoint.clone().or_else(|| place.endpoint.clone()),
@@ -119,7 +93,7 @@ pub fn open(folder: &DataFolder, config: &Config, layout: &Layout, access: Acces
 }
 
 /// How the volume's first store is coded, with what is given this time.
-fn coding_now(place: &CloudPlace, config: &Config) -> Result<Coding> {
+fn coding_now(place: &StoreLocation, config: &Config) -> Result<Codec> {
     let mut coding = place.coding.clone();
     let refused = |place: &str, problem: &str| Error::Setting { place: place.to_owned(), problem: problem.to_owned() };
     if coding.is_plain() && config.store_compression.is_some_and(|compression| compression != Compression::None) {
@@ -144,39 +118,28 @@ fn coding_now(place: &CloudPlace, config: &Config) -> Result<Coding> {
     Ok(coding)
 }
 
-/// Refuses a key for a volume whose content stays on this disk, where nothing is encrypted.
-pub fn check_local(config: &Config) -> Result<()> {
-    let Some(source) = &config.store_key else { return Ok(()) };
-    Err(Error::Setting {
-        place: "store_key".to_owned(),
-        problem: format!(
-            "this volume's content stays on this disk, where {source} would encrypt nothing: give --store with it, or \
-             leave it out"
-        ),
-    })
+/// Validates the store of a volume that does not exist yet, and returns the location to record in its `FORMAT`.
+pub(crate) fn prepare_new_volume(config: &Config) -> Result<Option<StoreLocation>> {
+    // The key is loaded first, so that a bad key leaves no store directory behind.
+    let location = new_place(config)?;
+    check_new(config)?;
+    Ok(location)
 }
 
 /// Where a new volume's content goes, with the mark of its key.
-pub fn new_place(config: &Config) -> Result<Option<CloudPlace>> {
-    config.cloud.clone().map(marked).transpose()
-}
-
-/// A place with the mark of its key as it is now.
-pub(crate) fn marked(mut place: CloudPlace) -> Result<CloudPlace> {
-    let marked = place.coding.marked();
-    place.coding = marked.map_err(|problem| Error::Setting { place: format!("store {}", place.url), problem })?;
-    Ok(place)
+pub fn new_place(config: &Config) -> Result<Option<StoreLocation>> {
+    config.cloud.clone().map(StoreLocation::with_key_fingerprint).transpose()
 }
 
 /// Opens one of the stores of the volume in `folder`, as [`open`] does.
 pub fn open_place(
-    folder: &DataFolder,
+    folder: &DataDir,
     config: &Config,
-    (id, place): (StoreId, &CloudPlace),
+    (id, place): (StoreId, &StoreLocation),
     layout: &Layout,
     access: Access,
-    share: Share,
-) -> Result<Opened> {
+    share: TransferBudget,
+) -> Result<OpenedStore> {
     let identity = folder.identity();
     let failed = |error| failed_at(folder.path(), place, error);
     let refused = |problem| Error::Setting { place: format!("store {}", place.url), problem };
@@ -192,13 +155,13 @@ pub fn open_place(
     let is_plain = place.coding.is_plain() && config_is_plain(folder, id);
     let coding = place.coding.clone();
     let code = move |store: Arc<dyn ObjectStore>| {
-        if is_plain { Ok(store) } else { coding.over(store, keys.clone(), &scratch) }
+        if is_plain { Ok(store) } else { coding.wrap(store, keys.clone(), &scratch) }
     };
     let coded = |store| code(store).map_err(refused);
     let Access::Change { new } = access else {
         let objects = coded(Arc::new(store))?;
-        let below = Below { objects: objects.clone(), is_plain, is_newest: false };
-        return Ok(Opened { below, objects, away: None });
+        let below = UncachedStore { objects: objects.clone(), is_plain, is_newest: false };
+        return Ok(OpenedStore { below, objects, away: None });
     };
     let mut is_newest = new;
     if id == StoreId(0) && !new && config.store_backup != BackupTimes::Never {
@@ -206,7 +169,7 @@ pub fn open_place(
         // nothing is deleted there.
         let looked = store_to_read(folder.path(), place)?;
         if matches!(looked.owner(), Ok(Some(_))) {
-            crate::backup::check_newest(folder.path(), &*coded(Arc::new(looked))?).map_err(|error| match error {
+            check_newest(folder.path(), &*coded(Arc::new(looked))?).map_err(|error| match error {
                 nexus_kernel::Error::Corrupt(problem) => refused(problem),
                 other => failed(other),
             })?;
@@ -236,17 +199,26 @@ pub fn open_place(
     let limits = CacheLimits { bytes: config.store_cache, keep_free: (total / KEEP_FREE.0).min(KEEP_FREE.1) };
     let store = coded(Arc::new(store))?;
     let cached = CachedStore::within(store.clone(), &layout.cache_of(id), limits, share.memory).map_err(failed)?;
-    Ok(Opened { objects: Arc::new(cached), below: Below { objects: store, is_plain, is_newest }, away })
+    Ok(OpenedStore { objects: Arc::new(cached), below: UncachedStore { objects: store, is_plain, is_newest }, away })
+}
+
+/// Fails if the store has a newer backup than the data directory knows. Using such an outdated directory would delete
+/// everything that was stored since as garbage.
+fn check_newest(dir: &Path, store: &dyn ObjectStore) -> nexus_kernel::Result<()> {
+    match remote::is_old(dir, &repository::numbers(store)?)? {
+        true => Err(nexus_kernel::Error::Corrupt(remote::USED_SINCE.to_owned())),
+        false => Ok(()),
+    }
 }
 
 /// That a store has no content which is newer than the data folder is now: that would be deleted as nobody's.
 fn no_strangers(
-    folder: &DataFolder,
+    folder: &DataDir,
     layout: &Layout,
-    (id, place): (StoreId, &CloudPlace),
+    (id, place): (StoreId, &StoreLocation),
     code: impl Fn(Arc<dyn ObjectStore>) -> std::result::Result<Arc<dyn ObjectStore>, String> + Send + Sync + 'static,
 ) -> Result<Precondition> {
-    let (writer, restored_below) = (folder.identity().writer, crate::boot::restored_below(layout)?);
+    let (writer, restored_below) = (folder.identity().writer, layout.restored_below()?);
     let known = KnownObjects::read(&RealDisk::new(), folder.path(), writer, id, restored_below)
         .map_err(|error| failed_at(folder.path(), place, error))?;
     let (url, options) = (place.url.clone(), options(place)?);
@@ -254,17 +226,17 @@ fn no_strangers(
         let objects = code(Arc::new(CloudStore::open(&url, &options)?)).map_err(nexus_kernel::Error::Io)?;
         let Some(blob) = known.stranger(&*objects)? else { return Ok(()) };
         tracing::error!("{url} has blob {:016x}, which this data folder has not sent", blob.0);
-        Err(nexus_kernel::Error::Corrupt(crate::backup::USED_SINCE.to_owned()))
+        Err(nexus_kernel::Error::Corrupt(remote::USED_SINCE.to_owned()))
     }))
 }
 
 /// Before a new volume is made: refuses a store that does not answer, or that has one already.
 pub fn check_new(config: &Config) -> Result<()> {
-    if DataFolder::inspect(&config.data)? != Found::Nothing {
+    if DataDir::inspect(&config.data)? != Found::Nothing {
         return Ok(());
     }
     let Some(place) = &config.cloud else { return check_local(config) };
-    let made = crate::folders::prepare(place, &config.data)?;
+    let made = dir_store::prepare(place, &config.data)?;
     match owner(&config.data, place)? {
         None => {
             try_changes_with(&config.data, place, chosen_fencing(config).unwrap_or(true))?;
@@ -284,27 +256,27 @@ pub fn check_new(config: &Config) -> Result<()> {
 }
 
 /// The volume that has its content at `place`, if there is one. The store has to answer.
-pub fn owner(folder: &std::path::Path, place: &CloudPlace) -> Result<Option<String>> {
+pub fn owner(folder: &Path, place: &StoreLocation) -> Result<Option<String>> {
     store_to_read(folder, place)?.owner().map_err(|error| failed_at(folder, place, error))
 }
 
 /// The store at `place`, which is asked nothing yet, for the volume in `folder`.
-pub fn store_to_read(folder: &std::path::Path, place: &CloudPlace) -> Result<CloudStore> {
+pub fn store_to_read(folder: &Path, place: &StoreLocation) -> Result<CloudStore> {
     CloudStore::open(&place.url, &options(place)?).map_err(|error| failed_at(folder, place, error))
 }
 
 /// What the store at `place` said to the volume in `folder`.
-pub fn failed_at(folder: &std::path::Path, place: &CloudPlace, error: nexus_kernel::Error) -> Error {
+pub fn failed_at(folder: &Path, place: &StoreLocation, error: nexus_kernel::Error) -> Error {
     Error::kernel(folder, format!("use the store {}", place.url), error)
 }
 
 /// Refuses a store that nobody has yet where it can't be changed, or overwrites what it must not.
-pub fn try_changes(folder: &std::path::Path, place: &CloudPlace) -> Result<()> {
+pub fn try_changes(folder: &Path, place: &StoreLocation) -> Result<()> {
     try_changes_with(folder, place, true)
 }
 
 /// Like [`try_changes`]; without `fencing` the service need not support conditional writes.
-pub(crate) fn try_changes_with(folder: &std::path::Path, place: &CloudPlace, fencing: bool) -> Result<()> {
+pub(crate) fn try_changes_with(folder: &Path, place: &StoreLocation, fencing: bool) -> Result<()> {
     let failed = |error| failed_at(folder, place, error);
     let store = CloudStore::open(&place.url, &options(place)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;
@@ -312,12 +284,12 @@ pub(crate) fn try_changes_with(folder: &std::path::Path, place: &CloudPlace, fen
 }
 
 /// Tries all that a volume asks of a store, and leaves nothing there.
-pub fn probe(place: &CloudPlace) -> Result<Vec<ProbeStep>> {
+pub fn probe(place: &StoreLocation) -> Result<Vec<ProbeStep>> {
     probe_with(place, true)
 }
 
 /// Like [`probe`]; without `fencing` the service need not support conditional writes.
-pub fn probe_with(place: &CloudPlace, fencing: bool) -> Result<Vec<ProbeStep>> {
+pub fn probe_with(place: &StoreLocation, fencing: bool) -> Result<Vec<ProbeStep>> {
     let failed = |error| Error::Kernel { what: format!("use the store {}", place.url), error };
     let store = CloudStore::open(&place.url, &options(place)?).map_err(failed)?;
     let word = random_u64().map_err(|error| Error::io("read random numbers", error))?;
@@ -325,7 +297,7 @@ pub fn probe_with(place: &CloudPlace, fencing: bool) -> Result<Vec<ProbeStep>> {
 }
 
 /// Where the service is, refused if that is no address, and what it is to be asked with.
-fn options(place: &CloudPlace) -> Result<CloudOptions> {
+fn options(place: &StoreLocation) -> Result<CloudOptions> {
     if let Some(endpoint) = &place.endpoint {
         crate::config::check_endpoint(endpoint)
             .map_err(|problem| Error::Setting { place: "endpoint".to_owned(), problem })?;
@@ -338,24 +310,11 @@ fn options(place: &CloudPlace) -> Result<CloudOptions> {
     })
 }
 
-/// How content of a store beside the volume's first is cut; as [`content_config`] has it.
-pub fn shape(fsync: FsyncLevel, place: &CloudPlace) -> StoreShape {
-    let (content, reclaim) = (content_config(), reclaim_config());
-    StoreShape {
-        segment_bytes: content.segment_bytes,
-        stream_segment_bytes: content.stream_segment_bytes,
-        idle_seal_ms: reclaim.idle_seal_ms,
-        idle_seal_bytes: reclaim.idle_seal_bytes,
-        fsync_uploads: fsync != FsyncLevel::Local,
-        volatile: place.url.is_volatile(),
-    }
-}
-
 /// Longest that requests of an attached bucket are tried again, and that nothing may move of one.
 const ATTACHED: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(15));
 
 /// Opens a bucket that is somebody's own, to be shown as it is; `look` asks it whether it answers.
-pub fn bucket(place: &CloudPlace, limits: StoreLimits, memory: Arc<StoreMemory>, look: bool) -> Result<Bucket> {
+pub fn bucket(place: &StoreLocation, limits: StoreLimits, memory: Arc<StoreMemory>, look: bool) -> Result<Bucket> {
     let failed = |error| Error::Kernel { what: format!("use the bucket {}", place.url), error };
     let options = CloudOptions { deadline: ATTACHED.0, silence: ATTACHED.1, ..options(place)? };
     let bucket = Bucket::open(&place.url, &options, Limiter::new(limits), memory).map_err(failed)?;
@@ -363,16 +322,4 @@ pub fn bucket(place: &CloudPlace, limits: StoreLimits, memory: Arc<StoreMemory>,
         bucket.check().map_err(failed)?;
     }
     Ok(bucket)
-}
-
-/// Segments for a store that is far away: what goes up in one request. So a large file goes up, several
-/// at a time, while it is still being written, many small ones share a request, and nothing has to be
-/// begun, completed or put together there.
-pub fn content_config() -> ContentConfig {
-    ContentConfig { segment_bytes: 8 << 20, stream_segment_bytes: 8 << 20, ..ContentConfig::default() }
-}
-
-/// What nobody writes to any more goes up soon, however little it is.
-pub fn reclaim_config() -> ReclaimConfig {
-    ReclaimConfig { idle_seal_ms: 10_000, idle_seal_bytes: 1, ..ReclaimConfig::default() }
 }

@@ -7,17 +7,16 @@ use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::model::FsyncLevel;
 
 use super::*;
-use crate::boot::Volume;
-use crate::coding::{Coding, KeySource, parse_compression};
-use crate::config::{BackupTimes, ByteSize, CloudPlace, Config, Settings, Surroundings};
+use crate::Volume;
+use crate::backup::{Restored, restore};
+use crate::config::StoreLimits;
+use crate::config::{BackupTimes, ByteSize, Config, Environment, Settings, StoreLocation};
+use crate::config::{Codec, KeySource, parse_compression};
+use crate::data_dir::DataDir;
 use crate::error::Error as VolumeError;
-use crate::folder::DataFolder;
-use crate::limits::StoreLimits;
 
-#[path = "outdated_copies.rs"]
-mod old_copies;
-#[path = "frozen_copy.rs"]
-mod snapshot;
+mod frozen_copy;
+mod outdated_copies;
 
 struct Place {
     dir: tempfile::TempDir,
@@ -39,7 +38,7 @@ impl Place {
     }
 
     fn config(&self, data: &str) -> Config {
-        self.settings(data).decide(&Surroundings::default()).unwrap()
+        self.settings(data).resolve(&Environment::default()).unwrap()
     }
 
     fn settings(&self, data: &str) -> Settings {
@@ -62,7 +61,7 @@ impl Place {
 
     fn try_open(&self, config: &Config) -> crate::Result<Volume> {
         let cloud = crate::cloud::new_place(config)?;
-        let folder = DataFolder::open_or_make_with(&config.data, config.drivers, cloud)?;
+        let folder = DataDir::open_or_create(&config.data, config.drivers, cloud)?;
         Volume::open(folder, config, FsOptions::default())
     }
 
@@ -119,8 +118,8 @@ fn flush(volume: &Volume) -> crate::Result<()> {
 fn add_other(place: &Place, volume: &Volume) -> PathBuf {
     let folder = place.dir.path().join("other");
     let url = format!("file://{}", folder.display()).parse().unwrap();
-    let other = CloudPlace { coding: Coding::default(), url, endpoint: None, region: None, credentials: None };
-    volume.add_store("other", other, FsyncLevel::Store, StoreLimits::default()).unwrap();
+    let other = StoreLocation { coding: Codec::default(), url, endpoint: None, region: None, credentials: None };
+    volume.store_manager().add("other", other, FsyncLevel::Store, StoreLimits::default(), true).unwrap();
     folder
 }
 
@@ -141,7 +140,7 @@ fn comes_back(place: &Place) {
     volume.sync().unwrap();
     let before = place.objects();
     let collector =
-        volume.collector(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() });
+        volume.engine.reclaimer(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() });
     for _ in 0..5 {
         collector.make_room().unwrap();
     }
@@ -246,13 +245,13 @@ fn stores_that_come_and_go_are_backed_up_though_no_file_changes() {
     lose(volume);
     place.restore("second").unwrap();
     let volume = place.open("second");
-    assert_eq!(volume.stores().len(), 1);
+    assert_eq!(volume.store_manager().added().len(), 1);
     (0..3).for_each(|_| flush(&volume).unwrap());
     // Another volume may have its place now.
-    volume.remove_store("other").unwrap();
+    volume.store_manager().remove("other").unwrap();
     lose(volume);
     place.restore("third").unwrap();
-    assert!(place.open("third").stores().is_empty());
+    assert!(place.open("third").store_manager().added().is_empty());
 }
 
 #[test]
@@ -260,7 +259,7 @@ fn a_disk_that_is_missing_when_a_volume_is_restored_is_used_once_it_is_back() {
     let place = Place::new();
     let volume = place.open("first");
     let disk = add_other(&place, &volume);
-    volume.place(&[NodeId::ROOT], Some("other"), None).unwrap();
+    volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
@@ -316,7 +315,7 @@ fn after_a_repair_the_next_one_has_everything() {
 
 /// The blobs that files have content in, with their bytes.
 fn blobs(volume: &Volume) -> Vec<(BlobId, u64)> {
-    let known = nexus_kernel::scan::zone_blobs(&*volume.root).unwrap();
+    let known = nexus_kernel::scan::zone_blobs(&*volume.engine.root).unwrap();
     known.into_iter().map(|(id, blob)| (id, blob.len)).collect()
 }
 
@@ -330,7 +329,7 @@ fn the_last_state_is_stored_once_all_is_sent_that_will_be() {
     let all: Vec<_> = [never].into_iter().chain(there.iter().copied()).collect();
     assert_eq!(backups.await_content(&all, &Stop::default(), false), Ok(false));
     assert_eq!(backups.await_content(&all, &Stop::default(), true), Ok(true));
-    assert!(!there.is_empty() && there.iter().all(|(id, len)| volume.content.sent(*id, *len) == Ok(Sent::Yes)));
+    assert!(!there.is_empty() && there.iter().all(|(id, len)| volume.engine.content.sent(*id, *len) == Ok(Sent::Yes)));
 }
 
 /// A disk that was taken out.
@@ -345,7 +344,7 @@ fn it_is_told_which_store_the_next_one_waits_for() {
     let backups = volume.backups().unwrap();
     assert_eq!(backups.late(Duration::ZERO), []);
     std::fs::rename(&folder, folder.with_extension("out")).unwrap();
-    volume.place(&[node], Some("other"), None).unwrap();
+    volume.placement_manager().set(&[node], Some("other"), None).unwrap();
     assert_eq!(volume.fs().write(node, 0, 0, b"another", false), Ok(7));
     let waits = backups.make(&Stop::after(Duration::from_millis(300)));
     assert_eq!(waits, Err(Error::Interrupted));
@@ -364,7 +363,7 @@ fn back_up_without(place: &Place) -> (Volume, PathBuf, PathBuf) {
     write(&volume, "there", &[1; 10_000]);
     write(&volume, "deleted", &[2; 10_000]);
     flush(&volume).unwrap();
-    volume.place(&[NodeId::ROOT], Some("other"), None).unwrap();
+    volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
     write(&volume, "sent", &[3; 10_000]);
     flush(&volume).unwrap();
     std::fs::rename(&folder, &away).unwrap();
@@ -439,7 +438,7 @@ fn a_silent_store_does_not_keep_others_from_what_fsync_waits_for() {
     let (volume, ..) = back_up_without(&place);
     let backups = volume.backups().unwrap();
     backups.late.lock().clear();
-    volume.place(&[NodeId::ROOT], Some("default"), None).unwrap();
+    volume.placement_manager().set(&[NodeId::ROOT], Some("default"), None).unwrap();
     for name in ["one", "two"] {
         write(&volume, name, &[6; 10_000]);
         backups.ensure().unwrap();
@@ -451,7 +450,7 @@ fn a_silent_store_does_not_keep_others_from_what_fsync_waits_for() {
 fn nobody_waits_for_what_stays_for_a_zone_that_is_not_open() {
     let place = Place::new();
     let volume = place.open("first");
-    volume.zones.hold("closed", nexus_content::Held::Everything);
+    volume.engine.zones.hold("closed", nexus_content::Held::Everything);
     write(&volume, "file", &[1; 10_000]);
     let there = blobs(&volume);
     remove(&volume, "file");

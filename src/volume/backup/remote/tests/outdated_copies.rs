@@ -1,11 +1,11 @@
 //! Data folders that were copied while they were mounted, and are older than what their stores have.
 
-use super::snapshot::{Snapshots, with_snapshots};
+use super::frozen_copy::{Snapshots, with_snapshots};
 use super::*;
 
 impl Place {
     fn outdated(&self, data: &str) -> Config {
-        Settings { accept_outdated: true, ..self.settings(data) }.decide(&Surroundings::default()).unwrap()
+        Settings { accept_outdated: true, ..self.settings(data) }.resolve(&Environment::default()).unwrap()
     }
 
     /// As somebody does who backs up disks, and never mounts: no claim tells the two apart.
@@ -49,7 +49,7 @@ fn an_old_copy_deletes_nothing_in_a_store_that_has_no_backups() {
         let config = |data| Config { store_backup: BackupTimes::Never, ..place.config(data) };
         let volume = place.try_open(&config("first")).unwrap();
         let other = add_other(&place, &volume);
-        volume.place(&[NodeId::ROOT], Some("other"), None).unwrap();
+        volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
         write(&volume, "file", &[1; 10_000]);
         flush(&volume).unwrap();
         place.copy(snapshots, "first", "copy");

@@ -1,0 +1,57 @@
+//! Configuration: settings, their sources, and the value types that they are made of.
+//!
+//! A setting can come from the environment, the configuration file or a command-line flag; later sources in that list
+//! override earlier ones. [`Settings`] holds the values of one source, and [`Config`] the resolved result.
+//!
+//! ```toml
+//! # /etc/nexus/config.toml for root, else $XDG_CONFIG_HOME/nexus/config.toml
+//! data = "/srv/nexus"        # NEXUS_DATA          --data
+//! metastore = "redb"         # NEXUS_METASTORE     --metastore      redb, memory
+//! object_store = "local"     # NEXUS_OBJECT_STORE  --object-store   local, memory
+//! store = "s3://bucket/dir"  # NEXUS_STORE         --store          sealed content in the cloud, or file:///path
+//! endpoint = "http://h:9000" # NEXUS_ENDPOINT      --endpoint       where that answers, if elsewhere
+//! region = "eu-west-1"       # NEXUS_REGION        --region
+//! no_fencing = true          # NEXUS_NO_FENCING    --no-fencing     for services without conditional writes
+//! store_cache = "10G"        # NEXUS_STORE_CACHE   --store-cache    how much of it is kept on this disk
+//! store_compression = "zstd" # NEXUS_STORE_COMPRESSION --store-compression   none, lz4, zstd, zstd:LEVEL
+//! store_key = "file:/k"       # NEXUS_STORE_KEY  --store-key      encrypts: file:/PATH, env:NAME, command:CMD
+//! store_backup = "1m"        # NEXUS_STORE_BACKUP  --store-backup   how often the metadata is backed up there, or fsync, or none
+//! store_fsync = "remote"    # NEXUS_STORE_FSYNC   --store-fsync    what fsync waits for: remote, local
+//! store_max_requests = 8     # NEXUS_STORE_MAX_REQUESTS   --store-max-requests   at once; none for no limit
+//! store_upload_limit = "10M" # NEXUS_STORE_UPLOAD_LIMIT   --store-upload-limit   bytes a second
+//! store_download_limit = "none" # NEXUS_STORE_DOWNLOAD_LIMIT --store-download-limit
+//! memory = "512M"            # NEXUS_MEMORY        --memory
+//! cache = "96M"              # NEXUS_CACHE         --cache
+//! log = "info"               # NEXUS_LOG           --log
+//! options = "noatime"        # NEXUS_OPTIONS       -o
+//! ```
+//!
+//! Values are parsed by [`input`]. A relative path in the file is relative to the file's directory.
+
+mod codec;
+mod drivers;
+mod environment;
+pub mod input;
+mod limits;
+mod location;
+pub mod memory;
+mod settings;
+mod units;
+mod values;
+
+pub use codec::{Codec, KeyCommand, KeySource, KeyUse, compression_name, parse_compression};
+pub use drivers::{Drivers, MetastoreKind, ObjectStoreKind};
+pub use environment::Environment;
+pub use limits::{Count, LimitsChange, Rate};
+pub(crate) use location::check_endpoint;
+pub use location::{FENCING, NO_FENCING, StoreLocation};
+pub use nexus_drivers::object_store::{Compression, CredentialsFile, StoreLimits, StoreUrl};
+pub use settings::{Config, DEFAULT_STORE_CACHE, DEFAULT_VOLUME, Settings};
+pub use units::{BackupTimes, ByteSize, DEFAULT_BACKUP_INTERVAL};
+pub use values::{fsync_name, parse_fsync, parse_level};
+
+#[allow(deprecated, reason = "these are the deprecated names")]
+pub use crate::compat::in_config::*;
+
+#[cfg(test)]
+mod tests;

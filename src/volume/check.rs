@@ -1,0 +1,96 @@
+//! [`Checker`]: collects the findings of a consistency check into a [`CheckReport`].
+
+use nexus_content::{CheckSummary, Finding, NO_FILE, Severity};
+
+use super::data_dir::has_zones;
+use super::engine::Engine;
+use crate::config::ByteSize;
+
+/// The maximum number of findings that a check lists individually.
+pub const MAX_FINDINGS: usize = 10_000;
+
+/// The result of a check.
+#[derive(Clone, Debug, Default)]
+pub struct CheckReport {
+    /// One line per finding, starting with `damage:` or `note:`.
+    pub findings: Vec<String>,
+    /// A summary of what was checked.
+    pub checked: String,
+}
+
+/// A check in progress.
+pub(super) struct Checker {
+    /// Whether all content is read and verified.
+    pub deep: bool,
+    findings: Vec<String>,
+    /// Findings of damage beyond [`MAX_FINDINGS`].
+    omitted: usize,
+    checked: Vec<String>,
+}
+
+impl Checker {
+    pub fn new(deep: bool) -> Checker {
+        Checker { deep, findings: Vec::new(), omitted: 0, checked: Vec::new() }
+    }
+
+    /// Checks the root zone and its content.
+    pub fn check_root(&mut self, engine: &Engine) -> nexus_kernel::Result<()> {
+        let has_zones = has_zones(engine.path());
+        let summary = nexus_content::check(&*engine.root, &engine.content, self.deep, &mut |finding| {
+            // A blob that the root zone does not use may belong to a replicated zone.
+            if !(has_zones && is_unused_blob(&finding)) {
+                self.add("", &finding);
+            }
+        })?;
+        self.add_checked(describe(&summary));
+        Ok(())
+    }
+
+    /// Records a finding. `prefix` names its zone.
+    pub fn add(&mut self, prefix: &str, finding: &Finding) {
+        if self.findings.len() < MAX_FINDINGS {
+            let severity = if finding.severity == Severity::Damage { "damage" } else { "note" };
+            self.findings.push(format!("{severity}: {prefix}{}", finding.text));
+        } else if finding.severity == Severity::Damage {
+            self.omitted += 1;
+        }
+    }
+
+    /// Records damage that is listed even beyond [`MAX_FINDINGS`].
+    pub fn add_damage(&mut self, problem: &str) {
+        self.findings.push(format!("damage: {problem}"));
+    }
+
+    /// Adds to the summary of what was checked.
+    pub fn add_checked(&mut self, summary: String) {
+        self.checked.push(summary);
+    }
+
+    pub fn into_report(mut self) -> CheckReport {
+        if self.omitted > 0 {
+            self.add_damage(&format!("{} more findings", self.omitted));
+        }
+        CheckReport { findings: self.findings, checked: self.checked.join("; ") }
+    }
+}
+
+/// Whether a finding only says that no file of the checked zone refers to a blob.
+pub(super) fn is_unused_blob(finding: &Finding) -> bool {
+    finding.severity == Severity::Note && finding.text.ends_with(NO_FILE)
+}
+
+/// Describes what the check of one zone covered.
+pub(super) fn describe(summary: &CheckSummary) -> String {
+    let unsealed = match summary.unsealed_bytes {
+        0 => String::new(),
+        bytes => format!(", {} too new to have checksums", ByteSize(bytes)),
+    };
+    format!(
+        "{} inodes, {} names, {} extents, {} blobs, {} of content read{unsealed}",
+        summary.inodes,
+        summary.dentries,
+        summary.extents,
+        summary.blobs,
+        ByteSize(summary.verified_bytes)
+    )
+}

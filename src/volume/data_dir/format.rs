@@ -1,0 +1,158 @@
+//! The `FORMAT` file, which identifies a volume and its drivers.
+
+use std::path::Path;
+
+use crate::config::{
+    Codec, Compression, Drivers, KeyUse, ObjectStoreKind, StoreLocation, check_endpoint, compression_name,
+    parse_compression,
+};
+use crate::error::{Error, Result};
+
+/// The volume format that this build reads and writes.
+pub const FORMAT_VERSION: u32 = 1;
+
+pub(crate) const FORMAT: &str = "FORMAT";
+pub(super) const FORMAT_NEW: &str = "FORMAT.new";
+const FORMAT_TITLE: &str = "nexus volume format ";
+
+/// What FORMAT says.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Identity {
+    /// Random name of the volume.
+    pub id: [u8; 16],
+    /// This writer's part of blob ids: 24 bits, never zero.
+    pub writer: u32,
+    /// Where it keeps what.
+    pub drivers: Drivers,
+    /// Where in the cloud, if that is where its sealed content lies.
+    pub cloud: Option<StoreLocation>,
+}
+
+impl Identity {
+    /// Whether nothing of the volume outlives its daemon.
+    pub fn is_ephemeral(&self) -> bool {
+        self.drivers.are_ephemeral() || self.cloud.as_ref().is_some_and(|place| place.url.is_volatile())
+    }
+}
+
+pub(super) fn format_text(identity: &Identity) -> String {
+    let Drivers { metastore, object_store } = identity.drivers;
+    let mut text = format!(
+        "{FORMAT_TITLE}{FORMAT_VERSION}\nid {}\nwriter {}\nmetastore {metastore}\nobject_store {object_store}\n",
+        id_text(&identity.id),
+        identity.writer
+    );
+    if let Some(StoreLocation { coding, url, endpoint, region, credentials: _ }) = &identity.cloud {
+        text.push_str(&format!("store {url}\n"));
+        let compression = (coding.compression != Compression::None).then(|| compression_name(coding.compression));
+        let key = coding.key.as_ref().map(|key| format!("{} {}", key.mark, key.source));
+        for (name, value) in [
+            ("endpoint", endpoint.as_ref()),
+            ("region", region.as_ref()),
+            ("compression", compression.as_ref()),
+            ("key", key.as_ref()),
+        ] {
+            if let Some(value) = value {
+                text.push_str(&format!("{name} {value}\n"));
+            }
+        }
+    }
+    text
+}
+
+/// An id as the 36 characters of a UUID.
+pub fn id_text(id: &[u8; 16]) -> String {
+    let mut text = String::with_capacity(36);
+    for (place, byte) in id.iter().enumerate() {
+        if matches!(place, 4 | 6 | 8 | 10) {
+            text.push('-');
+        }
+        text.push_str(&format!("{byte:02x}"));
+    }
+    text
+}
+
+pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
+    let damaged = |problem: &str| Error::Damaged { path: path.to_owned(), problem: format!("FORMAT {problem}") };
+    let text = std::str::from_utf8(text).map_err(|_| damaged("is not text"))?;
+    let mut lines = text.lines();
+    let version = lines
+        .next()
+        .and_then(|line| line.strip_prefix(FORMAT_TITLE))
+        .ok_or_else(|| damaged("does not begin with \"nexus volume format\""))?;
+    if version != FORMAT_VERSION.to_string() {
+        return Err(Error::OtherVersion { path: path.to_owned(), found: version.to_owned(), known: FORMAT_VERSION });
+    }
+    let mut field = |name: &str| -> Result<&str> {
+        let line = lines.next().and_then(|line| line.strip_prefix(name));
+        line.and_then(|line| line.strip_prefix(' ')).ok_or_else(|| damaged(&format!("has no {name} line")))
+    };
+    let id = parse_id(field("id")?).ok_or_else(|| damaged("has an id that is none"))?;
+    let writer = field("writer")?
+        .parse::<u32>()
+        .ok()
+        .filter(|writer| (1..1 << 24).contains(writer))
+        .ok_or_else(|| damaged("has a writer id out of range"))?;
+    let drivers = Drivers {
+        metastore: field("metastore")?
+            .parse()
+            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
+        object_store: field("object_store")?
+            .parse()
+            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
+    };
+    let cloud = match drivers.object_store {
+        ObjectStoreKind::Local | ObjectStoreKind::Memory => None,
+        ObjectStoreKind::Cloud => {
+            let url =
+                field("store")?.parse().map_err(|problem: String| damaged(&format!("names a store: {problem}")))?;
+            let mut rest = lines.clone().peekable();
+            let mut optional = |name: &str| {
+                let value = rest.peek().and_then(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned);
+                if value.is_some() {
+                    rest.next();
+                }
+                value
+            };
+            let (endpoint, region) = (optional("endpoint"), optional("region"));
+            let (compression, key) = (optional("compression"), optional("key"));
+            let given = [&endpoint, &region, &compression, &key];
+            let taken = given.into_iter().filter(|value| value.is_some()).count();
+            if let Some(endpoint) = &endpoint {
+                check_endpoint(endpoint).map_err(|problem| damaged(&format!("names an endpoint: {problem}")))?;
+            }
+            for _ in 0..taken {
+                lines.next();
+            }
+            let coding = parse_coding(compression.as_deref(), key.as_deref())
+                .map_err(|problem| damaged(&format!("names a coding: {problem}")))?;
+            Some(StoreLocation { coding, url, endpoint, region, credentials: None })
+        }
+    };
+    if lines.next().is_some() || !text.ends_with('\n') {
+        return Err(damaged("does not end where it should"));
+    }
+    Ok(Identity { id, writer, drivers, cloud })
+}
+
+/// How content is coded, from FORMAT's lines on it.
+fn parse_coding(compression: Option<&str>, key: Option<&str>) -> std::result::Result<Codec, String> {
+    let key = key.map(|text| {
+        let (mark, source) = text.split_once(' ').ok_or("a key has a mark and a source")?;
+        Ok::<_, String>(KeyUse { source: source.parse()?, mark: mark.to_owned() })
+    });
+    let compression = compression.map_or(Ok(Compression::None), parse_compression)?;
+    Ok(Codec { compression, key: key.transpose()? })
+}
+
+fn parse_id(text: &str) -> Option<[u8; 16]> {
+    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
+    let mut id = [0u8; 16];
+    if digits.len() != 32 || text.len() != 36 {
+        return None;
+    }
+    for (byte, pair) in id.iter_mut().zip(digits.chunks(2)) {
+        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
+    }
+    Some(id)
+}

@@ -1,0 +1,90 @@
+//! The second half of opening a volume: builds the file system and the managers on the recovered storage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nexus_kernel::fs::FsOptions;
+use nexus_kernel::{NexusFs, ZoneIndex};
+use nexus_services::{Context, ServiceRegistry, UsageLog};
+
+use super::Volume;
+use super::backup::BackupManager;
+use super::backup::local::LocalBackups;
+use super::cache::CacheManager;
+use super::data_dir::DataDir;
+use super::engine::Engine;
+use super::gc::GarbageCollector;
+use super::placement::PlacementManager;
+use super::recovery::{Purpose, Storage, failed, recover};
+use super::stores::StoreManager;
+use super::zones::ZoneStartup;
+use crate::config::Config;
+use crate::error::Result;
+
+/// How often the usage log reports.
+const USAGE_INTERVAL: Duration = Duration::from_secs(600);
+
+impl Volume {
+    /// Opens the volume in `dir`, and finishes creating it if it is new. Most programs use
+    /// [`VolumeBuilder`](crate::VolumeBuilder), which also locks or creates the directory.
+    pub fn open(dir: DataDir, config: &Config, options: FsOptions) -> Result<Volume> {
+        open(dir, config, options, Purpose::Serve)
+    }
+
+    /// Opens the volume in `dir` read-only. Changes that are only in the WAL are visible, but nothing is written.
+    pub fn open_to_check(dir: DataDir, config: &Config) -> Result<Volume> {
+        open(dir, config, FsOptions { read_only: true, ..FsOptions::default() }, Purpose::Check)
+    }
+}
+
+fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose) -> Result<Volume> {
+    let (path, is_serving) = (&dir.path().to_owned(), purpose == Purpose::Serve);
+    let Storage { clock, content, stores, wal, root, remote_backup, local_backup, .. } =
+        recover(&dir, config, purpose)?;
+
+    let mut startup = ZoneStartup::new(&dir, config, &wal, &content, &clock);
+    if is_serving {
+        startup.open_zones().map_err(failed(path, "open the replicated zones"))?;
+    }
+    let (zones, all_content) = (startup.zone_set(root.clone()), startup.content());
+    content.attach_held(&zones).map_err(failed(path, "recover the content store"))?;
+    let fs = NexusFs::with_zone(root.clone(), all_content.clone(), options);
+    let fs = Arc::new(fs.map_err(failed(path, "start the file system"))?);
+    startup.connect(&fs);
+    if is_serving
+        && !fs.is_read_only()
+        && let Err(error) = fs.empty_detached(ZoneIndex(0))
+    {
+        tracing::warn!("cannot yet remove the old copy of a directory that became a zone: {error}");
+    }
+
+    let local_backup = local_backup.map(|parts| Arc::new(LocalBackups::new(parts, root.clone(), wal.clone())));
+    if is_serving && !dir.is_finished() {
+        root.checkpoint().map_err(failed(path, "write the new volume"))?;
+        local_backup.as_ref().map_or(Ok(()), |backup| backup.make()).map_err(failed(path, "back up the metadata"))?;
+        dir.finish()?;
+    }
+
+    let dir = Arc::new(dir);
+    let engine = Arc::new(Engine { fs, root, all_content, wal, content, zones, clock, dir: dir.clone() });
+    let zones = Arc::new(startup.finish(engine.clone()).map_err(failed(path, "mount a zone"))?);
+    let backups = Arc::new(BackupManager::start(engine.clone(), remote_backup, local_backup, config.store_backup)?);
+    let gc = Arc::new(GarbageCollector::new(engine.clone(), backups.clone()));
+    let stores = Arc::new(StoreManager::new(stores, engine.clone(), gc.clone(), backups.clone()));
+    let services = ServiceRegistry::new(Context { router: engine.fs.router().clone() });
+    if is_serving {
+        gc.start().map_err(failed(path, "start the garbage collector"))?;
+        services.load(Arc::new(UsageLog::new(USAGE_INTERVAL))).map_err(failed(path, "start the usage log"))?;
+    }
+    Ok(Volume {
+        services,
+        placement: PlacementManager::new(engine.clone(), stores.clone(), gc.clone()),
+        cache: CacheManager::new(engine.clone(), stores.clone(), backups.clone(), zones.clone()),
+        stores,
+        gc,
+        backups,
+        engine,
+        zones,
+        dir,
+    })
+}

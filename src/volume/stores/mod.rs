@@ -1,0 +1,18 @@
+//! A volume's object stores: the default store that it was created with, and those that were added later.
+
+#[cfg_attr(not(feature = "cloud"), path = "cloud/disabled.rs")]
+pub(crate) mod cloud;
+mod list;
+mod manager;
+pub(crate) mod opened;
+mod opener;
+mod path;
+mod usage;
+
+pub use list::{DEFAULT_STORE, NamedStore, StoreList};
+pub use manager::{StoreManager, StoreState};
+pub(super) use opener::StoreOpener;
+pub use path::resolve_symlinks;
+
+#[cfg(all(test, feature = "cloud", feature = "cluster"))]
+mod tests;

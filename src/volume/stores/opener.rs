@@ -1,0 +1,84 @@
+//! [`StoreOpener`]: opens a volume's stores during startup.
+
+use std::sync::Arc;
+
+use nexus_content::SegmentStore;
+use nexus_drivers::object_store::{LocalDiskStore, MemoryStore, TransferMemory};
+use nexus_kernel::disk::Disk;
+use nexus_kernel::{ObjectStore, StoreId};
+
+use super::cloud::Connector;
+use super::list::StoreList;
+use super::opened::{Access, check_local};
+use crate::config::{Config, ObjectStoreKind};
+use crate::error::{Error, Result};
+use crate::volume::backup::remote::UncachedStore;
+use crate::volume::data_dir::{DataDir, Layout};
+use crate::volume::tuning;
+
+/// The stores of a volume that is being opened. They pass to the store manager once the file system is up.
+pub(in crate::volume) struct StoreOpener {
+    pub(super) list: StoreList,
+    pub(super) connector: Connector,
+    pub(super) memory: Arc<TransferMemory>,
+    /// One message for each store that did not respond.
+    pub(super) warnings: Vec<String>,
+    is_writable: bool,
+}
+
+impl StoreOpener {
+    /// Loads the store list. Transfers of all stores share `memory_bytes` of buffers. Stores are claimed only if
+    /// `is_writable`.
+    pub fn new(dir: &DataDir, config: &Config, memory_bytes: u64, is_writable: bool) -> Result<StoreOpener> {
+        if dir.identity().drivers.object_store != ObjectStoreKind::Cloud {
+            check_local(config)?;
+        }
+        let (list, memory) = (StoreList::load(dir.path())?, TransferMemory::new(memory_bytes));
+        let connector = Connector::new(config, memory.clone());
+        Ok(StoreOpener { list, connector, memory, warnings: Vec::new(), is_writable })
+    }
+
+    /// Opens the default store. A remote store is also returned without its cache, for metadata backups.
+    pub fn open_default(
+        &mut self,
+        dir: &DataDir,
+        config: &Config,
+        disk: Arc<dyn Disk>,
+    ) -> Result<(Arc<dyn ObjectStore>, Option<UncachedStore>)> {
+        match dir.identity().drivers.object_store {
+            ObjectStoreKind::Local => {
+                let store = LocalDiskStore::open(disk, &Layout::of(dir.path()).blobs);
+                Ok((Arc::new(store.map_err(|error| failed(dir, "open the object store", error))?), None))
+            }
+            ObjectStoreKind::Memory => Ok((Arc::new(MemoryStore::new()), None)),
+            ObjectStoreKind::Cloud => {
+                let limits = config.store_limits.apply_to(self.list.default_limits());
+                if self.is_writable {
+                    self.list.set_limits(StoreId(0), limits)?;
+                }
+                let opened = self.connector.open_default(dir, limits, self.access(!dir.is_finished()))?;
+                self.warnings.extend(opened.away);
+                Ok((opened.objects, Some(opened.below)))
+            }
+        }
+    }
+
+    /// Opens the added stores and registers them with the content store.
+    pub fn mount_added(&mut self, dir: &DataDir, content: &SegmentStore) -> Result<()> {
+        for store in self.list.stores() {
+            let opened = self.connector.open_added(dir, store, self.access(false))?;
+            self.warnings.extend(opened.away);
+            let mounted = content.mount_store(store.id, opened.objects, tuning::shape(store.fsync, &store.place));
+            mounted.map_err(|error| failed(dir, "mount a store", error))?;
+        }
+        Ok(())
+    }
+
+    fn access(&self, new: bool) -> Access {
+        if self.is_writable { Access::Change { new } } else { Access::Look }
+    }
+}
+
+fn failed(dir: &DataDir, step: &str, error: nexus_kernel::Error) -> Error {
+    Error::kernel(dir.path(), format!("{step} in {}", dir.path().display()), error)
+}

@@ -1,0 +1,40 @@
+//! Segment sizes and sealing delays for stores outside the data directory.
+
+use nexus_content::{ContentConfig, ReclaimConfig, StoreShape};
+use nexus_kernel::model::FsyncLevel;
+
+use crate::config::{Drivers, ObjectStoreKind, StoreLocation};
+
+/// The content settings for a remote store: a segment is as large as one upload request. A large file is therefore
+/// uploaded in parallel while it is being written, small files share a request, and no multipart upload is needed.
+pub fn content_config() -> ContentConfig {
+    ContentConfig { segment_bytes: 8 << 20, stream_segment_bytes: 8 << 20, ..ContentConfig::default() }
+}
+
+/// The GC settings for a remote store: an idle segment is uploaded soon, however small it is.
+pub fn reclaim_config() -> ReclaimConfig {
+    ReclaimConfig { idle_seal_ms: 10_000, idle_seal_bytes: 1, ..ReclaimConfig::default() }
+}
+
+/// The settings of [`content_config`] and [`reclaim_config`], for an added store.
+pub fn shape(fsync: FsyncLevel, location: &StoreLocation) -> StoreShape {
+    let (content, reclaim) = (content_config(), reclaim_config());
+    StoreShape {
+        segment_bytes: content.segment_bytes,
+        stream_segment_bytes: content.stream_segment_bytes,
+        idle_seal_ms: reclaim.idle_seal_ms,
+        idle_seal_bytes: reclaim.idle_seal_bytes,
+        fsync_uploads: fsync != FsyncLevel::Local,
+        volatile: location.url.is_volatile(),
+    }
+}
+
+/// The content settings for a volume's default store.
+pub(super) fn content_config_for(drivers: Drivers) -> ContentConfig {
+    if drivers.object_store == ObjectStoreKind::Cloud { content_config() } else { ContentConfig::default() }
+}
+
+/// The GC settings for a volume's default store.
+pub(super) fn reclaim_config_for(drivers: Drivers) -> ReclaimConfig {
+    if drivers.object_store == ObjectStoreKind::Cloud { reclaim_config() } else { ReclaimConfig::default() }
+}

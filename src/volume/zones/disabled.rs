@@ -1,0 +1,79 @@
+//! The `zones` module of a build without the `cluster` feature. Recovery refuses a volume that has replicated zones, so
+//! there is only the root zone, and all content is this node's own.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use nexus_content::{OthersContent, SegmentStore, ZoneSet};
+use nexus_kernel::{BlobId, Clock, ContentStore, Error, NexusFs, Result, Zone, ZoneIndex};
+use nexus_zone::NodeLog;
+
+use super::check::Checker;
+use super::data_dir::DataDir;
+use super::engine::Engine;
+use super::health::Condition;
+use crate::config::Config;
+
+/// The state of a replicated zone. This build has none.
+#[derive(Clone, Debug)]
+pub enum ZoneReport {}
+
+pub(super) struct ZoneStartup(Arc<SegmentStore>);
+
+impl ZoneStartup {
+    pub fn new(_: &DataDir, _: &Config, _: &Arc<NodeLog>, content: &Arc<SegmentStore>, _: &Arc<dyn Clock>) -> Self {
+        ZoneStartup(content.clone())
+    }
+
+    pub fn open_zones(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    pub fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
+        ZoneSet::new(vec![root])
+    }
+
+    pub fn content(&self) -> Arc<dyn ContentStore> {
+        self.0.clone()
+    }
+
+    pub fn connect(&self, _: &Arc<NexusFs>) {}
+
+    pub fn finish(self, _: Arc<Engine>) -> Result<ZoneManager> {
+        Ok(ZoneManager)
+    }
+}
+
+pub(super) struct ZoneManager;
+
+impl ZoneManager {
+    pub fn health(&self) -> (Vec<ZoneReport>, Vec<Condition>) {
+        Default::default()
+    }
+
+    pub fn check(&self, _: &mut Checker) -> Result<()> {
+        Ok(())
+    }
+
+    pub fn replicas(&self, _: ZoneIndex) -> impl OthersContent {
+        NoReplicas
+    }
+
+    pub fn begin_closing(&self) {}
+
+    pub fn close(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+struct NoReplicas;
+
+impl OthersContent for NoReplicas {
+    fn has(&mut self, _: BlobId, _: Range<u64>) -> Result<u64> {
+        Ok(0)
+    }
+
+    fn keep(&self, ranges: Vec<(BlobId, Range<u64>)>) -> Result<()> {
+        if ranges.is_empty() { Ok(()) } else { Err(Error::NotFound) }
+    }
+}

@@ -1,0 +1,165 @@
+//! Starts a volume's zone node, and opens its zones while the volume is being opened.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use nexus_content::{Held, SegmentStore, ZoneSet};
+use nexus_drivers::disk::RealDisk;
+use nexus_kernel::disk::Disk;
+use nexus_kernel::{Clock, ContentStore, Error, NexusFs, Result, Zone};
+use nexus_zone::NodeLog;
+use nexus_zone::node::{ClosedZone, JoinedZone, NodeParts, SharedContent, ZoneNode};
+use nexus_zone::raft::{GroupConfig, Patience, RaftZoneConfig, ReplicaConfig};
+use parking_lot::Mutex;
+
+use super::ZoneManager;
+use super::events::{ZoneEvents, ZoneListeners};
+use super::metastores::RedbZones;
+use crate::config::Config;
+use crate::volume::data_dir::{DataDir, has_zones};
+use crate::volume::engine::Engine;
+
+/// How long the members of a zone that this node joins may take to connect back to it.
+const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each zone may use the memory limit divided by this.
+const ZONE_MEMORY_DIVISOR: u64 = 16;
+
+/// What is needed to start the node, at any time.
+pub(super) struct NodeDeps {
+    pub events: Arc<ZoneEvents>,
+    pub quorum_timeout: Arc<Patience>,
+    pub may_delegate: Arc<AtomicBool>,
+    pub shared: Arc<SharedContent>,
+    wal: Arc<NodeLog>,
+    content: Arc<SegmentStore>,
+    clock: Arc<dyn Clock>,
+    path: PathBuf,
+    name: String,
+    writer: u32,
+    zone_memory_bytes: u64,
+}
+
+impl NodeDeps {
+    /// Starts a node. Its zones are not opened yet.
+    pub fn start_node(&self) -> Result<Arc<ZoneNode>> {
+        let memory = self.zone_memory_bytes;
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let node = ZoneNode::new(NodeParts {
+            folder: self.path.join("zones"),
+            mirror: self.path.join("mirror"),
+            disk: disk.clone(),
+            log: self.wal.clone(),
+            content: self.content.clone(),
+            writer: self.writer,
+            name: self.name.clone(),
+            metastores: Arc::new(RedbZones::new(disk, self.path.join("meta"), memory / 2)),
+            listeners: Arc::new(ZoneListeners(self.events.clone())),
+            clock: self.clock.clone(),
+            replica: ReplicaConfig { memtable_bytes: memory / 4, cache_bytes: memory / 4 },
+            zone: RaftZoneConfig {
+                patience: self.quorum_timeout.clone(),
+                may_be_alone: self.may_delegate.clone(),
+                ..RaftZoneConfig::default()
+            },
+            group: GroupConfig::default(),
+            reached_within: CONNECT_BACK_TIMEOUT,
+        })?;
+        self.shared.connect(&node);
+        Ok(node)
+    }
+}
+
+/// The zones of a volume that is being opened. They open before content recovery, which needs their references, and
+/// are mounted once the file system exists.
+pub(in crate::volume) struct ZoneStartup {
+    node: Option<Arc<ZoneNode>>,
+    /// The open zones, except those of which this node is a witness: those have no files or content here.
+    joined: Vec<Arc<JoinedZone>>,
+    failed: Vec<ClosedZone>,
+    deps: NodeDeps,
+}
+
+impl ZoneStartup {
+    pub fn new(
+        dir: &DataDir,
+        config: &Config,
+        wal: &Arc<NodeLog>,
+        content: &Arc<SegmentStore>,
+        clock: &Arc<dyn Clock>,
+    ) -> ZoneStartup {
+        let writer = dir.identity().writer;
+        let deps = NodeDeps {
+            events: Arc::default(),
+            quorum_timeout: Arc::default(),
+            may_delegate: Arc::default(),
+            shared: SharedContent::new(content.clone(), writer),
+            wal: wal.clone(),
+            content: content.clone(),
+            clock: clock.clone(),
+            path: dir.path().to_owned(),
+            name: config.node_name(),
+            writer,
+            zone_memory_bytes: config.memory / ZONE_MEMORY_DIVISOR,
+        };
+        deps.events.set_content(deps.shared.clone());
+        ZoneStartup { node: None, joined: Vec::new(), failed: Vec::new(), deps }
+    }
+
+    /// Starts the node and opens its zones, if the volume has any.
+    pub fn open_zones(&mut self) -> Result<()> {
+        if has_zones(&self.deps.path) {
+            let node = self.deps.start_node()?;
+            self.joined = node.open().into_iter().filter(|zone| !zone.is_witness()).collect();
+            self.failed = node.closed();
+            self.node = Some(node);
+        }
+        Ok(())
+    }
+
+    /// The zones that keep content alive. A zone that failed to open holds all content, since its references are
+    /// unknown.
+    pub fn zone_set(&self, root: Arc<dyn Zone>) -> ZoneSet {
+        let joined = self.joined.iter().map(|joined| joined.zone().clone() as Arc<dyn Zone>);
+        let zones = ZoneSet::new(std::iter::once(root).chain(joined).collect());
+        for zone in &self.failed {
+            zones.hold(&hold_name(zone), Held::Everything);
+        }
+        zones
+    }
+
+    /// The content store for the file system: this node's content and that of other members.
+    pub fn content(&self) -> Arc<dyn ContentStore> {
+        self.deps.shared.clone()
+    }
+
+    /// Starts delivering zone events to the file system.
+    pub fn connect(&self, fs: &Arc<NexusFs>) {
+        publish_failed(fs, &self.failed);
+        self.deps.events.set_fs(fs);
+    }
+
+    /// Adds the open zones to the file system.
+    pub fn finish(self, engine: Arc<Engine>) -> Result<ZoneManager> {
+        let (rewriter, fs) = (engine.rewriter(), Arc::downgrade(&engine.fs));
+        self.deps.events.set_adopter(Arc::new(move |index, writer| {
+            let fs = fs.upgrade().ok_or(Error::Stale)?;
+            rewriter.adopt(&fs.router().zone(index)?, writer).map(drop)
+        }));
+        for joined in &self.joined {
+            engine.fs.attach_at(joined.index(), joined.zone().clone())?;
+        }
+        Ok(ZoneManager { engine, node: Mutex::new(self.node), deps: self.deps, share_lock: Mutex::new(()) })
+    }
+}
+
+/// Gives the file system the list of zones that failed to open.
+pub(super) fn publish_failed(fs: &NexusFs, failed: &[ClosedZone]) {
+    fs.router().set_closed(failed.iter().map(|zone| zone.id.map(|id| id.0)).collect());
+}
+
+/// The name under which a zone that failed to open holds content.
+pub(super) fn hold_name(zone: &ClosedZone) -> String {
+    format!("closed {}", zone.index.map_or_else(String::new, |index| index.to_string()))
+}
