@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use nexus_kernel::model::FsyncLevel;
+
 use super::settings::MAX_FILE_BYTES;
 use super::*;
-use crate::error::{Error, Result};
 
 fn root() -> Environment {
     Environment { root: true, ..Environment::default() }
@@ -45,7 +46,7 @@ fn flags_beat_the_file_and_the_file_beats_the_environment() {
             store_cache: DEFAULT_STORE_CACHE,
             store_compression: None,
             store_key: None,
-            store_fsync: nexus_kernel::model::FsyncLevel::Store,
+            store_fsync: FsyncLevel::Store,
             store_backup: BackupTimes::default(),
             store_limits: LimitsChange::default(),
             memory: 1 << 30,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nexus_kernel::fs::FsOptions;
-use nexus_kernel::{NexusFs, ZoneIndex};
+use nexus_kernel::{NexusFs, Zone, ZoneIndex};
 use nexus_services::{Context, ServiceRegistry, UsageLog};
 
 use super::Volume;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nexus_content::RepairPlan;
+use nexus_kernel::Zone;
 use nexus_kernel::metastore::{Durability, WriteBatch};
 use nexus_zone::Cut;
 
