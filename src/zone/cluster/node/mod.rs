@@ -301,6 +301,7 @@ impl ZoneNode {
         files: &ZoneFiles,
         log: Arc<GroupLog>,
     ) -> Result<Arc<JoinedZone>> {
+        let _opening = self.served.opening(files.record.zone());
         let joined = Arc::new(self.handle.block_on(JoinedZone::open(self, index, files, log))?);
         if let Err(error) = self.served.put(&joined.identity(), &self.parts.clock) {
             joined.close()?;
@@ -421,6 +422,7 @@ impl ZoneNode {
         if !self.joining.lock().insert(invite.zone.0) {
             return Err(Error::Unavailable("this node is already joining that zone: wait for it to finish".into()));
         }
+        let _opening = self.served.opening(invite.zone);
         let joined = self.join_once(invite, about);
         self.joining.lock().remove(&invite.zone.0);
         joined

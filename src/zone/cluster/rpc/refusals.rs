@@ -86,11 +86,24 @@ impl Refusals {
         self.slots.get(reason as usize).map_or(0, |slot| slot.0.load(Ordering::Relaxed))
     }
 
+    /// Returns whether a warning was logged for `reason`.
+    #[cfg(test)]
+    pub(crate) fn was_logged(&self, reason: Reason) -> bool {
+        self.slots[reason as usize].1.lock().at.is_some()
+    }
+
+    /// Counts a refusal without logging it.
+    pub(super) fn add(&self, reason: Reason) {
+        if let Some((count, _)) = self.slots.get(reason as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Counts a refusal and logs it, at most once per [`LOG_EVERY`] for each reason.
     pub(super) fn note(&self, reason: Reason, who: impl fmt::Display, text: impl fmt::Display) {
-        let Some((count, logged)) = self.slots.get(reason as usize) else { return };
-        count.fetch_add(1, Ordering::Relaxed);
+        let Some((_, logged)) = self.slots.get(reason as usize) else { return };
         let mut logged = logged.lock();
+        self.add(reason);
         if logged.at.is_some_and(|at| at.elapsed() < LOG_EVERY) {
             logged.since += 1;
             return;

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use nexus_kernel::{Clock, Error, Result};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::{CertificateError, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -86,7 +86,23 @@ const LIFETIME_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration:
 
 /// The zones that a node serves, each with its TLS identity. It can be changed while the server runs.
 #[derive(Default)]
-pub struct ServedZones(RwLock<HashMap<ZoneId, ZoneTls>>);
+pub struct ServedZones {
+    served: RwLock<HashMap<ZoneId, ZoneTls>>,
+    /// One element for each live [`Opening`].
+    opening: Mutex<Vec<ZoneId>>,
+}
+
+/// Marks a zone as about to be served, until it is dropped.
+pub(crate) struct Opening<'a>(&'a ServedZones, ZoneId);
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        let mut opening = self.0.opening.lock();
+        if let Some(index) = opening.iter().position(|zone| *zone == self.1) {
+            opening.swap_remove(index);
+        }
+    }
+}
 
 #[derive(Clone)]
 struct ZoneTls {
@@ -100,23 +116,35 @@ impl ServedZones {
     pub fn put(&self, identity: &NodeIdentity, clock: &Arc<dyn Clock>) -> std::result::Result<(), PkiError> {
         let config = tls::server(identity, clock).map_err(|error| PkiError::Certificate(error.to_string()))?;
         let member = identity.certificate().member;
-        self.0.write().insert(identity.certificate().zone, ZoneTls { member, config: Arc::new(config) });
+        self.served.write().insert(identity.certificate().zone, ZoneTls { member, config: Arc::new(config) });
         Ok(())
     }
 
     /// Stops serving a zone. New connections, and requests on existing ones, are refused.
     pub fn remove(&self, zone: ZoneId) {
-        self.0.write().remove(&zone);
+        self.served.write().remove(&zone);
     }
 
     pub(super) fn contains(&self, zone: ZoneId) -> bool {
-        self.0.read().contains_key(&zone)
+        self.served.read().contains_key(&zone)
+    }
+
+    /// Announces that `zone` is being joined or opened. Connections for it are expected during that time, from the
+    /// leader and from this node's own check for a clone, so refusing them is not worth a warning.
+    pub(crate) fn opening(&self, zone: ZoneId) -> Opening<'_> {
+        self.opening.lock().push(zone);
+        Opening(self, zone)
+    }
+
+    /// Returns whether a TLS server name belongs to a zone that is being joined or opened.
+    fn is_opening(&self, name: &str) -> bool {
+        parse_dns_name(name).is_some_and(|(zone, _)| self.opening.lock().contains(&zone))
     }
 
     /// Looks up a TLS server name.
     fn find(&self, name: &str) -> Option<(ZoneId, ZoneTls)> {
         let (zone, member) = parse_dns_name(name)?;
-        let found = self.0.read().get(&zone).cloned()?;
+        let found = self.served.read().get(&zone).cloned()?;
         // The client may want another member that had this address before.
         member.is_none_or(|member| member == found.member).then_some((zone, found))
     }
@@ -252,6 +280,10 @@ async fn run(
     };
     let (stream, connection) = match handshake_result {
         Ok(Ok(done)) => done,
+        Ok(Err((Reason::WrongName, name))) if shared.parts.zones.is_opening(&name) => {
+            shared.refusals.add(Reason::WrongName);
+            return tracing::debug!("refused {remote}: {name} is not open yet");
+        }
         Ok(Err((reason, text))) => return shared.refusals.note(reason, remote, text),
         Err(_) => return shared.refusals.note(Reason::Handshake, remote, "timed out"),
     };

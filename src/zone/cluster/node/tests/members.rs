@@ -3,9 +3,24 @@
 use super::*;
 use crate::cluster::pki::proofs::Secrets;
 use crate::cluster::pki::{Fingerprint, MembershipProofs};
-use crate::cluster::rpc::{Admission, Caller, PeerAuthorizer};
+use crate::cluster::rpc::{Admission, Caller, PeerAuthorizer, Reason};
 
 const TTL: Duration = Duration::from_secs(60);
+
+/// A node calls its own address while it opens a zone, to detect a clone. Its server cannot serve that call yet.
+#[test]
+fn a_successful_join_does_not_warn_of_a_wrong_server_name() {
+    let machines = [1, 2].map(Machine::new);
+    let nodes = machines.each_ref().map(Machine::started);
+    let a = nodes[0].create_zone("project", ROOT).unwrap();
+    nodes[1].join(&nodes[0].invite(&a, TTL).unwrap()).unwrap();
+    for node in &nodes {
+        let server = node.server.lock();
+        let refusals = server.as_ref().unwrap().refusals();
+        assert!(refusals.count(Reason::WrongName) > 0 && !refusals.was_logged(Reason::WrongName));
+    }
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
 
 #[test]
 fn an_unreachable_node_fails_to_join_without_blocking_the_zone() {

@@ -152,6 +152,7 @@ fn another_member_or_zone_is_not_found_here() {
     let refused = fixture.runtime.block_on(fixture.client_of(&fixture.identity, MemberId(99)).read_index(TIMEOUT));
     assert!(matches!(refused, Err(CallError::Unreachable(_))), "{refused:?}");
     wait_for_refusal(&fixture, Reason::WrongName);
+    assert!(fixture.server().refusals().was_logged(Reason::WrongName));
     let client = fixture.client();
     assert_eq!(fixture.runtime.block_on(client.read_index(TIMEOUT)), Ok(77));
     fixture.zones.remove(ZONE);
