@@ -66,37 +66,32 @@ impl Ranges {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
-    #[test]
-    fn ranges_are_as_a_set_of_bytes() {
-        for seed in 0..200u64 {
-            let mut next = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-            let mut random = |below: u64| {
-                next ^= next << 13;
-                next ^= next >> 7;
-                next ^= next << 17;
-                next % below
-            };
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn ranges_behave_like_a_set_of_offsets(steps in vec((0..60u64, 0..9u64, 0..64u64, 0..65u64), 12)) {
             let (mut ranges, mut set) = (Ranges::default(), [false; 64]);
-            for _ in 0..12 {
-                let (start, len) = (random(60), random(9));
+            for (start, len, from, to) in steps {
                 let end = (start + len).min(64);
                 ranges.add(start, end);
                 set[start as usize..end as usize].fill(true);
-                let (from, to) = (random(64), random(65));
                 let mut missing = [false; 64];
                 for (start, end) in ranges.missing(from, to) {
-                    assert!(start < end && from <= start && end <= to, "seed {seed}");
+                    prop_assert!(start < end && from <= start && end <= to);
                     missing[start as usize..end as usize].fill(true);
                 }
                 for at in 0..64 {
-                    let wanted = from <= at && at < to && !set[at as usize];
-                    assert_eq!(missing[at as usize], wanted, "seed {seed}: {at} of {from}..{to}, {ranges:?}");
+                    prop_assert_eq!(missing[at as usize], (from..to).contains(&at) && !set[at as usize]);
                 }
-                assert_eq!(ranges.bytes(), set.iter().filter(|byte| **byte).count() as u64);
+                prop_assert_eq!(ranges.bytes(), set.iter().filter(|byte| **byte).count() as u64);
                 let parts: Vec<_> = ranges.iter().collect();
-                assert!(parts.windows(2).all(|pair| pair[0].1 < pair[1].0), "seed {seed}: {parts:?}");
+                prop_assert!(parts.windows(2).all(|pair| pair[0].1 < pair[1].0));
             }
         }
     }

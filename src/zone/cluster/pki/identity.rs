@@ -137,6 +137,8 @@ impl fmt::Display for MembershipProofs {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -159,5 +161,21 @@ mod tests {
     fn fingerprints_are_sha_256() {
         let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Fingerprint::of(b"").to_string(), empty);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn any_member_name_round_trips(zone in any::<[u8; 16]>(), member in any::<u64>()) {
+            let (zone, member) = (ZoneId(zone), MemberId(member));
+            prop_assert_eq!(parse_dns_name(&zone.member_dns_name(member)), Some((zone, Some(member))));
+        }
+
+        #[test]
+        fn membership_proofs_round_trip(proofs in prop::collection::vec(1..=u64::MAX, 0..=MembershipProofs::MAX)) {
+            let proofs: MembershipProofs = proofs.into_iter().collect();
+            prop_assert_eq!(MembershipProofs::parse(&proofs.to_string()), proofs);
+        }
     }
 }

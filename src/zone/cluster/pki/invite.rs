@@ -272,6 +272,8 @@ pub fn check_address(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     fn invite() -> Invite {
@@ -375,6 +377,26 @@ mod tests {
         for bad in ["", "a", ":1", "a:", "a:0", "a:01", "a:65536", "::1:80", "[a]:1", "a..b:1", "a,b:1", "a:+1", "é:1"]
         {
             assert!(!check_address(bad), "{bad}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn any_valid_invitation_round_trips(
+            addresses in prop::collection::vec("[a-z0-9]{1,12}(\\.[a-z]{1,8}){0,2}:[1-9][0-9]{0,3}", 1..=MAX_ADDRESSES),
+            zone_name in "\\PC{1,60}",
+            (zone, ca, token, expires_s) in any::<([u8; 16], [u8; 32], [u8; 32], u64)>(),
+        ) {
+            let (zone, ca, token) = (ZoneId(zone), Fingerprint(ca), Token(token));
+            let invite = Invite { addresses, zone, zone_name, ca, token, expires_s };
+            prop_assert_eq!(Invite::parse_any_age(&invite.to_text().unwrap()), Ok(invite));
+        }
+
+        #[test]
+        fn arbitrary_text_is_rejected_without_a_panic(text in "\\PC{0,8}(nexus://)?\\PC{0,20}(/join/)?\\PC{0,200}") {
+            prop_assert!(Invite::parse_any_age(&text).is_err());
         }
     }
 }

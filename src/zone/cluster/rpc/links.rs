@@ -346,3 +346,28 @@ impl Frames {
         self.0.is_empty()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn frames_are_reassembled_from_chunks_of_any_size(pieces in any::<Vec<Vec<u8>>>(), chunk_size in 1..200usize) {
+            let wire: Vec<u8> = pieces.iter().flat_map(|piece| frame(piece)).collect();
+            let (mut frames, mut received) = (Frames::default(), Vec::new());
+            for chunk in wire.chunks(chunk_size) {
+                frames.feed(chunk);
+                while let Some(piece) = frames.next().unwrap() {
+                    received.push(piece.to_vec());
+                }
+            }
+            prop_assert!(frames.is_empty());
+            prop_assert_eq!(received, pieces);
+        }
+    }
+}

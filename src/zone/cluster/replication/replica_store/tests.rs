@@ -89,22 +89,16 @@ fn evicted_files_are_reopened() {
 #[test]
 fn power_cuts_lose_nothing_that_was_durable() {
     for seed in 0..60u64 {
-        let mut next = seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-        let mut random = |below: u64| {
-            next ^= next << 13;
-            next ^= next >> 7;
-            next ^= next << 17;
-            next % below
-        };
+        let mut rng = fastrand::Rng::with_seed(seed);
         let mut disk = SimDisk::new();
         let mut durable: Vec<Ranges> = vec![Ranges::default(); 3];
         for _ in 0..6 {
             let store = open(&disk);
             let mut written = durable.clone();
-            for _ in 0..random(12) {
-                let blob = random(3);
-                let (offset, len) = (random(5_000), 1 + random(600));
-                let sync = random(2) == 0;
+            for _ in 0..rng.u64(..12) {
+                let blob = rng.u64(..3);
+                let (offset, len) = (rng.u64(..5_000), rng.u64(1..=600));
+                let sync = rng.bool();
                 let blobs = [BlobId(blob)];
                 store.put(ZONE, &[part(blobs[0], offset, len)], if sync { &blobs } else { &[] }).unwrap();
                 written[blob as usize].add(offset, offset + len);
@@ -113,7 +107,7 @@ fn power_cuts_lose_nothing_that_was_durable() {
                 }
             }
             drop(store);
-            disk = disk.power_cut(seed ^ random(u64::MAX));
+            disk = disk.power_cut(rng.u64(..));
             let store = open(&disk);
             for (id, durable) in durable.iter().enumerate() {
                 let blob = BlobId(id as u64);
