@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_kernel::locks::{LockSessions, LockSignal};
 use nexus_kernel::machine::{lock_sessions, locks_ended};
 use nexus_kernel::model::LockSession;
+use nexus_kernel::ports::lock_sessions::{LockSessions, LockSignal};
 use nexus_kernel::{Command, Error, Result, Zone};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -189,7 +189,7 @@ impl LockSessionManager {
     /// Invalidates all of this node's locks, for shutdown.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
-        self.parts.replica.locks.ring();
+        self.parts.replica.locks.notify();
     }
 
     fn me(&self) -> u64 {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use nexus_kernel::scan::stands_in;
+use nexus_kernel::query::scan::is_mounted_in;
 use nexus_kernel::{Command, Error, Result, Table, Zone, model::keys};
 
 use super::records::OPEN_KEY;
@@ -48,7 +48,7 @@ impl ZoneNode {
     ) -> std::result::Result<Invite, rpc::RpcError> {
         let failed = |error: Error| refused(&error);
         let unknown = || rpc::RpcError::NotFound("this node has no such child zone".into());
-        if !stands_in(&**parent.zone(), &child.0).map_err(failed)? {
+        if !is_mounted_in(&**parent.zone(), &child.0).map_err(failed)? {
             return Err(unknown());
         }
         let joined = self.zone(child).ok_or_else(unknown)?;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::{Error, Interest, Result, Zone};
+use nexus_kernel::{Error, ReadSet, Result, Zone};
 
 use super::reconciler::revoke_invitations;
 use super::records::revoke_member;
@@ -71,7 +71,7 @@ impl ZoneNode {
     /// returns.
     pub fn recover(&self, joined: &Arc<JoinedZone>, plan: &RecoveryPlan) -> Result<Arc<JoinedZone>> {
         let index = joined.index();
-        let files = self.folder.read_one(index)?;
+        let files = self.zone_dirs.read_one(index)?;
         self.close_one(joined)?;
         let log = joined.log().clone();
         let state = log.state();
@@ -103,7 +103,7 @@ impl JoinedZone {
     /// Waits until the members of a recovered zone have elected a leader.
     pub fn wait_for_leader(&self) -> Result<()> {
         let until = Instant::now() + ELECTION_TIMEOUT;
-        while self.zone().be_current(Interest::Anything).is_err() {
+        while self.zone().be_current(ReadSet::Anything).is_err() {
             if Instant::now() >= until {
                 return Err(Error::Unavailable(
                     "the remaining members have no leader yet: check that all are up; the recovery continues".into(),

@@ -45,7 +45,7 @@ pub async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Resu
 }
 
 /// Fails if this node may hold the last copy of another member's content. Must not be called from an async task.
-pub fn check_no_last_copy(joined: &JoinedZone, mirror: &ReplicaStore) -> Result<()> {
+pub fn check_no_last_copy(joined: &JoinedZone, replica_store: &ReplicaStore) -> Result<()> {
     let members = joined.zone().group().status().membership.members;
     let others = || members.iter().filter(|(id, _)| **id != joined.member());
     let unreachable_writer = |writer: u32| {
@@ -53,12 +53,12 @@ pub fn check_no_last_copy(joined: &JoinedZone, mirror: &ReplicaStore) -> Result<
         joined.block_on(unreachable(joined, &matching, 1))
     };
     let mut reachable = BTreeSet::new();
-    for (blob, _) in mirror.blobs(joined.index()) {
+    for (blob, _) in replica_store.blobs(joined.index()) {
         let writer = blob.origin().0;
         if reachable.contains(&writer) {
             continue;
         }
-        let kept = mirror.ranges(joined.index(), blob)?;
+        let kept = replica_store.ranges(joined.index(), blob)?;
         if live(&**joined.zone(), blob)?.iter().all(|range| kept.missing(range.0, range.1) == [range]) {
             continue;
         }

@@ -4,7 +4,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use nexus_kernel::command::known_version;
-use nexus_kernel::{Command, Error, Interest, Result, Zone, model};
+use nexus_kernel::{Command, Error, ReadSet, Result, Zone, model};
 
 use super::incarnation;
 use crate::cluster::node::JoinedZone;
@@ -32,7 +32,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
 }
 
 fn announce(joined: &JoinedZone) -> Result<()> {
-    joined.zone().be_current(Interest::Anything)?;
+    joined.zone().be_current(ReadSet::Anything)?;
     let (key, mut current) = (version_key(joined.member()), None);
     joined.zone().read(&mut |state| {
         current = announced(state, joined.member())?;

@@ -20,8 +20,8 @@ pub struct FailedZone {
 
 impl FailedZone {
     /// Describes the zone at `index`, which failed to open with `error`.
-    pub(crate) fn new(folder: &ZoneDirs, index: ZoneIndex, error: &Error) -> FailedZone {
-        let (id, name) = folder.hints(index);
+    pub(crate) fn new(zone_dirs: &ZoneDirs, index: ZoneIndex, error: &Error) -> FailedZone {
+        let (id, name) = zone_dirs.hints(index);
         let text = error.to_string();
         let advice = if text.contains("copied") {
             "use a new data directory and join with an invitation; if the original member is permanently gone, \

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nexus_kernel::command::known_version;
-use nexus_kernel::model::Receipt;
+use nexus_kernel::model::BlobLocator;
 use nexus_kernel::model::{self, LockSession, keys};
-use nexus_kernel::scan::find_blob;
-use nexus_kernel::{BlobId, Command, Error, Ino, Interest, Result, Table, Zone};
+use nexus_kernel::query::scan::find_blob;
+use nexus_kernel::{BlobId, Command, Error, Ino, ReadSet, Result, Table, Zone};
 
 use super::joined::JoinedZone;
 use super::{ZoneNode, orphans};
@@ -213,7 +213,7 @@ impl Peer for ZoneNode {
                 }
                 let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
                 let kept = self.parts.content.check_space(bytes);
-                let kept = kept.and_then(|()| self.mirror.put(joined.index(), &parts, &durable));
+                let kept = kept.and_then(|()| self.replica_store.put(joined.index(), &parts, &durable));
                 kept.map_err(|error| refused(&error))
             })
         })
@@ -223,7 +223,7 @@ impl Peer for ZoneNode {
         Box::pin(async move {
             let joined = self.find_zone(caller.zone)?;
             tokio::task::block_in_place(|| {
-                let kept = blobs.iter().map(|blob| self.mirror.ranges(joined.index(), *blob));
+                let kept = blobs.iter().map(|blob| self.replica_store.ranges(joined.index(), *blob));
                 kept.collect::<Result<Vec<_>>>().map_err(|error| refused(&error))
             })
         })
@@ -322,22 +322,23 @@ impl Peer for ZoneNode {
             let Some(hidden) = known.and_then(|_| joined.grants().hidden(range.blob, &(range.offset..end))) else {
                 return Err(rpc::RpcError::NotFound("the zone has no such blob".into()));
             };
-            let (content, mirror, hidden) = (self.parts.content.clone(), self.mirror.clone(), Arc::new(hidden));
+            let (content, replica_store, hidden) =
+                (self.parts.content.clone(), self.replica_store.clone(), Arc::new(hidden));
             let is_own = range.blob.origin().0 == self.parts.writer;
             if is_own && range.at_hand && !content.is_at_hand(range.blob, range.offset..end) {
                 return Err(rpc::RpcError::NotFound("the data is only in the object store".into()));
             }
             let chunks = stream::unfold(Some(range.offset), move |at| {
-                let (content, mirror, hidden) = (content.clone(), mirror.clone(), hidden.clone());
+                let (content, replica_store, hidden) = (content.clone(), replica_store.clone(), hidden.clone());
                 async move {
                     let at = at.filter(|at| *at < end)?;
-                    let len = Receipt::CHUNK.min(end - at);
+                    let len = BlobLocator::CHUNK.min(end - at);
                     let read = tokio::task::block_in_place(|| -> Result<Bytes> {
                         let mut bytes = vec![0; len as usize];
                         // Verify the checksums, because the caller may store a copy.
                         if is_own {
                             content.read_to_copy(range.blob, at, &mut bytes)?;
-                        } else if !mirror.read_for(index, range.blob, at, &mut bytes)? {
+                        } else if !replica_store.read_for(index, range.blob, at, &mut bytes)? {
                             return Err(Error::NotFound);
                         }
                         let within = |offset: u64| (offset.clamp(at, at + len) - at) as usize;
@@ -411,7 +412,7 @@ impl ZoneNode {
         let denied = |why: &str| rpc::RpcError::Denied(why.to_owned());
         let failed = |error: Error| refused(&error);
         let zone = joined.zone();
-        zone.be_current(Interest::Anything).map_err(failed)?;
+        zone.be_current(ReadSet::Anything).map_err(failed)?;
         let key = invite_key(&request.token.hash());
         let only_witness = witness_invite_key(&request.token.hash());
         let (mut invite, mut ca, mut is_for_witness) = (None, None, false);

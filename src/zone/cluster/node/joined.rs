@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use nexus_kernel::scan::zone_blobs;
-use nexus_kernel::zone::ZoneStats;
+use nexus_kernel::ports::zone::ZoneStats;
+use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{Command, Error, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -47,7 +47,7 @@ pub struct JoinedZone {
     lock_manager: Arc<LockSessionManager>,
     incarnations: Vec<u64>,
     feed: Arc<ChangeFeed>,
-    mirror: Arc<ReplicaStore>,
+    replica_store: Arc<ReplicaStore>,
     runtime: Handle,
     listeners: Arc<dyn Listeners>,
     writer: u32,
@@ -158,11 +158,11 @@ impl JoinedZone {
         }
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone()));
-        let incarnations = node.folder.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
+        let incarnations = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
         let membership = replica.mark().membership;
         let greeting = (&*incarnations, &*node.addresses());
         node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await?;
-        let grants = Arc::new(BlobGrants::open(&node.folder.of(index), parts.writer, parts.content.blobs_made())?);
+        let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
         let group = Group::start(
             replica.clone(),
             LogStore::new(log.clone(), replica.room.clone()),
@@ -197,7 +197,7 @@ impl JoinedZone {
             copies: copies.clone(),
             clock: parts.clock.clone(),
             runtime: node.handle.clone(),
-            folder: Some(node.folder.of(index)),
+            folder: Some(node.zone_dirs.of(index)),
         };
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
         zone.hold_locks_by(lock_manager.clone());
@@ -216,7 +216,7 @@ impl JoinedZone {
             lock_manager,
             incarnations,
             feed,
-            mirror: node.mirror.clone(),
+            replica_store: node.replica_store.clone(),
             runtime: node.handle.clone(),
             listeners: parts.listeners.clone(),
             writer: parts.writer,
@@ -242,7 +242,7 @@ impl JoinedZone {
         }
         let repair = replica_repair::run(
             Arc::downgrade(self),
-            node.mirror.clone(),
+            node.replica_store.clone(),
             node.parts.content.clone(),
             node.parts.writer,
         );
@@ -415,8 +415,8 @@ impl JoinedZone {
             commands: self.zone.replica().commands(),
             lacking_bytes: self.under_replicated_bytes()? + self.copies.shortfall().inherited_bytes(),
             lacks_room: self.zone.replica().room.is_short(),
-            mirror_bytes: self.mirror.bytes(self.index),
-            bucket_objects: nexus_kernel::scan::receipts(&*self.zone)?.len() as u64,
+            mirror_bytes: self.replica_store.bytes(self.index),
+            bucket_objects: nexus_kernel::query::scan::blobs_with_locators(&*self.zone)?.len() as u64,
             group,
         })
     }

@@ -38,17 +38,17 @@ impl ZoneNode {
     }
 
     fn forget_files(&self, index: ZoneIndex) -> Result<()> {
-        self.folder.mark_deleted(index)?;
+        self.zone_dirs.mark_deleted(index)?;
         self.clear(index)
     }
 
     /// Deletes the data of a zone that was marked for deletion.
     fn clear(&self, index: ZoneIndex) -> Result<()> {
         self.parts.metastores.remove(index)?;
-        self.mirror.remove_zone(index)?;
+        self.replica_store.remove_zone(index)?;
         self.parts.log.forget(index)?;
         // The marked directory goes last, because it makes the next start resume an interrupted deletion.
-        self.folder.clear(index)
+        self.zone_dirs.clear(index)
     }
 
     /// Completes interrupted deletions, and releases the WAL records of deleted zones.
@@ -56,7 +56,7 @@ impl ZoneNode {
     /// A deleted zone's records stay in the WAL until their segments are reused, and the WAL retains all records of a
     /// zone that is never opened.
     pub(crate) fn clean_up_deleted(&self, listed: &[(ZoneIndex, Result<ZoneFiles>)]) -> Result<()> {
-        for index in self.folder.list_deleted()? {
+        for index in self.zone_dirs.list_deleted()? {
             self.clear(index)?;
         }
         let exists = |index: &ZoneIndex| *index == ROOT_ZONE || listed.iter().any(|(known, _)| known == index);
@@ -71,12 +71,12 @@ impl ZoneNode {
 
     /// Moves a zone to the trash at the Unix time `since`, or restores it if that is `None`.
     pub fn set_trashed(&self, joined: &JoinedZone, since: Option<i64>) -> Result<()> {
-        self.folder.set_trashed(joined.index(), since)
+        self.zone_dirs.set_trashed(joined.index(), since)
     }
 
     /// Returns the Unix time at which a zone was moved to the trash, if it is there.
     pub fn trashed(&self, joined: &JoinedZone) -> Option<i64> {
-        self.folder.trashed(joined.index())
+        self.zone_dirs.trashed(joined.index())
     }
 
     /// Irrevocably tells all members to delete the zone.

@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus_kernel::command::known_version;
-use nexus_kernel::disk::Disk;
-use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Interest, Metastore, Result, Zone, ZoneIndex};
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::{Clock, Command, ContentStore, Error, Ino, Metastore, ReadSet, Result, Zone, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Runtime;
 
@@ -146,9 +146,9 @@ pub struct ZoneNode {
     pub(crate) parts: NodeParts,
     /// Identifies this process to other nodes.
     process: ProcessId,
-    pub(crate) folder: ZoneDirs,
+    pub(crate) zone_dirs: ZoneDirs,
     flusher: Arc<Flusher>,
-    pub(crate) mirror: Arc<ReplicaStore>,
+    pub(crate) replica_store: Arc<ReplicaStore>,
     zones: RwLock<BTreeMap<ZoneIndex, Arc<JoinedZone>>>,
     failed: RwLock<Vec<FailedZone>>,
     pub(crate) served: Arc<ServedZones>,
@@ -177,16 +177,16 @@ impl ZoneNode {
             .build()
             .map_err(|error| Error::from_io("start the zone runtime", &error))?;
         let flusher = Flusher::start(parts.log.clone())?;
-        let folder = ZoneDirs::new(parts.folder.clone());
+        let zone_dirs = ZoneDirs::new(parts.folder.clone());
         let indexes: Vec<_> =
-            folder.list()?.into_iter().map(|(index, _)| index).chain(folder.list_deleted()?).collect();
-        let mirror = Arc::new(ReplicaStore::open(parts.disk.clone(), parts.mirror.clone(), &indexes)?);
+            zone_dirs.list()?.into_iter().map(|(index, _)| index).chain(zone_dirs.list_deleted()?).collect();
+        let replica_store = Arc::new(ReplicaStore::open(parts.disk.clone(), parts.mirror.clone(), &indexes)?);
         let handle = runtime.handle().clone();
         let node = Arc::new(ZoneNode {
             process: ProcessId(random()?),
-            folder,
+            zone_dirs,
             flusher,
-            mirror,
+            replica_store,
             parts,
             zones: RwLock::default(),
             failed: RwLock::default(),
@@ -205,7 +205,7 @@ impl ZoneNode {
 
     /// Opens all of this node's zones. Those that fail to open are listed by [`ZoneNode::failed_zones`].
     pub fn open(&self) -> Vec<Arc<JoinedZone>> {
-        let listed = self.folder.list().unwrap_or_else(|error| {
+        let listed = self.zone_dirs.list().unwrap_or_else(|error| {
             self.failed.write().push(FailedZone::unlisted(&error));
             Vec::new()
         });
@@ -216,9 +216,9 @@ impl ZoneNode {
         }
         for (index, files) in listed {
             if let Err(error) = files.and_then(|files| self.start(index, &files)) {
-                let closed = FailedZone::new(&self.folder, index, &error);
-                tracing::error!("zone {} can't be opened: {}", closed.title(), closed.why);
-                self.failed.write().push(closed);
+                let failed = FailedZone::new(&self.zone_dirs, index, &error);
+                tracing::error!("cannot open zone {}: {}", failed.title(), failed.why);
+                self.failed.write().push(failed);
             }
         }
         self.zones()
@@ -227,12 +227,12 @@ impl ZoneNode {
     /// Returns the zones whose import was interrupted, each with the id of its parent zone.
     pub fn unfinished(&self) -> Vec<(Arc<JoinedZone>, [u8; 16])> {
         let zones = self.zones().into_iter();
-        zones.filter_map(|joined| self.folder.import_parent(joined.index()).map(|outer| (joined, outer))).collect()
+        zones.filter_map(|joined| self.zone_dirs.import_parent(joined.index()).map(|outer| (joined, outer))).collect()
     }
 
     /// Records that an imported zone has replaced its directory in the parent zone.
     pub fn finish_import(&self, joined: &JoinedZone) -> Result<()> {
-        self.folder.finish_import(joined.index())
+        self.zone_dirs.finish_import(joined.index())
     }
 
     /// Returns the zones that failed to open.
@@ -345,8 +345,8 @@ impl ZoneNode {
         let record = ZoneRecord { id: zone.0, name: name.to_owned(), member, about: about.clone() };
         let files =
             ZoneFiles { record, ca: ca.certificate().to_vec(), certificate: certificate.clone(), key: key.to_pem() };
-        let index = self.folder.next_index()?;
-        self.folder.add(index, &files, root.within)?;
+        let index = self.zone_dirs.next_index()?;
+        self.zone_dirs.add(index, &files, root.within)?;
         let joined = self.start(index, &files)?;
         joined.copies().shortfall().assume(joined.copies().target());
         self.handle.block_on(joined.zone().group().found(about))?;
@@ -442,8 +442,8 @@ impl ZoneNode {
         let record = ZoneRecord { id: invite.zone.0, name: reply.zone_name, member: reply.member, about };
         let (certificate, ca) = (reply.certificate.to_vec(), reply.ca.to_vec());
         let files = ZoneFiles { record, ca, certificate, key: key.to_pem() };
-        let index = self.folder.next_index()?;
-        self.folder.add(index, &files, None)?;
+        let index = self.zone_dirs.next_index()?;
+        self.zone_dirs.add(index, &files, None)?;
         let joined = self.start(index, &files)?;
         let (began, until) = (Instant::now(), Instant::now() + CATCH_UP_TIMEOUT);
         while !joined.has_vote() {
@@ -462,7 +462,7 @@ impl ZoneNode {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        joined.zone().be_current(Interest::Anything)?;
+        joined.zone().be_current(ReadSet::Anything)?;
         Ok(joined)
     }
 
@@ -496,7 +496,7 @@ impl ZoneNode {
         if status.membership.members.len() > 1 {
             removal_checks::check_data_member_remains(joined, joined.member())?;
             joined.block_on(removal_checks::check_quorum_remains(joined, joined.member()))?;
-            removal_checks::check_no_last_copy(joined, &self.mirror)?;
+            removal_checks::check_no_last_copy(joined, &self.replica_store)?;
             if status.role == Role::Leader {
                 self.transfer_leadership(joined)?;
             }

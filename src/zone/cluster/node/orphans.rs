@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nexus_kernel::scan;
+use nexus_kernel::query::scan;
 use nexus_kernel::{Command, Error, Ino, Result, Zone};
 
 use super::heartbeat;

@@ -27,15 +27,15 @@ impl Metastores for NoReplacement {
     }
 }
 
-/// Lists the zones under `folder`: each one's index, its display name, and its files or the error from reading them.
-pub fn stored_zones(folder: &Path) -> Result<Vec<(ZoneIndex, String, Result<ZoneFiles>)>> {
-    let folder = ZoneDirs::new(folder.to_owned());
+/// Lists the zones under `dir`: each one's index, its display name, and its files or the error from reading them.
+pub fn stored_zones(dir: &Path) -> Result<Vec<(ZoneIndex, String, Result<ZoneFiles>)>> {
+    let zone_dirs = ZoneDirs::new(dir.to_owned());
     let titled = |(index, files): (ZoneIndex, Result<ZoneFiles>)| {
-        let (id, name) = folder.hints(index);
+        let (id, name) = zone_dirs.hints(index);
         let title = name.or_else(|| id.map(|id| id.to_string())).unwrap_or_else(|| format!("number {index}"));
         (index, title, files)
     };
-    Ok(folder.list()?.into_iter().map(titled).collect())
+    Ok(zone_dirs.list()?.into_iter().map(titled).collect())
 }
 
 impl StoredZone {

@@ -27,7 +27,7 @@ const CHECKS_PER_LIFETIME: i64 = 20;
 
 /// The dependencies of the renewal task.
 pub struct Renewal {
-    folder: ZoneDirs,
+    zone_dirs: ZoneDirs,
     served: Arc<ServedZones>,
     clock: Arc<dyn Clock>,
 }
@@ -35,8 +35,8 @@ pub struct Renewal {
 impl Renewal {
     /// Takes the dependencies from `node`.
     pub fn new(node: &ZoneNode) -> Renewal {
-        let (folder, served) = (node.folder.clone(), node.served.clone());
-        Renewal { folder, served, clock: node.parts.clock.clone() }
+        let (zone_dirs, served) = (node.zone_dirs.clone(), node.served.clone());
+        Renewal { zone_dirs, served, clock: node.parts.clock.clone() }
     }
 }
 
@@ -57,7 +57,7 @@ pub fn load_identity(
     }
     let renewed = sign(replica, files, key, clock).and_then(|signed| {
         let Some((identity, der)) = signed else { return Ok(None) };
-        node.folder.renew(index, &der)?;
+        node.zone_dirs.renew(index, &der)?;
         tracing::info!("renewed the certificate for zone {}", files.record.name);
         Ok(Some(identity))
     });
@@ -117,7 +117,7 @@ pub async fn run(zone: Weak<JoinedZone>, renewal: Renewal) {
 
 impl Renewal {
     fn renew(&self, joined: &JoinedZone) -> Result<()> {
-        let files = self.folder.read_one(joined.index())?;
+        let files = self.zone_dirs.read_one(joined.index())?;
         let bad = |error: PkiError| Error::Io(error.to_string());
         let key = NodeKey::from_pem(&files.key).map_err(bad)?;
         // Members that joined with an older build have no pinned key yet.
@@ -132,7 +132,7 @@ impl Renewal {
         }
         let signed = sign(joined.zone().replica(), &files, &key, &*self.clock)?;
         let (identity, der) = signed.ok_or_else(|| Error::Unavailable("the zone has no CA yet".into()))?;
-        self.folder.renew(joined.index(), &der)?;
+        self.zone_dirs.renew(joined.index(), &der)?;
         joined.links().renew(&identity).map_err(bad)?;
         self.served.put(&identity, &self.clock).map_err(bad)
     }

@@ -2,8 +2,8 @@
 //!
 //! The zone's metadata cannot be trusted for this: any member can propose a file with arbitrary extents, and data
 //! written to a directory before it was shared is interleaved with private files. So the writer keeps its own list of
-//! grants. A segment written for a zone holds nothing else (see [`Audience`](nexus_kernel::content::Audience)) and is
-//! granted whole.
+//! grants. A segment written for a zone holds nothing else (see
+//! [`SecurityDomain`](nexus_kernel::ports::content::SecurityDomain)) and is granted whole.
 //!
 //! The file `zones/<index>/grants` is an append-only sequence of 32-byte records with big-endian integers:
 //!
@@ -23,7 +23,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::{self, Extent};
-use nexus_kernel::scan::pages;
+use nexus_kernel::query::scan::pages;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 use parking_lot::{Mutex, RwLock};
 
@@ -48,8 +48,8 @@ pub struct BlobGrants {
 impl BlobGrants {
     /// Loads the grants from a zone's directory.
     ///
-    /// If the file is damaged or missing (older builds kept none), the first `existing_blobs` blobs are granted whole. The zone's
-    /// files would otherwise become unreadable.
+    /// If the file is damaged or missing (older builds kept none), the first `existing_blobs` blobs are granted whole.
+    /// The zone's files would otherwise become unreadable.
     pub fn open(dir: &Path, writer: u32, existing_blobs: u64) -> Result<BlobGrants> {
         let path = dir.join(GRANTS);
         let bytes = match fs::read(&path) {

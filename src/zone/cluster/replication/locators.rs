@@ -1,13 +1,13 @@
 //! Publishes the bucket location of this node's uploaded blobs.
 //!
-//! Each blob gets a [`Receipt`] in the zone's `sys` table, so that members with access to the same bucket can read it
-//! directly. The records of deleted blobs are removed.
+//! Each blob gets a [`BlobLocator`] in the zone's `sys` table, so that members with access to the same bucket can read
+//! it directly. The records of deleted blobs are removed.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nexus_kernel::model::{self, Receipt};
-use nexus_kernel::scan::{receipts, zone_blobs};
+use nexus_kernel::model::{self, BlobLocator};
+use nexus_kernel::query::scan::{blobs_with_locators, zone_blobs};
 use nexus_kernel::{Command, ContentStore, Result, Zone};
 
 use crate::cluster::node::JoinedZone;
@@ -54,13 +54,13 @@ pub async fn run(zone: Weak<JoinedZone>, content: Arc<dyn ContentStore>, writer:
 fn due(joined: &JoinedZone, content: &dyn ContentStore, writer: u32) -> Result<Vec<Command>> {
     let zone: &dyn Zone = &**joined.zone();
     // Read in this order, because a blob is created before its record.
-    let (published, blobs) = (receipts(zone)?, zone_blobs(zone)?);
+    let (published, blobs) = (blobs_with_locators(zone)?, zone_blobs(zone)?);
     let leads = joined.zone().group().status().leader == Some(joined.member());
     let stale = published.iter().filter(|blob| leads && !blobs.contains_key(blob));
-    let stale = stale.map(|blob| Ok(Command::SetSys { key: Receipt::key(*blob), value: None }));
+    let stale = stale.map(|blob| Ok(Command::SetSys { key: BlobLocator::key(*blob), value: None }));
     let unpublished = blobs.keys().filter(|blob| blob.origin().0 == writer && !published.contains(blob));
     let fresh = unpublished.filter_map(|blob| Some((*blob, content.receipt(*blob)?))).map(|(blob, receipt)| {
-        Ok(Command::SetSys { key: Receipt::key(blob), value: Some(model::encode(&receipt)?.to_vec()) })
+        Ok(Command::SetSys { key: BlobLocator::key(blob), value: Some(model::encode(&receipt)?.to_vec()) })
     });
     fresh.chain(stale).take(MAX_COMMANDS).collect()
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use nexus_kernel::machine::FILLING_KEY;
 use nexus_kernel::model::{BlobState, keys};
-use nexus_kernel::scan::{blob_extents, find_blob, zone_blobs};
-use nexus_kernel::{BlobId, Command, ContentStore, Error, Interest, Result, Table, Zone, ZoneIndex};
+use nexus_kernel::query::scan::{blob_extents, find_blob, zone_blobs};
+use nexus_kernel::{BlobId, Command, ContentStore, Error, ReadSet, Result, Table, Zone, ZoneIndex};
 
 use super::replica_store::{Ranges, ReplicaStore};
 use super::replicator::Replicator;
@@ -39,7 +39,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_BYTES: u64 = 4 << 20;
 
 /// Runs until the zone is closed.
-pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<ReplicaStore>, content: Arc<dyn ContentStore>, writer: u32) {
+pub async fn run(
+    zone: Weak<JoinedZone>,
+    replica_store: Arc<ReplicaStore>,
+    content: Arc<dyn ContentStore>,
+    writer: u32,
+) {
     let began = Instant::now();
     let start = zone.upgrade().map(|joined| (joined.copies().shortfall().clone(), joined.copies().target()));
     let Some((shortfall, mut seen)) = start else { return };
@@ -82,11 +87,11 @@ pub async fn run(zone: Weak<JoinedZone>, mirror: Arc<ReplicaStore>, content: Arc
         }
         if now >= sweep {
             sweep = now + SWEEP_INTERVAL;
-            let (at, mirror, content) = (joined.clone(), mirror.clone(), content.clone());
+            let (at, replica_store, content) = (joined.clone(), replica_store.clone(), content.clone());
             let swept = tokio::task::spawn_blocking(move || {
                 let is_unknown = |blob| matches!(find_blob(&**at.zone(), blob), Ok(None));
                 at.grants().forget(|blob| is_unknown(blob) && content.is_gone(blob))?;
-                delete_obsolete(&**at.zone(), at.index(), &mirror, began)
+                delete_obsolete(&**at.zone(), at.index(), &replica_store, began)
             });
             let swept = swept.await;
             if let Ok(Err(error)) = swept {
@@ -132,7 +137,7 @@ fn adopt_abandoned(joined: &JoinedZone) -> Result<u64> {
 /// still under-replicated.
 pub fn repair(joined: &JoinedZone, writer: u32) -> Result<u64> {
     let copies: &Replicator = joined.copies();
-    let keepers = copies.keepers();
+    let data_members = copies.data_members();
     let needed = copies.replica_count().saturating_sub(1);
     if needed == 0 {
         return Ok(0);
@@ -146,7 +151,7 @@ pub fn repair(joined: &JoinedZone, writer: u32) -> Result<u64> {
     let mut under_replicated = 0;
     for blobs in own.chunks(BLOBS_PER_REQUEST) {
         let mut kept = Vec::new();
-        for (id, member) in &keepers {
+        for (id, member) in &data_members {
             let client = copies.client(*id, member)?;
             match joined.block_on(client.kept_content(blobs, REQUEST_TIMEOUT)) {
                 Ok(ranges) => kept.push((client, ranges)),
@@ -219,17 +224,17 @@ fn missing(live: &Ranges, kept: &Ranges) -> Vec<(u64, u64)> {
 }
 
 /// Deletes the copies of blobs that the zone does not know, once their grace period is over.
-pub fn delete_obsolete(zone: &dyn Zone, index: ZoneIndex, mirror: &ReplicaStore, began: Instant) -> Result<u64> {
+pub fn delete_obsolete(zone: &dyn Zone, index: ZoneIndex, replica_store: &ReplicaStore, began: Instant) -> Result<u64> {
     let old = |touched: Option<Instant>| touched.unwrap_or(began).elapsed() >= GRACE_PERIOD;
-    let candidates: Vec<_> = mirror.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
+    let candidates: Vec<_> = replica_store.blobs(index).into_iter().filter(|(_, touched)| old(*touched)).collect();
     if candidates.is_empty() {
         return Ok(0);
     }
     // Catch up first: this node may not yet have seen that a blob was created or dropped.
-    zone.be_current(Interest::Anything)?;
+    zone.be_current(ReadSet::Anything)?;
     let mut dropped = 0;
     for (blob, touched) in candidates {
-        if find_blob(zone, blob)?.is_none() && mirror.remove_untouched(index, blob, touched)? {
+        if find_blob(zone, blob)?.is_none() && replica_store.remove_untouched(index, blob, touched)? {
             dropped += 1;
         }
     }

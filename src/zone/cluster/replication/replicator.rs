@@ -127,8 +127,8 @@ impl Replicator {
     }
 
     /// Returns the members that can hold copies, in order of preference.
-    pub fn keepers(&self) -> Vec<(MemberId, Member)> {
-        self.shared.keepers()
+    pub fn data_members(&self) -> Vec<(MemberId, Member)> {
+        self.shared.data_members()
     }
 
     /// Returns whether a write got too few copies since the last call.
@@ -138,8 +138,8 @@ impl Replicator {
 
     /// Where copies can go now, and how many are required.
     pub fn target(&self) -> Target {
-        let keepers = self.keepers().into_iter().map(|(id, _)| id).collect();
-        Target { keepers, copies: self.replica_count().saturating_sub(1) }
+        let data_members = self.data_members().into_iter().map(|(id, _)| id).collect();
+        Target { data_members, copies: self.replica_count().saturating_sub(1) }
     }
 
     /// The count of bytes that have too few copies.
@@ -166,7 +166,7 @@ impl Copies for Replicator {
         if let Err(error) = self.shared.parts.grants.note(&spans) {
             return Box::new(|| Err(error));
         }
-        if self.shared.replica_count() < 2 || self.shared.keepers().is_empty() {
+        if self.shared.replica_count() < 2 || self.shared.data_members().is_empty() {
             return Box::new(|| Ok(()));
         }
         let (done, copied) = oneshot::channel();
@@ -238,7 +238,7 @@ impl Shared {
         replica_count.unwrap_or(DEFAULT_REPLICAS) as usize
     }
 
-    fn keepers(&self) -> Vec<(MemberId, Member)> {
+    fn data_members(&self) -> Vec<(MemberId, Member)> {
         let (me, membership) = (self.parts.replica.me(), self.parts.group.status().membership);
         let votes: BTreeSet<MemberId> = membership.voters.iter().flatten().copied().collect();
         let others =
@@ -312,19 +312,19 @@ impl Shared {
         let mut timeout = if has_quorum_without_data_peers { FIRST_TIMEOUT_WITH_WITNESS } else { FIRST_TIMEOUT }
             + Duration::from_millis(bytes(spans) / 5_000);
         loop {
-            let (keepers, replica_count) = (self.keepers(), self.replica_count());
-            let needed = replica_count.saturating_sub(1).min(keepers.len());
+            let (data_members, replica_count) = (self.data_members(), self.replica_count());
+            let needed = replica_count.saturating_sub(1).min(data_members.len());
             if needed == 0 {
                 return Ok(());
             }
-            let (kept, failure) = self.round(&keepers, needed, spans, timeout).await?;
+            let (kept, failure) = self.round(&data_members, needed, spans, timeout).await?;
             if kept > 0 {
                 if kept < needed {
                     self.record_shortfall(spans);
                 }
                 return Ok(());
             }
-            if has_quorum_without_data_peers && !self.any_alive(&keepers).await {
+            if has_quorum_without_data_peers && !self.any_alive(&data_members).await {
                 self.record_shortfall(spans);
                 self.continue_unreplicated();
                 return Ok(());
@@ -355,10 +355,10 @@ impl Shared {
     }
 
     /// Returns whether any of these members responds.
-    async fn any_alive(&self, keepers: &[(MemberId, Member)]) -> bool {
+    async fn any_alive(&self, data_members: &[(MemberId, Member)]) -> bool {
         let until = Instant::now() + LIVENESS_TIMEOUT;
         let checks: FuturesUnordered<_> =
-            keepers.iter().map(|(id, member)| self.parts.links.is_alive(*id, member, until)).collect();
+            data_members.iter().map(|(id, member)| self.parts.links.is_alive(*id, member, until)).collect();
         checks.any(|is_alive| async move { is_alive }).await
     }
 
@@ -373,8 +373,8 @@ impl Shared {
             loop {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;
                 let Some(shared) = shared.upgrade() else { return };
-                let keepers = shared.keepers();
-                if shared.any_alive(&keepers).await || !shared.has_quorum_without_data_peers() {
+                let data_members = shared.data_members();
+                if shared.any_alive(&data_members).await || !shared.has_quorum_without_data_peers() {
                     shared.failed_at.lock().clear();
                     shared.unreplicated.store(false, Ordering::Release);
                     // Have the repair task copy what was written in the meantime.
@@ -388,12 +388,12 @@ impl Shared {
     /// Tries each member at most once. Returns the number of copies made and the last failure.
     async fn round(
         &self,
-        keepers: &[(MemberId, Member)],
+        data_members: &[(MemberId, Member)],
         needed: usize,
         spans: &[Span],
         timeout: Duration,
     ) -> Result<(usize, Option<String>)> {
-        let mut left = keepers.iter();
+        let mut left = data_members.iter();
         let mut running: FuturesUnordered<_> =
             left.by_ref().take(needed).map(|(id, member)| self.copy_to(*id, member, spans, timeout)).collect();
         let (mut kept, mut failure) = (0, None);

@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use nexus_kernel::content::{Audience, ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
-use nexus_kernel::disk::DiskSpace;
-use nexus_kernel::interrupt::unless_given_up;
-use nexus_kernel::model::{Piece, Placement, Receipt};
+use nexus_kernel::model::{BlobLocator, BlobSlice, Placement};
+use nexus_kernel::ports::content::{
+    ContentStore, ContentSync, JournalLimits, JournaledData, SecurityDomain, Staged, WriteHint,
+};
+use nexus_kernel::ports::disk::DiskSpace;
+use nexus_kernel::util::interrupt::unless_cancelled;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -23,7 +25,7 @@ use super::transfer_window::TransferWindow;
 use crate::cluster::node::ZoneNode;
 
 /// Size and alignment of a fetch.
-const CHUNK: u64 = Receipt::CHUNK;
+const CHUNK: u64 = BlobLocator::CHUNK;
 /// Capacity of the chunk cache. The oldest chunk is evicted first.
 const CACHED_CHUNKS: usize = 64;
 /// Maximum number of chunks prefetched for a sequential reader of one blob.
@@ -32,7 +34,8 @@ const BLOB_PREFETCH_CHUNKS: u64 = 8;
 const FILE_PREFETCH_CHUNKS: u64 = 40;
 /// How long a prefetched chunk that nobody has read counts against the prefetch window.
 const PREFETCH_EXPIRY: Duration = Duration::from_secs(2);
-/// If chunks arrive within this time, [`BLOB_PREFETCH_CHUNKS`] of them saturate the link, and more would only sit in buffers.
+/// If chunks arrive within this time, [`BLOB_PREFETCH_CHUNKS`] of them saturate the link, and more would only sit in
+/// buffers.
 const LOW_LATENCY: Duration = Duration::from_millis(25);
 
 /// A method that reads the local copy of another member's blob.
@@ -83,7 +86,7 @@ impl ChunkCache {
 
     /// Invalidates the chunks that overlap `piece`. Blobs are written out of order, so a cached chunk may have a hole
     /// there.
-    fn forget(&mut self, piece: &Piece) {
+    fn forget(&mut self, piece: &BlobSlice) {
         let end = piece.blob_offset.saturating_add(piece.len);
         let first = piece.blob_offset - piece.blob_offset % CHUNK;
         (first..end).step_by(CHUNK as usize).for_each(|start| drop(self.chunks.remove(&(piece.blob, start))));
@@ -130,7 +133,7 @@ impl SharedContent {
 
     /// Returns the ranges of another member's blob that this node has a copy of.
     pub fn copied(&self, zone: ZoneIndex, blob: BlobId) -> Result<Ranges> {
-        self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?.mirror.ranges(zone, blob)
+        self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?.replica_store.ranges(zone, blob)
     }
 
     /// Makes durable local copies of the missing parts of `ranges`. The zone's files must refer to these ranges.
@@ -140,16 +143,16 @@ impl SharedContent {
         let mut wanted: BTreeMap<BlobId, Ranges> = BTreeMap::new();
         ranges.into_iter().for_each(|(blob, range)| wanted.entry(blob).or_default().add(range.start, range.end));
         for (blob, ranges) in wanted {
-            let here = node.mirror.ranges(zone, blob)?;
+            let here = node.replica_store.ranges(zone, blob)?;
             for (start, end) in ranges.iter().flat_map(|(start, end)| here.missing(start, end)) {
                 self.local.check_space(end - start)?;
                 for offset in (start..end).step_by(CHUNK as usize) {
                     let mut bytes = vec![0; CHUNK.min(end - offset) as usize];
                     self.read_to_copy(blob, offset, &mut bytes)?;
-                    node.mirror.put(zone, &[Part { blob, offset, bytes: bytes.into() }], &[])?;
+                    node.replica_store.put(zone, &[Part { blob, offset, bytes: bytes.into() }], &[])?;
                 }
             }
-            node.mirror.put(zone, &[], &[blob])?;
+            node.replica_store.put(zone, &[], &[blob])?;
         }
         Ok(())
     }
@@ -171,7 +174,7 @@ impl SharedContent {
     /// stores, so this node's stores are not consulted.
     fn fetch(&self, own: ReadReplica, blob: BlobId, offset: u64, buf: &mut [u8]) -> Result<()> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Error::NotFound)?;
-        match own(&node.mirror, blob, offset, buf) {
+        match own(&node.replica_store, blob, offset, buf) {
             Ok(true) => return Ok(()),
             Ok(false) => {}
             Err(error) => tracing::error!("cannot read the local copy of blob {:016x}: {error}", blob.0),
@@ -180,7 +183,7 @@ impl SharedContent {
         let mut at = offset;
         for to in std::iter::once(first).chain(rest.chunks_mut(CHUNK as usize)) {
             let end = at + to.len() as u64;
-            to.copy_from_slice(&unless_given_up(self.part(&node, blob, at..end)).ok_or(Error::Interrupted)??);
+            to.copy_from_slice(&unless_cancelled(self.part(&node, blob, at..end)).ok_or(Error::Interrupted)??);
             at = end;
         }
         Ok(())
@@ -278,15 +281,15 @@ impl ContentSync for SharedContent {
         self.local.is_leaving()
     }
 
-    fn verify(&self, piece: &Piece) -> Result<bool> {
+    fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         self.local.verify(piece)
     }
 
-    fn doubt(&self, piece: &Piece) -> Result<()> {
+    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
         self.local.doubt(piece)
     }
 
-    fn published(&self, piece: Option<&Piece>) {
+    fn published(&self, piece: Option<&BlobSlice>) {
         match piece {
             None => *self.cache.lock() = ChunkCache::default(),
             Some(piece) if piece.blob.origin().0 == self.writer => {}
@@ -294,11 +297,11 @@ impl ContentSync for SharedContent {
         }
     }
 
-    fn images(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         self.local.images(limits, keep)
     }
 
-    fn restore(&self, image: Image<'_>) -> Result<()> {
+    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         self.local.restore(image)
     }
 }
@@ -306,7 +309,7 @@ impl ContentSync for SharedContent {
 impl ContentStore for SharedContent {
     fn write(&self, hint: WriteHint, data: &[u8]) -> Result<Staged> {
         // Zones created by older builds can name a store that only the creating member has.
-        let is_known = hint.audience == Audience::Private || self.local.has_store(hint.store);
+        let is_known = hint.audience == SecurityDomain::Private || self.local.has_store(hint.store);
         let store = if is_known { hint.store } else { StoreId(0) };
         self.local.write(WriteHint { store, ..hint }, data)
     }
@@ -344,7 +347,7 @@ impl ContentStore for SharedContent {
     fn is_fetched(&self, blob: BlobId) -> bool {
         match blob.origin().0 == self.writer {
             true => self.local.is_fetched(blob),
-            false => self.node.get().and_then(Weak::upgrade).is_some_and(|node| !node.mirror.knows(blob)),
+            false => self.node.get().and_then(Weak::upgrade).is_some_and(|node| !node.replica_store.knows(blob)),
         }
     }
 
@@ -404,7 +407,7 @@ mod tests {
         (7..100).for_each(|n| put(&mut cache, n, 10));
         assert_eq!(cache.prefetch(at(99)), (100..108).map(at).collect::<Vec<_>>());
         assert_eq!((cache.chunks.len(), cache.order.len()), (CACHED_CHUNKS, CACHED_CHUNKS));
-        cache.forget(&Piece { blob: BlobId(7), blob_offset: 98 * CHUNK - 1, len: 2, crc: 0 });
+        cache.forget(&BlobSlice { blob: BlobId(7), blob_offset: 98 * CHUNK - 1, len: 2, crc: 0 });
         assert!([97, 98].iter().all(|n| cache.get(at(*n), 0).is_none()) && cache.get(at(96), 10).is_some());
         // A chunk that is too short is fetched again, since the blob has grown.
         assert!(cache.get(at(99), 10).is_some() && cache.get(at(99), 11).is_none() && cache.get(at(5), 0).is_none());

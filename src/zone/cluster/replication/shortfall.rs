@@ -11,7 +11,7 @@ use crate::cluster::raft::MemberId;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Target {
     /// The other members that keep copies.
-    pub keepers: BTreeSet<MemberId>,
+    pub data_members: BTreeSet<MemberId>,
     /// Copies required on other members.
     pub copies: usize,
 }
@@ -19,7 +19,7 @@ pub struct Target {
 impl Target {
     /// Whether content that was fully copied under `self` is still fully copied under `now`.
     fn satisfies(&self, now: &Target) -> bool {
-        self.keepers.is_subset(&now.keepers) && self.copies.min(self.keepers.len()) >= now.copies
+        self.data_members.is_subset(&now.data_members) && self.copies.min(self.data_members.len()) >= now.copies
     }
 }
 
@@ -50,7 +50,7 @@ impl Shortfall {
         if now.copies == 0 {
             return Some(0);
         }
-        if now.keepers.len() < now.copies {
+        if now.data_members.len() < now.copies {
             return None;
         }
         let state = self.state.lock();
@@ -92,8 +92,8 @@ impl Shortfall {
 mod tests {
     use super::*;
 
-    fn target(keepers: &[u64], copies: usize) -> Target {
-        Target { keepers: keepers.iter().copied().map(MemberId).collect(), copies }
+    fn target(data_members: &[u64], copies: usize) -> Target {
+        Target { data_members: data_members.iter().copied().map(MemberId).collect(), copies }
     }
 
     #[test]

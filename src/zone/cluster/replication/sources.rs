@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt};
-use nexus_kernel::model::Receipt;
-use nexus_kernel::scan::find_blob;
+use nexus_kernel::model::BlobLocator;
+use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, Zone, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -48,9 +48,9 @@ pub struct Sources {
     writers: Vec<Peer>,
     others: Vec<Peer>,
     /// The local replica store, and the zones for which it may hold part of the blob.
-    mirror: (Arc<ReplicaStore>, Vec<ZoneIndex>),
+    replica_store: (Arc<ReplicaStore>, Vec<ZoneIndex>),
     /// The blob's bucket and locator, if this node has access to the same bucket.
-    store: Option<(Arc<dyn ObjectStore>, Receipt)>,
+    store: Option<(Arc<dyn ObjectStore>, BlobLocator)>,
     failures: Arc<RecentFailures>,
 }
 
@@ -63,22 +63,22 @@ struct Peer {
 impl Sources {
     /// Finds the sources of `blob` in the zones of `node`.
     pub fn of(node: &ZoneNode, blob: BlobId, failures: Arc<RecentFailures>) -> Result<Sources> {
-        let (writers, others, mirror) = (Vec::new(), Vec::new(), (node.mirror.clone(), Vec::new()));
-        let mut all = Sources { blob, len: 0, writers, others, mirror, store: None, failures };
+        let (writers, others, replica_store) = (Vec::new(), Vec::new(), (node.replica_store.clone(), Vec::new()));
+        let mut all = Sources { blob, len: 0, writers, others, replica_store, store: None, failures };
         for joined in node.zones() {
             let Some(known) = find_blob(&**joined.zone(), blob)? else { continue };
             all.len = all.len.max(known.len);
-            all.mirror.1.push(joined.index());
+            all.replica_store.1.push(joined.index());
             let members = joined.zone().group().status().membership.members;
             for (id, member) in members.into_iter().filter(|(id, about)| *id != joined.member() && !about.witness) {
                 let peers = if member.writer == blob.origin().0 { &mut all.writers } else { &mut all.others };
                 let client = joined.links().client(id, &member)?;
                 peers.push(Peer { client, name: member.name, holder: Holder::Member(member.writer) });
             }
-            let mut receipt: Option<Receipt> = None;
-            joined.zone().read(&mut |state| read(state, &Receipt::key(blob)).map(|found| receipt = found))?;
-            let store = |receipt: Receipt| Some((node.parts.content.store_at(&receipt.address)?, receipt));
-            all.store = all.store.or_else(|| receipt.and_then(store));
+            let mut locator: Option<BlobLocator> = None;
+            joined.zone().read(&mut |state| read(state, &BlobLocator::key(blob)).map(|found| locator = found))?;
+            let store = |locator: BlobLocator| Some((node.parts.content.store_at(&locator.address)?, locator));
+            all.store = all.store.or_else(|| locator.and_then(store));
         }
         Ok(all)
     }
@@ -91,7 +91,7 @@ impl Sources {
     /// Fetches at least `needed` bytes of the chunk at `start` from the first source that has them and responds in
     /// time. Members are tried before the store, because reading their disks costs no store request.
     pub async fn chunk(self, start: u64, needed: u64) -> Option<Bytes> {
-        let range = start..start + self.len.saturating_sub(start).min(Receipt::CHUNK).max(needed);
+        let range = start..start + self.len.saturating_sub(start).min(BlobLocator::CHUNK).max(needed);
         let has_store = self.store.is_some() && self.is_usable(self.store_holder());
         for peer in self.writers.iter().chain(&self.others).filter(|peer| self.is_usable(peer.holder)) {
             if let Ok(bytes) = self.fetch_from(peer, &range, has_store, FETCH_TIMEOUT).await {
@@ -133,10 +133,10 @@ impl Sources {
     async fn assemble(&self, range: &Range<u64>, peers: &[&Peer]) -> Option<Bytes> {
         let (mut bytes, mut had) = (vec![0; (range.end - range.start) as usize], Ranges::default());
         let place = |(start, end): (u64, u64)| (start - range.start) as usize..(end - range.start) as usize;
-        let (mirror, zones) = &self.mirror;
+        let (replica_store, zones) = &self.replica_store;
         for zone in zones {
-            for part in common(&mirror.ranges(*zone, self.blob).unwrap_or_default(), &had, range) {
-                if mirror.read_for(*zone, self.blob, part.0, bytes.get_mut(place(part))?).unwrap_or(false) {
+            for part in common(&replica_store.ranges(*zone, self.blob).unwrap_or_default(), &had, range) {
+                if replica_store.read_for(*zone, self.blob, part.0, bytes.get_mut(place(part))?).unwrap_or(false) {
                     had.add(part.0, part.1);
                 }
             }
@@ -173,13 +173,13 @@ impl Sources {
 
     /// Reads a range within one chunk from the store. Fetches the whole chunk to verify its checksum.
     async fn stored(&self, range: &Range<u64>) -> Result<Bytes> {
-        let (store, receipt) = self.store.as_ref().ok_or(Error::NotFound)?;
-        let number = range.start / Receipt::CHUNK;
-        let start = number * Receipt::CHUNK;
-        let bytes = store.get(self.blob, start..receipt.len.min(start + Receipt::CHUNK)).await?;
+        let (store, locator) = self.store.as_ref().ok_or(Error::NotFound)?;
+        let number = range.start / BlobLocator::CHUNK;
+        let start = number * BlobLocator::CHUNK;
+        let bytes = store.get(self.blob, start..locator.len.min(start + BlobLocator::CHUNK)).await?;
         let wanted = (range.start - start) as usize..(range.end - start) as usize;
-        if receipt.sums.get(number as usize) != Some(&crc32c::crc32c(&bytes)) || bytes.len() < wanted.end {
-            let (blob, address) = (self.blob.0, &receipt.address);
+        if locator.sums.get(number as usize) != Some(&crc32c::crc32c(&bytes)) || bytes.len() < wanted.end {
+            let (blob, address) = (self.blob.0, &locator.address);
             return Err(Error::Corrupt(format!("blob {blob:016x} in {address} is damaged after byte {start}")));
         }
         Ok(bytes.slice(wanted))

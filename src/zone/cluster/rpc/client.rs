@@ -158,7 +158,8 @@ impl PeerClient {
         with_timeout(timeout, self.transport.clone().step_message(convert::to_step(self.zone, step))).await
     }
 
-    /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `timeout` applies only to opening it.
+    /// Opens a pipelined AppendEntries stream, with one reply per append, in order. `timeout` applies only to opening
+    /// it.
     ///
     /// When `appends` ends, the replies end after the last outstanding one. Dropping the replies drops `appends`. An
     /// append that cannot be encoded ends the stream with [`CallError::Protocol`].
@@ -177,8 +178,8 @@ impl PeerClient {
         Ok(Box::pin(replies.chain(end)))
     }
 
-    /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `timeout` covers the whole transfer. The
-    /// peer rejects the snapshot if `bytes` ends early.
+    /// Sends a Raft snapshot of `head.total_bytes` bytes, in pieces of any size. `timeout` covers the whole transfer.
+    /// The peer rejects the snapshot if `bytes` ends early.
     pub async fn install_snapshot(
         &self,
         head: SnapshotHead,

@@ -26,7 +26,8 @@ use crate::cluster::pki::tls;
 
 /// How long to wait for an address to refuse a connection.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
-/// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`IdleTimeoutStream`] times out sooner.
+/// HTTP/2 ping timeout. It matters only while other data is flowing: on a silent connection, [`IdleTimeoutStream`]
+/// times out sooner.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum HTTP/2 frame size. With the default of 16 KiB, each frame costs a system call at both ends.
 pub(super) const MAX_FRAME_SIZE: u32 = 256 << 10;

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
-use nexus_kernel::metastore::MetaSnapshot;
+use nexus_kernel::ports::metastore::MetaSnapshot;
 use nexus_kernel::{Clock, Error, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

@@ -310,8 +310,8 @@ pub trait Peer: Send + Sync + 'static {
     /// Checks the caller's incarnation history, and returns whether it contains the latest id that this node knows for
     /// the caller.
     ///
-    /// `openings` has at most [`MAX_INCARNATIONS`](super::MAX_INCARNATIONS) ids, oldest first. `addresses` are the caller's
-    /// current addresses, or empty.
+    /// `openings` has at most [`MAX_INCARNATIONS`](super::MAX_INCARNATIONS) ids, oldest first. `addresses` are the
+    /// caller's current addresses, or empty.
     fn greet(&self, caller: Caller, openings: Vec<u64>, addresses: Vec<String>) -> RpcFuture<'_, bool>;
 
     /// Handles a coalesced heartbeat, and returns the zones in it that are not quiescent here.

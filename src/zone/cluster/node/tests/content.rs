@@ -1,8 +1,8 @@
 //! Tests of reading content across members and zones.
 
-use nexus_kernel::content::{Audience, ContentSync, Staged, WriteHint};
-use nexus_kernel::disk::DiskSpace;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::{ContentSync, SecurityDomain, Staged, WriteHint};
+use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, ContentStore, StoreId};
 
 use super::*;
@@ -17,7 +17,7 @@ impl ContentSync for FilledStore {
         Ok(())
     }
 
-    fn verify(&self, _piece: &Piece) -> Result<bool> {
+    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
         Ok(true)
     }
 }
@@ -60,7 +60,7 @@ fn refer(joined: &JoinedZone, blob: BlobId) {
     let zone = &**joined.zone();
     create(zone, "file").unwrap();
     let (_, dentry) = zone.lookup(Ino::ROOT, Name::new(b"file").unwrap()).unwrap().unwrap();
-    let piece = Piece { len: 100, blob, blob_offset: 0, crc: 0 };
+    let piece = BlobSlice { len: 100, blob, blob_offset: 0, crc: 0 };
     let (ino, store, now) = (dentry.ino, StoreId(0), zone.now());
     let pieces = [piece].into_iter().collect();
     zone.propose(&Command::Write { ino, offset: 0, pieces, store, kill_privileges: false, now }).unwrap();
@@ -76,7 +76,7 @@ fn content_damaged_at_its_writer_is_read_from_a_copy() {
     refer(&a, blob);
     let [b, _] = [1, 2].map(|n: usize| nodes[n].join(&nodes[0].invite(&a, Duration::from_secs(60)).unwrap()).unwrap());
     let part = Part { blob, offset: 0, bytes: vec![9; 100].into() };
-    nodes[1].mirror.put(b.index(), &[part], &[blob]).unwrap();
+    nodes[1].replica_store.put(b.index(), &[part], &[blob]).unwrap();
     for (node, writer) in [(0, 1), (2, 3)] {
         let shared = SharedContent::new(content(writer), writer);
         shared.connect(&nodes[node]);
@@ -107,7 +107,7 @@ fn partial_copies_are_combined() {
     for (n, (offset, len)) in [(0, 30), (30, 30), (50, 50)].into_iter().enumerate() {
         assert!(has(&**joined[n].zone(), "file"));
         let part = Part { blob, offset, bytes: (offset as u8..).take(len).collect() };
-        nodes[n].mirror.put(joined[n].index(), &[part], &[blob]).unwrap();
+        nodes[n].replica_store.put(joined[n].index(), &[part], &[blob]).unwrap();
     }
     let shared = SharedContent::new(machines[0].content.clone(), 1);
     shared.connect(&nodes[0]);
@@ -124,7 +124,10 @@ fn a_member_with_the_last_copy_cannot_leave() {
     refer(&joined[3], blob);
     nodes[3].close().unwrap();
     assert!(has(&**joined[1].zone(), "file"));
-    nodes[1].mirror.put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob]).unwrap();
+    nodes[1]
+        .replica_store
+        .put(joined[1].index(), &[Part { blob, offset: 0, bytes: vec![7; 100].into() }], &[blob])
+        .unwrap();
     let refused = nodes[1].leave(&joined[1]).unwrap_err().to_string();
     assert!(refused.contains("last copy of data written by node 4"), "{refused}");
     nodes[..3].iter().for_each(|node| node.close().unwrap());
@@ -147,8 +150,8 @@ fn a_forged_extent_does_not_expose_ungranted_blobs() {
 fn a_file_placed_in_a_store_of_another_member_can_be_written() {
     let content = SharedContent::new(Arc::new(FilledStore(1, 7, false)), 1);
     let hint = |audience| WriteHint { ino: Ino(2), offset: 0, size: 0, store: StoreId(3), audience };
-    assert_eq!(content.write(hint(Audience::Zone([1; 16])), b"x").map(|staged| staged.store), Ok(StoreId(0)));
-    assert_eq!(content.write(hint(Audience::Private), b"x").map(|staged| staged.store), Err(Error::NoStore));
+    assert_eq!(content.write(hint(SecurityDomain::Zone([1; 16])), b"x").map(|staged| staged.store), Ok(StoreId(0)));
+    assert_eq!(content.write(hint(SecurityDomain::Private), b"x").map(|staged| staged.store), Err(Error::NoStore));
 }
 
 #[test]

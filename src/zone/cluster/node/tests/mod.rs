@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::command::{NewKind, SmallBytes};
-use nexus_kernel::content::NoContent;
+use nexus_kernel::ports::content::NoContent;
 use nexus_kernel::{
-    Clock, Command, Error, Ino, Interest, Metastore, Name, Result, SystemClock, Timestamp, Zone, ZoneIndex,
+    Clock, Command, Error, Ino, Metastore, Name, ReadSet, Result, SystemClock, Timestamp, Zone, ZoneIndex,
 };
 use parking_lot::Mutex;
 
@@ -156,7 +156,7 @@ fn create(zone: &dyn Zone, name: &str) -> Result<()> {
 }
 
 fn has(zone: &dyn Zone, name: &str) -> bool {
-    zone.catch_up(Interest::Anything).unwrap();
+    zone.catch_up(ReadSet::Anything).unwrap();
     zone.lookup(Ino::ROOT, Name::new(name.as_bytes()).unwrap()).unwrap().is_some()
 }
 
@@ -380,7 +380,7 @@ fn a_left_zone_is_fully_deleted_by_the_next_start() {
     let [left, cut_short, stays] = ["left", "cut short", "stays"].map(|name| node.create_zone(name, ROOT).unwrap());
     node.leave(&left).unwrap();
     // Interrupt the second zone's deletion just after its first step.
-    node.folder.mark_deleted(cut_short.index()).unwrap();
+    node.zone_dirs.mark_deleted(cut_short.index()).unwrap();
     node.close().unwrap();
     let indexes = [&left, &cut_short, &stays].map(|joined| joined.index());
     drop((node, left, cut_short, stays));
@@ -390,7 +390,7 @@ fn a_left_zone_is_fully_deleted_by_the_next_start() {
         assert_eq!(zones.iter().map(|joined| joined.index()).collect::<Vec<_>>(), indexes[2..]);
         assert_eq!(node.parts.log.zones(), indexes[2..], "the WAL retains records of a deleted zone");
         assert_eq!(indexes.map(|index| machine.metastores.exists(index).unwrap()), [false, false, true]);
-        assert_eq!(node.folder.list_deleted().unwrap(), []);
+        assert_eq!(node.zone_dirs.list_deleted().unwrap(), []);
         node.close().unwrap();
     }
 }

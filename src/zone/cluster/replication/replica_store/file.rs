@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, Result, ZoneIndex};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -217,7 +217,7 @@ impl ReplicaStore {
         Ok(file)
     }
 
-    fn create(&self, path: &Path) -> Result<Arc<dyn nexus_kernel::disk::DiskFile>> {
+    fn create(&self, path: &Path) -> Result<Arc<dyn nexus_kernel::ports::disk::DiskFile>> {
         if let Some(dir) = path.parent() {
             self.disk.create_dir_all(dir)?;
         }

@@ -12,7 +12,7 @@ use crate::cluster::replication::*;
 const ZONE: ZoneIndex = ZoneIndex(3);
 
 fn open(disk: &SimDisk) -> ReplicaStore {
-    ReplicaStore::open(Arc::new(disk.clone()), PathBuf::from("/mirror"), &[ZONE]).unwrap()
+    ReplicaStore::open(Arc::new(disk.clone()), PathBuf::from("/replica_store"), &[ZONE]).unwrap()
 }
 
 /// Returns deterministic content for a range of a blob.
