@@ -8,10 +8,11 @@ use nexus::stores::parse_fsync;
 use nexus_kernel::model::FsyncLevel;
 
 use super::attach_args::{AttachArgs, DetachArgs};
+use super::commands::warmup as cache;
 use super::fsck_args::{FSCK_HELP, FsckArgs};
 use super::mount_args::{MountArgs, RestoreArgs};
 use super::store_args::StoreCommand;
-use super::{cache, examples, zone_args as zone};
+use super::{examples, zone_args as zone};
 
 /// A POSIX file system whose metadata and content lie in one folder.
 #[derive(Parser, Debug)]

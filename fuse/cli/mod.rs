@@ -2,33 +2,18 @@
 //! answers to. The commands print; the daemon's own work is in [`crate::daemon`].
 
 mod args;
-mod attach;
 mod attach_args;
-mod cache;
-#[cfg(test)]
-mod compat_tests;
+mod commands;
 mod examples;
 mod find;
-mod flush;
-mod fsck;
 mod fsck_args;
-mod gc;
-mod helper;
-mod metrics;
-mod mount;
 mod mount_args;
-mod pages;
-mod place;
+mod mount_helper;
 mod progress;
-mod restore;
-mod scrub;
-mod status;
-mod store;
 mod store_args;
-mod umount;
-mod zone;
+#[cfg(test)]
+mod tests;
 mod zone_args;
-mod zone_watch;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -40,7 +25,12 @@ use nexus_kernel::text::printable;
 
 use crate::mount::Unmount;
 use args::{Cli, Command, MetricsArgs, StatusArgs};
-use helper::{MountCall, UmountCall};
+use commands::{
+    attach, flush, fsck, gc, man as pages, metrics, mount, place, restore, scrub, status, store, umount,
+    warmup as cache, zone,
+};
+use mount_helper as helper;
+use mount_helper::{MountCall, UmountCall};
 use store_args::StoreCommand;
 use zone_args::ZoneCommand;
 

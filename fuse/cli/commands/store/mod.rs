@@ -10,9 +10,9 @@ use nexus::coding::{Coding, compression_name};
 use nexus::config::{ByteSize, CloudPlace};
 use nexus::stores::{DEFAULT_STORE, fsync_name};
 
-use super::find;
-use super::store_args::{LimitArgs, StoreAddArgs, StoreRmArgs, StoreSetArgs, StoreTestArgs};
 use crate::attach::SpecLimits;
+use crate::cli::find;
+use crate::cli::store_args::{LimitArgs, StoreAddArgs, StoreRmArgs, StoreSetArgs, StoreTestArgs};
 use crate::control::{ControlError, Reply, Request, StoreLimitsText, StorePlace, StoreStatus};
 
 /// Taking a store away first frees what is dead there.

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use nexus::config::ByteSize;
 
-use super::find;
 use super::place::{Kind, ask, walk};
-use super::progress::{end_progress, progress};
+use crate::cli::find;
+use crate::cli::progress::{end_progress, progress};
 use crate::control::{Reply, Request};
 
 /// Arguments of all three.

@@ -2,7 +2,8 @@
 
 mod display;
 mod share;
-pub(super) mod target;
+mod target;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,9 +12,9 @@ use nexus_kernel::text::printable;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::find;
 use super::status::{json_text, text_lines};
-use super::zone_args::{
+use crate::cli::find;
+use crate::cli::zone_args::{
     DestroyArgs, JoinArgs, LsArgs, MOST_REPLICAS, MemberArgs, MountOnly, Named, PlaceArgs, ShareArgs, ZoneCommand,
 };
 use crate::control::{ControlError, FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
@@ -126,7 +127,7 @@ pub fn run(command: &ZoneCommand) -> Result<String, String> {
             let done = text_of(target.ask(|name| ZoneRequest::Recover { name, keep, yes, user })?)?;
             Ok(Output::message(zone, format!("zone {zone}: {done}")))
         }),
-        ZoneCommand::Watch(args) => super::zone_watch::watch(args).map_err(|error| printable(&error).to_string()),
+        ZoneCommand::Watch(args) => watch::watch(args).map_err(|error| printable(&error).to_string()),
         ZoneCommand::Audit(on) => render(audit(on), on.json),
         ZoneCommand::Leave(args) => on_zone(args.zone.as_deref(), &args.on, |target, zone| {
             target.ask(|name| ZoneRequest::Leave { name })?;

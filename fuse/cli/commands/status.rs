@@ -10,8 +10,8 @@ use nexus::stores::DEFAULT_STORE;
 use nexus_kernel::text::printable;
 use serde::Serialize;
 
-use super::args::StatusArgs;
-use super::find;
+use crate::cli::args::StatusArgs;
+use crate::cli::find;
 use crate::control::{ControlError, Health, Reply, Request, Status, StoreStatus};
 
 /// A daemon answers this at once, or something is wrong with it.

@@ -9,9 +9,9 @@ use nexus::config::ByteSize;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use super::find;
 use super::place::{Kind, walk};
-use super::progress::Progress;
+use crate::cli::find;
+use crate::cli::progress::Progress;
 use crate::control::{ControlError, Reply, Request};
 
 /// One step may have to send a whole segment over a slow line.

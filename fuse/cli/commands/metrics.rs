@@ -11,8 +11,8 @@ use std::path::Path;
 use nexus::state::Condition;
 use nexus_kernel::text::printable;
 
-use super::args::MetricsArgs;
 use super::status::{Known, ask_all};
+use crate::cli::args::MetricsArgs;
 use crate::control::{AttachmentStatus, Health, SharedZoneStatus, Status, StoreStatus, ZoneMember};
 
 /// Labels beside those that all have, and the value.
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn each_figure_is_told_of() {
-        let told = include_str!("../../docs/metrics.md");
+        let told = include_str!("../../../docs/metrics.md");
         for metric in METRICS {
             let row = format!("| `{}` | {} |", metric.name, metric.kind);
             assert!(told.contains(&row), "docs/metrics.md has no line {row}");
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn each_kind_of_condition_is_documented() {
         for kind in ConditionKind::ALL {
-            assert!(include_str!("../../docs/metrics.md").contains(&format!("| `{}` |", kind.as_str())), "{kind:?}");
+            assert!(include_str!("../../../docs/metrics.md").contains(&format!("| `{}` |", kind.as_str())), "{kind:?}");
         }
     }
 

@@ -9,7 +9,8 @@ use nexus::folder::{DataFolder, Layout};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
-use super::{find, flush};
+use super::flush;
+use crate::cli::find;
 use crate::control::{ControlError, Reply, Request};
 use crate::mount::{self, Unmount};
 

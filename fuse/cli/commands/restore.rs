@@ -3,7 +3,7 @@
 use nexus::Config;
 use nexus_kernel::text::printable;
 
-use super::mount_args::RestoreArgs;
+use crate::cli::mount_args::RestoreArgs;
 use crate::daemon::logger::rfc3339;
 
 /// Files that are named one by one, at the most.

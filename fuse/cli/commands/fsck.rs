@@ -8,8 +8,8 @@ use std::time::Duration;
 use nexus::Config;
 use nexus_kernel::text::printable;
 
-use super::find;
-use super::fsck_args::FsckArgs;
+use crate::cli::find;
+use crate::cli::fsck_args::FsckArgs;
 use crate::control::{ControlError, Reply, Request};
 use crate::daemon::logger;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use nexus::config::ByteSize;
 use nexus::stores::fsync_name;
 
-use super::args::{MigrateArgs, PlaceArgs};
-use super::find;
-use super::progress::{end_progress, progress};
+use crate::cli::args::{MigrateArgs, PlaceArgs};
+use crate::cli::find;
+use crate::cli::progress::{end_progress, progress};
 use crate::control::{ControlError, Reply, Request};
 
 /// One step of a migration may have to send some segments over a slow line.

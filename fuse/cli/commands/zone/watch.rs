@@ -4,10 +4,10 @@ use std::io::Write;
 
 use nexus_kernel::text::printable;
 
-use super::find;
-use super::status::json_text;
-use super::zone::target::Target;
-use super::zone_args::WatchArgs;
+use super::target::Target;
+use crate::cli::commands::status::json_text;
+use crate::cli::find;
+use crate::cli::zone_args::WatchArgs;
 use crate::control::{Reply, ZoneChange, ZoneRequest};
 
 /// How long one question waits for a change.

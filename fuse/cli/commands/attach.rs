@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use nexus_kernel::text::printable;
 
-use super::attach_args::AttachArgs;
-use super::find;
 use crate::attach::{Spec, SpecLimits};
+use crate::cli::attach_args::AttachArgs;
+use crate::cli::find;
 use crate::control::{ControlError, Reply, Request, StoreLimitsText};
 
 /// Longest that a daemon asks a bucket whether it answers, and then some.

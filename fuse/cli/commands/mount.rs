@@ -9,9 +9,9 @@ use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::text::printable;
 
-use super::find;
-use super::helper::MountCall;
-use super::mount_args::MountArgs;
+use crate::cli::find;
+use crate::cli::mount_args::MountArgs;
+use crate::cli::mount_helper::MountCall;
 use crate::control::{Reply, Request};
 use crate::daemon::{self, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
@@ -45,7 +45,7 @@ pub fn run(args: &MountArgs) -> Result<ExitCode, String> {
 /// What mount(8) wants: the same, quietly but for what does not work.
 pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if let Some(namespace) = &call.namespace {
-        super::helper::enter_namespace(namespace)?;
+        crate::cli::mount_helper::enter_namespace(namespace)?;
     }
     let options = if call.sloppy { known_only(&call.options) } else { call.options.clone() };
     let parsed = parse(&options)?;
@@ -55,7 +55,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if parsed.remount {
         return remount(&call.target, &options);
     }
-    let volume = super::mount_args::VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
+    let volume = crate::cli::mount_args::VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
     let args = MountArgs {
         target: call.target.clone(),
         volume,
@@ -153,7 +153,7 @@ fn source(args: &MountArgs, config: &Config, surroundings: &Surroundings) -> Str
 
 /// Changes the options of a mount that is there. The kernel refuses writes before the
 /// daemon does, and takes them again after it.
-pub(super) fn remount(target: &Path, options: &str) -> Result<(), String> {
+pub fn remount(target: &Path, options: &str) -> Result<(), String> {
     let parsed = parse(options)?;
     let text = |error: MountError| error.to_string();
     let Some(volume) = find::by_mount_point(target)? else {
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn the_help_has_every_mount_option_of_the_readme() {
-        let (_, table) = include_str!("../../README.md").split_once("## Mount options").unwrap();
+        let (_, table) = include_str!("../../../README.md").split_once("## Mount options").unwrap();
         let (table, _) = table.split_once("\n## ").unwrap();
         let cells = table.lines().filter(|line| line.starts_with("| `")).filter_map(|line| line.split('|').nth(1));
         let names: Vec<_> = cells

@@ -3,7 +3,7 @@
 use nexus::config::ByteSize;
 use nexus_kernel::Timestamp;
 
-use crate::cli::status::{condition_line, push};
+use crate::cli::commands::status::{condition_line, push};
 use crate::control::{FailedZoneStatus, SharedZoneStatus, UnjoinedZone};
 use crate::daemon::logger::rfc3339;
 

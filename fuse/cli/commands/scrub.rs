@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use nexus::config::ByteSize;
 
-use super::find;
-use super::progress::{end_progress, progress};
+use crate::cli::find;
+use crate::cli::progress::{end_progress, progress};
 use crate::control::{ControlError, Reply, Request};
 
 /// One step may have to read a segment over a slow line.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use nexus::config::ByteSize;
 
-use super::args::GcArgs;
-use super::find;
+use crate::cli::args::GcArgs;
+use crate::cli::find;
 use crate::control::{ControlError, Reply, Request};
 
 /// Collecting reads and copies; large volumes take their time.

@@ -6,14 +6,14 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use nexus::Settings;
 
-use super::args::{Cli, Command};
-use super::helper::{MountCall, UmountCall};
+use crate::cli::args::{Cli, Command};
+use crate::cli::mount_helper::{MountCall, UmountCall};
 use crate::control::{BackupStatus, MountStatus};
 use crate::mount::MountOptions;
 
 macro_rules! recorded {
     ($name:literal) => {
-        include_str!(concat!("../../integration/compat/de83ad5/", $name))
+        include_str!(concat!("../../../integration/compat/de83ad5/", $name))
     };
 }
 
@@ -85,7 +85,7 @@ fn json_keys_that_appear_only_in_rare_states_are_kept() {
 
 #[test]
 fn every_rpc_is_still_declared() {
-    let declared = [include_str!("../../proto/zone_api.proto"), include_str!("../../proto/zone_transport.proto")];
+    let declared = [include_str!("../../../proto/zone_api.proto"), include_str!("../../proto/zone_transport.proto")];
     for rpc in recorded!("rpcs.txt").lines() {
         assert!(declared.iter().any(|file| file.contains(rpc)), "{rpc}");
     }

@@ -9,7 +9,7 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use super::args::Cli;
+use crate::cli::args::Cli;
 
 const PROGRAM: &str = "nexus-fuse";
 
