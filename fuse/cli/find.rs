@@ -1,48 +1,76 @@
-//! From what the user names (a mount point, a data folder, a volume) to a data folder.
+//! Finds the volume that the user means (by mount point, data directory, name or default), and talks to its daemon.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nexus::config::Surroundings;
 use nexus::folder::{DataFolder, Found, Layout};
 use nexus_kernel::text::printable;
 
-use crate::control::{Client, ControlError, Reply, Request};
+use super::output::warn;
+use crate::control::{Client, ControlError, Reply, Request, Status};
 use crate::mount::table::{self, Entry};
 use crate::mount::through_parent;
+
+/// The timeout for one step of a long operation, which may transfer several segments over a slow network.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A volume, a mount, or both.
 #[derive(Clone, Debug)]
 pub struct Volume {
-    /// The data folder; `None` for a mount whose folder only its owner can tell.
+    /// The data directory, or `None` if another user mounted the volume by name.
     pub data: Option<PathBuf>,
     /// The mount, if it was found that way.
     pub mount: Option<Entry>,
 }
 
 impl Volume {
-    /// Asks its daemon.
-    pub fn ask(&self, request: &Request, patience: std::time::Duration) -> Result<Reply, ControlError> {
+    /// Sends a request to its daemon.
+    pub fn ask(&self, request: &Request, timeout: Duration) -> Result<Reply, ControlError> {
         match &self.data {
-            Some(data) => Client::new(&Layout::of(data).socket).ask(request, patience),
-            None => {
-                Err(ControlError::Refused("the mount belongs to another user, who alone can ask its daemon".to_owned()))
-            }
+            Some(data) => Client::new(&Layout::of(data).socket).ask(request, timeout),
+            None => Err(ControlError::Refused(
+                "the mount belongs to another user, and only that user can query its daemon".to_owned(),
+            )),
         }
     }
 
-    /// What to call it in a message.
+    /// Sends a request to its daemon, and turns a failure into a message for the user.
+    pub fn request(&self, request: &Request, timeout: Duration) -> Result<Reply, String> {
+        self.ask(request, timeout).map_err(|error| match error {
+            ControlError::NobodyThere(_) if self.mount.is_some() => {
+                format!("the daemon of {} is not running: mount the volume again", self.name())
+            }
+            ControlError::NobodyThere(_) => format!("{} is not mounted: mount it first", self.name()),
+            error => error.to_string(),
+        })
+    }
+
+    /// Requests its daemon's status.
+    pub fn status(&self, timeout: Duration) -> Result<Box<Status>, String> {
+        match self.request(&Request::Status, timeout)? {
+            Reply::Status(status) => Ok(status),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Its mount point or data directory, for messages.
     pub fn name(&self) -> String {
         let path = self.mount.as_ref().map(|mount| &mount.target).or(self.data.as_ref());
         path.map_or_else(String::new, |path| printable(path).to_string())
     }
 }
 
-/// What to say of a daemon's reply to another question.
+/// The error for a reply that does not match its request.
 pub fn unexpected(reply: &Reply) -> String {
-    format!("the daemon answered something else: {reply:?}")
+    let reply = serde_json::to_value(reply).unwrap_or_default();
+    format!(
+        "unexpected reply {} from the daemon: is it another version of nexus-fuse?",
+        reply.get("is").unwrap_or(&reply)
+    )
 }
 
-/// Every mount of Nexus that this process sees. A bind mount is not counted while an older mount of its volume exists.
+/// All Nexus mounts in this namespace. A bind mount is left out while an older mount of its volume exists.
 pub fn mounted() -> Result<Vec<Volume>, String> {
     let mut devices = std::collections::HashSet::new();
     let mut volumes = with_bind_mounts()?;
@@ -50,15 +78,14 @@ pub fn mounted() -> Result<Vec<Volume>, String> {
     Ok(volumes)
 }
 
-/// Every entry of Nexus in the mount table, the oldest first.
+/// All Nexus entries in the mount table, oldest first.
 pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
     let surroundings = Surroundings::of_process();
     let entries = table::nexus_mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     Ok(entries.into_iter().map(|entry| Volume { data: data_of(&surroundings, &entry), mount: Some(entry) }).collect())
 }
 
-/// The data folder of a mount: its source is the volume as it was named. Bare names mean
-/// folders of the user who mounted.
+/// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
 fn data_of(surroundings: &Surroundings, entry: &Entry) -> Option<PathBuf> {
     let user = rustix::process::geteuid().as_raw().to_string();
     let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
@@ -68,7 +95,7 @@ fn data_of(surroundings: &Surroundings, entry: &Entry) -> Option<PathBuf> {
     surroundings.volume(Path::new(&entry.source)).ok()
 }
 
-/// The newest mount of Nexus at `target`.
+/// The newest Nexus mount at `target`.
 pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
     let target = resolve(target);
     Ok(with_bind_mounts()?
@@ -77,44 +104,44 @@ pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
         .find(|volume| volume.mount.as_ref().is_some_and(|mount| mount.target == target)))
 }
 
-/// The mount that `path`, which must be there, lies in.
+/// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
 pub fn containing(path: &Path) -> Result<(Volume, PathBuf), String> {
     within(path, Entry::is_nexus)
 }
 
-/// The same for a path that may be in a zone, too.
+/// The mount of a volume or zone that contains `path`, and the canonical path.
 pub fn containing_zones(path: &Path) -> Result<(Volume, PathBuf), String> {
     within(path, |entry| entry.is_nexus() || entry.is_zone())
 }
 
-fn within(path: &Path, is_meant: impl Fn(&Entry) -> bool) -> Result<(Volume, PathBuf), String> {
-    let path = path.canonicalize().map_err(|error| format!("cannot reach {}: {error}", path.display()))?;
-    match around(&path)? {
-        Some(entry) if is_meant(&entry) => {
+fn within(path: &Path, accepts: impl Fn(&Entry) -> bool) -> Result<(Volume, PathBuf), String> {
+    let path = path.canonicalize().map_err(|error| format!("cannot access {}: {error}", path.display()))?;
+    match mount_containing(&path)? {
+        Some(entry) if accepts(&entry) => {
             Ok((Volume { data: data_of(&Surroundings::of_process(), &entry), mount: Some(entry) }, path))
         }
-        Some(entry) if entry.is_ours() => Err(in_other(&path, &entry)),
-        _ => Err(format!("{} is not on a mount of Nexus", path.display())),
+        Some(entry) if entry.is_ours() => Err(nested_mount_error(&path, &entry)),
+        _ => Err(format!("{} is not on a Nexus mount", path.display())),
     }
 }
 
-/// The mount that shows `path`: the deepest, and of several at one place the newest.
-fn around(path: &Path) -> Result<Option<Entry>, String> {
+/// The mount that contains `path`: the deepest, and the newest of those on the same mount point.
+fn mount_containing(path: &Path) -> Result<Option<Entry>, String> {
     let entries = table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     let over = entries.into_iter().enumerate().filter(|(_, entry)| path.starts_with(&entry.target));
     Ok(over.max_by_key(|(place, entry)| (entry.target.components().count(), *place)).map(|(_, entry)| entry))
 }
 
-/// Why a path in a mount that stands in one of a volume is none of the volume's.
-fn in_other(path: &Path, entry: &Entry) -> String {
+/// The error for a path in a zone or attached bucket, where the command does not apply.
+fn nested_mount_error(path: &Path, entry: &Entry) -> String {
     let (path, target) = (path.display(), entry.target.display());
     match entry.is_zone() {
         true => {
-            format!("{path} is in the zone at {target}, whose members each keep what they write in their first store")
+            format!("{path} is in the zone at {target}, where each member writes to its own default store")
         }
-        false => format!(
-            "{path} is in the bucket that is attached at {target}: what is written there is stored by fsync and close"
-        ),
+        false => {
+            format!("{path} is in the bucket that is attached at {target}: its files are uploaded at fsync and close")
+        }
     }
 }
 
@@ -133,11 +160,11 @@ pub fn nearest() -> Result<Volume, String> {
         (Some(volume), _) => Ok(announced(volume)),
         (None, [only]) => Ok(announced(only.clone())),
         (None, []) => Err("no volume is mounted".to_owned()),
-        (None, _) => Err("several volumes are mounted: say which with --mount".to_owned()),
+        (None, _) => Err("several volumes are mounted: select one with --mount".to_owned()),
     }
 }
 
-/// Refuses a path, which need not exist yet, that is not on a mount of the volume that `name` means.
+/// Checks that `path`, which need not exist yet, is on a mount of the volume `name`.
 pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     let real = |volume: &Volume| volume.data.as_deref().map(resolve);
     let (named, resolved) = (by_name(Some(name), None)?, resolve(path));
@@ -149,10 +176,10 @@ pub fn check_within(name: &Path, path: &Path) -> Result<(), String> {
     }
 }
 
-/// Says once, on standard error, which volume was chosen for a command that named none.
+/// Reports once, on standard error, which volume was chosen by default.
 fn announced(volume: Volume) -> Volume {
     static ONCE: std::sync::Once = std::sync::Once::new();
-    ONCE.call_once(|| eprintln!("nexus-fuse: using the volume at {}", volume.name()));
+    ONCE.call_once(|| warn(&format!("using the volume at {}", volume.name())));
     volume
 }
 
@@ -171,8 +198,8 @@ pub fn to_check(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Stri
     if name.is_some() { by_name(name, file) } else { unnamed(file, |_| true) }
 }
 
-/// The volume that `name` means: a mount point, else a volume by name or data folder. Without a name it is
-/// the one that `mount` would take with this configuration file, if that is mounted; else [`nearest`].
+/// Resolves `name` as a mount point, else as a volume name or data directory. Without a name, returns the volume that
+/// `mount` would use with the configuration file `file` if it is mounted, else [`nearest`].
 pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
     let Some(name) = name else {
         return unnamed(file, |data| matches!(DataFolder::holder(data), Ok(Some(_))));
@@ -181,28 +208,28 @@ pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Strin
     if let Some(volume) = by_mount_point(name)? {
         return Ok(volume);
     }
-    let by_path = std::path::absolute(name).map_err(|error| format!("cannot reach {}: {error}", name.display()))?;
+    let by_path = std::path::absolute(name).map_err(|error| format!("cannot access {}: {error}", name.display()))?;
     match Surroundings::of_process().volume(name) {
         Ok(data) if data.is_dir() || !by_path.exists() => existing(data),
         _ => existing(by_path),
     }
 }
 
-/// Whether a volume is in this folder.
-pub fn is_data_folder(path: &Path) -> bool {
+/// Whether `path` is a volume's data directory.
+pub fn is_data_dir(path: &Path) -> bool {
     let found = if path.is_dir() { DataFolder::inspect(path) } else { Ok(Found::Nothing) };
     matches!(found, Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(nexus::Error::Damaged { .. }))
 }
 
 fn existing(data: PathBuf) -> Result<Volume, String> {
     let is_absent = || data.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
-    let neither = || match around(&resolve(&data)) {
-        Ok(Some(entry)) if entry.is_ours() && is_absent() => format!("there is no {}", data.display()),
+    let neither = || match mount_containing(&resolve(&data)) {
+        Ok(Some(entry)) if entry.is_ours() && is_absent() => format!("{} does not exist", data.display()),
         Ok(Some(entry)) if entry.is_nexus() => {
-            format!("{} is in the mount {}: name that one", data.display(), entry.target.display())
+            format!("{} is in the mount {}: give the mount point instead", data.display(), entry.target.display())
         }
-        Ok(Some(entry)) if entry.is_ours() => in_other(&data, &entry),
-        _ => format!("{} is neither a mount point of Nexus nor a volume", data.display()),
+        Ok(Some(entry)) if entry.is_ours() => nested_mount_error(&data, &entry),
+        _ => format!("{} is neither a Nexus mount point nor a volume", data.display()),
     };
     match DataFolder::inspect(&data) {
         Ok(Found::Nothing) | Err(nexus::Error::NotAVolume { .. }) => Err(neither()),
@@ -214,8 +241,7 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
     }
 }
 
-/// `path` as the mount table writes it. The root of a dead mount cannot be looked at, but
-/// the folder that it stands in can.
+/// `path` as the mount table shows it. The root of a dead mount cannot be canonicalised, but its parent can.
 fn resolve(path: &Path) -> PathBuf {
     path.canonicalize().ok().or_else(|| through_parent(path)).unwrap_or_else(|| path.to_owned())
 }

@@ -1,4 +1,4 @@
-//! The command line of mount helpers, as mount(8) and umount(8) call them:
+//! Parses the arguments that mount(8) and umount(8) pass to their helpers:
 //! `mount.fuse.nexus NAME DIR [-sfnv] [-o OPTIONS] [-t TYPE] [-N NAMESPACE]` and
 //! `umount.fuse.nexus DIR [-flnrv] [-t TYPE] [-N NAMESPACE]`.
 
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// What mount(8) wants.
+/// The arguments of the mount helper.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MountCall {
     /// Volume, by name or path.
@@ -17,17 +17,17 @@ pub struct MountCall {
     pub target: PathBuf,
     /// Options, comma-separated.
     pub options: String,
-    /// Only pretend (`mount --fake`).
+    /// Validate the options, but do not mount (`mount --fake`).
     pub fake: bool,
     /// Ignore options that are not known (`mount -s`).
     pub sloppy: bool,
-    /// Tell what is done.
+    /// Print the result.
     pub verbose: bool,
     /// The mount namespace to work in (`-N`): a process id, or a namespace file.
     pub namespace: Option<PathBuf>,
 }
 
-/// What umount(8) wants.
+/// The arguments of the umount helper.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UmountCall {
     /// Mount point.
@@ -42,7 +42,7 @@ pub struct UmountCall {
     pub namespace: Option<PathBuf>,
 }
 
-/// Words and flags of a helper's command line.
+/// The positional arguments and flags of a helper's command line.
 struct Parsed {
     words: Vec<OsString>,
     flags: Vec<char>,
@@ -51,7 +51,7 @@ struct Parsed {
 }
 
 impl MountCall {
-    /// Reads the arguments after the program's name.
+    /// Parses the arguments after the program's name.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<MountCall, String> {
         const USAGE: &str = "usage: mount.fuse.nexus NAME DIR [-sfnv] [-o OPTIONS]";
         let parsed = parse(args, "sfnvr", "otN").map_err(|problem| format!("{problem}; {USAGE}"))?;
@@ -74,7 +74,7 @@ impl MountCall {
 }
 
 impl UmountCall {
-    /// Reads the arguments after the program's name.
+    /// Parses the arguments after the program's name.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<UmountCall, String> {
         const USAGE: &str = "usage: umount.fuse.nexus DIR [-flnrv]";
         let parsed = parse(args, "flnrv", "tN").map_err(|problem| format!("{problem}; {USAGE}"))?;
@@ -90,7 +90,7 @@ impl UmountCall {
     }
 }
 
-/// Moves this process, which must have one thread, into a mount namespace. All paths then mean what they mean there.
+/// Moves this process, which must have one thread, into a mount namespace. Later paths resolve in that namespace.
 pub fn enter_namespace(namespace: &Path) -> Result<(), String> {
     let file = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
         Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
@@ -100,13 +100,13 @@ pub fn enter_namespace(namespace: &Path) -> Result<(), String> {
     let directory = std::env::current_dir();
     let handle = std::fs::File::open(&file).map_err(failed)?;
     move_into_link_name_space(handle.as_fd(), Some(LinkNameSpaceType::Mount)).map_err(|errno| failed(errno.into()))?;
-    // setns(2) goes to the root directory, which is the fallback if this one does not exist there.
+    // setns(2) changes to the root directory, which is the fallback if this one does not exist there.
     let _ = directory.and_then(std::env::set_current_dir);
     Ok(())
 }
 
-/// Splits words from flags: `plain` ones stand alone, possibly in one word; those in
-/// `valued` take the rest of their word or the next one, of which `-o`'s and `-N`'s are kept.
+/// Separates positional arguments from flags. The letters in `plain` take no value and can be combined. Those in
+/// `valued` take the rest of their argument or the next one; only the values of `-o` and `-N` are kept.
 fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Result<Parsed, String> {
     let mut args = args;
     let mut parsed = Parsed { words: Vec::new(), flags: Vec::new(), options: Vec::new(), namespace: None };
@@ -137,7 +137,7 @@ fn parse(args: impl Iterator<Item = OsString>, plain: &str, valued: &str) -> Res
                 }
                 break;
             } else {
-                return Err(format!("-{letter} is no flag of this helper"));
+                return Err(format!("unknown flag -{letter}"));
             }
         }
     }
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_calls_are_read_as_mount_8_makes_them() {
+    fn parses_the_calls_of_mount_8() {
         let call = MountCall {
             name: "photos".into(),
             target: "/mnt/photos".into(),
@@ -182,12 +182,21 @@ mod tests {
     }
 
     #[test]
-    fn umount_calls_are_read_as_umount_8_makes_them() {
+    fn parses_the_calls_of_umount_8() {
         let call = UmountCall::parse(words("/mnt/photos -lnr -t fuse.nexus")).unwrap();
         assert_eq!(
             call,
             UmountCall { target: "/mnt/photos".into(), lazy: true, force: false, read_only: true, namespace: None }
         );
         assert!(UmountCall::parse(words("a b")).unwrap_err().contains("usage"));
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config { cases: 256, failure_persistence: None, ..Default::default() })]
+
+        #[test]
+        fn arbitrary_arguments_never_panic(line in "[-oNtsflré ]{0,20}") {
+            let _ = (MountCall::parse(words(&line)), UmountCall::parse(words(&line)));
+        }
     }
 }

@@ -1,94 +1,93 @@
-//! How far something is that takes long: a bar on a terminal, else a line now and then.
+//! Progress bars and spinners, drawn on standard error if it is a terminal.
 
-use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
-use nexus::config::ByteSize;
+use indicatif::{ProgressBar, ProgressStyle};
+use nexus_kernel::text::printable;
 
-/// Places in the bar.
-const BAR: u64 = 24;
-/// Lines that are printed where there is no terminal, at the most.
-const LINES: u64 = 10;
+const REDRAW_INTERVAL: Duration = Duration::from_millis(120);
+const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";
+const BYTES: &str = "{msg} [{bar:24}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
 
-/// Bytes of which some are done.
-pub struct Progress {
-    total: u64,
-    /// Tenths that were told.
-    told: Option<u64>,
-    is_terminal: bool,
-}
+/// The progress of a long operation. Dropping it erases it.
+pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// Nothing of `total` bytes is done.
-    pub fn new(total: u64) -> Progress {
-        Progress { total, told: None, is_terminal: std::io::stderr().is_terminal() }
+    /// A spinner with the elapsed time, for work of unknown size.
+    pub fn spinner(phase: &str) -> Progress {
+        Progress::start(SPINNER, phase)
     }
 
-    /// So many bytes are left. Nothing is told of nothing.
-    pub fn left(&mut self, left: u64) {
-        let done = self.total.saturating_sub(left);
-        let tenth = part(done, self.total, LINES);
-        if self.is_terminal && self.total > 0 {
-            eprint!("\r{} {}   ", bar(done, self.total), text(done, self.total));
-            let _ = std::io::stderr().flush();
-        } else if self.total > 0 && self.told != Some(tenth) {
-            eprintln!("{}", text(done, self.total));
+    /// A bar that counts bytes.
+    pub fn bytes(phase: &str, total: u64) -> Progress {
+        let progress = Progress::start(BYTES, phase);
+        progress.set_bytes(0, total);
+        progress
+    }
+
+    /// Shows a spinner while `work` runs.
+    pub fn during<T>(phase: &str, work: impl FnOnce() -> T) -> T {
+        let _progress = Progress::spinner(phase);
+        work()
+    }
+
+    fn start(template: &str, phase: &str) -> Progress {
+        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());
+        let progress = Progress(ProgressBar::no_length().with_style(style.progress_chars("#>-").tick_chars("|/-\\ ")));
+        progress.set_phase(phase);
+        if !progress.0.is_hidden() {
+            progress.0.enable_steady_tick(REDRAW_INTERVAL);
         }
-        self.told = Some(tenth);
+        progress
     }
 
-    /// Nothing more is told.
-    pub fn end(self) {
-        if self.is_terminal && self.told.is_some() && self.total > 0 {
-            eprintln!();
-        }
+    /// Says what the operation is doing.
+    pub fn set_phase(&self, phase: &str) {
+        self.0.set_message(printable(phase).to_string());
     }
-}
 
-/// Tells on a terminal, in place of what it told before, how far it is.
-pub fn progress(text: &str) {
-    if std::io::stderr().is_terminal() {
-        eprint!("\r{text}   ");
-        let _ = std::io::stderr().flush();
+    /// Moves the bar.
+    pub fn set_bytes(&self, done: u64, total: u64) {
+        self.0.set_length(total);
+        self.0.set_position(done);
     }
-}
 
-/// Ends that line.
-pub fn end_progress(shown: bool) {
-    if shown && std::io::stderr().is_terminal() {
-        eprintln!();
+    /// Hides the progress while `print` writes to the terminal.
+    pub fn suspend(&self, print: impl FnOnce()) {
+        self.0.suspend(print);
     }
 }
 
-fn part(done: u64, total: u64, parts: u64) -> u64 {
-    let part = u128::from(done.min(total)) * u128::from(parts) / u128::from(total.max(1));
-    u64::try_from(part).unwrap_or(parts)
-}
-
-fn bar(done: u64, total: u64) -> String {
-    (0..BAR).map(|at| if at < part(done, total, BAR) { '#' } else { '.' }).collect()
-}
-
-fn text(done: u64, total: u64) -> String {
-    format!("{} of {} sent", ByteSize(done), ByteSize(total))
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use indicatif::ProgressDrawTarget;
+
     use super::*;
 
     #[test]
-    fn a_bar_grows_and_is_full_only_at_the_end() {
-        assert_eq!(bar(0, 100), "........................");
-        assert_eq!(bar(50, 100), "############............");
-        assert_eq!(bar(99, 100), "#######################.");
-        assert_eq!(bar(100, 100), "########################");
-        assert_eq!(bar(u64::MAX, u64::MAX).matches('#').count(), 24);
-        assert_eq!(text(1 << 20, 3 << 20), "1 MiB of 3 MiB sent");
+    fn templates_are_valid() {
+        for template in [SPINNER, BYTES] {
+            assert!(ProgressStyle::with_template(template).is_ok(), "{template}");
+        }
     }
 
     #[test]
-    fn lines_are_few() {
-        let tenths: std::collections::BTreeSet<u64> = (0..=1000).map(|done| part(done, 1000, LINES)).collect();
-        assert_eq!(tenths.len(), 11);
+    fn a_bar_follows_the_bytes_and_ends_when_dropped() {
+        let progress = Progress::bytes("a\nb", 100);
+        let bar = progress.0.clone();
+        bar.set_draw_target(ProgressDrawTarget::hidden());
+        for (done, total) in [(0, 100), (50, 100), (99, 200), (u64::MAX, u64::MAX)] {
+            progress.set_bytes(done, total);
+            assert_eq!((bar.position(), bar.length()), (done, Some(total)));
+        }
+        assert_eq!(bar.message(), "a\\nb");
+        drop(progress);
+        assert!(bar.is_finished());
     }
 }

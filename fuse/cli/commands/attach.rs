@@ -1,30 +1,70 @@
-//! `nexus-fuse attach` and `nexus-fuse detach`.
+//! `nexus-fuse attach`: shows an existing bucket's objects as files in a directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::{Arg, Args};
+use nexus::input;
 use nexus_kernel::text::printable;
 
-use crate::attach::{Spec, SpecLimits};
-use crate::cli::attach_args::AttachArgs;
-use crate::cli::find;
-use crate::control::{ControlError, Reply, Request, StoreLimitsText};
+use crate::attach::Spec;
+use crate::cli::args::{LimitArgs, StoreLocation};
+use crate::cli::output::print_line;
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
+use crate::control::{Reply, Request};
 
-/// Longest that a daemon asks a bucket whether it answers, and then some.
-const PATIENCE: Duration = Duration::from_secs(60);
+const EXAMPLES: &str = "\
+Examples:
+  mkdir /mnt/nexus/data && nexus-fuse attach s3://bucket/prefix /mnt/nexus/data --region eu-west-1
+  nexus-fuse attach s3://bucket /mnt/nexus/logs --read-only --refresh 60
+  nexus-fuse attach s3://bucket /mnt/nexus/x --endpoint http://127.0.0.1:9000
+  nexus-fuse attach s3://bucket /mnt/nexus/slow --max-requests 4 --download-limit 10M
+  nexus-fuse attach s3://theirs /mnt/nexus/theirs --credentials-file /etc/nexus/theirs --profile work
 
-/// Attaches a bucket; answers what to print.
-pub fn attach(args: &AttachArgs) -> Result<String, String> {
-    let target = absolute(&args.target)?;
-    let place = &args.place;
-    let credentials = place.credentials()?;
+Each object is a file and each common prefix a directory, for reading and writing. Files are
+uploaded whole at close and fsync, and close reports whether that succeeded. While the bucket is
+unreachable they wait on the local disk. There are no links, and files have no owners or
+permissions of their own. The manual lists the other differences.
+
+The bucket is attached again at every mount, until you `detach` it. The daemon uses the credentials
+that it was started with (see `mount --help`), or those in --credentials-file. `store set` changes
+the limits.";
+
+/// Show an existing bucket's objects as files in a directory
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, mut_args(existing_bucket))]
+pub struct AttachArgs {
+    #[command(flatten)]
+    location: StoreLocation,
+    /// An empty directory in a mounted volume
+    pub target: PathBuf,
+    /// How soon other clients' changes become visible: seconds, or a time such as 5m
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = input::seconds)]
+    refresh: u64,
+    /// Reject changes
+    #[arg(long)]
+    read_only: bool,
+    /// Keep modification times in object metadata, as rclone and s3fs do, so that rsync -a skips unchanged files. Costs
+    /// one request for each file that is examined
+    #[arg(long)]
+    keep_mtime: bool,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &AttachArgs) -> CommandResult {
+    let target = resolve(&args.target)?;
+    let location = &args.location;
+    let credentials = location.credentials()?;
     let spec = Spec {
         number: Spec::new_number(),
         path: PathBuf::new(),
         directory: None,
-        url: place.url.to_existing(),
-        endpoint: place.endpoint.clone(),
-        region: place.region.clone(),
+        url: location.url.to_existing(),
+        endpoint: location.endpoint.clone(),
+        region: location.region.clone(),
         profile: credentials.as_ref().and_then(|from| from.profile.clone()),
         credentials: credentials.map(|from| from.file),
         refresh_sec: args.refresh,
@@ -35,48 +75,40 @@ pub fn attach(args: &AttachArgs) -> Result<String, String> {
         true => Request::AttachKeepingMtime { target: target.clone(), spec },
         false => Request::Attach { target: target.clone(), spec },
     };
-    ask(&target, &request)?;
-    Ok(format!("{} is attached at {}", printable(&place.url.to_string()), printable(&target)))
+
+    Progress::during("contacting the bucket", || send(&target, &request))?;
+    print_line(&format!("{} is attached at {}", location.url, printable(&target)))
 }
 
-/// Detaches what is attached at `target`; answers what to print.
-pub fn detach(target: &Path, discard: bool) -> Result<String, String> {
-    let target = absolute(target)?;
-    ask(&target, &Request::Detach { target: target.clone(), discard })?;
-    Ok(format!("{} is detached; its objects stay in the bucket", printable(&target)))
-}
-
-/// Changes the limits of what is attached at `target`; answers them.
-pub fn set(target: &Path, limits: StoreLimitsText) -> Result<SpecLimits, String> {
-    let target = absolute(target)?;
-    match ask(&target, &Request::AttachmentSet { target: target.clone(), limits })? {
-        Reply::Limits { limits } => Ok(limits),
-        other => Err(find::unexpected(&other)),
+/// Parses the URL as that of an existing bucket, whose prefix is taken literally.
+fn existing_bucket(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "url" => arg.value_parser(nexus::config::StoreUrl::parse_existing),
+        _ => arg,
     }
 }
 
-/// The absolute path without links, as the mount table writes it.
-fn absolute(target: &Path) -> Result<PathBuf, String> {
-    // The root of an attached bucket that does not answer need not be looked at, and a directory that is gone can
-    // still be named, to have what was attached there forgotten.
+/// Resolves an attachment's directory to its path in the mount table.
+pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
+    // Falls back to an ancestor: the root of an unreachable bucket can't be examined, and a deleted directory must still
+    // be accepted so that it can be detached.
     let through = |path: &Path, above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
     let above = || {
         let absolute = std::path::absolute(target).ok()?;
         absolute.ancestors().skip(1).find_map(|above| through(&absolute, above))
     };
     let path = target.canonicalize().or_else(|error| above().ok_or(error));
-    path.map_err(|error| format!("{} can't be used: {error}", printable(&target)))
+    path.map_err(|error| format!("cannot access {}: {error}", printable(&target)))
 }
 
-fn ask(target: &Path, request: &Request) -> Result<Reply, String> {
+/// Sends a request to the daemon of the innermost volume that contains `target`.
+pub(super) fn send(target: &Path, request: &Request) -> Result<Reply, String> {
+    /// Longer than the daemon waits for a bucket to respond.
+    const TIMEOUT: Duration = Duration::from_secs(60);
     let mounted = find::mounted()?;
     let point = |volume: &find::Volume| volume.mount.as_ref().map(|mount| mount.target.clone());
-    let around = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));
-    let volume = around.max_by_key(|volume| point(volume).map_or(0, |point| point.components().count()));
-    let volume = volume.ok_or_else(|| format!("{} is not below a mount of Nexus", printable(&target)))?;
-    match volume.ask(request, PATIENCE) {
-        Ok(reply) => Ok(reply),
-        Err(ControlError::NobodyThere(_)) => Err(format!("the daemon of {} is gone: mount it again", volume.name())),
-        Err(error) => Err(error.to_string()),
-    }
+    let containing = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));
+    let volume = containing.max_by_key(|volume| point(volume).map_or(0, |point| point.components().count()));
+    let volume = volume.ok_or_else(|| format!("{} is not on a Nexus mount", printable(&target)))?;
+    volume.request(request, TIMEOUT)
 }

@@ -1,154 +1,197 @@
-//! `nexus-fuse flush`: content of a volume, or of a part of it, is sent to its store.
+//! `nexus-fuse flush`: uploads the pending content of a volume or subtree, and waits for it.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nexus::config::ByteSize;
+use clap::Args;
+use nexus_kernel::text::printable;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
+use signal_hook::iterator::{Handle, Signals};
 
-use super::place::{Kind, walk};
-use crate::cli::find;
+use crate::cli::args::VolumeSelector;
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::{print_line, size, warn};
 use crate::cli::progress::Progress;
-use crate::control::{ControlError, Reply, Request};
+use crate::cli::walk::walk_files;
+use crate::cli::{CommandResult, find};
+use crate::control::{Reply, Request};
 
-/// One step may have to send a whole segment over a slow line.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// How long a daemon may take to say what waits for its stores.
-const STATUS_PATIENCE: Duration = Duration::from_secs(5);
-/// Exit status of a program that a signal ended, less the signal's number.
-const SIGNALED: i32 = 128;
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse flush /mnt/nexus && echo everything is in the bucket
+  nexus-fuse flush /mnt/nexus/project    # only this directory
 
-/// Has the daemon send what is only on its disk, a step at a time; answers what to print.
-pub fn run(target: Option<&Path>) -> Result<String, String> {
-    if let Some((volume, path)) = target.and_then(inside) {
-        flush_below(&volume, &path)?;
-        return Ok(format!("nothing of {} is left to be sent", nexus_kernel::text::printable(&path)));
-    }
-    let volume = find::by_name(target, None)?;
-    flush_all(&volume)?;
-    Ok("nothing is left to be sent".to_owned())
+The daemon uploads content by itself soon after it is written. Flushing a whole volume also backs
+up its metadata. Writes made during the flush are not waited for. Ctrl-C only stops the waiting:
+the daemon keeps uploading. On a volume without a store, the command makes everything durable.";
+
+/// Upload pending content now, and wait for it
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, mut_arg("target", |target| target.help(
+    "A file or directory on a mount, or a whole volume by mount point, data directory or name [default: the default \
+     volume, else the mount that contains the current directory, else the only mount]"
+)))]
+pub struct FlushArgs {
+    #[command(flatten)]
+    volume: VolumeSelector,
 }
 
-/// The file or directory that `target` is, below the top of a mounted volume.
-fn inside(target: &Path) -> Option<(find::Volume, PathBuf)> {
+/// Runs the command.
+pub fn run(args: &FlushArgs) -> CommandResult {
+    let target = args.volume.name();
+    if let Some((volume, path)) = target.and_then(subtree) {
+        flush_subtree(&volume, &path)?;
+        return print_line(&format!("no uploads pending for {}", printable(&path)));
+    }
+    flush_all(&find::by_name(target, None)?)?;
+    print_line("no uploads pending")
+}
+
+/// Resolves `target` if it is a file or directory below the root of a mounted volume.
+fn subtree(target: &Path) -> Option<(find::Volume, PathBuf)> {
     let (volume, path) = find::containing_zones(target).ok()?;
-    let is_top = volume.mount.as_ref().is_some_and(|mount| mount.target == path && !mount.is_zone());
-    (!is_top && !find::is_data_folder(&path)).then_some((volume, path))
+    let is_root = volume.mount.as_ref().is_some_and(|mount| mount.target == path && !mount.is_zone());
+    (!is_root && !find::is_data_dir(&path)).then_some((volume, path))
 }
 
-/// Waits until all that a volume has is in its stores.
+/// Waits until everything written to the volume so far is in its stores.
 pub(super) fn flush_all(volume: &find::Volume) -> Result<(), String> {
-    let waiting = Waiting::begin()?;
-    let (mut meant, mut progress) = (None, None);
-    // The first step may take long, and what there is in all is known before.
-    if let Some(left) = waiting_bytes(volume) {
-        waiting.left(left);
-        progress.insert(Progress::new(left)).left(left);
+    let mut upload = Upload::start()?;
+    // The first step can take long, so get the total beforehand.
+    if let Some(left) = pending_bytes(volume) {
+        upload.set_left(left);
     }
+    let mut mark = None;
     loop {
-        let (left, mark) = ask(volume, &Request::Flush { mark: meant })?;
-        meant = Some(mark);
-        waiting.left(left);
-        progress.get_or_insert_with(|| Progress::new(left)).left(left);
+        let (left, first_mark) = step(volume, &Request::Flush { mark })?;
+        mark = Some(first_mark);
+        upload.set_left(left);
         if left == 0 {
-            break;
+            return Ok(());
         }
-    }
-    progress.into_iter().for_each(Progress::end);
-    Ok(())
-}
-
-/// Bytes that are meant for stores and are not there; `None` if nobody can tell.
-pub(super) fn waiting_bytes(volume: &find::Volume) -> Option<u64> {
-    match volume.ask(&Request::Status, STATUS_PATIENCE) {
-        // A volume in memory is gone with its daemon, and sends nothing at the next mount.
-        Ok(Reply::Status(status)) if status.store.as_ref().is_some_and(|store| store.volatile) => Some(0),
-        Ok(Reply::Status(status)) => {
-            Some(status.store.iter().chain(&status.stores).map(|store| store.waiting_bytes).sum())
-        }
-        _ => None,
     }
 }
 
-/// The same for what there is now of the files below `path`.
-fn flush_below(volume: &find::Volume, path: &Path) -> Result<(), String> {
+/// The bytes that await upload, or `None` if the daemon does not respond.
+pub(super) fn pending_bytes(volume: &find::Volume) -> Option<u64> {
+    let status = volume.status(Duration::from_secs(5)).ok()?;
+    // A volume in memory is lost with its daemon, and uploads nothing at the next mount.
+    if status.store.as_ref().is_some_and(|store| store.volatile) {
+        return Some(0);
+    }
+    Some(status.store.iter().chain(&status.stores).map(|store| store.waiting_bytes).sum())
+}
+
+/// Waits until the current content of the files at or below `path` is in their stores.
+fn flush_subtree(volume: &find::Volume, path: &Path) -> Result<(), String> {
     let (mut mark, mut total) = (None, 0u64);
-    let mut files: Vec<(Vec<u64>, u64)> = Vec::new();
-    walk(path, &mut |inodes, kind| {
-        if kind == Kind::Files {
-            let request = Request::FlushFiles { inodes: inodes.to_vec(), mark, send: false };
-            let (left, newest) = ask(volume, &request)?;
-            mark = mark.or(Some(newest));
-            total = total.saturating_add(left);
-            if left > 0 {
-                files.push((inodes.to_vec(), left));
-            }
+    let mut batches: Vec<(Vec<u64>, u64)> = Vec::new();
+    let scanning = Progress::spinner("scanning");
+    walk_files(path, |inodes| {
+        let (left, newest) = step(volume, &Request::FlushFiles { inodes: inodes.to_vec(), mark, send: false })?;
+        mark = mark.or(Some(newest));
+        total = total.saturating_add(left);
+        if left > 0 {
+            batches.push((inodes.to_vec(), left));
         }
         Ok(())
     })?;
-    let waiting = Waiting::begin()?;
-    let mut progress = Progress::new(total);
-    progress.left(total);
-    for (inodes, counted) in files {
-        let others = total.saturating_sub(counted);
+    drop(scanning);
+    let mut upload = Upload::start()?;
+    upload.set_left(total);
+    for (inodes, batch_bytes) in batches {
+        total = total.saturating_sub(batch_bytes);
         loop {
-            let (left, _) = ask(volume, &Request::FlushFiles { inodes: inodes.clone(), mark, send: true })?;
-            waiting.left(others.saturating_add(left));
-            progress.left(others.saturating_add(left));
+            let (left, _) = step(volume, &Request::FlushFiles { inodes: inodes.clone(), mark, send: true })?;
+            upload.set_left(total.saturating_add(left));
             if left == 0 {
                 break;
             }
         }
-        total = others;
     }
-    progress.end();
     Ok(())
 }
 
-fn ask(volume: &find::Volume, request: &Request) -> Result<(u64, u64), String> {
-    match volume.ask(request, PATIENCE) {
-        Ok(Reply::Flushed { left_bytes, mark }) => Ok((left_bytes, mark)),
-        Ok(other) => Err(find::unexpected(&other)),
-        Err(ControlError::NobodyThere(_)) => Err(format!("{} is not mounted: mount it, then flush", volume.name())),
-        Err(error) => Err(error.to_string()),
+/// Runs one step of a flush. Returns the bytes left and the flush's mark.
+fn step(volume: &find::Volume, request: &Request) -> Result<(u64, u64), String> {
+    match volume.request(request, STEP_TIMEOUT)? {
+        Reply::Flushed { left_bytes, mark } => Ok((left_bytes, mark)),
+        other => Err(find::unexpected(&other)),
     }
 }
 
-/// While this lives, SIGINT and SIGTERM end the program with a sentence that says what goes on
-/// without it.
-struct Waiting {
+/// Reports the progress of an upload: a bar on a terminal, otherwise a line for each tenth, for the logs of shutdown
+/// scripts. While it exists, SIGINT and SIGTERM exit with a message that the daemon keeps uploading.
+struct Upload {
+    progress: Progress,
+    /// The first value of `left`.
+    total: Option<u64>,
+    last_tenth: Option<u128>,
+    /// The bytes left, or `u64::MAX` while that is unknown.
     left: Arc<AtomicU64>,
-    handle: signal_hook::iterator::Handle,
+    signals: Handle,
 }
 
-impl Waiting {
-    fn begin() -> Result<Waiting, String> {
-        let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(|error| format!("cannot take signals: {error}"))?;
+impl Upload {
+    fn start() -> Result<Upload, String> {
+        let mut signals =
+            Signals::new([SIGINT, SIGTERM]).map_err(|error| format!("cannot install signal handlers: {error}"))?;
         let (handle, left) = (signals.handle(), Arc::new(AtomicU64::new(u64::MAX)));
-        let known = left.clone();
+        let shared_left = left.clone();
         std::thread::spawn(move || {
             if let Some(signal) = signals.forever().next() {
-                let left = match known.load(Ordering::Relaxed) {
-                    u64::MAX => "some of it may still be only on this disk".to_owned(),
-                    left => format!("{} are still only on this disk", ByteSize(left)),
+                let left = match shared_left.load(Ordering::Relaxed) {
+                    u64::MAX => "content may still be".to_owned(),
+                    left => format!("{} still", size(left)),
                 };
-                eprintln!("\nnexus-fuse: not waiting any more; {left}, and the daemon goes on sending");
-                std::process::exit(SIGNALED + signal);
+                eprintln!();
+                warn(&format!("interrupted: {left} pending upload, and the daemon keeps uploading"));
+                // The status that shells report for a program killed by the signal.
+                std::process::exit(128 + signal);
             }
         });
-        Ok(Waiting { left, handle })
+        Ok(Upload { progress: Progress::bytes("uploading", 0), total: None, last_tenth: None, left, signals: handle })
     }
 
-    fn left(&self, bytes: u64) {
-        self.left.store(bytes, Ordering::Relaxed);
+    fn set_left(&mut self, left: u64) {
+        self.left.store(left, Ordering::Relaxed);
+        let total = *self.total.get_or_insert(left);
+        let done = total.saturating_sub(left);
+        self.progress.set_bytes(done, total);
+        let tenth = Some(tenths(done, total));
+        if total > 0 && !std::io::stderr().is_terminal() && self.last_tenth != tenth {
+            eprintln!("{}", progress_line(done, total));
+        }
+        self.last_tenth = tenth;
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Upload {
     fn drop(&mut self) {
-        self.handle.close();
+        self.signals.close();
+    }
+}
+
+fn tenths(done: u64, total: u64) -> u128 {
+    u128::from(done) * 10 / u128::from(total.max(1))
+}
+
+fn progress_line(done: u64, total: u64) -> String {
+    format!("{} of {} sent", size(done), size(total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_without_a_terminal_is_at_most_eleven_lines() {
+        let steps: std::collections::BTreeSet<_> = (0..=1000).map(|done| tenths(done, 1000)).collect();
+        assert_eq!(steps.len(), 11);
+        assert_eq!((tenths(999, 1000), tenths(u64::MAX, u64::MAX)), (9, 10));
+        assert_eq!(progress_line(1 << 20, 3 << 20), "1 MiB of 3 MiB sent");
     }
 }

@@ -1,122 +1,190 @@
-//! `nexus-fuse fsck`: through the daemon if there is one, else on the data folder itself.
+//! `nexus-fuse fsck`: checks a volume for damage, and optionally repairs it.
 
-use std::fmt::Display;
-use std::path::Path;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
 use nexus::Config;
-use nexus_kernel::text::printable;
+use serde::Serialize;
+use serde_json::json;
 
-use crate::cli::find;
-use crate::cli::fsck_args::FsckArgs;
+use crate::cli::args::{VolumeSelector, typed_path};
+use crate::cli::output::{Format, check_status, count};
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
 use crate::control::{ControlError, Reply, Request};
 use crate::daemon::logger;
 
-/// A deep check reads everything.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse fsck                                   # the default volume
+  nexus-fuse fsck --deep /srv/photos                # a data directory, including all content
+  nexus-fuse fsck /mnt/nexus                        # a mounted volume, through its daemon
+  nexus-fuse fsck --repair --dry-run /srv/photos    # only show what a repair would do
+  nexus-fuse fsck --repair /srv/photos
 
-/// Looks for damage, prints what it finds, and answers the exit status: 0 none, 1 some.
-pub fn run(args: &FsckArgs) -> Result<ExitCode, String> {
+Prints a line for each finding. Exits with 0 if there is no damage, 1 if there is damage, and 2 if
+the volume could not be checked. Changes nothing without --repair.
+
+A repair needs the volume unmounted and its stores reachable. It first copies the metastore to
+meta/root.redb.before-repair-TIME in the data directory, and logs its actions to repair.log there.
+To undo a repair, put the copy back before the next mount.
+
+A repair deletes no content: files without a name go to /lost+found. If part of a file's content
+is lost, the rest is kept, reading the lost part returns EIO, the file is listed, and the exit
+status is 1. If you can still recover the missing content, do that first. A damaged metastore is
+rebuilt from its local backup and the WAL.";
+
+/// Check a volume for damage, and optionally repair it
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct FsckArgs {
+    #[command(flatten)]
+    volume: VolumeSelector,
+    /// Also read all content and verify its checksums
+    #[arg(long)]
+    deep: bool,
+    /// Repair what can be repaired. The volume must not be mounted
+    #[arg(long)]
+    repair: bool,
+    /// With --repair: only show what would be done
+    #[arg(short = 'n', long, requires = "repair")]
+    dry_run: bool,
+    /// Read this configuration file instead of the default one
+    #[arg(long, value_name = "FILE", value_parser = typed_path())]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &FsckArgs) -> CommandResult {
     logger::init(log::LevelFilter::Error);
-    let volume = find::to_check(args.target.as_deref().or(args.mount.as_deref()), args.config.as_deref())?;
+    let volume = find::to_check(args.volume.name(), args.config.as_deref())?;
     if args.repair {
         return repair(&volume, args);
     }
-    let (findings, checked) = match volume.ask(&Request::Check { deep: args.deep }, PATIENCE) {
-        Ok(Reply::Findings { findings, checked }) => (findings, checked),
-        Ok(other) => return Err(find::unexpected(&other)),
-        Err(ControlError::NobodyThere(_)) => match &volume.data {
-            Some(data) => offline(data, args)?,
-            None => return Err(format!("{}: its data folder is not known", volume.name())),
-        },
-        Err(error) => return Err(error.to_string()),
-    };
-    let sound = tell(volume.name(), &findings, &checked);
-    Ok(ExitCode::from(u8::from(!sound)))
+    let phase = if args.deep { "checking metadata and reading all content" } else { "checking metadata" };
+    let check = Progress::during(phase, || check(&volume, args))?;
+    args.format.print(&check.lines(&volume.name()), &check)?;
+    Ok(check_status(check.ok))
 }
 
-/// Prints findings; answers whether none is damage.
-fn tell(name: impl Display, findings: &[String], checked: &str) -> bool {
-    for finding in findings {
-        println!("{}", printable(finding));
-    }
-    let damage = findings.iter().filter(|finding| !finding.starts_with("note: ")).count();
-    if damage == 0 {
-        println!("{name}: no damage ({checked})");
-    } else {
-        println!("{name}: DAMAGED, {damage} findings ({checked})");
-    }
-    damage == 0
+/// The result of a check.
+#[derive(Serialize)]
+struct Check {
+    ok: bool,
+    findings: Vec<String>,
+    /// A summary of what was checked.
+    checked: String,
 }
 
-/// Puts right what can be, or tells what that would be. Only where no daemon has the volume.
-fn repair(volume: &find::Volume, args: &FsckArgs) -> Result<ExitCode, String> {
-    let data = volume.data.as_deref().ok_or_else(|| format!("{}: its data folder is not known", volume.name()))?;
+impl Check {
+    fn new(findings: Vec<String>, checked: String) -> Check {
+        Check { ok: Check::damage(&findings) == 0, findings, checked }
+    }
+
+    /// Counts the findings that are not mere notes.
+    fn damage(findings: &[String]) -> u64 {
+        findings.iter().filter(|finding| !finding.starts_with("note: ")).count() as u64
+    }
+
+    fn lines(&self, name: &str) -> Vec<String> {
+        let verdict = match Check::damage(&self.findings) {
+            0 => "no damage".to_owned(),
+            damage => format!("DAMAGED, {}", count(damage, "finding")),
+        };
+        self.findings.iter().cloned().chain([format!("{name}: {verdict} ({})", self.checked)]).collect()
+    }
+}
+
+/// Checks through the daemon if there is one, otherwise on the data directory.
+fn check(volume: &find::Volume, args: &FsckArgs) -> Result<Check, String> {
+    /// A deep check reads all content in one request.
+    const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+    match volume.ask(&Request::Check { deep: args.deep }, TIMEOUT) {
+        Ok(Reply::Findings { findings, checked }) => Ok(Check::new(findings, checked)),
+        Ok(other) => Err(find::unexpected(&other)),
+        Err(ControlError::NobodyThere(_)) => check_offline(data_dir(volume)?, args),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Checks an unmounted volume. Damage that prevents opening it is a finding, not an error.
+fn check_offline(data: &Path, args: &FsckArgs) -> Result<Check, String> {
+    match nexus::check::offline(&config(data, args)?, args.deep) {
+        Ok(report) => Ok(Check::new(report.findings, report.checked)),
+        Err(nexus::Error::Damaged { problem, .. }) => Ok(Check::new(
+            vec![format!("damage: {problem}")],
+            "the volume cannot be opened, so nothing else was checked".to_owned(),
+        )),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Repairs an unmounted volume, or shows what a repair would do.
+fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
+    let (data, name) = (data_dir(volume)?, volume.name());
     if let Ok(Some(_)) = nexus::folder::DataFolder::holder(data) {
-        return Err(format!("{} is in use: unmount it before it is repaired", volume.name()));
+        return Err(format!("{name} is in use: unmount it before repairing it"));
     }
     let config = config(data, args)?;
     if args.dry_run {
-        let report = nexus::repair::dry_run(&config).map_err(beyond_repair)?;
-        list(&report, "would be");
-        println!("{}: {} repairs would be made; nothing was changed", volume.name(), report.repairs.len());
-        return Ok(ExitCode::from(u8::from(!report.repairs.is_empty())));
+        let report = Progress::during("planning repairs", || nexus::repair::dry_run(&config)).map_err(repair_error)?;
+        let (mut lines, ok) = (repair_lines(&report, "would be"), report.repairs.is_empty());
+        lines.push(format!(
+            "{name}: {} would be made; nothing was changed",
+            count(report.repairs.len() as u64, "repair")
+        ));
+        args.format.print(&lines, &json!({ "ok": ok, "repairs": report.repairs, "incomplete_files": report.lossy }))?;
+        return Ok(check_status(ok));
     }
-    let (report, after) = nexus::repair::repair(&config, args.deep).map_err(beyond_repair)?;
-    list(&report, "are");
-    match &report.backup {
-        Some(backup) if backup.exists() => {
-            println!(
-                "{}: {} repairs; the metadata before them is {}",
-                volume.name(),
-                report.repairs.len(),
-                backup.display()
-            );
-        }
-        None if report.repairs.is_empty() => println!("{}: nothing needed a repair", volume.name()),
-        // There was none, or it was as it should be.
-        _ => println!("{}: {} repairs", volume.name(), report.repairs.len()),
-    }
-    let sound = tell(volume.name(), &after.findings, &after.checked);
-    Ok(ExitCode::from(u8::from(!sound || !report.lossy.is_empty())))
+    let (report, after) =
+        Progress::during("repairing", || nexus::repair::repair(&config, args.deep)).map_err(repair_error)?;
+    let mut lines = repair_lines(&report, "is");
+    let repairs = count(report.repairs.len() as u64, "repair");
+    // There is no backup if the metastore was missing, or did not need changing.
+    let backup = report.backup.as_ref().filter(|backup| backup.exists()).map(|backup| backup.to_string_lossy());
+    lines.push(match &backup {
+        Some(backup) => format!("{name}: {repairs}; the previous metadata is saved as {backup}"),
+        None if report.backup.is_none() && report.repairs.is_empty() => format!("{name}: nothing needed a repair"),
+        None => format!("{name}: {repairs}"),
+    });
+    let after = Check::new(after.findings, after.checked);
+    lines.extend(after.lines(&name));
+    let ok = after.ok && report.lossy.is_empty();
+    let json = json!({
+        "ok": ok,
+        "repairs": report.repairs,
+        "incomplete_files": report.lossy,
+        "backup": backup,
+        "findings": after.findings,
+        "checked": after.checked,
+    });
+    args.format.print(&lines, &json)?;
+    Ok(check_status(ok))
 }
 
-/// Says why a repair did not begin. Other commands send whoever meets damage here, so this one must not.
-fn beyond_repair(error: nexus::Error) -> String {
+/// Explains why a repair did not start. The usual message for damage recommends `fsck --repair`, so it is replaced.
+fn repair_error(error: nexus::Error) -> String {
     match error {
         nexus::Error::Damaged { path, problem } => {
-            format!("{}: {problem}. Nothing was changed: this is damage that --repair can't put right", path.display())
+            format!("{}: {problem}. Nothing was changed: --repair cannot fix this damage", path.display())
         }
         other => other.to_string(),
     }
 }
 
-fn list(report: &nexus::repair::RepairReport, are: &str) {
-    for line in &report.repairs {
-        println!("repair: {}", printable(line));
-    }
-    for file in &report.lossy {
-        let file = printable(file);
-        println!("lost: bytes of {file} {are} gone, and reading them gives EIO: have it from a backup");
-    }
+fn repair_lines(report: &nexus::repair::RepairReport, verb: &str) -> Vec<String> {
+    let lost = |file| format!("lost: part of {file} {verb} gone, and reading it returns EIO: restore it from a backup");
+    report.repairs.iter().map(|line| format!("repair: {line}")).chain(report.lossy.iter().map(lost)).collect()
+}
+
+fn data_dir(volume: &find::Volume) -> Result<&Path, String> {
+    volume.data.as_deref().ok_or_else(|| format!("the data directory of {} is unknown", volume.name()))
 }
 
 fn config(data: &Path, args: &FsckArgs) -> Result<Config, String> {
     let settings = nexus::Settings { data: Some(data.to_owned()), ..nexus::Settings::default() };
     Config::load(args.config.as_deref(), settings).map_err(|error| error.to_string())
-}
-
-/// Checks a volume that no daemon has. Damage so bad that it cannot even be opened is a
-/// finding, too.
-fn offline(data: &Path, args: &FsckArgs) -> Result<(Vec<String>, String), String> {
-    let config = config(data, args)?;
-    match nexus::check::offline(&config, args.deep) {
-        Ok(report) => Ok((report.findings, report.checked)),
-        Err(nexus::Error::Damaged { problem, .. }) => Ok((
-            vec![format!("damage: {problem}")],
-            "the volume cannot be opened, so nothing else was looked at".to_owned(),
-        )),
-        Err(error) => Err(error.to_string()),
-    }
 }

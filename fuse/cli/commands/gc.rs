@@ -1,31 +1,59 @@
-//! `nexus-fuse gc`.
+//! `nexus-fuse gc`: frees the space of deleted content now.
 
-use std::time::Duration;
+use clap::Args;
+use serde_json::json;
 
-use nexus::config::ByteSize;
+use crate::cli::args::VolumeSelector;
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::{Format, size, table};
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
+use crate::control::{Reply, Request};
 
-use crate::cli::args::GcArgs;
-use crate::cli::find;
-use crate::control::{ControlError, Reply, Request};
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse gc /mnt/nexus
+  nexus-fuse gc --dry-run /mnt/nexus    # only show what would be freed
 
-/// Collecting reads and copies; large volumes take their time.
-const PATIENCE: Duration = Duration::from_secs(3600);
+The daemon also collects garbage in the background.";
 
-/// Has the daemon give dead space back, or only count it; answers what to print.
-pub fn run(args: &GcArgs) -> Result<String, String> {
-    let volume = find::by_name(args.target.as_deref().or(args.mount.as_deref()), None)?;
-    let request = if args.dry_run { Request::Garbage } else { Request::Gc };
-    match volume.ask(&request, PATIENCE) {
-        Ok(Reply::Reclaimed { bytes }) => Ok(format!("{} given back", ByteSize(bytes))),
-        Ok(Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown }) => Ok(format!(
-            "{} in {dead} dead blobs, {} dead in {sparse} blobs that would be emptied, {unknown} unknown files",
-            ByteSize(dead_bytes),
-            ByteSize(sparse_bytes)
-        )),
-        Ok(other) => Err(find::unexpected(&other)),
-        Err(ControlError::NobodyThere(_)) => {
-            Err(format!("{} is not mounted: mount it, its daemon collects by itself", volume.name()))
+/// Free the space of deleted content now
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct GcArgs {
+    #[command(flatten)]
+    volume: VolumeSelector,
+    /// Only show what would be freed
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &GcArgs) -> CommandResult {
+    let volume = find::by_name(args.volume.name(), None)?;
+    let (request, phase) =
+        if args.dry_run { (Request::Garbage, "looking for garbage") } else { (Request::Gc, "collecting garbage") };
+    match Progress::during(phase, || volume.request(&request, STEP_TIMEOUT))? {
+        Reply::Reclaimed { bytes } => {
+            args.format.print(&[format!("freed {}", size(bytes))], &json!({ "freed_bytes": bytes }))
         }
-        Err(error) => Err(error.to_string()),
+        Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } => {
+            let rows = [
+                ["dead blobs".to_owned(), dead.to_string(), size(dead_bytes)],
+                ["blobs to compact".to_owned(), sparse.to_string(), size(sparse_bytes)],
+                ["unknown files".to_owned(), unknown.to_string(), "-".to_owned()],
+            ];
+            let json = json!({
+                "dead_blobs": dead,
+                "dead_bytes": dead_bytes,
+                "compactable_blobs": sparse,
+                "compactable_bytes": sparse_bytes,
+                "unknown_files": unknown,
+            });
+            args.format.print(&table(["TYPE", "COUNT", "RECLAIMABLE"], rows), &json)
+        }
+        other => Err(find::unexpected(&other)),
     }
 }

@@ -1,31 +1,36 @@
-//! `nexus-fuse completions` and `nexus-fuse man`: both made from the grammar.
+//! `nexus-fuse man`: prints the manual page, or write one for each command.
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
-use clap_complete::Shell;
+use clap::{Args, CommandFactory};
 use clap_mangen::Man;
 
-use crate::cli::args::Cli;
+use crate::cli::args::{hidden_mount_flag, typed_path};
+use crate::cli::{Cli, CommandResult, PROGRAM};
 
-const PROGRAM: &str = "nexus-fuse";
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse man | man -l -
+  nexus-fuse man --out /usr/local/share/man/man1";
 
-/// Prints a completion script.
-pub fn completions(shell: Shell) -> Result<ExitCode, String> {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), PROGRAM, &mut script);
-    print(&script)
+/// Print the manual page, or write one for each command
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
+pub struct ManArgs {
+    /// Write nexus-fuse.1 and a page for each command into this directory
+    #[arg(long, value_name = "DIR", value_parser = typed_path())]
+    out: Option<PathBuf>,
 }
 
-/// Prints the manual page, or writes all of them into `out`.
-pub fn man(out: Option<&Path>) -> Result<ExitCode, String> {
+/// Runs the command.
+pub fn run(args: &ManArgs) -> CommandResult {
     let mut command = Cli::command();
     command.build();
-    let Some(out) = out else {
-        return print(&page(&command).map_err(|error| error.to_string())?);
+    let Some(out) = &args.out else {
+        return print_raw(&page(&command).map_err(|error| error.to_string())?);
     };
     let write = || -> io::Result<()> {
         fs::create_dir_all(out)?;
@@ -50,8 +55,8 @@ fn page(command: &clap::Command) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// A reader that has seen enough is no error.
-fn print(bytes: &[u8]) -> Result<ExitCode, String> {
+/// Writes generated text to standard output. A closed pipe is not an error.
+pub(super) fn print_raw(bytes: &[u8]) -> CommandResult {
     match io::stdout().write_all(bytes) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
         _ => Ok(ExitCode::SUCCESS),

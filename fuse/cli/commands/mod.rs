@@ -1,17 +1,128 @@
-//! The commands, one file each.
+//! The commands. Each file holds one command's arguments, help and action.
 
-pub mod attach;
-pub mod flush;
-pub mod fsck;
-pub mod gc;
-pub mod man;
+mod attach;
+mod completions;
+mod detach;
+mod du;
+mod evict;
+mod flush;
+mod fsck;
+mod gc;
+mod join;
+mod man;
 pub mod metrics;
+mod migrate;
 pub mod mount;
-pub mod place;
-pub mod restore;
-pub mod scrub;
-pub mod status;
-pub mod store;
+mod place;
+mod restore;
+mod scrub;
+mod share;
+mod status;
+mod store;
 pub mod umount;
-pub mod warmup;
+mod warmup;
 pub mod zone;
+
+use std::path::Path;
+
+use clap::Subcommand;
+
+use super::help::Groups;
+use super::{CommandResult, find};
+
+/// The exit status of `fsck` and `scrub` when the volume could not be checked.
+const NOT_CHECKED: u8 = 2;
+
+/// The headings of `--help`.
+pub const GROUPS: Groups = &[
+    ("Volumes", &["mount", "umount", "status", "metrics"]),
+    ("Object storage", &["store", "place", "migrate", "flush", "attach", "detach"]),
+    ("Local cache", &["warmup", "evict", "du"]),
+    ("Sharing", &["share", "join", "zone"]),
+    ("Maintenance", &["fsck", "scrub", "gc", "restore"]),
+    ("Shell integration", &["completions", "man"]),
+];
+
+// A command's summary is the doc comment of its arguments.
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    Mount(Box<mount::MountArgs>),
+    #[command(visible_alias = "unmount")]
+    Umount(umount::UmountArgs),
+    Status(status::StatusArgs),
+    Metrics(metrics::MetricsArgs),
+    Store(Box<store::StoreArgs>),
+    Place(place::PlaceArgs),
+    Migrate(migrate::MigrateArgs),
+    Flush(flush::FlushArgs),
+    Attach(Box<attach::AttachArgs>),
+    Detach(detach::DetachArgs),
+    Warmup(warmup::WarmupArgs),
+    Evict(evict::EvictArgs),
+    Du(du::DuArgs),
+    Share(share::ShareArgs),
+    Join(join::JoinArgs),
+    Zone(zone::ZoneArgs),
+    Fsck(fsck::FsckArgs),
+    Scrub(scrub::ScrubArgs),
+    Gc(gc::GcArgs),
+    Restore(Box<restore::RestoreArgs>),
+    Completions(completions::CompletionsArgs),
+    Man(man::ManArgs),
+}
+
+impl Command {
+    /// Runs the command.
+    pub fn run(&self) -> CommandResult {
+        match self {
+            Command::Mount(args) => mount::run(args),
+            Command::Umount(args) => umount::run(args),
+            Command::Status(args) => status::run(args),
+            Command::Metrics(args) => metrics::run(args),
+            Command::Store(args) => store::run(args),
+            Command::Place(args) => place::run(args),
+            Command::Migrate(args) => migrate::run(args),
+            Command::Flush(args) => flush::run(args),
+            Command::Attach(args) => attach::run(args),
+            Command::Detach(args) => detach::run(args),
+            Command::Warmup(args) => warmup::run(args),
+            Command::Evict(args) => evict::run(args),
+            Command::Du(args) => du::run(args),
+            Command::Share(args) => share::run(args),
+            Command::Join(args) => join::run(args),
+            Command::Zone(args) => zone::run(args),
+            Command::Fsck(args) => fsck::run(args),
+            Command::Scrub(args) => scrub::run(args),
+            Command::Gc(args) => gc::run(args),
+            Command::Restore(args) => restore::run(args),
+            Command::Completions(args) => completions::run(args),
+            Command::Man(args) => man::run(args),
+        }
+    }
+
+    /// The exit status if the command returns an error.
+    pub fn error_status(&self) -> u8 {
+        if matches!(self, Command::Fsck(_) | Command::Scrub(_)) { NOT_CHECKED } else { 1 }
+    }
+
+    /// For a command whose paths already determine the volume, checks that `--mount` names the same one.
+    pub fn check_mount_flag(&self, mount: &Path) -> Result<(), String> {
+        let paths = match self {
+            Command::Umount(args) => vec![&args.target],
+            Command::Place(args) => vec![&args.path],
+            Command::Migrate(args) => vec![&args.path],
+            Command::Attach(args) => vec![&args.target],
+            Command::Detach(args) => vec![&args.target],
+            Command::Share(args) => vec![&args.path],
+            Command::Warmup(args) => args.paths.iter().collect(),
+            Command::Evict(args) => args.paths.iter().collect(),
+            Command::Du(args) => args.paths.iter().collect(),
+            Command::Zone(args) => args.mount_point().into_iter().collect(),
+            Command::Mount(_) | Command::Restore(_) => {
+                return Err("--mount selects a volume that is already mounted: use --data or --volume".to_owned());
+            }
+            _ => Vec::new(),
+        };
+        paths.into_iter().try_for_each(|path| find::check_within(mount, path))
+    }
+}

@@ -1,27 +1,279 @@
-//! `nexus-fuse mount`, and what mount(8) calls as `mount.fuse.nexus`.
+//! `nexus-fuse mount`, and the `mount.fuse.nexus` helper that mount(8) calls.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use nexus::config::{ByteSize, DEFAULT_VOLUME, Surroundings};
+use clap::Args;
+use nexus::coding::{Compression, KeySource, parse_compression};
+use nexus::config::{
+    BackupTimes, ByteSize, DEFAULT_VOLUME, MetastoreKind, ObjectStoreKind, StoreUrl, Surroundings, parse_level,
+};
+use nexus::input::{self, HostPort};
+use nexus::limits::{Count, Rate};
+use nexus::stores::parse_fsync;
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
+use nexus_kernel::model::FsyncLevel;
 use nexus_kernel::text::printable;
 
-use crate::cli::find;
-use crate::cli::mount_args::MountArgs;
-use crate::cli::mount_helper::MountCall;
+use crate::cli::args::{NO_FENCING_HELP, hidden_mount_flag, typed_path};
+use crate::cli::mount_helper::{MountCall, enter_namespace};
+use crate::cli::output::{field, warn};
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
 use crate::control::{Reply, Request};
 use crate::daemon::{self, Plan, Ready, Reporter, logger};
 use crate::mount::table::Entry;
 use crate::mount::{self, MountError, MountOptions};
 
-/// A daemon takes new options at once.
-const REMOUNT_PATIENCE: Duration = Duration::from_secs(30);
+/// The daemon applies new options immediately, so this is generous.
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse mount /mnt/nexus                     # the default volume
+  nexus-fuse mount /mnt/photos --volume photos    # a volume by name
+  nexus-fuse mount ./work --data ~/work.nexus     # a volume by data directory
+  nexus-fuse mount /mnt/nexus -f --log debug      # stay in the foreground, with a detailed log
+  nexus-fuse mount /mnt/nexus -o ro,allow_other
+  nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
+  NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
+
+The daemon goes to the background once the mount is ready, and logs to daemon.log in the data
+directory. SIGTERM and SIGINT unmount and close the volume; SIGHUP reopens the log.
+
+Settings come from `NEXUS_*` variables, the configuration file (/etc/nexus/config.toml for root,
+otherwise ~/.config/nexus/config.toml) and flags, in increasing order of precedence. They are named
+after the flags: --store-cache is `store_cache` in the file and `NEXUS_STORE_CACHE` in the environment.
+
+Store credentials come from where the provider's own tools look for them: `AWS_ACCESS_KEY_ID` and
+`AWS_SECRET_ACCESS_KEY` or ~/.aws/credentials, `GOOGLE_APPLICATION_CREDENTIALS`, `AZURE_STORAGE_*`.
+
+In /etc/fstab, with the mount helper installed:
+  photos  /mnt/photos  fuse.nexus  nocreate,_netdev,x-systemd.requires-mounts-for=/var/lib/nexus  0  0";
+
+/// The mount options and their meanings, for `--help` and the reference page.
+pub const MOUNT_OPTIONS: &[(&str, &str)] = &[
+    (
+        "ro, rw",
+        "Read-only or writable. ro also rejects place, migrate, share, store add and store rm. The data directory \
+         must be writable either way",
+    ),
+    ("relatime, noatime, strictatime", "When a read updates a file's access time [default: relatime]"),
+    ("nodiratime, noexec, nosuid, nodev, sync, dirsync, nosymfollow", "As in mount(8), along with their opposites"),
+    ("context=, fscontext=, defcontext=, rootcontext=", "As in mount(8); ignored without SELinux"),
+    (
+        "remount",
+        "Change an existing mount: the flags of mount(8), and backlog, full, consistency, zone_commit, \
+         zone_timeout and zone_errno",
+    ),
+    ("allow_other", "Let other users use the mount. Always on when root mounts, except with root_only"),
+    (
+        "root_only",
+        "Let only root use the mount. Linux then skips permission checks, which saves about a third of the time \
+         to create, rename and delete",
+    ),
+    ("default_permissions", "Linux checks mode bits and ACLs. Always on, except with root_only"),
+    ("uid=N, gid=N", "Show all files as owned by this user or group"),
+    ("subdir=PATH", "Mount this directory of the volume instead of its root"),
+    ("nocreate", "Fail if the volume does not exist. Implied by ro and subdir"),
+    ("nonempty", "Allow a mount point that is not empty"),
+    ("data=DIR, memory=SIZE, cache_size=SIZE", "The same as --data, --memory and --cache"),
+    ("transport=NAME, listen=ADDRESS, advertise=HOST:PORT", "The same as the flags of these names"),
+    ("max_read=SIZE", "The largest read request, in whole pages and at most 1M [default: 1M]"),
+    ("readdir32", "Let 32-bit programs without large file support list directories"),
+    ("backlog=SIZE", "The most content that may await upload on the local disk [default: as much as fits]"),
+    (
+        "full=enospc|wait",
+        "When the disk or the backlog is full and nothing frees space, a write fails with ENOSPC, or waits until \
+         there is space or the program is killed [default: enospc]",
+    ),
+    (
+        "consistency=close-to-open|strict|relaxed",
+        "How stale a read in a zone may be after another node's change [default: close-to-open]",
+    ),
+    (
+        "zone_commit=sync|async",
+        "sync: a change in a zone is on a quorum's disks when its call returns. async: changes to files that only \
+         this node uses commit shortly afterwards. fsync waits for the commit either way [default: sync]",
+    ),
+    ("zone_timeout=SECONDS", "How long a change in a zone waits for a quorum, 1 to 3600 [default: 30]"),
+    ("zone_errno=EIO|EROFS", "The error that a change returns after zone_timeout [default: EIO]"),
+];
+
+/// The help of `-o` in `--help`. The short `-h` leaves the list out.
+fn options_help() -> String {
+    let options = MOUNT_OPTIONS.iter().map(|(names, meaning)| format!("\n\n{names}\n    {meaning}"));
+    format!("Mount options, comma-separated:{}", options.collect::<String>())
+}
+
+/// Mount a volume, creating it and the mount point if needed
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
+pub struct MountArgs {
+    /// The mount point; created if missing
+    pub target: PathBuf,
+    /// The volume and its settings.
+    #[command(flatten)]
+    pub volume: VolumeArgs,
+    /// The FUSE transport: auto (io_uring if Linux offers it), device, io_uring or fuser. The same as -o transport=
+    #[arg(long, value_name = "TRANSPORT")]
+    pub transport: Option<Choice>,
+    /// Listen for other members of this volume's zones on this address, such as 0.0.0.0:7420 or :7420. The same as
+    /// -o listen=
+    #[arg(long, value_name = "ADDRESS", value_parser = input::listen_address, help_heading = "Zone options")]
+    pub listen: Option<std::net::SocketAddr>,
+    /// The address at which other nodes reach this one, if it differs from --listen. May be repeated
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertise, help_heading = "Zone options")]
+    pub advertise: Vec<String>,
+    /// Mount options, comma-separated: ro, allow_other, noatime, ... (--help lists them all)
+    #[arg(short = 'o', long = "options", value_name = "OPTIONS", long_help = options_help())]
+    pub options: Vec<String>,
+    /// Stay in the foreground and log to standard error
+    #[arg(short, long)]
+    pub foreground: bool,
+    /// Marks the daemon that `mount` starts: all settings are given as flags, and it reports on standard output.
+    #[arg(long, hide = true, value_name = "SOURCE")]
+    pub daemon: Option<String>,
+}
+
+const STORE_OPTIONS: &str = "Store options";
+
+/// The flags that select a volume and its settings.
+#[derive(Args, Debug, Clone, Default)]
+pub struct VolumeArgs {
+    /// The volume's data directory [default: that of the volume named "default"]
+    #[arg(long, value_name = "DIR", conflicts_with = "volume")]
+    pub data: Option<PathBuf>,
+    /// The volume's name. Its data directory is /var/lib/nexus/NAME for root, otherwise ~/.local/state/nexus/NAME
+    #[arg(long, value_name = "NAME")]
+    pub volume: Option<PathBuf>,
+    /// Read this configuration file instead of the default one
+    #[arg(long, value_name = "FILE", value_parser = typed_path())]
+    pub config: Option<PathBuf>,
+    /// The daemon's memory limit, at least 32M [default: 256M]
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<ByteSize>,
+    /// Memory for caches, at most half of --memory [default: 3/8 of --memory]
+    #[arg(long, value_name = "SIZE")]
+    pub cache: Option<ByteSize>,
+    /// The metadata driver: redb or memory [default: redb]
+    #[arg(long, value_name = "DRIVER")]
+    pub metastore: Option<MetastoreKind>,
+    /// The driver for sealed content: local or memory [default: local]
+    #[arg(long, value_name = "DRIVER")]
+    pub object_store: Option<ObjectStoreKind>,
+    /// Keep a new volume's content in a bucket (s3://BUCKET/PREFIX, gs://... or az://...), a directory (file:///PATH)
+    /// or memory (memory://). Saved with the volume
+    #[arg(long, value_name = "URL", conflicts_with = "object_store", value_parser = input::store_url, help_heading = STORE_OPTIONS)]
+    pub store: Option<StoreUrl>,
+    /// Allow a volume whose content is in memory (--store memory://), and so is lost when the daemon exits
+    #[arg(long, help_heading = STORE_OPTIONS)]
+    pub volatile: bool,
+    /// Continue from an outdated copy of a data directory, and delete what was uploaded to its stores after the copy
+    /// was made. Backups are deleted, and resume at the next mount
+    #[arg(long, help_heading = STORE_OPTIONS)]
+    pub accept_outdated: bool,
+    /// The URL of the store's service, if it is not the provider's default
+    #[arg(long, value_name = "URL", help_heading = STORE_OPTIONS)]
+    pub endpoint: Option<String>,
+    /// The store's region, if the service needs one
+    #[arg(long, value_name = "REGION", help_heading = STORE_OPTIONS)]
+    pub region: Option<String>,
+    /// Whether to use the store without conditional writes.
+    #[arg(long, help = NO_FENCING_HELP, help_heading = STORE_OPTIONS)]
+    pub no_fencing: bool,
+    /// The size of the local disk cache of the store's content [default: 10G]
+    #[arg(long, value_name = "SIZE", help_heading = STORE_OPTIONS)]
+    pub store_cache: Option<ByteSize>,
+    /// Compress content before upload: none, lz4, zstd or zstd:LEVEL (1 to 19) [default: none]
+    #[arg(long, value_name = "ALGORITHM", value_parser = parse_compression, help_heading = STORE_OPTIONS)]
+    pub store_compression: Option<Compression>,
+    /// Encrypt content with the key from file:/PATH, env:NAME or command:COMMAND. A command times out after 30 seconds
+    /// (command+90s:COMMAND allows 90)
+    #[arg(long, value_name = "SOURCE", help_heading = STORE_OPTIONS)]
+    pub store_key: Option<KeySource>,
+    /// What fsync waits for: remote (the upload) or local (the local disk only) [default: remote]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_fsync, help_heading = STORE_OPTIONS)]
+    pub store_fsync: Option<FsyncLevel>,
+    /// How often to back up changed metadata to the store: a time such as 30s, 5m or 1h; none; or fsync, which also
+    /// backs up before each fsync returns. See `nexus-fuse help restore` [default: 1m]
+    #[arg(long, value_name = "TIME", help_heading = STORE_OPTIONS)]
+    pub store_backup: Option<BackupTimes>,
+    /// Maximum concurrent requests to the store, or none. Saved with the volume
+    #[arg(long, value_name = "COUNT", help_heading = STORE_OPTIONS)]
+    pub store_max_requests: Option<Count>,
+    /// Upload bandwidth in bytes per second, such as 10M, or none. Saved with the volume
+    #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
+    pub store_upload_limit: Option<Rate>,
+    /// Download bandwidth in bytes per second, or none. Saved with the volume
+    #[arg(long, value_name = "RATE", help_heading = STORE_OPTIONS)]
+    pub store_download_limit: Option<Rate>,
+    /// The log level: off, error, warn, info, debug or trace [default: info]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
+    pub log: Option<log::LevelFilter>,
+}
+
+fn parse_advertise(text: &str) -> Result<String, String> {
+    HostPort::of_peer(text).map(|address| address.to_string())
+}
+
+impl VolumeArgs {
+    /// The settings that these flags give.
+    pub fn settings(&self) -> nexus::Result<Settings> {
+        let data = match &self.volume {
+            // A path stays as typed until the settings are resolved, which expands `~`.
+            Some(path) if path.as_os_str().as_encoded_bytes().contains(&b'/') => Some(path.clone()),
+            Some(name) => Some(Surroundings::of_process().volume(name)?),
+            None => self.data.clone(),
+        };
+        Ok(Settings {
+            data,
+            data_base: None,
+            metastore: self.metastore,
+            object_store: self.object_store,
+            store: self.store.clone(),
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            no_fencing: self.no_fencing.then_some(true),
+            volatile: self.volatile,
+            accept_outdated: self.accept_outdated,
+            store_cache: self.store_cache,
+            store_fsync: self.store_fsync,
+            store_backup: self.store_backup,
+            store_compression: self.store_compression,
+            store_key: self.store_key.clone(),
+            store_max_requests: self.store_max_requests,
+            store_upload_limit: self.store_upload_limit,
+            store_download_limit: self.store_download_limit,
+            memory: self.memory,
+            cache: self.cache,
+            log: self.log,
+            options: None,
+        })
+    }
+}
+
+impl MountArgs {
+    /// All mount options, comma-separated.
+    pub fn all_options(&self) -> String {
+        let mut options = self.options.clone();
+        options.extend(self.transport.map(|choice| format!("transport={choice}")));
+        options.extend(self.listen.map(|address| format!("listen={address}")));
+        options.extend(self.advertise.iter().map(|address| format!("advertise={address}")));
+        options.join(",")
+    }
+
+    /// The settings that these flags give.
+    pub fn settings(&self) -> nexus::Result<Settings> {
+        let options = Some(self.all_options()).filter(|options| !options.is_empty());
+        Ok(Settings { options, ..self.volume.settings()? })
+    }
+}
 
 /// Runs the command.
-pub fn run(args: &MountArgs) -> Result<ExitCode, String> {
+pub fn run(args: &MountArgs) -> CommandResult {
     if args.daemon.is_some() {
         return Ok(run_daemon(args));
     }
@@ -37,15 +289,15 @@ pub fn run(args: &MountArgs) -> Result<ExitCode, String> {
             .map(|()| ExitCode::SUCCESS)
             .map_err(|failure| failure.to_string());
     }
-    let ready = daemon::start(&plan)?;
+    let ready = Progress::during("opening the volume", || daemon::start(&plan))?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
 
-/// What mount(8) wants: the same, quietly but for what does not work.
+/// Runs as the helper of mount(8), which prints only warnings and errors unless it is verbose.
 pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if let Some(namespace) = &call.namespace {
-        crate::cli::mount_helper::enter_namespace(namespace)?;
+        enter_namespace(namespace)?;
     }
     let options = if call.sloppy { known_only(&call.options) } else { call.options.clone() };
     let parsed = parse(&options)?;
@@ -55,7 +307,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
     if parsed.remount {
         return remount(&call.target, &options);
     }
-    let volume = crate::cli::mount_args::VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
+    let volume = VolumeArgs { volume: Some(call.name.clone()), ..Default::default() };
     let args = MountArgs {
         target: call.target.clone(),
         volume,
@@ -71,14 +323,14 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         println!("{}", announce(&ready));
     } else {
         if ready.made {
-            eprintln!("nexus-fuse: created a new, empty volume in {}", printable(&ready.data));
+            warn(&format!("created a new, empty volume in {}", printable(&ready.data)));
         }
-        ready.notes.iter().for_each(|note| eprintln!("nexus-fuse: {}", printable(note)));
+        ready.notes.iter().for_each(|note| warn(note));
     }
     Ok(())
 }
 
-/// The daemon that `daemon::start` started.
+/// Runs as the background daemon that `daemon::start` spawned.
 fn run_daemon(args: &MountArgs) -> ExitCode {
     let reporter = Reporter::begin();
     let result = plan(args).and_then(|plan| {
@@ -88,7 +340,7 @@ fn run_daemon(args: &MountArgs) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
-            // Nobody reads this once the mount has answered; the log has it then.
+            // Once the mount was ready nobody reads the pipe, but the log has the error.
             reporter.failed(&problem);
             ExitCode::FAILURE
         }
@@ -99,7 +351,7 @@ fn parse(options: &str) -> Result<MountOptions, String> {
     MountOptions::parse(options).map_err(|error| error.to_string())
 }
 
-/// Everything decided, and checked as far as that goes without touching anything.
+/// Resolves and validates all settings, without changing anything on disk.
 fn plan(args: &MountArgs) -> Result<Plan, String> {
     let text = |error: nexus::Error| error.to_string();
     let flags = args.settings().map_err(text)?;
@@ -114,12 +366,12 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
         let option_base = file.data_base.clone().filter(|_| names_data(&file) && !names_data(&flags));
         let mut settings = environment.under(file).under(flags);
         let options = parse(settings.options.as_deref().unwrap_or_default())?;
-        // What mount(8) can only say as an option is as strong as a flag.
+        // mount(8) can only pass options, so these have the same precedence as flags.
         if options.data.is_some() {
             (settings.data, settings.data_base) = (options.data, option_base);
         }
         if let Some(warning) = settings.data_path(&surroundings).map_err(text)?.warning {
-            eprintln!("nexus-fuse: {}", printable(&warning));
+            warn(&warning);
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
@@ -127,7 +379,7 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
     };
     let source = source(args, &config, &surroundings);
     let target = std::path::absolute(nexus::input::path(&args.target)?)
-        .map_err(|error| format!("cannot reach {}: {error}", args.target.display()))?;
+        .map_err(|error| format!("cannot access {}: {error}", args.target.display()))?;
     if args.daemon.is_none() {
         config.data = std::path::absolute(&config.data).map_err(|error| error.to_string())?;
     }
@@ -138,7 +390,7 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
     Ok(Plan { target, source, config, log_to_file: true })
 }
 
-/// What /proc/mounts shall show as the source: the volume as it was named.
+/// The source to show in /proc/mounts: the volume as the user named it.
 fn source(args: &MountArgs, config: &Config, surroundings: &Surroundings) -> String {
     if let Some(source) = &args.daemon {
         return source.clone();
@@ -151,8 +403,8 @@ fn source(args: &MountArgs, config: &Config, surroundings: &Surroundings) -> Str
     }
 }
 
-/// Changes the options of a mount that is there. The kernel refuses writes before the
-/// daemon does, and takes them again after it.
+/// Changes the options of an existing mount. Linux turns read-only before the daemon does, and writable after it, so
+/// that it never accepts a write that the daemon would reject.
 pub fn remount(target: &Path, options: &str) -> Result<(), String> {
     let parsed = parse(options)?;
     let text = |error: MountError| error.to_string();
@@ -162,31 +414,30 @@ pub fn remount(target: &Path, options: &str) -> Result<(), String> {
     if parsed.root_only && volume.mount.as_ref().is_some_and(Entry::checks_permissions) {
         return Err(MountError::LetsOthersIn(target.to_owned()).to_string());
     }
-    let ask = || {
+    let update_daemon = || {
         let request = Request::Remount { options: options.to_owned() };
-        volume.ask(&request, REMOUNT_PATIENCE).map(drop).map_err(|error| format!("cannot remount: {error}"))
+        volume.ask(&request, REMOUNT_TIMEOUT).map(drop).map_err(|error| format!("cannot remount: {error}"))
     };
-    if let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_PATIENCE)
+    if let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT)
         && let Some(here) = &volume.mount
         && let Some(used) = status.mounts.iter().find(|one| one.target == here.target)
     {
         if let Some(wanted) = parsed.transport {
-            keeps_transport(target, wanted, &used.transport)?;
+            check_transport_unchanged(target, wanted, &used.transport)?;
         }
-        keeps_the_rest(target, &parsed, &parse(&used.options)?)?;
+        check_fixed_options_unchanged(target, &parsed, &parse(&used.options)?)?;
     }
     if parsed.is_read_only() {
         mount::remount(target, &parsed).map_err(text)?;
-        ask()
+        update_daemon()
     } else {
-        ask()?;
+        update_daemon()?;
         mount::remount(target, &parsed).map(drop).map_err(text)
     }
 }
 
-/// A mount keeps what its requests come by. mount(8) hands on what fstab says, so that naming what
-/// is in use is fine.
-fn keeps_transport(target: &Path, wanted: Choice, used: &str) -> Result<(), String> {
+/// A remount cannot change the transport. Naming the current one is allowed, because mount(8) repeats fstab's options.
+fn check_transport_unchanged(target: &Path, wanted: Choice, used: &str) -> Result<(), String> {
     match wanted {
         Choice::Only(wanted) if wanted.to_string() != used => Err(format!(
             "the transport of a mount can't be changed, and {0}'s is {used}: unmount it, and mount it again with transport={wanted}",
@@ -196,8 +447,8 @@ fn keeps_transport(target: &Path, wanted: Choice, used: &str) -> Result<(), Stri
     }
 }
 
-/// Nor does it change what only a new mount takes in.
-fn keeps_the_rest(target: &Path, wanted: &MountOptions, used: &MountOptions) -> Result<(), String> {
+/// Rejects changes to the options that only take effect at mount time.
+fn check_fixed_options_unchanged(target: &Path, wanted: &MountOptions, used: &MountOptions) -> Result<(), String> {
     let changed = [
         ("subdir", wanted.subdir.is_some() && wanted.subdir != used.subdir),
         ("uid", wanted.uid.is_some() && wanted.uid != used.uid),
@@ -207,14 +458,14 @@ fn keeps_the_rest(target: &Path, wanted: &MountOptions, used: &MountOptions) -> 
     ];
     match changed.iter().find(|(_, changed)| *changed) {
         Some((name, _)) => Err(format!(
-            "{name} can't be changed on a mount that is there: unmount {}, and mount it again with {name}=VALUE",
+            "{name} can't be changed by a remount: unmount {}, and mount it again with {name}=VALUE",
             target.display()
         )),
         None => Ok(()),
     }
 }
 
-/// The options that are known, for `mount -s`.
+/// Drops unknown options, for `mount -s`.
 fn known_only(options: &str) -> String {
     let known = |option: &&str| MountOptions::parse(option).is_ok();
     let mut quoted = false;
@@ -225,20 +476,20 @@ fn known_only(options: &str) -> String {
     options.split(is_separator).filter(known).collect::<Vec<_>>().join(",")
 }
 
+/// The message for a successful mount.
 fn announce(ready: &Ready) -> String {
-    let target = ready.target.display();
-    let mut lines = vec![format!("mounted at   {target}")];
-    let made = if ready.made { " (a new volume)" } else { "" };
-    lines.push(format!("data lies in {}{made}", ready.data.display()));
+    let created = if ready.made { " (a new volume)" } else { "" };
+    let mut lines = vec![format!("mounted at {}", ready.target.display())];
+    lines.push(field("Data", format!("{}{created}", ready.data.display())));
     if ready.throwaway {
-        lines.push("             all of it is gone once it is unmounted".to_owned());
+        lines.push(field("Warning", "this volume is in memory, and its files are lost when it is unmounted"));
     }
-    lines.extend(ready.notes.iter().map(|note| format!("note:        {note}")));
-    lines.push(format!("unmount with nexus-fuse umount {}", quote(&ready.target)));
+    lines.extend(ready.notes.iter().map(|note| field("Note", note)));
+    lines.push(field("Unmount", format!("nexus-fuse umount {}", quote(&ready.target))));
     lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for a shell.
 fn quote(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,@%:=".contains(c);
@@ -250,7 +501,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sloppy_leaves_out_what_nobody_knows() {
+    fn sloppy_mode_drops_unknown_options() {
         assert_eq!(known_only("ro,frobnicate,noatime,uid=x"), "ro,noatime");
         assert_eq!(known_only(""), "");
         assert_eq!(known_only(r#"x,context="a,b""#), r#"context="a,b""#);
@@ -258,7 +509,7 @@ mod tests {
 
     #[test]
     fn a_remount_keeps_the_transport() {
-        let remount = |wanted: &str, used| keeps_transport(Path::new("/m"), wanted.parse().unwrap(), used);
+        let remount = |wanted: &str, used| check_transport_unchanged(Path::new("/m"), wanted.parse().unwrap(), used);
         for (wanted, used) in [("auto", "device"), ("auto", "io_uring"), ("device", "device"), ("io_uring", "io_uring")]
         {
             assert_eq!(remount(wanted, used), Ok(()));
@@ -269,8 +520,10 @@ mod tests {
     }
 
     #[test]
-    fn a_remount_changes_no_owner_no_root_and_no_memory() {
-        let remount = |wanted, used| keeps_the_rest(Path::new("/m"), &parse(wanted).unwrap(), &parse(used).unwrap());
+    fn a_remount_cannot_change_the_owner_root_or_memory() {
+        let remount = |wanted, used| {
+            check_fixed_options_unchanged(Path::new("/m"), &parse(wanted).unwrap(), &parse(used).unwrap())
+        };
         for (wanted, used) in [("remount,ro", "uid=7,subdir=a"), ("remount,uid=7,subdir=a", "uid=7,subdir=a,noatime")] {
             assert_eq!(remount(wanted, used), Ok(()));
         }
@@ -287,17 +540,21 @@ mod tests {
     }
 
     #[test]
-    fn the_help_has_every_mount_option_of_the_readme() {
-        let (_, table) = include_str!("../../../README.md").split_once("## Mount options").unwrap();
-        let (table, _) = table.split_once("\n## ").unwrap();
-        let cells = table.lines().filter(|line| line.starts_with("| `")).filter_map(|line| line.split('|').nth(1));
-        let names: Vec<_> = cells
-            .flat_map(|cell| cell.split('`').skip(1).step_by(2))
-            .filter_map(|option| option.split('=').next())
-            .collect();
+    fn the_help_documents_every_mount_option() {
+        let names = MOUNT_OPTIONS.iter().flat_map(|(names, _)| names.split(", "));
+        let names: Vec<_> = names.filter_map(|option| option.split('=').next()).collect();
         assert!(names.len() > 20, "{names:?}");
-        for name in names {
-            assert!(crate::cli::examples::MOUNT_HELP.contains(name), "{name}");
+        for name in &names {
+            assert!(options_help().contains(name), "{name}");
+            let error = parse(name).err().unwrap_or_default();
+            assert!(!error.contains("unknown"), "{error}");
+        }
+        // Every released option that has an effect. The others are opposites, or are only meant for mount(8).
+        let released = include_str!("../../../integration/compat/de83ad5/mount-options.txt");
+        let opposites = ["atime", "norelatime", "nostrictatime", "diratime", "exec", "suid", "dev", "async"];
+        for option in released.split_whitespace().filter(|option| parse(option) != parse("")) {
+            let name = option.split('=').next().unwrap();
+            assert!(names.contains(&name) || opposites.contains(&name), "{name} is not documented");
         }
     }
 

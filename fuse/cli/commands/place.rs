@@ -1,145 +1,80 @@
-//! `nexus-fuse place` and `nexus-fuse migrate`: which store the content of a subtree goes to.
+//! `nexus-fuse place`: sets or shows the store and fsync level for a directory's new content.
 
-use std::fs;
-use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use nexus::config::ByteSize;
-use nexus::stores::fsync_name;
+use clap::Args;
+use nexus::stores::{fsync_name, parse_fsync};
+use nexus_kernel::model::FsyncLevel;
+use nexus_kernel::text::printable;
+use serde_json::json;
 
-use crate::cli::args::{MigrateArgs, PlaceArgs};
-use crate::cli::find;
-use crate::cli::progress::{end_progress, progress};
-use crate::control::{ControlError, Reply, Request};
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::{Format, table};
+use crate::cli::progress::Progress;
+use crate::cli::walk::walk;
+use crate::cli::{CommandResult, find};
+use crate::control::{Reply, Request};
 
-/// One step of a migration may have to send some segments over a slow line.
-const PATIENCE: Duration = Duration::from_secs(3600);
-/// Inodes that one request names: a request is at most 64 KiB.
-const BATCH: usize = 1024;
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse place /mnt/nexus/old                 # show the current placement
+  nexus-fuse place /mnt/nexus/old archive         # new content goes to the store named archive
+  nexus-fuse place /mnt/nexus/db --fsync local    # fsync waits only for the local disk
+  nexus-fuse place /mnt/nexus/old default         # back to the volume's default store
 
-/// Says where new content goes, or tells where it does.
-pub fn place(args: &PlaceArgs) -> Result<String, String> {
+Existing content stays where it is; `nexus-fuse migrate` moves it. New files and directories
+inherit the placement of their parent directory. Renaming does not change a placement.";
+
+/// Set or show the store and fsync level for a directory's new content
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct PlaceArgs {
+    /// A file, or a directory with everything below it
+    pub path: PathBuf,
+    /// The store's name; `default` is the store that the volume was created with
+    store: Option<String>,
+    /// What fsync waits for: local (the local disk), remote (the upload) or store (the store's own setting)
+    #[arg(long, value_name = "LEVEL", value_parser = parse_fsync)]
+    fsync: Option<FsyncLevel>,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &PlaceArgs) -> CommandResult {
     let (volume, path) = find::containing(&args.path)?;
     let fsync = args.fsync.map(|level| fsync_name(level).to_owned());
     if args.store.is_none() && fsync.is_none() {
-        let inode = path.symlink_metadata().map_err(|error| failed(&path, &error))?.ino();
-        return match ask(&volume, &Request::Placement { inode })? {
-            Reply::Placement { store, fsync } => Ok(format!("store {store}, fsync waits for: {fsync}")),
-            other => Err(find::unexpected(&other)),
-        };
+        return show(&volume, &path, args.format);
     }
-    let (mut seen, mut changed) = (0u64, 0u64);
+    let (mut total, mut changed) = (0u64, 0u64);
+    let progress = Progress::spinner("setting the placement");
     walk(&path, &mut |inodes, _| {
         let request = Request::Place { inodes: inodes.to_vec(), store: args.store.clone(), fsync: fsync.clone() };
-        match ask(&volume, &request)? {
+        match volume.request(&request, STEP_TIMEOUT)? {
             Reply::Placed { changed: more } => changed += more,
             other => return Err(find::unexpected(&other)),
         }
-        seen += inodes.len() as u64;
-        progress(&format!("{seen} files and directories"));
+        total += inodes.len() as u64;
+        progress.set_phase(&format!("setting the placement: {total} files and directories"));
         Ok(())
     })?;
-    end_progress(seen > 0);
-    Ok(format!("{changed} of {seen} files and directories were placed elsewhere before"))
-}
-
-/// Moves what is there.
-pub fn migrate(args: &MigrateArgs) -> Result<String, String> {
-    let (volume, path) = find::containing(&args.path)?;
-    // A store that is not there is told where there is nothing to move, too.
-    ask(&volume, &Request::Migrate { inodes: Vec::new(), store: args.store.clone() })?;
-    let (mut files, mut moved) = (0u64, 0u64);
-    walk(&path, &mut |inodes, kind| {
-        if kind == Kind::Directories {
-            return Ok(());
-        }
-        loop {
-            let request = Request::Migrate { inodes: inodes.to_vec(), store: args.store.clone() };
-            let more = match ask(&volume, &request)? {
-                Reply::Migrated { bytes, more } => {
-                    moved += bytes;
-                    more
-                }
-                other => return Err(find::unexpected(&other)),
-            };
-            progress(&format!("{} moved, {files} files done", ByteSize(moved)));
-            if !more {
-                break;
-            }
-        }
-        files += inodes.len() as u64;
-        Ok(())
-    })?;
-    end_progress(moved > 0);
-    let (moved, store) = (ByteSize(moved), &args.store);
-    Ok(format!("{moved} of {files} files moved to store {store}; `nexus-fuse flush` waits until it is there"))
-}
-
-/// What a batch of inodes are.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Directories.
-    Directories,
-    /// Regular files.
-    Files,
-}
-
-/// Takes a batch of inode numbers.
-pub(super) type Visit<'a> = dyn FnMut(&[u64], Kind) -> Result<(), String> + 'a;
-
-/// Visits `path` and all below it on the same mount, directories before what is in them, in
-/// batches.
-pub(super) fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
-    let top = path.symlink_metadata().map_err(|error| failed(path, &error))?;
-    if !top.is_dir() {
-        return visit(&[top.ino()], Kind::Files);
+    drop(progress);
+    let mut lines = vec![format!("changed the placement of {changed} of {total} files and directories")];
+    if let Some(store) = &args.store {
+        lines.push(format!("new content goes to store {store}; `nexus-fuse migrate` moves existing content"));
     }
-    visit(&[top.ino()], Kind::Directories)?;
-    let mut open: Vec<PathBuf> = vec![path.to_owned()];
-    while let Some(dir) = open.pop() {
-        let entries = match fs::read_dir(&dir) {
-            // Removed meanwhile.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            other => other.map_err(|error| failed(&dir, &error))?,
-        };
-        let (mut files, mut directories) = (Vec::new(), Vec::new());
-        for entry in entries {
-            let entry = entry.map_err(|error| failed(&dir, &error))?;
-            let kind = entry.file_type().map_err(|error| failed(&entry.path(), &error))?;
-            if kind.is_file() {
-                files.push(entry.ino());
-            } else if kind.is_dir() && is_on(&entry.path(), top.dev()) {
-                directories.push(entry.ino());
-                open.push(entry.path());
-            }
-            for (batch, kind) in [(&mut files, Kind::Files), (&mut directories, Kind::Directories)] {
-                if batch.len() >= BATCH {
-                    visit(batch, kind)?;
-                    batch.clear();
-                }
-            }
-        }
-        for (batch, kind) in [(directories, Kind::Directories), (files, Kind::Files)] {
-            if !batch.is_empty() {
-                visit(&batch, kind)?;
-            }
-        }
-    }
-    Ok(())
+    args.format.print(&lines, &json!({ "changed": changed, "total": total, "store": args.store, "fsync": fsync }))
 }
 
-fn is_on(path: &Path, device: u64) -> bool {
-    path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device)
-}
-
-pub(super) fn ask(volume: &find::Volume, request: &Request) -> Result<Reply, String> {
-    volume.ask(request, PATIENCE).map_err(|error| match error {
-        ControlError::NobodyThere(_) => format!("the daemon of {} does not answer", volume.name()),
-        error => error.to_string(),
-    })
-}
-
-fn failed(path: &Path, error: &std::io::Error) -> String {
-    format!("cannot read {}: {error}", path.display())
+fn show(volume: &find::Volume, path: &Path, format: Format) -> CommandResult {
+    let inode = path.symlink_metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?.ino();
+    let (store, fsync) = match volume.request(&Request::Placement { inode }, STEP_TIMEOUT)? {
+        Reply::Placement { store, fsync } => (store, fsync),
+        other => return Err(find::unexpected(&other)),
+    };
+    let json = json!({ "path": path.to_string_lossy(), "store": store, "fsync": fsync });
+    let fsync = if fsync == "store" { "as the store".to_owned() } else { fsync };
+    format.print(&table(["STORE", "FSYNC", "PATH"], [[store, fsync, printable(path).to_string()]]), &json)
 }

@@ -1,43 +1,104 @@
-//! `nexus-fuse restore`.
+//! `nexus-fuse restore`: restores a lost volume from the backup in its store.
 
-use nexus::Config;
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus::coding::KeySource;
+use nexus::config::StoreUrl;
+use nexus::{Config, input};
 use nexus_kernel::text::printable;
 
-use crate::cli::mount_args::RestoreArgs;
+use super::mount::VolumeArgs;
+use crate::cli::CommandResult;
+use crate::cli::args::{NO_FENCING_HELP, hidden_mount_flag};
+use crate::cli::output::{count, print_lines};
+use crate::cli::progress::Progress;
 use crate::daemon::logger::rfc3339;
 
-/// Files that are named one by one, at the most.
-const MOST_NAMED: usize = 20;
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse restore s3://bucket/prefix --region eu-west-1 --volume far
+  nexus-fuse mount /mnt/far --volume far
+  nexus-fuse restore s3://bucket/prefix --store-key file:/root/key --data /srv/far
 
-/// Brings a volume back from its store; answers what to print.
-pub fn run(args: &RestoreArgs) -> Result<String, String> {
+A volume created with --store backs up its metadata to that store: every minute if it has changed
+(--store-backup), at a `flush` of the whole mount, and at unmount. `nexus-fuse status` shows the age
+of the newest backup. A restore brings back all files as they were then, including their content.
+Credentials come from the same places as for `mount`.
+
+Anything written after the newest backup is lost with the machine, even if it was synced. With
+--store-backup fsync, fsync also waits for a backup, so nothing that was synced is lost.
+
+If the volume is still mounted somewhere, that daemon is fenced and can no longer change the store.
+Zones (shared directories) are not in the backup: have another member remove the lost machine
+(`zone remove-member`), then join them again.";
+
+/// Restore a lost volume from the backup in its store
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
+pub struct RestoreArgs {
+    /// The volume's store: s3://BUCKET/PREFIX, gs://..., az://... or file:///PATH
+    #[arg(value_parser = input::store_url)]
+    url: StoreUrl,
+    /// The data directory to restore into [default: that of the volume named "default"]
+    #[arg(long, value_name = "DIR", conflicts_with = "volume")]
+    data: Option<PathBuf>,
+    /// The restored volume's name. Its data directory is /var/lib/nexus/NAME for root, otherwise
+    /// ~/.local/state/nexus/NAME
+    #[arg(long, value_name = "NAME")]
+    volume: Option<PathBuf>,
+    /// The URL of the store's service, if it is not the provider's default
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// The store's region, if the service needs one
+    #[arg(long, value_name = "REGION")]
+    region: Option<String>,
+    #[arg(long, help = NO_FENCING_HELP)]
+    no_fencing: bool,
+    /// The key of an encrypted store: file:/PATH, env:NAME or command:COMMAND
+    #[arg(long, value_name = "SOURCE")]
+    store_key: Option<KeySource>,
+}
+
+/// Runs the command.
+pub fn run(args: &RestoreArgs) -> CommandResult {
+    /// Longer lists of incomplete files are truncated.
+    const MAX_LISTED: usize = 20;
+    let flags = VolumeArgs {
+        data: args.data.clone(),
+        volume: args.volume.clone(),
+        store: Some(args.url.clone()),
+        endpoint: args.endpoint.clone(),
+        region: args.region.clone(),
+        no_fencing: args.no_fencing,
+        store_key: args.store_key.clone(),
+        ..VolumeArgs::default()
+    };
     let config =
-        args.settings().and_then(|settings| Config::load(None, settings)).map_err(|error| error.to_string())?;
-    let restored = nexus::backup::restore(&config, &mut |text| eprintln!("{text}"));
+        flags.settings().and_then(|settings| Config::load(None, settings)).map_err(|error| error.to_string())?;
+    let progress = Progress::spinner("restoring the metadata");
+    let restored = nexus::backup::restore(&config, &mut |text| progress.suspend(|| eprintln!("{text}")));
+    drop(progress);
     let restored = restored.map_err(|error| error.to_string())?;
-    let volume = match (&args.volume, &args.data) {
+    let data = printable(&config.data);
+    let selector = match (&args.volume, &args.data) {
         (Some(name), _) => format!(" --volume {}", printable(name)),
-        (None, Some(_)) => format!(" --data {}", printable(&config.data)),
+        (None, Some(_)) => format!(" --data {data}"),
         (None, None) => String::new(),
     };
-    let mut text = format!(
-        "{} files and directories are back, as they were at {}, in {}\nMount them with `nexus-fuse mount DIR{volume}`",
-        restored.inodes,
-        rfc3339(restored.taken),
-        printable(&config.data)
-    );
-    for note in &restored.notes {
-        text.push_str(&format!("\nnote: {}", printable(note)));
-    }
+    let mut lines = vec![
+        format!("restored {} files and directories as of {} into {data}", restored.inodes, rfc3339(restored.taken)),
+        format!("Mount them with `nexus-fuse mount DIR{selector}`"),
+    ];
+    lines.extend(restored.notes.iter().map(|note| format!("note: {note}")));
     if !restored.lossy.is_empty() {
-        text.push_str(&format!(
-            "\n{} files had content that is not in its store; reading what is missing gives an error:",
-            restored.lossy.len()
-        ));
-        restored.lossy.iter().take(MOST_NAMED).for_each(|path| text.push_str(&format!("\n  {}", printable(path))));
-        if restored.lossy.len() > MOST_NAMED {
-            text.push_str("\n  ... (`nexus-fuse fsck` lists all)");
+        let files = count(restored.lossy.len() as u64, "file");
+        lines
+            .push(format!("{files} had content that is not in the store; reading the missing parts returns an error:"));
+        lines.extend(restored.lossy.iter().take(MAX_LISTED).map(|path| format!("  {}", printable(path))));
+        if restored.lossy.len() > MAX_LISTED {
+            lines.push("  ... (`nexus-fuse fsck` lists them all)".to_owned());
         }
     }
-    Ok(text)
+    print_lines(&lines)
 }

@@ -1,50 +1,65 @@
-//! `nexus-fuse scrub`.
+//! `nexus-fuse scrub`: verifies all sealed content against its checksums.
 
-use std::path::Path;
-use std::process::ExitCode;
-use std::time::Duration;
+use clap::Args;
+use nexus_kernel::text::printable;
+use serde_json::json;
 
-use nexus::config::ByteSize;
-
-use crate::cli::find;
-use crate::cli::progress::{end_progress, progress};
+use crate::cli::args::VolumeSelector;
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::{Format, check_status, count, size};
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
 use crate::control::{ControlError, Reply, Request};
 
-/// One step may have to read a segment over a slow line.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse scrub /mnt/nexus
 
-/// Has the daemon read everything back, a step at a time; prints what is wrong, and answers the
-/// exit status: 0 nothing, 1 something.
-pub fn run(target: Option<&Path>) -> Result<ExitCode, String> {
-    let volume = find::by_name(target, None)?;
-    let (mut from, mut blobs, mut bytes, mut wrong) = (0, 0, 0, 0);
-    loop {
-        let (next, left) = match volume.ask(&Request::Scrub { after: from }, PATIENCE) {
-            Ok(Reply::Scrubbed { after, blobs: more, bytes: read, left_bytes, damage }) => {
-                blobs += more;
-                bytes += read;
-                wrong += damage.len();
-                damage.iter().for_each(|text| println!("damage: {}", nexus_kernel::text::printable(text)));
-                (after, left_bytes)
+Works while the volume is in use. It bypasses the cache, so content in a bucket is downloaded,
+which costs requests and traffic. Lists the damaged blobs. Exits with 0 if there are none, 1 if
+there are some, and 2 if the volume could not be checked.";
+
+/// Verify all sealed content against its checksums
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct ScrubArgs {
+    #[command(flatten)]
+    volume: VolumeSelector,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &ScrubArgs) -> CommandResult {
+    let volume = find::by_name(args.volume.name(), None)?;
+    let (mut cursor, mut total_blobs, mut total_bytes, mut damaged) = (Some(0), 0, 0, Vec::new());
+    let progress = Progress::bytes("verifying", 0);
+    while let Some(after) = cursor {
+        match volume.ask(&Request::Scrub { after }, STEP_TIMEOUT) {
+            Ok(Reply::Scrubbed { after, blobs, bytes, left_bytes, damage }) => {
+                (cursor, total_blobs, total_bytes) = (after, total_blobs + blobs, total_bytes + bytes);
+                progress.set_bytes(total_bytes, total_bytes + left_bytes);
+                if !args.format.json {
+                    damage.iter().for_each(|text| progress.suspend(|| println!("damage: {}", printable(text))));
+                }
+                damaged.extend(damage);
             }
             Ok(other) => return Err(find::unexpected(&other)),
             Err(ControlError::NobodyThere(_)) => {
                 return Err(format!("{} is not mounted: mount it, or run `nexus-fuse fsck --deep`", volume.name()));
             }
             Err(error) => return Err(error.to_string()),
-        };
-        progress(&format!("{} of {} read", ByteSize(bytes), ByteSize(bytes + left)));
-        match next {
-            Some(after) => from = after,
-            None => break,
         }
     }
-    end_progress(true);
-    let read = format!("{blobs} blobs read, {}", ByteSize(bytes));
-    if wrong == 0 {
-        println!("{}: all is as it was written ({read})", volume.name());
-        return Ok(ExitCode::SUCCESS);
-    }
-    println!("{}: DAMAGED, {wrong} blobs ({read}); `nexus-fuse fsck --deep` names the files", volume.name());
-    Ok(ExitCode::from(1))
+    drop(progress);
+    let (name, read) = (volume.name(), format!("{} read, {}", count(total_blobs, "blob"), size(total_bytes)));
+    let summary = match damaged.len() as u64 {
+        0 => format!("{name}: no damage ({read})"),
+        blobs => {
+            format!("{name}: DAMAGED, {} ({read}); `nexus-fuse fsck --deep` names the files", count(blobs, "blob"))
+        }
+    };
+    let json = json!({ "ok": damaged.is_empty(), "blobs": total_blobs, "bytes": total_bytes, "damage": damaged });
+    args.format.print(&[summary], &json)?;
+    Ok(check_status(damaged.is_empty()))
 }

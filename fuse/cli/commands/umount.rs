@@ -1,115 +1,172 @@
-//! `nexus-fuse umount`, and what umount(8) calls as `umount.fuse.nexus`.
+//! `nexus-fuse umount`, and the `umount.fuse.nexus` helper that umount(8) calls.
 
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use nexus::config::ByteSize;
+use clap::Args;
 use nexus::folder::{DataFolder, Layout};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
 use super::flush;
-use crate::cli::find;
+use crate::cli::mount_helper::{UmountCall, enter_namespace};
+use crate::cli::output::{count, size, warn};
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
 use crate::control::{ControlError, Reply, Request};
 use crate::mount::{self, Unmount};
 
-/// How long a daemon may take to close its volume before the command stops waiting.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long a daemon may take to say what waits for its store.
-const STATUS_PATIENCE: Duration = Duration::from_secs(5);
-/// How often all is sent, while somebody writes, before unmounting is tried.
-const MOST_ROUNDS: u32 = 8;
-/// How long a copy of the mount in another namespace, such as a short-lived sandbox, is waited for.
-const COPY_PATIENCE: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
-/// Pause between two looks at a daemon that is closing.
-const PAUSE: Duration = Duration::from_millis(10);
+/// How long to wait for the daemon to close the volume.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often to check whether the volume is closed.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait for a reply, so that a hung daemon does not prevent unmounting.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often `--wait` flushes while programs keep writing, before it tries to unmount.
+const MAX_FLUSH_ROUNDS: u32 = 8;
+/// How long to wait for a copy of the mount in another namespace, such as a short-lived sandbox.
+const NAMESPACE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
-/// Waits until what is only on this disk is in its store, what comes meanwhile included, as far as that
-/// ends. `target` stays mounted if that can't be.
-pub fn send_all(target: &Path) -> Result<(), String> {
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse umount /mnt/nexus
+  nexus-fuse umount --wait /mnt/far      # first finish all uploads
+  nexus-fuse umount --lazy /mnt/nexus    # detach now, and exit when the last file is closed
+
+Without --wait, content that has not been uploaded stays safe on the local disk and is uploaded
+after the next mount; the command prints how much. With --wait, the volume stays mounted if you
+press Ctrl-C or the store does not respond.
+
+umount(8) and fusermount3 -u also work; the daemon then closes the volume in the background.";
+
+/// Unmount a volume, and wait until it is closed
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct UmountArgs {
+    /// The mount point
+    pub target: PathBuf,
+    /// Detach now, even if files are open. The daemon exits when the last one is closed
+    #[arg(short, long)]
+    lazy: bool,
+    /// First wait for all pending uploads. Ctrl-C leaves the volume mounted
+    #[arg(short, long, conflicts_with = "lazy")]
+    wait: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &UmountArgs) -> CommandResult {
+    if args.wait {
+        upload_all(&args.target)?;
+    }
+    unmount(&args.target, args.lazy).map(|()| ExitCode::SUCCESS)
+}
+
+/// Runs as the helper of umount(8).
+pub fn run_helper(call: &UmountCall) -> Result<(), String> {
+    if let Some(namespace) = &call.namespace {
+        enter_namespace(namespace)?;
+    }
+    match unmount(&call.target, call.lazy) {
+        Err(_) if call.force => force(&call.target),
+        Err(problem) if call.read_only && super::mount::remount(&call.target, "remount,ro").is_ok() => {
+            warn(&format!("{problem}; it is read-only now"));
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// Waits for all pending uploads, including those of writes that arrive meanwhile, up to a limit.
+fn upload_all(target: &Path) -> Result<(), String> {
     let Some(volume) = find::by_mount_point(target)? else {
         return Err(mount::MountError::NotMounted(target.to_owned()).to_string());
     };
-    for _ in 0..MOST_ROUNDS {
-        // What programs wrote through mmap is handed over first.
+    for _ in 0..MAX_FLUSH_ROUNDS {
+        // Write back dirty pages of memory-mapped files first.
         let synced = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-        synced.map_err(|error| format!("{} can't be synced, and stays mounted: {error}", target.display()))?;
+        synced.map_err(|error| format!("cannot sync {}, so it stays mounted: {error}", target.display()))?;
         flush::flush_all(&volume).map_err(|problem| format!("{problem}; {} stays mounted", target.display()))?;
-        if flush::waiting_bytes(&volume).unwrap_or(0) == 0 {
+        if flush::pending_bytes(&volume).unwrap_or(0) == 0 {
             break;
         }
     }
-    match waiting_files(&volume) {
+    match pending_files(&volume) {
         0 => Ok(()),
         files => Err(format!(
-            "attached buckets have not taken {files} of their files yet (see `nexus-fuse status`); {} stays mounted",
+            "attached buckets have {} pending upload (see `nexus-fuse status`); {} stays mounted",
+            count(files, "file"),
             target.display()
         )),
     }
 }
 
-/// Files that wait for attached buckets.
-fn waiting_files(volume: &find::Volume) -> usize {
-    match volume.ask(&Request::Status, STATUS_PATIENCE) {
-        Ok(Reply::Status(status)) => status.attachments.iter().map(|attached| attached.waiting_files).sum(),
+/// The number of files in attached buckets that await upload.
+fn pending_files(volume: &find::Volume) -> u64 {
+    match volume.ask(&Request::Status, REQUEST_TIMEOUT) {
+        Ok(Reply::Status(status)) => status.attachments.iter().map(|attached| attached.waiting_files as u64).sum(),
         _ => 0,
     }
 }
 
 /// Unmounts `target`, and waits until its daemon has closed the volume.
-pub fn run(target: &Path, how: Unmount) -> Result<(), String> {
+fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
+    let how = if lazy { Unmount::Lazy } else { Unmount::WhenIdle };
     let volume = find::by_mount_point(target)?;
     let others = volume.as_ref().map(other_mounts).transpose()?.unwrap_or_default();
     if !others.is_empty() && volume.as_ref().is_some_and(|volume| !is_original(volume)) {
-        // The daemon, its zones and its attached buckets are not affected by the end of a bind mount.
+        // The daemon, its zones and its attached buckets are not affected by removing a bind mount.
         return mount::unmount(target, how).map_err(|error| error.to_string());
     }
-    let waiting = volume.as_ref().and_then(flush::waiting_bytes).unwrap_or(0);
-    let files = volume.as_ref().map_or(0, waiting_files);
+    let waiting = volume.as_ref().and_then(flush::pending_bytes).unwrap_or(0);
+    let files = volume.as_ref().map_or(0, pending_files);
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
-    // Who has it now; somebody who can't be asked for belongs to another user.
+    // The daemon's pid, unless it belongs to another user.
     let holder = data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten()).and_then(|holder| holder.pid);
     let suspended = suspend(attached.as_ref(), how);
-    // Only if the daemon answers: looking the path up could block otherwise.
+    // Only if the daemon responds: the path lookup could hang otherwise.
     let watch = (suspended == Ok(true) && how == Unmount::WhenIdle).then(|| watch_shutdown(target)).flatten();
     mount::unmount(target, how).map_err(|error| {
         if let (Ok(true), Some(volume)) = (&suspended, &attached)
-            && let Err(problem) = volume.ask(&Request::Resume, STATUS_PATIENCE)
+            && let Err(problem) = volume.ask(&Request::Resume, REQUEST_TIMEOUT)
         {
-            eprintln!("nexus-fuse: what was attached is not any more: {problem}");
+            warn(&format!("cannot mount the zones and attached buckets again: {problem}"));
         }
-        // What keeps an attached bucket is what keeps the mount below it.
+        // A busy nested mount is the real reason why the outer one is busy.
         suspended.err().unwrap_or_else(|| error.to_string())
     })?;
     if let Some(other) = others.first() {
-        eprintln!("nexus-fuse: the volume stays open until its bind mount at {} is unmounted", other.name());
+        warn(&format!("the volume stays open until its bind mount at {} is unmounted", other.name()));
         return Ok(());
     }
-    if watch.is_some_and(|watch| poll(&mut [PollFd::new(&watch, PollFlags::IN)], Some(&COPY_PATIENCE)) == Ok(0)) {
+    if watch.is_some_and(|watch| poll(&mut [PollFd::new(&watch, PollFlags::IN)], Some(&NAMESPACE_TIMEOUT)) == Ok(0)) {
         // Whichever namespace keeps the mount still needs its zones and attached buckets.
         if let Some(volume) = attached.as_ref().filter(|_| holder.is_some_and(is_in_other_namespace)) {
-            volume.ask(&Request::Resume, STATUS_PATIENCE).map_err(|error| error.to_string())?;
+            volume.ask(&Request::Resume, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         }
-        eprintln!("nexus-fuse: the volume stays open, because it is still mounted in another mount namespace");
+        warn("the volume stays open, because it is still mounted in another mount namespace");
         return Ok(());
     }
     if waiting > 0 {
-        eprintln!(
-            "nexus-fuse: {} are only on this disk so far; they go to the store when the volume is mounted again \
-             (nexus-fuse umount --wait sends them first)",
-            ByteSize(waiting)
-        );
+        warn(&format!(
+            "{} pending upload: it is safe on the local disk, and is uploaded at the next mount (`umount --wait` \
+             uploads it first)",
+            size(waiting)
+        ));
     }
     if files > 0 {
-        eprintln!(
-            "nexus-fuse: attached buckets have not taken {files} of their files yet; these are safe on this disk, and are \
-             stored when the volume is mounted again"
-        );
+        warn(&format!(
+            "attached buckets have {} pending upload: the data is safe on the local disk, and is uploaded at the \
+             next mount",
+            count(files, "file")
+        ));
     }
     match (data, holder, how) {
-        (Some(data), Some(pid), Unmount::WhenIdle) => wait_until_closed(&data, pid),
+        (Some(data), Some(pid), Unmount::WhenIdle) => {
+            Progress::during("closing the volume", || wait_until_closed(&data, pid))
+        }
         _ => Ok(()),
     }
 }
@@ -144,40 +201,40 @@ fn is_original(volume: &find::Volume) -> bool {
     holder.zip(volume.mount.as_ref()).is_some_and(|(holder, mount)| holder.mounts.contains(&mount.target))
 }
 
-/// Has buckets that are attached to the mount taken away; whether that was asked for.
+/// Has the daemon remove its nested mounts. Returns whether it did.
 fn suspend(volume: Option<&find::Volume>, how: Unmount) -> Result<bool, String> {
     let Some(volume) = volume else { return Ok(false) };
-    match volume.ask(&Request::Suspend { lazy: how == Unmount::Lazy }, STATUS_PATIENCE) {
+    match volume.ask(&Request::Suspend { lazy: how == Unmount::Lazy }, REQUEST_TIMEOUT) {
         Ok(_) => Ok(true),
         Err(ControlError::Refused(problem)) if volume.data.is_some() => Err(problem),
-        // A daemon that can't be asked has nothing attached that would matter to it.
+        // A dead or hung daemon must not prevent the unmount.
         Err(_) => Ok(false),
     }
 }
 
 fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
     while let Ok(Some(holder)) = DataFolder::holder(data) {
         if holder.pid.is_some_and(|now| now != pid) {
             return Ok(());
         }
         if Instant::now() > deadline {
             return Err(format!(
-                "it is unmounted, but its daemon (process {pid}) has not closed the volume after {} seconds; see {}",
-                PATIENCE.as_secs(),
+                "unmounted, but the daemon (process {pid}) has not closed the volume after {} seconds; see {}",
+                CLOSE_TIMEOUT.as_secs(),
                 Layout::of(data).daemon_log.display()
             ));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Aborts the mount's connection, so that calls which wait for its daemon fail, and detaches it.
-pub fn force(target: &Path) -> Result<(), String> {
+fn force(target: &Path) -> Result<(), String> {
     use rustix::mount::UnmountFlags;
     let Some(mount) = find::by_mount_point(target)?.and_then(|volume| volume.mount) else {
-        return Err(format!("{} is not a mount point of Nexus", target.display()));
+        return Err(format!("{} is not a Nexus mount point", target.display()));
     };
     rustix::mount::unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
         .map_err(|errno| format!("cannot force the unmount of {}: {}", target.display(), std::io::Error::from(errno)))

@@ -6,7 +6,8 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use nexus::Settings;
 
-use crate::cli::args::{Cli, Command};
+use crate::cli::Cli;
+use crate::cli::commands::Command;
 use crate::cli::mount_helper::{MountCall, UmountCall};
 use crate::control::{BackupStatus, MountStatus};
 use crate::mount::MountOptions;

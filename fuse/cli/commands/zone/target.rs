@@ -1,50 +1,50 @@
-//! Finds the zone that a command means: by name, by the beginning of its id, by a path in it, or by default.
+//! Finds the zone that a command means: by name, by id prefix, by a path in it, or by default.
 
 use std::path::{Path, PathBuf};
 
-use super::{Listed, ask_volume, list, volume_of};
+use super::{ZoneList, list, send, volume_of};
 use crate::cli::find::{self, Volume};
 use crate::control::{Reply, ZoneRequest};
 
-/// Shortest beginning of an id that names a zone.
+/// The shortest id prefix that selects a zone.
 const MIN_ID_PREFIX: usize = 4;
 
-/// A zone, and the volume whose daemon to ask about it.
+/// A zone, and the volume that it belongs to.
 pub struct Target {
     /// The volume.
     pub volume: Volume,
-    /// What the daemon is to look up: the zone's name, or its id if that name is ambiguous.
+    /// The key for requests: the zone's name, or its id if that name is ambiguous.
     pub key: String,
     /// The zone.
-    pub zone: Known,
+    pub zone: ZoneRef,
     /// The zone's directory, if a path or the current directory selected it.
     pub place: Option<PathBuf>,
 }
 
 /// A zone of this node, whether it is open or not.
 #[derive(Clone)]
-pub struct Known {
+pub struct ZoneRef {
     /// Its name.
     pub name: String,
     /// Its id; empty if it is too damaged to tell.
     pub id: String,
-    /// The directories that it belongs on.
+    /// Its configured mount points.
     pub places: Vec<PathBuf>,
 }
 
-impl Known {
-    fn is_called(&self, word: &str) -> bool {
+impl ZoneRef {
+    fn matches(&self, word: &str) -> bool {
         self.name == word || (word.len() >= MIN_ID_PREFIX && self.id.starts_with(word))
     }
 }
 
 impl Target {
-    /// Sends the request that `ask` builds from the zone's key.
-    pub fn ask(&self, ask: impl FnOnce(String) -> ZoneRequest) -> Result<Reply, String> {
-        ask_volume(&self.volume, ask(self.key.clone()))
+    /// Sends the request that `build` makes from the zone's key.
+    pub fn send(&self, build: impl FnOnce(String) -> ZoneRequest) -> Result<Reply, String> {
+        send(&self.volume, build(self.key.clone()))
     }
 
-    /// Finds the zone that `word` names. A bare word is a name before it is a path. Without a word, the zone of the
+    /// Finds the zone that `word` names. A bare word is tried as a name first, then as a path. Without a word, the zone of the
     /// current directory is meant, or else the only zone.
     pub fn find(word: Option<&Path>, mount: Option<&Path>) -> Result<Target, String> {
         let Some(word) = word else {
@@ -62,8 +62,9 @@ impl Target {
     pub fn only(volume: Volume, is_eligible: impl Fn(bool) -> bool) -> Result<Target, String> {
         let listed = list(&volume, ZoneRequest::List)?;
         let in_trash =
-            |zone: &Known| listed.zones.iter().any(|view| view.id == zone.id && view.trashed_since.is_some());
-        let mut zones: Vec<Known> = known(&listed).into_iter().filter(|zone| is_eligible(in_trash(zone))).collect();
+            |zone: &ZoneRef| listed.zones.iter().any(|open| open.id == zone.id && open.trashed_since.is_some());
+        let mut zones: Vec<ZoneRef> =
+            all_zones(&listed).into_iter().filter(|zone| is_eligible(in_trash(zone))).collect();
         // The trash does not count while there are other zones.
         if !zones.iter().all(in_trash) {
             zones.retain(|zone| !in_trash(zone));
@@ -78,16 +79,16 @@ impl Target {
         }
     }
 
-    /// The volume's zone with this name, or with an id that begins so.
+    /// The volume's zone with this name, or with this id prefix.
     pub fn named(volume: Volume, word: &str) -> Result<Target, String> {
         let listed = list(&volume, ZoneRequest::List)?;
-        let found: Vec<Known> = known(&listed).into_iter().filter(|zone| zone.is_called(word)).collect();
+        let found: Vec<ZoneRef> = all_zones(&listed).into_iter().filter(|zone| zone.matches(word)).collect();
         match found.as_slice() {
             [one] => Ok(Target::new(volume, &listed, one.clone(), None)),
-            [] => Err(format!("this node takes part in no zone {word}: see `nexus-fuse zone ls`")),
+            [] => Err(format!("this node is not a member of a zone named {word}: see `nexus-fuse zone ls`")),
             _ => {
                 let ids: Vec<_> = found.iter().map(|zone| zone.id.as_str()).collect();
-                Err(format!("there are several zones {word}: give the beginning of an id ({})", ids.join(", ")))
+                Err(format!("there are several zones named {word}: use an id prefix ({})", ids.join(", ")))
             }
         }
     }
@@ -99,7 +100,7 @@ impl Target {
         if let Some(not_joined) = listed.elsewhere.iter().find(|zone| zone.path == path) {
             return Err(not_joined.advice());
         }
-        let zones = known(&listed);
+        let zones = all_zones(&listed);
         let places = zones.iter().flat_map(|zone| zone.places.iter().map(move |place| (place, zone)));
         let innermost = places.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| *place);
         let (place, zone) =
@@ -110,21 +111,21 @@ impl Target {
         }
     }
 
-    fn new(volume: Volume, listed: &Listed, zone: Known, place: Option<PathBuf>) -> Target {
-        let is_unique = known(listed).iter().filter(|other| other.is_called(&zone.name)).count() == 1;
+    fn new(volume: Volume, listed: &ZoneList, zone: ZoneRef, place: Option<PathBuf>) -> Target {
+        let is_unique = all_zones(listed).iter().filter(|other| other.matches(&zone.name)).count() == 1;
         let key = if is_unique { zone.name.clone() } else { zone.id.clone() };
         Target { volume, key, zone, place }
     }
 }
 
-fn known(listed: &Listed) -> Vec<Known> {
-    let open = listed.zones.iter().map(|zone| Known {
+fn all_zones(listed: &ZoneList) -> Vec<ZoneRef> {
+    let open = listed.zones.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),
         id: zone.id.clone(),
         // Older daemons only report where it is mounted.
         places: if zone.places.is_empty() { zone.mounts.clone() } else { zone.places.clone() },
     });
-    let closed = listed.closed.iter().map(|zone| Known {
+    let closed = listed.closed.iter().map(|zone| ZoneRef {
         name: zone.name.clone(),
         id: zone.id.clone().unwrap_or_default(),
         places: zone.places.clone(),

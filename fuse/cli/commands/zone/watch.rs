@@ -1,49 +1,79 @@
-//! `nexus-fuse zone watch`: a zone's changes, as lines.
+//! `nexus-fuse zone watch`: prints changes in a zone as they happen.
 
 use std::io::Write;
+use std::process::ExitCode;
 
+use clap::Args;
+use nexus::input;
 use nexus_kernel::text::printable;
 
-use super::target::Target;
-use crate::cli::commands::status::json_text;
-use crate::cli::find;
-use crate::cli::zone_args::WatchArgs;
+use super::{Target, ZoneSelector};
+use crate::cli::output::escape_json;
+use crate::cli::{CommandResult, find};
 use crate::control::{Reply, ZoneChange, ZoneRequest};
 
-/// How long one question waits for a change.
-const WAIT_MS: u64 = 5000;
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone watch /mnt/nexus/project     # until interrupted
+  nexus-fuse zone watch project --from 1042    # resume after the line that began with 1042
+  nexus-fuse zone watch project --member bob --json --count 10
 
-/// Prints changes until there were as many as are wanted.
-pub fn watch(args: &WatchArgs) -> Result<String, String> {
-    let (target, json) = (Target::find(args.zone.as_deref(), args.on.mount.as_deref())?, args.on.json);
+Prints a line for each name that was `made` or `removed`, and for each file that was `changed`, with
+its path in the zone. Each line starts with a cursor for --from. `missed` means that changes were
+dropped, because the watcher was too slow or --from is too old: rescan the zone. A slow watcher
+never delays the zone.";
+
+/// Print changes in a zone as they happen
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct WatchArgs {
+    #[command(flatten)]
+    selector: ZoneSelector,
+    /// Resume after the line that began with this cursor [default: now]
+    #[arg(long, value_name = "CURSOR", value_parser = input::count)]
+    from: Option<u64>,
+    /// Watch through this member: its name, or a prefix of its id [default: this node]
+    #[arg(long)]
+    member: Option<String>,
+    /// Exit after this many lines
+    #[arg(long, value_name = "N", value_parser = input::count)]
+    count: Option<u64>,
+}
+
+/// Runs the command.
+pub fn run(args: &WatchArgs) -> CommandResult {
+    /// How long one request waits for a change.
+    const WAIT_MS: u64 = 5000;
+    let ZoneSelector { zone, common } = &args.selector;
+    let (target, json) = (Target::find(zone.as_deref(), common.mount.as_deref())?, common.format.json);
     let (mut from, mut left) = (args.from, args.count.unwrap_or(u64::MAX));
     let mut out = std::io::stdout().lock();
     while left > 0 {
-        // The first question only tells where the zone is.
+        // The first request only fetches the zone's current position.
         let wait_ms = if from.is_none() { 0 } else { WAIT_MS };
-        let ask = |name| ZoneRequest::Changes { name, from, member: args.member.clone(), wait_ms };
-        let (next, changes) = match target.ask(ask)? {
+        let request = |name| ZoneRequest::Changes { name, from, member: args.member.clone(), wait_ms };
+        let (next, changes) = match target.send(request)? {
             Reply::Changes { next, changes } => (next, changes),
             other => return Err(find::unexpected(&other)),
         };
         if from.is_none() && !json {
-            eprintln!("from {next} on:");
+            eprintln!("watching from {next}");
         }
         from = Some(next);
         for change in changes.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
             left -= 1;
             let line = if json {
-                serde_json::to_string(change).map(json_text).map_err(|e| e.to_string())?
+                serde_json::to_string(change).map(|json| escape_json(&json)).map_err(|e| e.to_string())?
             } else {
                 line(change)
             };
-            // Who does not read any more has seen enough.
+            // The reader has closed the pipe.
             if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
-                return Ok(String::new());
+                return Ok(ExitCode::SUCCESS);
             }
         }
     }
-    Ok(String::new())
+    Ok(ExitCode::SUCCESS)
 }
 
 fn line(change: &ZoneChange) -> String {
@@ -51,7 +81,7 @@ fn line(change: &ZoneChange) -> String {
         (Some(path), _) if path.is_empty() => "/".to_owned(),
         (Some(path), _) => printable(path).to_string(),
         (None, Some(inode)) => format!("inode {inode}"),
-        (None, None) => "changes were left out: look anew".to_owned(),
+        (None, None) => "changes were dropped: rescan the zone".to_owned(),
     };
     format!("{}  {}  {what}", change.next, change.change)
 }

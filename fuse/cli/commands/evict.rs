@@ -1,0 +1,49 @@
+//! `nexus-fuse evict`: removes files from the local cache.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::du::Usage;
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::{print_line, size};
+use crate::cli::progress::Progress;
+use crate::cli::walk::walk_files;
+use crate::cli::{CommandResult, find};
+use crate::control::{Reply, Request};
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse evict /mnt/nexus/project
+
+Other files that share objects with these are evicted too. Content that awaits upload stays, and
+so do replicas of what other members of a zone wrote.";
+
+/// Remove files from the local cache
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct EvictArgs {
+    /// Files, or directories with everything below them
+    #[arg(required = true)]
+    pub paths: Vec<PathBuf>,
+}
+
+/// Runs the command.
+pub fn run(args: &EvictArgs) -> CommandResult {
+    let (mut evicted, mut pending) = (0u64, 0u64);
+    for path in &args.paths {
+        pending = pending.saturating_add(Usage::of(path)?.pending);
+        let (volume, path) = find::containing_zones(path)?;
+        let progress = Progress::spinner("evicting");
+        walk_files(&path, |inodes| {
+            match volume.request(&Request::Evict { inodes: inodes.to_vec() }, STEP_TIMEOUT)? {
+                Reply::Evicted { bytes } => evicted += bytes,
+                other => return Err(find::unexpected(&other)),
+            }
+            progress.set_phase(&format!("evicting: {}", size(evicted)));
+            Ok(())
+        })?;
+    }
+    let kept = if pending == 0 { String::new() } else { format!("; kept {} pending upload", size(pending)) };
+    print_line(&format!("evicted {}{kept}", size(evicted)))
+}

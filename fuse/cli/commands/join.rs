@@ -1,0 +1,134 @@
+//! `nexus-fuse join`: joins a zone that another machine shares.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus::zones::Invite;
+use nexus_kernel::{Clock, SystemClock};
+
+use super::zone::{Outcome, check_on_mount, on_empty_directory, send, text_of, volume_of};
+use crate::cli::CommandResult;
+use crate::cli::output::Format;
+use crate::cli::progress::Progress;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  mkdir -p /mnt/nexus/work/project
+  nexus-fuse join nexus://10.0.0.1:7420/join/... /mnt/nexus/work/project
+  nexus-fuse join /mnt/nexus/work/project/plans               # an open zone inside that one
+  nexus-fuse join nexus://10.0.0.1:7420/plans/2026 /mnt/nexus/2026
+  nexus-fuse join --witness nexus://10.0.0.1:7420/join/...    # votes, but stores no files
+
+An invitation works once, for one node; `nexus-fuse zone invite` creates another. All members must
+be able to reach each other's listening ports, in both directions.
+
+nexus://HOST:PORT/PATH needs no invitation if this node and that one are members of the same zone.
+PATH starts at that zone's root and leads through open zones (`zone open`), all of which are joined.
+
+A witness lets two other members keep a quorum while one of them is down. It stores the zone's log,
+but no files, and is not mounted.";
+
+/// Join a zone that another machine shares
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct JoinArgs {
+    /// The invitation from `share` or `zone invite` (or nexus://HOST:PORT/PATH), and an empty directory in a mounted
+    /// volume, created if missing. For an open zone inside another zone, its directory alone is enough
+    #[arg(value_names = ["INVITATION", "DIRECTORY"], num_args = 1.., required = true)]
+    places: Vec<PathBuf>,
+    /// Join as a witness, which votes but stores no files. Takes only an invitation
+    #[arg(long)]
+    witness: bool,
+    /// With --witness: the volume that becomes the witness [default: the only mount]
+    #[arg(long, value_name = "VOLUME", requires = "witness")]
+    mount: Option<PathBuf>,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &JoinArgs) -> CommandResult {
+    // The shell splits an unquoted invitation where it was wrapped.
+    let joined = |words: &[PathBuf]| words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    if args.witness {
+        if args
+            .places
+            .last()
+            .is_some_and(|last| args.places.len() > 1 && last.as_os_str().as_encoded_bytes().contains(&b'/'))
+        {
+            return Err("a witness is not mounted: give only the invitation, and select the volume with --mount".into());
+        }
+        let request = ZoneRequest::Witness { invite: invitation(&joined(&args.places))? };
+        let volume = volume_of(args.mount.as_deref())?;
+        let name = text_of(Progress::during("joining the zone as a witness", || send(&volume, request))?)?;
+        return Outcome::message(&name, format!("this node is a witness of zone {name}")).print(args.format);
+    }
+    let Some((directory, words)) = args.places.split_last() else {
+        return Err("give an invitation and a directory, or the directory of a zone".to_owned());
+    };
+    if words.is_empty() && !directory.exists() {
+        // An invitation is a secret, so it is not repeated in the error.
+        return Err(match Invite::parse_any_age(&directory.to_string_lossy()) {
+            Ok(_) => "give a directory after the invitation: `nexus-fuse join INVITATION DIRECTORY`".to_owned(),
+            Err(_) => format!("{} does not exist: give an invitation and a directory", directory.display()),
+        });
+    }
+    check_on_mount(directory)?;
+    let text = joined(words);
+    let source = match invitation(&text) {
+        _ if words.is_empty() => Source::Invitation(None),
+        Ok(invite) => Source::Invitation(Some(invite)),
+        Err(error) => {
+            path_from_node(text.trim().trim_matches(['"', '\'', '`', '<', '>'])).map(Source::Node).ok_or(error)?
+        }
+    };
+    on_empty_directory(directory, |volume, path, inode| {
+        let request = match source {
+            Source::Invitation(invite) => ZoneRequest::Join { invite, inode },
+            Source::Node((address, names)) => ZoneRequest::JoinByPath { address, names, inode },
+        };
+        let reply = Progress::during("joining the zone and copying its metadata", || send(volume, request))?;
+        Ok(Outcome::mounted(&text_of(reply)?, path))
+    })?
+    .print(args.format)
+}
+
+/// How a zone is joined.
+enum Source {
+    /// With an invitation, or without one if the directory is the mount point of an open zone.
+    Invitation(Option<String>),
+    /// By a node's address and a path.
+    Node((String, Vec<String>)),
+}
+
+/// Validates a pasted invitation, and returns it as it was printed.
+fn invitation(pasted: &str) -> Result<String, String> {
+    Invite::parse(pasted, SystemClock.now()).and_then(|invite| invite.to_text()).map_err(|error| error.to_string())
+}
+
+/// Parses `nexus://HOST:PORT/PATH` into an address and path components, unless it is an invitation.
+fn path_from_node(text: &str) -> Option<(String, Vec<String>)> {
+    let (address, path) = text.strip_prefix("nexus://")?.split_once('/')?;
+    let names: Vec<String> = path.split('/').filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    let is_invitation = names.first().is_some_and(|name| name == "join");
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let address = if has_port { address.to_owned() } else { format!("{address}:{}", nexus::zones::DEFAULT_PORT) };
+    (!is_invitation && !names.is_empty()).then_some((address, names))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_path_is_distinguished_from_an_invitation() {
+        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        assert_eq!(path_from_node("nexus://a:1/x/y/"), Some(("a:1".into(), names(&["x", "y"]))));
+        assert_eq!(path_from_node("nexus://a/x"), Some(("a:7420".into(), names(&["x"]))));
+        assert_eq!(path_from_node("nexus://[::1]:9//x"), Some(("[::1]:9".into(), names(&["x"]))));
+        for other in ["nexus://a:1/join/AAAA", "nexus://a:1/", "nexus://a:1", "/x/y"] {
+            assert_eq!(path_from_node(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The list of metrics, and how each is read from a daemon's status. The reference page is generated from it.
+
+use nexus::state::Condition;
+use prometheus_client::metrics::MetricType;
+use serde::Serialize;
+
+use crate::control::{AttachmentStatus, Health, SharedZoneStatus, Status, StoreStatus, ZoneMember};
+
+/// A value, with the label (if any) that distinguishes it from the metric's other values for the same subject.
+pub type Sample = (Option<(&'static str, &'static str)>, Number);
+
+/// A metric's value. Whole numbers are kept apart so that they print without a fraction.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(untagged)]
+pub enum Number {
+    Whole(u64),
+    Real(f64),
+}
+
+/// What a metric describes, which determines its labels, and how it is read.
+pub enum Source {
+    Volume(fn(&Status) -> Vec<Sample>),
+    Store(fn(&StoreStatus) -> Vec<Sample>),
+    /// Also reported for a mount whose daemon does not respond.
+    Health(fn(&Health) -> Vec<Sample>),
+    Conditions,
+    StoreHealth,
+    Attachment(fn(&AttachmentStatus) -> Vec<Sample>),
+    Zone(fn(&SharedZoneStatus) -> Vec<Sample>),
+    Member(fn(&ZoneMember) -> Vec<Sample>),
+}
+
+/// A metric. Its name ends with its unit, and with `_total` if it is a counter.
+pub struct Metric {
+    pub name: &'static str,
+    pub help: &'static str,
+    pub source: Source,
+}
+
+impl Metric {
+    /// The metric's type: a counter or a gauge.
+    pub fn kind(&self) -> MetricType {
+        if self.name.ends_with("_total") { MetricType::Counter } else { MetricType::Gauge }
+    }
+}
+
+/// All metrics. Names, types and labels are a stable interface.
+pub const METRICS: &[Metric] = &[
+    Metric {
+        name: "nexus_healthy",
+        help: "1 if no health condition of the volume is an error, else 0",
+        source: Source::Health(|health| flag(health.ok)),
+    },
+    Metric {
+        name: "nexus_condition",
+        help: "1 for each current error or warning, by kind, severity and subject",
+        source: Source::Conditions,
+    },
+    Metric {
+        name: "nexus_store_healthy",
+        help: "1 if no error concerns the store or attached bucket, else 0",
+        source: Source::StoreHealth,
+    },
+    Metric {
+        name: "nexus_attachment_waiting_files",
+        help: "Files of an attached bucket that could not be uploaded yet",
+        source: Source::Attachment(|attached| one(attached.waiting_files as u64)),
+    },
+    Metric {
+        name: "nexus_backup_age_seconds",
+        help: "Age of the newest metadata backup, if there is one",
+        source: Source::Volume(|status| optional(status.backup.as_ref().and_then(|backup| backup.age_sec))),
+    },
+    Metric {
+        name: "nexus_zone_healthy",
+        help: "1 if no error concerns the zone or its members, else 0",
+        source: Source::Zone(|zone| flag(!zone.conditions.iter().any(Condition::is_error))),
+    },
+    Metric {
+        name: "nexus_zone_has_quorum",
+        help: "1 if the zone has a quorum, else 0",
+        source: Source::Zone(|zone| flag(zone.has_quorum)),
+    },
+    Metric {
+        name: "nexus_zone_under_replicated_bytes",
+        help: "Content that has fewer copies than the zone requires",
+        source: Source::Zone(|zone| one(zone.under_replicated_bytes)),
+    },
+    Metric {
+        name: "nexus_zone_member_up",
+        help: "1 if the member responds to this node, else 0",
+        source: Source::Member(|member| optional(member.reachable.map(u64::from))),
+    },
+    Metric {
+        name: "nexus_zone_member_lag_entries",
+        help: "Log entries that the member is behind, if known",
+        source: Source::Member(|member| optional(member.lag)),
+    },
+    Metric {
+        name: "nexus_uptime_seconds",
+        help: "Time since the daemon started, which resets all counters",
+        source: Source::Volume(|status| one(status.uptime_sec)),
+    },
+    Metric {
+        name: "nexus_memory_used_bytes",
+        help: "Resident memory of the daemon",
+        source: Source::Volume(|status| one(status.memory_used_bytes)),
+    },
+    Metric {
+        name: "nexus_disk_available_bytes",
+        help: "Free space on the data directory's file system",
+        source: Source::Volume(|status| one(status.space.available_bytes)),
+    },
+    Metric {
+        name: "nexus_inodes",
+        help: "Inodes in all zones",
+        source: Source::Volume(|status| one(status.zones.iter().map(|zone| zone.inodes).sum())),
+    },
+    Metric {
+        name: "nexus_content_live_bytes",
+        help: "Content that files refer to, in any store",
+        source: Source::Volume(|status| one(status.content.live_bytes)),
+    },
+    Metric {
+        name: "nexus_content_stored_bytes",
+        help: "Content including garbage. The label `in` is segments (on the local disk) or blobs (in any store)",
+        source: Source::Volume(|status| {
+            let content = &status.content;
+            vec![
+                (Some(("in", "segments")), Number::Whole(content.segment_bytes)),
+                (Some(("in", "blobs")), Number::Whole(content.blob_bytes)),
+            ]
+        }),
+    },
+    Metric {
+        name: "nexus_store_requests_total",
+        help: "Requests by `operation`: put, get, head, list or delete. Starting a multipart upload, each part and \
+               completing it count as puts; a retried request counts once",
+        source: Source::Store(|store| {
+            vec![
+                (Some(("operation", "put")), Number::Whole(store.puts)),
+                (Some(("operation", "get")), Number::Whole(store.gets)),
+                (Some(("operation", "head")), Number::Whole(store.heads)),
+                (Some(("operation", "list")), Number::Whole(store.lists)),
+                (Some(("operation", "delete")), Number::Whole(store.deletes)),
+            ]
+        }),
+    },
+    Metric {
+        name: "nexus_store_bytes_total",
+        help: "Bytes of content transferred, after compression, by `direction`: up or down",
+        source: Source::Store(|store| {
+            vec![
+                (Some(("direction", "up")), Number::Whole(store.bytes_up)),
+                (Some(("direction", "down")), Number::Whole(store.bytes_down)),
+            ]
+        }),
+    },
+    Metric {
+        name: "nexus_store_request_failures_total",
+        help: "Requests that failed after all retries",
+        source: Source::Store(|store| one(store.failures)),
+    },
+    Metric {
+        name: "nexus_store_failed_tries_total",
+        help: "Attempts that got no response, or 408, 429 or 5xx; nearly all are retried",
+        source: Source::Store(|store| one(store.failed_tries)),
+    },
+    Metric {
+        name: "nexus_store_throttled_requests_total",
+        help: "Requests that were delayed by the store's limits",
+        source: Source::Store(|store| one(store.throttled)),
+    },
+    Metric {
+        name: "nexus_store_throttled_seconds_total",
+        help: "Total delay of throttled requests; several can wait at once",
+        source: Source::Store(|store| vec![(None, Number::Real(store.throttled_ms as f64 / 1000.0))]),
+    },
+    Metric {
+        name: "nexus_store_cache_reads_total",
+        help: "Reads of stored content by `result`: hit if the local cache had all of it, else miss",
+        source: Source::Store(|store| hits(store.cache_hits, store.cache_misses)),
+    },
+    Metric {
+        name: "nexus_store_cache_read_bytes_total",
+        help: "Bytes of stored content read, by `result`: hit or miss",
+        source: Source::Store(|store| hits(store.cache_hit_bytes, store.cache_miss_bytes)),
+    },
+    Metric {
+        name: "nexus_store_cached_bytes",
+        help: "Stored content that is cached on the local disk",
+        source: Source::Store(|store| one(store.cached_bytes)),
+    },
+    Metric {
+        name: "nexus_store_waiting_bytes",
+        help: "Content that awaits upload to the store",
+        source: Source::Store(|store| one(store.waiting_bytes)),
+    },
+    Metric {
+        name: "nexus_store_limit_bytes_per_second",
+        help: "The store's bandwidth limits by `direction`, if set",
+        source: Source::Store(|store| {
+            let up = store.upload_limit.map(|rate| (Some(("direction", "up")), Number::Whole(rate)));
+            let down = store.download_limit.map(|rate| (Some(("direction", "down")), Number::Whole(rate)));
+            up.into_iter().chain(down).collect()
+        }),
+    },
+    Metric {
+        name: "nexus_store_limit_requests",
+        help: "The store's limit on concurrent requests, if set",
+        source: Source::Store(|store| optional(store.max_requests.map(u64::from))),
+    },
+];
+
+fn one(value: u64) -> Vec<Sample> {
+    vec![(None, Number::Whole(value))]
+}
+
+pub(super) fn flag(value: bool) -> Vec<Sample> {
+    one(value.into())
+}
+
+fn optional(value: Option<u64>) -> Vec<Sample> {
+    value.map(one).unwrap_or_default()
+}
+
+fn hits(hits: u64, misses: u64) -> Vec<Sample> {
+    vec![(Some(("result", "hit")), Number::Whole(hits)), (Some(("result", "miss")), Number::Whole(misses))]
+}

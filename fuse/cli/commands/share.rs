@@ -1,0 +1,114 @@
+//! `nexus-fuse share`: shares a directory with other machines, as a zone that they can join.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use nexus_kernel::text::printable;
+use serde_json::json;
+
+use super::zone::{parse_replicas, parse_ttl, send, text_of};
+use crate::cli::output::Format;
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse share /mnt/nexus/project    # make it a zone, and print an invitation
+  nexus-fuse share /mnt/nexus/project --name p --ttl 7d
+  nexus-fuse share /mnt/nexus/project --replicas 3
+  nexus-fuse share /mnt/nexus/work/plans --open
+
+The directory looks the same on this machine, and appears on other nodes once they join. No file
+in it may be open while it is being shared.
+
+When fsync or close returns, the written content is on --replicas nodes, so losing one disk loses
+none of it. The other members fetch content as they read it. Every change needs a quorum: with two
+nodes both must be up, and with three, one may be down. The daemon listens on the address given to
+`mount --listen`, or else on port 7420.";
+
+/// Share a directory with other machines, as a zone that they can join
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct ShareArgs {
+    /// A directory on a Nexus mount
+    pub path: PathBuf,
+    /// The zone's name [default: the directory's name]
+    #[arg(long)]
+    name: Option<String>,
+    /// How long the invitation is valid, such as 30m, 24h or 7d
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_ttl)]
+    ttl: Duration,
+    /// How many nodes keep a copy of the content, including this one [default: 2]
+    #[arg(long, value_name = "N", value_parser = parse_replicas)]
+    replicas: Option<u32>,
+    /// Let members of the parent zone join without an invitation
+    #[arg(long)]
+    open: bool,
+    #[command(flatten)]
+    format: Format,
+}
+
+/// Runs the command.
+pub fn run(args: &ShareArgs) -> CommandResult {
+    let (volume, path) = find::containing_zones(&args.path)?;
+    let metadata = path.symlink_metadata().map_err(|error| format!("{}: {error}", path.display()))?;
+    if !metadata.is_dir() {
+        return Err(format!("{} is not a directory", path.display()));
+    }
+    let dir_name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+    let name =
+        args.name.clone().or(dir_name).ok_or("the root of a volume can't be shared: share a directory below it")?;
+    let mounts = crate::mount::table::mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
+    if let Some(inner) =
+        mounts.iter().find(|inner| !inner.is_zone() && inner.target != path && inner.target.starts_with(&path))
+    {
+        let (what, at) = (&inner.source, inner.target.display());
+        return Err(format!("{what} is mounted at {at}, which the zone would hide: detach or unmount it first"));
+    }
+    let progress = Progress::spinner("looking for open files");
+    let users = processes_using(&path);
+    if let Some(user) = users.first() {
+        return Err(format!(
+            "{} is in use by {user}{}: stop it first, because its later writes would fail",
+            path.display(),
+            if users.len() > 1 { format!(" and {} more", users.len() - 1) } else { String::new() }
+        ));
+    }
+    // Write back dirty pages of memory-mapped files, so that the zone includes them.
+    progress.set_phase("flushing");
+    let synced = std::fs::File::open(&path).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
+    synced.map_err(|error| format!("cannot flush {}: {error}", path.display()))?;
+    let (inode, ttl_sec, replicas) = (metadata.ino(), args.ttl.as_secs(), args.replicas);
+    let request = ZoneRequest::Share { inode, name: name.clone(), ttl_sec, replicas, open: args.open };
+    progress.set_phase(&format!("moving the files into zone {name}"));
+    let invite = text_of(send(&volume, request)?)?;
+    drop(progress);
+    if !args.format.json {
+        eprintln!("{} is now zone {}.", printable(&path), printable(&name));
+        eprintln!("On another machine, run `nexus-fuse join INVITATION DIRECTORY` with this single-use invitation:");
+    }
+    let json = json!({ "zone": name, "path": path.to_string_lossy(), "invitation": invite });
+    args.format.print(&[invite], &json)
+}
+
+/// The processes, visible to this user, that have an open file or their working directory at or below `path`.
+fn processes_using(path: &Path) -> Vec<String> {
+    let own = std::process::id().to_string();
+    let mut found = Vec::new();
+    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let pid = process.file_name().to_string_lossy().into_owned();
+        if pid == own || !pid.bytes().all(|byte| byte.is_ascii_digit()) {
+            continue;
+        }
+        let links = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        let links = links.map(|entry| entry.path()).chain([process.path().join("cwd")]);
+        if links.filter_map(|link| std::fs::read_link(link).ok()).any(|target| target.starts_with(path)) {
+            let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
+            found.push(format!("{} (process {pid})", name.trim()));
+        }
+    }
+    found
+}

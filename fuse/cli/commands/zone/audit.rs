@@ -1,0 +1,31 @@
+//! `nexus-fuse zone audit`: lists the zones that were destroyed or recovered on this node.
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::{CommonArgs, send, text_of, volume_of};
+use crate::cli::CommandResult;
+use crate::cli::output::table;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone audit
+  nexus-fuse zone audit --mount /mnt/nexus";
+
+/// List the zones that were destroyed or recovered on this node
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct AuditArgs {
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &AuditArgs) -> CommandResult {
+    let text = text_of(send(&volume_of(args.common.mount.as_deref())?, ZoneRequest::Audit)?)?;
+    let entries = text.lines().filter_map(|line| line.split_once(' '));
+    let json: Value = entries.clone().map(|(time, message)| json!({ "time": time, "message": message })).collect();
+    let rows = entries.map(|(time, message)| [time.to_owned(), message.to_owned()]);
+    args.common.format.print(&if text.is_empty() { Vec::new() } else { table(["TIME", "EVENT"], rows) }, &json)
+}

@@ -1,0 +1,194 @@
+//! Arguments, requests and output that the zone commands, `share` and `join` have in common.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use nexus::input;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::Target;
+use crate::cli::find::STEP_TIMEOUT;
+use crate::cli::output::Format;
+use crate::cli::progress::Progress;
+use crate::cli::{CommandResult, find};
+use crate::control::{FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
+
+/// The flags of most zone commands.
+#[derive(Args, Debug, Clone)]
+pub struct CommonArgs {
+    /// The volume that the zone belongs to [default: the mount that contains the current directory, or the only mount]
+    #[arg(long, value_name = "VOLUME")]
+    pub mount: Option<PathBuf>,
+    #[command(flatten)]
+    pub format: Format,
+}
+
+impl CommonArgs {
+    /// Finds the zone, calls `command` with it and its name while a spinner shows `phase`, and prints the outcome.
+    pub fn run(
+        &self,
+        zone: Option<&Path>,
+        phase: &str,
+        command: impl FnOnce(&Target, &str) -> Result<Outcome, String>,
+    ) -> CommandResult {
+        let target = Target::find(zone, self.mount.as_deref())?;
+        Progress::during(phase, || command(&target, &target.zone.name))?.with("id", target.zone.id).print(self.format)
+    }
+}
+
+/// An optional zone argument.
+#[derive(Args, Debug, Clone)]
+pub struct ZoneSelector {
+    /// The zone: its name, an id prefix, or a path inside it [default: the zone of the current directory, or the only
+    /// zone]
+    pub zone: Option<PathBuf>,
+    #[command(flatten)]
+    pub common: CommonArgs,
+}
+
+impl ZoneSelector {
+    /// Calls [`CommonArgs::run`] for the selected zone.
+    pub fn run(&self, phase: &str, command: impl FnOnce(&Target, &str) -> Result<Outcome, String>) -> CommandResult {
+        self.common.run(self.zone.as_deref(), phase, command)
+    }
+}
+
+/// The arguments `[ZONE] MEMBER`. If only one is given, it is the member.
+#[derive(Args, Debug, Clone)]
+pub struct MemberSelector {
+    /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
+    #[arg(value_name = "ZONE")]
+    first: PathBuf,
+    /// The member's name, or a prefix of its id
+    #[arg(value_name = "MEMBER")]
+    second: Option<PathBuf>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+impl MemberSelector {
+    /// Calls `command` with the zone, its name and the member, and prints the message that it returns.
+    pub fn run(
+        &self,
+        phase: &str,
+        command: impl FnOnce(&Target, &str, &str) -> Result<String, String>,
+    ) -> CommandResult {
+        let word = self.second.as_ref().map(|_| &*self.first);
+        let member = self.second.as_ref().unwrap_or(&self.first).to_string_lossy();
+        self.common.run(word, phase, |target, zone| {
+            // The user may have left out the member, and a member may have the same name as the zone.
+            if word.is_none() && member == zone {
+                return Err(format!("{zone} is the zone: give the member after it (see `nexus-fuse zone status`)"));
+            }
+            Ok(Outcome::message(zone, command(target, zone, &member)?).with("member", &*member))
+        })
+    }
+}
+
+/// Parses the lifetime of an invitation.
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match input::whole_seconds(text, input::duration_with_unit(text)?)? {
+        0 => Err("an invitation must be valid for at least 1s".to_owned()),
+        seconds => Ok(Duration::from_secs(seconds)),
+    }
+}
+
+/// The result of a command, as a line of text and as a JSON object.
+pub struct Outcome {
+    pub line: String,
+    pub json: Value,
+}
+
+impl Outcome {
+    /// A message about a zone.
+    pub fn message(zone: &str, message: String) -> Outcome {
+        Outcome { json: json!({ "zone": zone, "message": message }), line: message }
+    }
+
+    /// The message that a zone has been mounted.
+    pub fn mounted(zone: &str, path: &Path) -> Outcome {
+        Outcome::message(zone, format!("zone {zone} is mounted at {}", path.display()))
+            .with("path", path.to_string_lossy())
+    }
+
+    /// Adds a key to the JSON object.
+    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Outcome {
+        if let Some(object) = self.json.as_object_mut() {
+            object.insert(key.to_owned(), value.into());
+        }
+        self
+    }
+
+    /// Prints the outcome.
+    pub fn print(self, format: Format) -> CommandResult {
+        format.print(&[self.line], &self.json)
+    }
+}
+
+/// The zones of a volume.
+#[derive(Default, Serialize)]
+pub struct ZoneList {
+    pub zones: Vec<SharedZoneStatus>,
+    pub closed: Vec<FailedZoneStatus>,
+    pub elsewhere: Vec<UnjoinedZone>,
+}
+
+impl ZoneList {
+    /// Whether `path` is the mount point of a zone.
+    pub fn has_zone_at(&self, path: &Path) -> bool {
+        let open = self.zones.iter().flat_map(|zone| zone.places.iter().chain(&zone.mounts));
+        let closed = self.closed.iter().flat_map(|zone| &zone.places);
+        open.chain(closed).chain(self.elsewhere.iter().map(|zone| &zone.path)).any(|place| place == path)
+    }
+}
+
+/// Sends a request that lists zones.
+pub fn list(volume: &find::Volume, request: ZoneRequest) -> Result<ZoneList, String> {
+    match send(volume, request)? {
+        Reply::Zones { zones, closed, elsewhere } => Ok(ZoneList { zones, closed, elsewhere }),
+        other => Err(find::unexpected(&other)),
+    }
+}
+
+/// Lists the zones with the state of their members. Older daemons can only list them.
+pub fn probe(volume: &find::Volume) -> Result<ZoneList, String> {
+    list(volume, ZoneRequest::Probe).or_else(|_| list(volume, ZoneRequest::List))
+}
+
+/// The volume that `--mount` names, or else the nearest mount.
+pub fn volume_of(mount: Option<&Path>) -> Result<find::Volume, String> {
+    if mount.is_some() {
+        return find::by_name(mount, None);
+    }
+    find::nearest()
+}
+
+/// Sends a zone request to a volume's daemon.
+pub fn send(volume: &find::Volume, request: ZoneRequest) -> Result<Reply, String> {
+    volume.request(&Request::Zone { ask: request }, STEP_TIMEOUT)
+}
+
+/// Unwraps a [`Reply::Text`].
+pub fn text_of(reply: Reply) -> Result<String, String> {
+    match reply {
+        Reply::Text { text } => Ok(text),
+        other => Err(find::unexpected(&other)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ttl_needs_a_unit_and_is_at_least_a_second() {
+        assert_eq!(parse_ttl("90s"), Ok(Duration::from_secs(90)));
+        assert_eq!(parse_ttl("7d"), Ok(Duration::from_secs(7 * 86400)));
+        assert_eq!(parse_ttl("1 w 12 h"), Ok(Duration::from_secs(7 * 86400 + 12 * 3600)));
+        for wrong in ["", "7", "d", "-1h", "0m", "1M", "99999999999999999999d", "1é"] {
+            assert!(parse_ttl(wrong).is_err(), "{wrong}");
+        }
+    }
+}

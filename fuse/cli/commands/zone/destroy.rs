@@ -1,0 +1,60 @@
+//! `nexus-fuse zone destroy`: deletes a zone permanently, on all members or only on this node.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::{CommonArgs, Outcome, text_of};
+use crate::cli::CommandResult;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone destroy notes --yes           # on all members; needs a quorum
+  nexus-fuse zone destroy notes --here --yes    # only this node's copy
+
+This deletes all files in the zone and cannot be undone. --here also works for a zone that cannot
+be opened or has lost its quorum. The other members then keep their copies, and see this node as
+unreachable. `zone audit` shows who destroyed what, and when.";
+
+/// Delete a zone permanently, on all members or only on this node
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct DestroyArgs {
+    /// The zone: its name, an id prefix, or its mount point. Required with --yes
+    zone: Option<PathBuf>,
+    /// Delete only this node's copy
+    #[arg(long)]
+    here: bool,
+    /// Confirm the deletion
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &DestroyArgs) -> CommandResult {
+    args.common.run(args.zone.as_deref(), "deleting the zone", |target, zone| {
+        // A path below the zone's root looks like a request to delete only that, and a missing name may be an empty
+        // shell variable.
+        let is_root = |word: &Path, place: &PathBuf| word.canonicalize().is_ok_and(|path| path == *place);
+        let is_explicit =
+            args.zone.as_ref().is_some_and(|word| target.place.as_ref().is_none_or(|at| is_root(word, at)));
+        let here = args.here;
+        if !args.yes || !is_explicit {
+            let (scope, flag) = if here { ("this node", " --here") } else { ("all its members", "") };
+            let confirm = if is_explicit {
+                "add --yes".to_owned()
+            } else {
+                format!("give the zone's name: `nexus-fuse zone destroy {}{flag} --yes`", target.key)
+            };
+            return Err(format!(
+                "this would permanently delete all files of zone {zone} on {scope}. To confirm, {confirm}"
+            ));
+        }
+        let user = rustix::process::getuid().as_raw();
+        let result = text_of(target.send(|name| ZoneRequest::Destroy { name, here, user })?)?;
+        Ok(Outcome::message(zone, format!("zone {zone}: {result}")))
+    })
+}

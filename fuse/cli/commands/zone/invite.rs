@@ -1,0 +1,39 @@
+//! `nexus-fuse zone invite`: prints an invitation for one more node.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::{Outcome, ZoneSelector, parse_ttl, text_of};
+use crate::cli::CommandResult;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone invite project
+  nexus-fuse zone invite project --ttl 30m
+  nexus-fuse zone invite project --witness    # for a node that only votes: `join --witness`";
+
+/// Print an invitation for one more node
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES)]
+pub struct InviteArgs {
+    #[command(flatten)]
+    selector: ZoneSelector,
+    /// How long the invitation is valid, such as 30m, 24h or 7d
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_ttl)]
+    ttl: Duration,
+    /// Invite a witness, which votes but stores no files
+    #[arg(long)]
+    witness: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &InviteArgs) -> CommandResult {
+    args.selector.run("creating an invitation", |target, zone| {
+        let (ttl_sec, witness) = (args.ttl.as_secs(), args.witness);
+        let invite = text_of(target.send(|name| ZoneRequest::Invite { name, ttl_sec, witness })?)?;
+        Ok(Outcome { json: json!({ "zone": zone, "invitation": invite }), line: invite })
+    })
+}

@@ -1,0 +1,53 @@
+//! `nexus-fuse zone replicas`: sets how many nodes keep a copy of the content.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use nexus::input;
+
+use super::{CommonArgs, Outcome};
+use crate::cli::CommandResult;
+use crate::cli::output::count;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone replicas project 3
+
+From then on, fsync and close return once the written content is on that many nodes. Existing
+content is copied in the background; `zone status` shows how much is left.";
+
+/// Set how many nodes keep a copy of the content
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone replicas [OPTIONS] [ZONE] <COUNT>")]
+pub struct ReplicasArgs {
+    /// The zone: its name, an id prefix, or a path inside it. Optional if there is only one zone
+    #[arg(value_name = "ZONE")]
+    first: PathBuf,
+    /// The number of copies, including the writer's
+    #[arg(value_name = "COUNT", value_parser = parse_replicas)]
+    second: Option<u32>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the command.
+pub fn run(args: &ReplicasArgs) -> CommandResult {
+    args.common.run(args.second.map(|_| &*args.first), "updating the zone", |target, zone| {
+        let replicas = args.second.or_else(|| args.first.to_str()?.trim().parse().ok());
+        let replicas = replicas.filter(|replicas| (1..=MAX_REPLICAS).contains(replicas)).ok_or_else(|| {
+            format!("give a number of copies from 1 to {MAX_REPLICAS}: `nexus-fuse zone replicas [ZONE] COUNT`")
+        })?;
+        target.send(|name| ZoneRequest::SetReplicas { name, replicas })?;
+        let message = format!("zone {zone} now keeps its content on {}", count(replicas.into(), "node"));
+        Ok(Outcome::message(zone, message).with("replicas", replicas))
+    })
+}
+
+const MAX_REPLICAS: u32 = 16;
+
+/// Parses a replication factor.
+pub fn parse_replicas(text: &str) -> Result<u32, String> {
+    let replicas = u32::try_from(input::count(text)?).ok().filter(|replicas| (1..=MAX_REPLICAS).contains(replicas));
+    replicas.ok_or_else(|| format!("expected a number from 1 to {MAX_REPLICAS}"))
+}

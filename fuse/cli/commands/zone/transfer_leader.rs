@@ -1,0 +1,30 @@
+//! `nexus-fuse zone transfer-leader`: makes another member the leader.
+
+use clap::Args;
+
+use super::MemberSelector;
+use crate::cli::CommandResult;
+use crate::control::ZoneRequest;
+
+const EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone transfer-leader project bob
+  nexus-fuse zone transfer-leader project 3fa9
+
+Run this on the current leader.";
+
+/// Make another member the leader
+#[derive(Args, Debug, Clone)]
+#[command(after_help = EXAMPLES, override_usage = "nexus-fuse zone transfer-leader [OPTIONS] [ZONE] <MEMBER>")]
+pub struct TransferLeaderArgs {
+    #[command(flatten)]
+    selector: MemberSelector,
+}
+
+/// Runs the command.
+pub fn run(args: &TransferLeaderArgs) -> CommandResult {
+    args.selector.run("transferring leadership", |target, zone, member| {
+        target.send(|name| ZoneRequest::TransferLeader { name, member: member.to_owned() })?;
+        Ok(format!("{member} is now the leader of zone {zone}"))
+    })
+}

@@ -1,0 +1,158 @@
+//! Prints results as text, tables or JSON.
+//!
+//! File names, zone names and server replies come from other people, so everything printed here is escaped and
+//! cannot forge a line or control the terminal.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use comfy_table::{Table, presets};
+use nexus::config::ByteSize;
+use nexus_kernel::text::printable;
+use serde::Serialize;
+
+use super::{CommandResult, PROGRAM};
+
+/// The `--json` flag.
+#[derive(Args, Debug, Clone, Copy)]
+pub struct Format {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl Format {
+    /// Prints a result: `value` with `--json`, otherwise `lines`.
+    pub fn print(self, lines: &[String], value: &impl Serialize) -> CommandResult {
+        if self.json {
+            println!("{}", escape_json(&serde_json::to_string_pretty(value).map_err(|error| error.to_string())?));
+            return Ok(ExitCode::SUCCESS);
+        }
+        print_lines(lines)
+    }
+}
+
+/// Prints a one-line result.
+pub fn print_line(line: &str) -> CommandResult {
+    print_lines(&[line.to_owned()])
+}
+
+/// Prints a result of several lines.
+pub fn print_lines(lines: &[String]) -> CommandResult {
+    if !lines.is_empty() {
+        println!("{}", escape_lines(lines));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints an error or a notice on standard error.
+pub fn warn(message: &str) {
+    eprintln!("{PROGRAM}: {}", printable(message));
+}
+
+/// The exit status of a check: 0 if it passed, otherwise 1.
+pub fn check_status(passed: bool) -> ExitCode {
+    ExitCode::from(u8::from(!passed))
+}
+
+/// Lays out a borderless table, and returns its lines.
+pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Vec<String> {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(header);
+    table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell).to_string())));
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.lines().map(|line| line.trim_end().to_owned()).collect()
+}
+
+/// Indents a table and puts a blank line above it. A table without rows is left out.
+pub fn section(table: Vec<String>) -> Vec<String> {
+    if table.len() < 2 {
+        return Vec::new();
+    }
+    std::iter::once(String::new()).chain(table.iter().map(|line| format!("  {line}"))).collect()
+}
+
+/// An indented `label: value` line, aligned with others of its kind.
+pub fn field(label: &str, value: impl std::fmt::Display) -> String {
+    format!("  {:<12} {value}", format!("{label}:"))
+}
+
+/// A size in binary units, such as "1.5 MiB".
+pub fn size(bytes: u64) -> String {
+    ByteSize(bytes).to_string()
+}
+
+/// A count with its noun: "1 file", "2 files".
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// A duration in its two largest units.
+pub fn duration(sec: u64) -> String {
+    match (sec / 86_400, sec / 3600 % 24, sec / 60 % 60, sec % 60) {
+        (0, 0, 0, seconds) => format!("{seconds} s"),
+        (0, 0, minutes, seconds) => format!("{minutes} min {seconds} s"),
+        (0, hours, minutes, _) => format!("{hours} h {minutes} min"),
+        (days, hours, _, _) => format!("{days} d {hours} h"),
+    }
+}
+
+fn escape_lines(lines: &[String]) -> String {
+    lines.iter().map(|line| printable(line).to_string()).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes the control characters that JSON allows raw in strings. The values stay the same.
+pub fn escape_json(json: &str) -> String {
+    let is_unsafe = |c: char| c >= '\x7f' && printable(c.encode_utf8(&mut [0; 4])).to_string().starts_with('\\');
+    json.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn names_cannot_forge_lines_or_control_the_terminal() {
+        let name = "a\n  member b\x1b[2J\x7f\u{9b}\u{202e}é";
+        let lines = [name.to_owned(), "next".to_owned()];
+        assert_eq!(escape_lines(&lines), "a\\n  member b\\x1b[2J\\x7f\\u{9b}\\u{202e}é\nnext");
+        let json = escape_json(&serde_json::to_string(name).unwrap());
+        assert_eq!(json, r#""a\n  member b\u001b[2J\u007f\u009b\u202eé""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), name);
+    }
+
+    #[test]
+    fn durations_have_two_units() {
+        for (sec, text) in [(5, "5 s"), (65, "1 min 5 s"), (3_700, "1 h 1 min"), (90_000, "1 d 1 h")] {
+            assert_eq!(duration(sec), text);
+        }
+    }
+
+    #[test]
+    fn table_columns_are_aligned_after_escaping() {
+        let rows = [["a\nbcd", "1"], ["日本", ""]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(["NAME", "SIZE"], rows), ["NAME    SIZE", "a\\nbcd  1", "日本"]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..Default::default() })]
+
+        #[test]
+        fn escaping_json_keeps_its_values(text in "(?s).*") {
+            let json = escape_json(&serde_json::to_string(&text).unwrap());
+            prop_assert!(!json.contains(char::is_control));
+            prop_assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+        }
+
+        #[test]
+        fn a_table_row_is_one_line(cell in "(?s).*") {
+            let lines = table(["A", "B"], [[cell, "x".to_owned()]]);
+            prop_assert_eq!(lines.len(), 2);
+            prop_assert!(!lines[1].contains(char::is_control));
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Walks a directory tree on a mount, and yields its inode numbers in batches that fit in one control request.
+
+use std::fs;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// Inodes per batch. A control request is limited to 64 KiB.
+const BATCH: usize = 1024;
+
+/// The type of the inodes in a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Directories.
+    Directories,
+    /// Regular files.
+    Files,
+}
+
+/// Receives a batch of inode numbers.
+pub type Visit<'a> = dyn FnMut(&[u64], Kind) -> Result<(), String> + 'a;
+
+/// Visits `path` and everything below it on the same mount. A directory is visited before its entries.
+pub fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
+    let top = path.symlink_metadata().map_err(|error| failed(path, &error))?;
+    if !top.is_dir() {
+        return visit(&[top.ino()], Kind::Files);
+    }
+    visit(&[top.ino()], Kind::Directories)?;
+    let mut pending: Vec<PathBuf> = vec![path.to_owned()];
+    while let Some(dir) = pending.pop() {
+        let entries = match fs::read_dir(&dir) {
+            // Removed during the walk.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            other => other.map_err(|error| failed(&dir, &error))?,
+        };
+        let (mut files, mut directories) = (Vec::new(), Vec::new());
+        for entry in entries {
+            let entry = entry.map_err(|error| failed(&dir, &error))?;
+            let kind = entry.file_type().map_err(|error| failed(&entry.path(), &error))?;
+            if kind.is_file() {
+                files.push(entry.ino());
+            } else if kind.is_dir() && is_on_device(&entry.path(), top.dev()) {
+                directories.push(entry.ino());
+                pending.push(entry.path());
+            }
+            for (batch, kind) in [(&mut files, Kind::Files), (&mut directories, Kind::Directories)] {
+                if batch.len() >= BATCH {
+                    visit(batch, kind)?;
+                    batch.clear();
+                }
+            }
+        }
+        for (batch, kind) in [(directories, Kind::Directories), (files, Kind::Files)] {
+            if !batch.is_empty() {
+                visit(&batch, kind)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_on_device(path: &Path, device: u64) -> bool {
+    path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device)
+}
+
+/// Visits the regular files at or below `path`.
+pub fn walk_files(path: &Path, mut visit: impl FnMut(&[u64]) -> Result<(), String>) -> Result<(), String> {
+    walk(path, &mut |inodes, kind| if kind == Kind::Files { visit(inodes) } else { Ok(()) })
+}
+
+fn failed(path: &Path, error: &std::io::Error) -> String {
+    format!("cannot read {}: {error}", path.display())
+}
