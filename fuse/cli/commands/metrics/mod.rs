@@ -224,6 +224,7 @@ mod tests {
     use nexus::state::ConditionKind;
 
     use super::*;
+    use crate::control::Health;
 
     #[test]
     fn a_mount_whose_daemon_is_dead_is_reported_as_not_healthy() {
