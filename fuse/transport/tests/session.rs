@@ -93,6 +93,8 @@ fn an_inode_is_pruned_while_its_directory_is_locked() {
 fn a_signal_interrupts_the_callers_request() {
     each_transport(|transport| {
         let mount = Mount::new(transport);
+        // One close makes Linux stop sending FLUSH. Otherwise the signal could interrupt the exiting reader's FLUSH too.
+        fs::read(mount.path("plain")).unwrap();
         let mut reader = Command::new("cat").arg(mount.path("slow-direct")).stdout(Stdio::piped()).spawn().unwrap();
         mount.state().wait_for(|state| state.blocked == 1);
         rustix::process::kill_process(rustix::process::Pid::from_child(&reader), rustix::process::Signal::INT).unwrap();

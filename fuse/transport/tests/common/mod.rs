@@ -424,6 +424,6 @@ pub fn each_transport(test: impl Fn(Transport)) {
             eprintln!("over io_uring");
             test(Transport::Ring);
         }
-        _ => eprintln!("not tested: FUSE over io_uring, which this kernel does not have or has switched off"),
+        _ => eprintln!("not tested: FUSE over io_uring, which Linux lacks or has disabled"),
     }
 }
