@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_kernel::disk::Disk;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, ContentStore, ObjectStore, Result, Zone};
 
 use crate::{DiskFullPolicy, Garbage, Held, Progress, Reclaimer, SegmentStore, StaleCopyCheck, ZoneSet};
@@ -45,7 +45,7 @@ impl SegmentStore {
 
     #[deprecated(note = "use `restore_damaged`")]
     #[doc(hidden)]
-    pub fn mend(&self, piece: &Piece, bytes: Option<&[u8]>) -> Result<()> {
+    pub fn mend(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
         self.restore_damaged(piece, bytes)
     }
 

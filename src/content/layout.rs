@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, Result};
 
 /// The directories of a content store.
@@ -74,6 +74,8 @@ pub fn parse_name(name: &str, suffix: &str) -> Option<BlobId> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -92,6 +94,17 @@ mod tests {
             "0000000000000000.seg",
         ] {
             assert_eq!(parse_name(bad, ".seg"), None, "{bad}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(crate::tests::random::proptest_config())]
+
+        #[test]
+        fn only_canonical_names_are_parsed(name in "[0-9a-fA-F+é]{14,17}\\.(seg|sum)|[0-9a-f]{16}\\.seg") {
+            if let Some(id) = parse_name(&name, ".seg") {
+                prop_assert!(Layout::new(Path::new("/d")).segment(id).ends_with(&name));
+            }
         }
     }
 }

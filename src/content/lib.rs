@@ -3,9 +3,9 @@
 //! This crate stores bytes and knows nothing of FUSE or file names. The extents that map files to those bytes are
 //! metadata, which it reaches through [`nexus_kernel::Zone`].
 //!
-//! A write is appended to a *segment*, a local file. A full or idle segment is *sealed*: it is checksummed and moved into
-//! an object store as an immutable *blob*. The [`Reclaimer`] seals segments, compacts blobs that are mostly dead and
-//! deletes those that no file refers to. [`SegmentStore`] is the entry point.
+//! A write is appended to a *segment*, a local file. A full or idle segment is *sealed*: it is checksummed and moved
+//! into an object store as an immutable *blob*. The [`Reclaimer`] seals segments, compacts blobs that are mostly dead
+//! and deletes those that no file refers to. [`SegmentStore`] is the entry point.
 //!
 //! | Module | Job |
 //! |---|---|

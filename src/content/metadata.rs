@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use nexus_kernel::model::{self, BlobState, Extent, keys};
-use nexus_kernel::scan::pages_between;
+use nexus_kernel::query::scan::pages_between;
 use nexus_kernel::{BlobId, Ino, Result, Table, Zone};
 
-pub use nexus_kernel::scan::{BlobExtent, blob_extents, find_blob, zone_blobs};
+pub use nexus_kernel::query::scan::{BlobExtent, blob_extents, find_blob, zone_blobs};
 
 /// A blob's records, combined over all zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use nexus_kernel::content::{ContentStore, ContentSync, Image, ImageLimits, Staged, WriteHint};
-use nexus_kernel::disk::DiskSpace;
-use nexus_kernel::model::{Piece, Placement, Receipt};
+use nexus_kernel::model::{BlobLocator, BlobSlice, Placement};
+use nexus_kernel::ports::content::{ContentStore, ContentSync, JournalLimits, JournaledData, Staged, WriteHint};
+use nexus_kernel::ports::disk::DiskSpace;
 use nexus_kernel::{BlobId, Ino, ObjectStore, Result, StoreId, Zone};
 
 use crate::SegmentStore;
@@ -23,19 +23,19 @@ impl ContentSync for SegmentStore {
         self.segments.is_mostly_transient()
     }
 
-    fn verify(&self, piece: &Piece) -> Result<bool> {
+    fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         self.replay.verify(piece)
     }
 
-    fn doubt(&self, piece: &Piece) -> Result<()> {
+    fn doubt(&self, piece: &BlobSlice) -> Result<()> {
         self.replay.verify_inherited(piece)
     }
 
-    fn images(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         self.syncer.journal(limits, keep)
     }
 
-    fn restore(&self, image: Image<'_>) -> Result<()> {
+    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         self.replay.restore(image)
     }
 }
@@ -61,7 +61,7 @@ impl ContentStore for SegmentStore {
         self.reader.is_cached(blob, range)
     }
 
-    fn receipt(&self, blob: BlobId) -> Option<Receipt> {
+    fn receipt(&self, blob: BlobId) -> Option<BlobLocator> {
         self.reader.locator(blob)
     }
 

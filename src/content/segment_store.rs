@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use nexus_kernel::disk::{Disk, DiskFile};
-use nexus_kernel::model::Piece;
-use nexus_kernel::object_store::Traffic;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::{BlobId, Clock, Ino, ObjectStore, Result, StoreId, Zone};
 use parking_lot::Mutex;
 
@@ -44,7 +44,8 @@ use crate::zones::ZoneSet;
 ///
 /// It only delegates. Each part owns its state and locks, and refers only to parts that are built before it.
 ///
-/// Lock order: the reservations, a store's write streams, the blob id counter, the segment table, a segment's own locks.
+/// Lock order: the reservations, a store's write streams, the blob id counter, the segment table, a segment's own
+/// locks.
 pub struct SegmentStore {
     pub(crate) ctx: Arc<Context>,
     pub(crate) stores: Arc<StoreTable>,
@@ -177,8 +178,8 @@ impl SegmentStore {
     /// Reconciles the stored content with the metadata, and then accepts writes. `zones` must be all the zones that use
     /// this store, with their WAL replayed.
     ///
-    /// Fails with [`nexus_kernel::Error::Corrupt`] if a blob is missing or truncated. Unreferenced blobs are queued for GC.
-    /// A replicated zone may not have applied all of its commands yet; if there is one, they are kept until it has.
+    /// Fails with [`nexus_kernel::Error::Corrupt`] if a blob is missing or truncated. Unreferenced blobs are queued for
+    /// GC. A replicated zone may not have applied all of its commands yet; if there is one, they are kept until it has.
     pub fn recover(&self, zones: &[Arc<dyn Zone>]) -> Result<()> {
         self.recover_zone_set(&ZoneSet::new(zones.to_vec()))
     }
@@ -206,31 +207,31 @@ impl SegmentStore {
     }
 
     /// Segment data that WAL replay found to have been lost in a power failure.
-    pub fn damaged(&self) -> Vec<Piece> {
+    pub fn damaged(&self) -> Vec<BlobSlice> {
         self.segments.damaged.all()
     }
 
-    /// Durably rewrites a damaged piece with `bytes`, or forgets it if `bytes` is `None` because nothing needs it. Fails
-    /// with [`nexus_kernel::Error::Corrupt`] if the bytes do not match its checksum.
-    pub fn restore_damaged(&self, piece: &Piece, bytes: Option<&[u8]>) -> Result<()> {
+    /// Durably rewrites a damaged slice with `bytes`, or forgets it if `bytes` is `None` because nothing needs it.
+    /// Fails with [`nexus_kernel::Error::Corrupt`] if the bytes do not match its checksum.
+    pub fn restore_damaged(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
         self.replay.restore_damaged(piece, bytes)
     }
 
-    /// Adds an object store. One that the metadata may refer to must be added before [`SegmentStore::recover`]; a new one
-    /// can be added at any time.
+    /// Adds an object store. One that the metadata may refer to must be added before [`SegmentStore::recover`]; a new
+    /// one can be added at any time.
     pub fn mount_store(&self, id: StoreId, objects: Arc<dyn ObjectStore>, shape: StoreShape) -> Result<()> {
         let total = self.space.budget.gauge.space()?.total;
         self.stores.add(MountedStore::new(id, objects, shape, stream_sizes(&self.ctx.config, &shape, total)))
     }
 
-    /// Removes a store, which should be empty, and rejects further writes to it. Returns it, so that the caller can mount
-    /// it again if a write was in flight after all.
+    /// Removes a store, which should be empty, and rejects further writes to it. Returns it, so that the caller can
+    /// mount it again if a write was in flight after all.
     pub fn unmount_store(&self, id: StoreId) -> Option<(Arc<dyn ObjectStore>, StoreShape)> {
         self.stores.remove(id).map(|store| (Arc::clone(&store.objects), store.shape))
     }
 
     /// A store's request counters, or `None` if it is not mounted or keeps none.
-    pub fn traffic(&self, id: StoreId) -> Option<Traffic> {
+    pub fn traffic(&self, id: StoreId) -> Option<StoreStats> {
         self.stores.get(id).ok()?.objects.traffic()
     }
 
@@ -254,8 +255,8 @@ impl SegmentStore {
         self.segments.open_files()
     }
 
-    /// The local file that holds a blob, at the same offsets. Fails with [`nexus_kernel::Error::NotFound`] if the blob is
-    /// deleted or its store has no local files.
+    /// The local file that holds a blob, at the same offsets. Fails with [`nexus_kernel::Error::NotFound`] if the blob
+    /// is deleted or its store has no local files.
     pub fn local_file(&self, blob: BlobId) -> Result<Arc<dyn DiskFile>> {
         self.segments.local_file(blob)
     }
@@ -305,7 +306,8 @@ impl SegmentStore {
         self.residency.evict(zone, inos)
     }
 
-    /// From now on, retains unreferenced remote blobs for the sake of backups, until [`SegmentStore::release_retained`].
+    /// From now on, retains unreferenced remote blobs for the sake of backups, until
+    /// [`SegmentStore::release_retained`].
     pub fn retain(&self) {
         self.deletions.retain();
     }

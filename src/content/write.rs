@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use nexus_kernel::content::{Audience, Staged, WriteHint};
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::{SecurityDomain, Staged, WriteHint};
 use nexus_kernel::{Error, Result, StoreId};
 use smallvec::SmallVec;
 
@@ -19,8 +19,8 @@ use crate::space::gc_signal::GcSignal;
 use crate::space::waiter::{WaitFor, WaitState};
 use crate::store_table::StoreTable;
 
-/// Maximum size of a piece; a longer write is split.
-const MAX_PIECE_BYTES: u64 = 16 << 20;
+/// Maximum size of a slice; a longer write is split.
+const MAX_SLICE_BYTES: u64 = 16 << 20;
 /// New segments are transient only while the store's upload backlog is at most this. It bounds the work of a sync.
 const MAX_TRANSIENT_BACKLOG_BYTES: u64 = 256 << 20;
 
@@ -32,11 +32,11 @@ pub struct SegmentWriter {
     syncer: Arc<Syncer>,
     space: Arc<SpaceManager>,
     signal: Arc<GcSignal>,
-    piece_bytes: usize,
+    max_slice_bytes: usize,
 }
 
 impl SegmentWriter {
-    /// `segment_bytes` is the capacity of a shared segment in store 0, which limits the size of a piece.
+    /// `segment_bytes` is the capacity of a shared segment in store 0, which limits the size of a slice.
     pub fn new(
         ctx: Arc<Context>,
         stores: Arc<StoreTable>,
@@ -53,13 +53,13 @@ impl SegmentWriter {
             syncer,
             space,
             signal,
-            piece_bytes: usize::try_from(segment_bytes.min(MAX_PIECE_BYTES)).unwrap_or(usize::MAX).max(1),
+            max_slice_bytes: usize::try_from(segment_bytes.min(MAX_SLICE_BYTES)).unwrap_or(usize::MAX).max(1),
         }
     }
 
-    /// The largest write that is stored as one piece.
-    pub fn piece_bytes(&self) -> u64 {
-        self.piece_bytes as u64
+    /// The largest write that is stored as one slice.
+    pub fn max_slice_bytes(&self) -> u64 {
+        self.max_slice_bytes as u64
     }
 
     /// Writes file data, waiting for disk space or uploads if necessary.
@@ -70,12 +70,8 @@ impl SegmentWriter {
                 self.space.waiter.wait(&mut wait, WaitFor::Uploads, full)?;
                 continue;
             }
-            match self.stage(
-                hint.store,
-                Origin::File(hint),
-                &|len| self.space.admit(hint, len, is_retry, &has_drawn),
-                data,
-            ) {
+            let admit = |len| self.space.admit(hint, len, is_retry, &has_drawn);
+            match self.stage(hint.store, Origin::File(hint), &admit, data) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
                     self.space.waiter.wait(&mut wait, WaitFor::Space, full)?
                 }
@@ -86,8 +82,8 @@ impl SegmentWriter {
     }
 
     /// Writes data copied by GC. It may use most of the reserve.
-    pub fn write_copy(&self, store: StoreId, audience: Audience, data: &[u8]) -> Result<Staged> {
-        self.stage(store, Origin::Gc(audience), &|len| self.space.budget.charge(len, SpaceClass::Gc), data)
+    pub fn write_copy(&self, store: StoreId, domain: SecurityDomain, data: &[u8]) -> Result<Staged> {
+        self.stage(store, Origin::Gc(domain), &|len| self.space.budget.charge(len, SpaceClass::Gc), data)
     }
 
     /// Writes `data` to segments, once `admit` has charged disk space for its length.
@@ -98,13 +94,15 @@ impl SegmentWriter {
         // A large file is read back from the mount's page cache, so its segment needs no caching unless it is uploaded.
         let is_deep_in_file =
             |offset: u64| offset.saturating_add(data.len() as u64) >= self.ctx.config.stream_after_bytes;
-        let is_large =
-            matches!(origin, Origin::File(hint) if hint.audience == Audience::Private && is_deep_in_file(hint.offset));
+        let is_large = match origin {
+            Origin::File(hint) => hint.audience == SecurityDomain::Private && is_deep_in_file(hint.offset),
+            Origin::Gc(_) => false,
+        };
         let is_uncached = mounted.is_local() && is_large;
         let mut pieces = SmallVec::new();
         let mut pins: SmallVec<[Pin; 2]> = SmallVec::new();
         let mut done = 0u64;
-        for part in data.chunks(self.piece_bytes) {
+        for part in data.chunks(self.max_slice_bytes) {
             let part_origin = match origin {
                 Origin::File(hint) => Origin::File(WriteHint { offset: hint.offset.saturating_add(done), ..hint }),
                 gc @ Origin::Gc(_) => gc,
@@ -124,7 +122,7 @@ impl SegmentWriter {
                 segment.record_checksums(part, reserved.at)
             };
             self.syncer.record_write(segment, reserved.at, reserved.at + part.len() as u64);
-            pieces.push(Piece { len: part.len() as u64, blob: segment.id(), blob_offset: reserved.at, crc });
+            pieces.push(BlobSlice { len: part.len() as u64, blob: segment.id(), blob_offset: reserved.at, crc });
             pins.push(reserved.into_pin());
             done += part.len() as u64;
             if created {

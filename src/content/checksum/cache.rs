@@ -59,7 +59,7 @@ impl ChecksumCache {
 mod tests {
     use nexus_drivers::disk::SimDisk;
     use nexus_kernel::Error;
-    use nexus_kernel::disk::Disk;
+    use nexus_kernel::ports::disk::Disk;
 
     use super::*;
 

@@ -18,8 +18,8 @@
 //!     4  CRC-32C of all preceding bytes
 //! ```
 
-use nexus_kernel::checksum::combine;
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::util::checksum::combine;
 use nexus_kernel::{BlobId, Error, Result};
 
 /// The largest frame size.
@@ -281,6 +281,8 @@ pub(crate) fn frame_log2(grain: u64) -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     fn sample() -> FrameChecksums {
@@ -378,5 +380,23 @@ mod tests {
         bad[MAX_FRAME_BYTES as usize + 3] = 6;
         let Err(Error::Corrupt(text)) = sums.check(0, &bad) else { panic!("not detected") };
         assert!(text.contains("65536") && text.contains("65546"), "{text}");
+    }
+
+    proptest! {
+        #![proptest_config(crate::tests::random::proptest_config())]
+
+        #[test]
+        fn checksum_files_round_trip(id in any::<u64>(), len in 0..200_000usize, grain_log2 in 0..20u32) {
+            let sums = FrameChecksums::from_bytes(BlobId(id), &vec![id as u8; len], 1 << grain_log2);
+            prop_assert_eq!(FrameChecksums::decode(BlobId(id), &sums.encode()), Ok(sums));
+        }
+
+        /// The trailing CRC is valid, so that the header's fields are reached.
+        #[test]
+        fn decoding_any_header_does_not_panic(version in 0..4u16, rest in prop::collection::vec(any::<u8>(), 0..64)) {
+            let mut bytes = [&MAGIC[..], &version.to_be_bytes(), &rest].concat();
+            bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+            let _ = FrameChecksums::decode(BlobId(1), &bytes);
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use nexus_kernel::checksum::combine;
+use nexus_kernel::util::checksum::combine;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -77,13 +77,13 @@ impl ZeroShift {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::random::Random;
+    use crate::tests::random::Rng;
 
     #[test]
     fn checksums_are_correct_for_any_write_alignment() {
         const MAX_FRAME: usize = 64 << 10;
-        let mut random = Random::new(5);
-        let data: Vec<u8> = (0..5 * MAX_FRAME).map(|_| random.below(256) as u8).collect();
+        let mut random = Rng::with_seed(5);
+        let data: Vec<u8> = (0..5 * MAX_FRAME).map(|_| random.u64(..256) as u8).collect();
         for frame in [MAX_FRAME, 4096] {
             for (at, len) in [
                 (0, 5 * MAX_FRAME),

@@ -6,7 +6,7 @@ pub(crate) mod inline;
 
 use std::sync::Arc;
 
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result, block_on};
 use parking_lot::Mutex;
 

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
-use nexus_kernel::content::{Audience, Staged};
-use nexus_kernel::failpoint::reach;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::{SecurityDomain, Staged};
+use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, Error, Result, StoreId, Zone};
 
 use super::writer::CompactionWriter;
@@ -30,7 +30,7 @@ struct Move {
 /// Moves to one store, within one security domain.
 pub(super) struct Batch {
     target: StoreId,
-    audience: Audience,
+    domain: SecurityDomain,
     moves: Vec<Move>,
     bytes: u64,
     staged: Vec<Staged>,
@@ -38,11 +38,18 @@ pub(super) struct Batch {
 }
 
 /// Batches by target store and security domain.
-pub(super) type Batches = BTreeMap<(StoreId, Audience), Batch>;
+pub(super) type Batches = BTreeMap<(StoreId, SecurityDomain), Batch>;
 
 impl Batch {
     pub(super) fn new(target: StoreId, zone: &dyn Zone) -> Batch {
-        Batch { target, audience: Audience::of(zone), moves: Vec::new(), bytes: 0, staged: Vec::new(), output: None }
+        Batch {
+            target,
+            domain: SecurityDomain::of(zone),
+            moves: Vec::new(),
+            bytes: 0,
+            staged: Vec::new(),
+            output: None,
+        }
     }
 
     pub(super) fn target(&self) -> StoreId {
@@ -58,10 +65,10 @@ impl Batch {
 
 impl Reclaimer {
     /// Writes a copy and returns its location. The batch pins it until the commit.
-    pub(super) fn store_copy(&self, batch: &mut Batch, data: &[u8], progress: &mut Progress) -> Result<Piece> {
+    pub(super) fn store_copy(&self, batch: &mut Batch, data: &[u8], progress: &mut Progress) -> Result<BlobSlice> {
         if !self.store.stores.is_remote_store(batch.target) {
-            let staged = self.store.writer.write_copy(batch.target, batch.audience, data)?;
-            // A copy is never longer than one piece.
+            let staged = self.store.writer.write_copy(batch.target, batch.domain, data)?;
+            // A copy is never longer than one slice.
             let piece = match staged.pieces[..] {
                 [piece] => piece,
                 _ => return Err(Error::Invalid),

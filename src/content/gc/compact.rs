@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
-use nexus_kernel::content::Audience;
-use nexus_kernel::model::{BlobState, Piece};
+use nexus_kernel::model::{BlobSlice, BlobState};
+use nexus_kernel::ports::content::SecurityDomain;
 use nexus_kernel::{BlobId, Error, Result, Zone};
 
 use super::batch::{Batch, Batches};
@@ -136,7 +136,8 @@ impl Reclaimer {
         for id in blobs {
             let store = id.store();
             for zone in self.zones.all().iter().filter(|zone| !self.is_unavailable(&***zone)) {
-                let batch = batches.entry((store, Audience::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
+                let batch =
+                    batches.entry((store, SecurityDomain::of(&**zone))).or_insert_with(|| Batch::new(store, &**zone));
                 match self.compact_blob(zone, *id, batch, budget, state, progress) {
                     // Space is freed once the blobs compacted so far are dropped.
                     Err(Error::NoSpace) => return self.commit_all(batches, state, progress),
@@ -203,7 +204,7 @@ impl Reclaimer {
         state: &mut GcState,
         progress: &mut Progress,
     ) -> Result<()> {
-        for chunk in chunks(extents, COPY_BYTES.min(self.store.writer.piece_bytes())) {
+        for chunk in chunks(extents, COPY_BYTES.min(self.store.writer.max_slice_bytes())) {
             if *budget == 0 || self.store.signal.is_stopped() {
                 break;
             }
@@ -251,11 +252,11 @@ impl Reclaimer {
 }
 
 /// The relocation of one extent of a chunk to the chunk's copy.
-fn relocation(chunk: &Chunk, part: &BlobExtent, piece: &Piece, data: &[u8]) -> Option<Relocation> {
+fn relocation(chunk: &Chunk, part: &BlobExtent, piece: &BlobSlice, data: &[u8]) -> Option<Relocation> {
     let skip = part.blob_offset.checked_sub(chunk.start)?;
     let bytes = data.get(usize::try_from(skip).ok()?..)?.get(..usize::try_from(part.len).ok()?)?;
     let crc = if part.len == piece.len { piece.crc } else { crc32c::crc32c(bytes) };
-    let to = Piece { len: part.len, blob: piece.blob, blob_offset: piece.blob_offset + skip, crc };
+    let to = BlobSlice { len: part.len, blob: piece.blob, blob_offset: piece.blob_offset + skip, crc };
     Some(Relocation { ino: part.ino, offset: part.offset, from_offset: part.blob_offset, to })
 }
 
@@ -304,12 +305,12 @@ mod tests {
     #[test]
     fn chunks_cover_every_extent_once_and_nothing_else() {
         for seed in 0..300 {
-            let mut random = crate::tests::random::Random::new(seed);
-            let extents: Vec<_> = (0..1 + random.below(40))
+            let mut random = fastrand::Rng::with_seed(seed);
+            let extents: Vec<_> = (0..1 + random.u64(..40))
                 .map(|ino| {
-                    let (offset, blob_offset) = (random.below(1 << 30), random.below(8 << 20));
-                    let max = random.pick(&[100, 5000, 3 << 20]);
-                    BlobExtent { ino: Ino(ino), offset, blob_offset, len: 1 + random.below(max) }
+                    let (offset, blob_offset) = (random.u64(..1 << 30), random.u64(..8 << 20));
+                    let max = random.choice([100, 5000, 3 << 20]).unwrap();
+                    BlobExtent { ino: Ino(ino), offset, blob_offset, len: 1 + random.u64(..max) }
                 })
                 .collect();
             let mut covered = vec![0; extents.len()];

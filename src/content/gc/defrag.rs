@@ -9,8 +9,8 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use nexus_kernel::command::Relocation;
-use nexus_kernel::model::{self, Extent, Piece, keys};
-use nexus_kernel::scan::pages_between;
+use nexus_kernel::model::{self, BlobSlice, Extent, keys};
+use nexus_kernel::query::scan::pages_between;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table, Zone};
 
 use super::batch::Batch;
@@ -88,7 +88,7 @@ impl Reclaimer {
             Some((_, last)) if pieces.len() >= MAX_EXTENTS => last.offset + last.len,
             _ => range.end,
         };
-        let (now, max) = (self.now_ms(), MAX_RUN_BYTES.min(self.store.writer.piece_bytes()));
+        let (now, max) = (self.now_ms(), MAX_RUN_BYTES.min(self.store.writer.max_slice_bytes()));
         let mut others =
             SharedRanges { zones: self.zones.all(), zone, ino, used: HashMap::new(), left: MAX_SHARED_SCAN };
         let mut may = |blob, piece: &BlobExtent| self.may_defragment(blob, state) && !others.is_shared(blob, piece);
@@ -143,7 +143,7 @@ impl Reclaimer {
         progress.copied_bytes += copy.len;
         let mut at = copy.blob_offset;
         for ((blob, piece), crc) in run.iter().zip(sums) {
-            let to = Piece { len: piece.len, blob: copy.blob, blob_offset: at, crc };
+            let to = BlobSlice { len: piece.len, blob: copy.blob, blob_offset: at, crc };
             at += piece.len;
             batch.add(zone, *blob, Relocation { ino, offset: piece.offset, from_offset: piece.blob_offset, to });
         }
@@ -264,27 +264,9 @@ fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::tests::random::Random;
+    use proptest::prelude::*;
 
-    #[test]
-    fn merged_ranges_are_disjoint_and_cover_the_same_bytes() {
-        for seed in 0..300 {
-            let mut random = Random::new(seed);
-            let ranges: Vec<_> = (0..random.below(12))
-                .map(|_| {
-                    let start = random.below(60);
-                    start..start + 1 + random.below(12)
-                })
-                .collect();
-            let found = merge_ranges(ranges.clone());
-            assert!(found.windows(2).all(|pair| pair[0].end < pair[1].start), "seed {seed}: {found:?}");
-            for at in 0..80 {
-                let covers = |ranges: &[Range<u64>]| ranges.iter().any(|range| range.contains(&at));
-                assert_eq!(covers(&found), covers(&ranges), "seed {seed}: {at} in {ranges:?}");
-            }
-        }
-    }
+    use super::*;
 
     #[test]
     fn runs_consist_of_short_movable_extents() {
@@ -298,5 +280,21 @@ mod tests {
         assert!(fragmented_runs(&long, 1 << 20, &mut |_, _| true).is_empty());
         let holes = [piece(0, 4096), piece(8192, 4096), piece(12_288, 4096)];
         assert_eq!(lens(fragmented_runs(&holes, 1 << 20, &mut |_, _| true)), [2], "not across a hole");
+    }
+
+    proptest! {
+        #![proptest_config(crate::tests::random::proptest_config())]
+
+        #[test]
+        fn merged_ranges_are_disjoint_and_cover_the_same_bytes(
+            ranges in prop::collection::vec((0..60u64, 1..=12u64).prop_map(|(start, len)| start..start + len), 0..12),
+        ) {
+            let found = merge_ranges(ranges.clone());
+            prop_assert!(found.windows(2).all(|pair| pair[0].end < pair[1].start), "{found:?}");
+            for at in 0..80 {
+                let covers = |ranges: &[Range<u64>]| ranges.iter().any(|range| range.contains(&at));
+                prop_assert_eq!(covers(&found), covers(&ranges), "byte {}", at);
+            }
+        }
     }
 }

@@ -2,14 +2,15 @@
 //!
 //! Frequent fsyncs and slow writers create many small objects, each of which costs requests. Once a store has enough of
 //! similar size, they are compacted into a larger one. Size classes are powers of 16, so a byte is copied at most once
-//! per class, and fewer than [`ReclaimConfig::merge_blobs`] blobs remain per class and security domain ([`Audience`]).
+//! per class, and fewer than [`ReclaimConfig::merge_blobs`] blobs remain per class and security domain
+//! ([`SecurityDomain`]).
 //!
 //! [`ReclaimConfig::merge_blobs`]: crate::ReclaimConfig::merge_blobs
 
 use std::collections::BTreeMap;
 
-use nexus_kernel::content::Audience;
 use nexus_kernel::model::BlobState;
+use nexus_kernel::ports::content::SecurityDomain;
 use nexus_kernel::{BlobId, Result, StoreId};
 
 use super::{GcState, Reclaimer};
@@ -21,14 +22,14 @@ const CLASS_BITS: u32 = 4;
 impl Reclaimer {
     /// The small blobs to merge now, grouped by store and in id order.
     pub(super) fn small(&self, known: &BTreeMap<BlobId, KnownBlob>, state: &GcState) -> Result<Vec<BlobId>> {
-        let mut small: BTreeMap<(StoreId, Audience, u32), Vec<BlobId>> = BTreeMap::new();
+        let mut small: BTreeMap<(StoreId, SecurityDomain, u32), Vec<BlobId>> = BTreeMap::new();
         for (id, blob) in known {
             let below = self.config.merge_below_bytes.min(self.store.stores.segment_bytes(id.store()) / 8);
             let is_small = blob.state == BlobState::Sealed && blob.live > 0 && blob.live < below;
             if is_small && self.may_compact(*id, state) && self.store.stores.is_remote(*id) {
                 let class = blob.live.ilog2() / CLASS_BITS;
                 for (zone, _) in self.records(*id)?.into_iter().filter(|(_, record)| record.live > 0) {
-                    small.entry((id.store(), Audience::of(&*zone), class)).or_default().push(*id);
+                    small.entry((id.store(), SecurityDomain::of(&*zone), class)).or_default().push(*id);
                 }
             }
         }

@@ -30,9 +30,9 @@ mod writer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nexus_kernel::failpoint::reach;
 use nexus_kernel::model::{Blob, BlobState};
-use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Interest, Result, StoreId, Zone};
+use nexus_kernel::util::failpoint::reach;
+use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, ReadSet, Result, StoreId, Zone};
 use parking_lot::Mutex;
 
 use crate::SegmentStore;
@@ -230,7 +230,7 @@ impl Reclaimer {
         if !self.store.deletions.has_leftovers() || self.zones.holds_everything() {
             return Ok(());
         }
-        if self.zones.all().iter().all(|zone| zone.be_current(Interest::Anything).is_ok()) {
+        if self.zones.all().iter().all(|zone| zone.be_current(ReadSet::Anything).is_ok()) {
             self.store.recovery.resolve_leftovers(&self.zones)?;
         }
         Ok(())

@@ -7,8 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::failpoint::reach;
 use nexus_kernel::model::BlobState;
+use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Command, Error, Result};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 

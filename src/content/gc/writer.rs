@@ -4,15 +4,15 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Result, StoreId};
 
 use crate::SegmentStore;
 use crate::segment::{Pin, Segment};
 use crate::space::gauge::SpaceClass;
 
-/// A segment that one compaction fills. It stays pinned, so that it is neither sealed by another thread nor mistaken for
-/// garbage while it has no record. If it is dropped before the upload, it does become garbage.
+/// A segment that one compaction fills. It stays pinned, so that it is neither sealed by another thread nor mistaken
+/// for garbage while it has no record. If it is dropped before the upload, it does become garbage.
 pub(super) struct CompactionWriter {
     segment: Arc<Segment>,
     pin: Option<Pin>,
@@ -34,7 +34,7 @@ impl CompactionWriter {
     }
 
     /// Appends `data`. Returns `None` if it does not fit.
-    pub fn append(&mut self, store: &SegmentStore, data: &[u8]) -> Result<Option<Piece>> {
+    pub fn append(&mut self, store: &SegmentStore, data: &[u8]) -> Result<Option<BlobSlice>> {
         let (ctx, segment, len) = (&store.ctx, &self.segment, data.len() as u64);
         ctx.check_writable()?;
         store.space.budget.charge(len, SpaceClass::Gc)?;
@@ -42,7 +42,7 @@ impl CompactionWriter {
             return Ok(None);
         };
         segment.write(data, reserved.at, ctx.config.writeback_step_bytes)?;
-        let piece = Piece { len, blob: segment.id(), blob_offset: reserved.at, crc: crc32c::crc32c(data) };
+        let piece = BlobSlice { len, blob: segment.id(), blob_offset: reserved.at, crc: crc32c::crc32c(data) };
         self.pin.get_or_insert(reserved.into_pin());
         Ok(Some(piece))
     }

@@ -9,7 +9,7 @@ pub(crate) mod residency;
 use std::ops::Range;
 use std::sync::Arc;
 
-use nexus_kernel::model::Receipt;
+use nexus_kernel::model::BlobLocator;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
 use crate::checksum::format::{FrameChecksums, MAX_FRAME_BYTES};
@@ -70,10 +70,10 @@ impl BlobReader {
     }
 
     /// The bucket address and checksums of an uploaded blob.
-    pub fn locator(&self, blob: BlobId) -> Option<Receipt> {
+    pub fn locator(&self, blob: BlobId) -> Option<BlobLocator> {
         let address = self.stores.of(blob).ok()?.objects.address().filter(|_| self.is_fetched(blob))?;
         let sums = self.checksums.load(blob).ok()?;
-        Some(Receipt { address, len: sums.len, sums: sums.coarser(Receipt::CHUNK) })
+        Some(BlobLocator { address, len: sums.len, sums: sums.coarser(BlobLocator::CHUNK) })
     }
 
     /// Whether no trace of the blob remains on this node.

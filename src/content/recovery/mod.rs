@@ -199,8 +199,8 @@ impl Recovery {
                 id.0, blob.len
             ))),
             None => Err(Error::Corrupt(format!(
-                "blob {:016x} is missing, though files refer to {} bytes of it: {} does not exist, and the object store \
-                 does not have it. Restore the file",
+                "blob {:016x} is missing, though files refer to {} bytes of it: {} does not exist, and the object \
+                 store does not have it. Restore the file",
                 id.0,
                 blob.live,
                 self.ctx.layout.segment(id).display()

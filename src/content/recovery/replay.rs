@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::content::Image;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::JournaledData;
 use nexus_kernel::{Error, Result};
 
 use crate::context::Context;
@@ -12,7 +12,7 @@ use crate::segment::overlay::RecoveryOverlay;
 use crate::segment::table::SegmentTable;
 use crate::store_table::StoreTable;
 
-/// Read size when verifying a piece.
+/// Read size when verifying a slice.
 const VERIFY_BYTES: usize = 1 << 20;
 
 /// The content store's side of WAL replay.
@@ -35,8 +35,8 @@ impl Replay {
         Replay { ctx, stores, segments, reader, overlay }
     }
 
-    /// Whether a piece's data survived, so that the WAL record that refers to it may be applied.
-    pub fn verify(&self, piece: &Piece) -> Result<bool> {
+    /// Whether a slice's data survived, so that the WAL record that refers to it may be applied.
+    pub fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         let is_lost = self.stores.of(piece.blob).is_ok_and(|store| store.shape.volatile);
         if is_lost && !self.segments.contains(piece.blob) {
             // A volatile store loses everything, which says nothing about this record or later ones.
@@ -72,7 +72,7 @@ impl Replay {
     }
 
     /// Applies data that was journaled in the WAL to the overlay, unless the segment already has it.
-    pub fn restore(&self, image: Image<'_>) -> Result<()> {
+    pub fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         // A segment's directory entry is durable before any of its data is journaled. So a missing segment was either
         // deleted, or sealed and already durable.
         let Some(segment) = self.segments.get(image.blob) else { return Ok(()) };
@@ -89,7 +89,7 @@ impl Replay {
     }
 
     /// Verifies data in an inherited segment that may not have reached the disk, and marks it as damaged on a mismatch.
-    pub fn verify_inherited(&self, piece: &Piece) -> Result<()> {
+    pub fn verify_inherited(&self, piece: &BlobSlice) -> Result<()> {
         let is_inherited = self.segments.get(piece.blob).is_some_and(|segment| segment.is_inherited());
         if !is_inherited || self.verify(piece)? {
             return Ok(());
@@ -104,7 +104,7 @@ impl Replay {
     }
 
     /// See [`crate::SegmentStore::restore_damaged`].
-    pub fn restore_damaged(&self, piece: &Piece, bytes: Option<&[u8]>) -> Result<()> {
+    pub fn restore_damaged(&self, piece: &BlobSlice, bytes: Option<&[u8]>) -> Result<()> {
         let segment = self.segments.get(piece.blob);
         if let (Some(bytes), Some(segment)) = (bytes, segment) {
             if bytes.len() as u64 != piece.len || crc32c::crc32c(bytes) != piece.crc {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId, block_on};
 
 use crate::layout::{Layout, parse_name};

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, Result, StoreId};
 
 use crate::layout::{Layout, replace_file};
@@ -133,6 +133,8 @@ fn decode(bytes: &[u8; BYTES]) -> std::result::Result<(u32, u64), String> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use std::path::Path;
 
     use nexus_drivers::disk::SimDisk;
@@ -168,5 +170,15 @@ mod tests {
         let crc = crc32c::crc32c(&expected);
         expected.extend_from_slice(&crc.to_be_bytes());
         assert_eq!(encode(7, 0x10001), expected);
+    }
+
+    proptest! {
+        #![proptest_config(crate::tests::random::proptest_config())]
+
+        #[test]
+        fn counter_files_round_trip(writer in any::<u32>(), limit in any::<u64>()) {
+            let bytes = encode(writer, limit);
+            prop_assert_eq!(decode(bytes.as_slice().try_into().unwrap()), Ok((writer, limit)));
+        }
     }
 }

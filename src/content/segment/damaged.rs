@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nexus_kernel::disk::Disk;
-use nexus_kernel::model::{self, Piece};
+use nexus_kernel::model::{self, BlobSlice};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::Mutex;
 
@@ -18,17 +18,17 @@ pub struct DamagedRanges {
     disk: Arc<dyn Disk>,
     layout: Layout,
     any: AtomicBool,
-    pieces: Mutex<Vec<Piece>>,
+    pieces: Mutex<Vec<BlobSlice>>,
 }
 
-fn end(piece: &Piece) -> u64 {
+fn end(piece: &BlobSlice) -> u64 {
     piece.blob_offset.saturating_add(piece.len)
 }
 
 impl DamagedRanges {
     /// Loads the list.
     pub fn open(disk: Arc<dyn Disk>, layout: Layout) -> Result<DamagedRanges> {
-        let pieces: Vec<Piece> = match disk.open(&layout.damaged()) {
+        let pieces: Vec<BlobSlice> = match disk.open(&layout.damaged()) {
             Ok(file) => {
                 let bytes = file.read_new(usize::try_from(file.len()?).map_err(|_| Error::Invalid)?, 0)?;
                 model::decode("list", &bytes).map_err(|error| {
@@ -49,7 +49,7 @@ impl DamagedRanges {
     /// Fails with [`Error::Corrupt`] if the range overlaps a damaged one.
     pub fn check(&self, blob: BlobId, offset: u64, len: u64) -> Result<()> {
         let to = offset.saturating_add(len);
-        let is_hit = |piece: &Piece| piece.blob == blob && piece.blob_offset < to && end(piece) > offset;
+        let is_hit = |piece: &BlobSlice| piece.blob == blob && piece.blob_offset < to && end(piece) > offset;
         match self.any.load(Ordering::Acquire) && self.pieces.lock().iter().any(is_hit) {
             true => {
                 Err(Error::Corrupt(format!("blob {:016x} lost data at offset {offset} in a power failure", blob.0)))
@@ -64,12 +64,12 @@ impl DamagedRanges {
     }
 
     /// All damaged ranges.
-    pub fn all(&self) -> Vec<Piece> {
+    pub fn all(&self) -> Vec<BlobSlice> {
         if self.any.load(Ordering::Acquire) { self.pieces.lock().clone() } else { Vec::new() }
     }
 
     /// Marks a range as damaged. Readers see this immediately.
-    pub fn add(&self, piece: Piece) -> Result<()> {
+    pub fn add(&self, piece: BlobSlice) -> Result<()> {
         self.change(|pieces| {
             if !pieces.contains(&piece) {
                 pieces.push(piece);
@@ -78,11 +78,11 @@ impl DamagedRanges {
     }
 
     /// Removes a range that has been restored or is no longer needed.
-    pub fn forget(&self, piece: &Piece) -> Result<()> {
+    pub fn forget(&self, piece: &BlobSlice) -> Result<()> {
         self.change(|pieces| pieces.retain(|other| other != piece))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Vec<Piece>)) -> Result<()> {
+    fn change(&self, change: impl FnOnce(&mut Vec<BlobSlice>)) -> Result<()> {
         let mut pieces = self.pieces.lock();
         let before = pieces.len();
         change(&mut pieces);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use nexus_kernel::BlobId;
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
 use parking_lot::Mutex;
 
 /// An LRU cache of open files.

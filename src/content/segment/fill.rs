@@ -91,16 +91,16 @@ mod tests {
     #[test]
     fn no_byte_is_allocated_twice() {
         let seed = 0x5eed_f111_u64;
-        let mut random = crate::tests::random::Random::new(seed);
+        let mut random = fastrand::Rng::with_seed(seed);
         for round in 0..200 {
             let limit = 1 << 16;
             let mut taken = vec![false; limit as usize];
             let mut fill = Fill::default();
             for _ in 0..100 {
-                let len = 1 + random.below(1500);
-                let place = match random.below(3) {
-                    0 => fill.at_end(len, 1 << random.below(6), limit),
-                    _ => fill.at_place(random.below(fill.tail() + 3000), len, limit),
+                let len = 1 + random.u64(..1500);
+                let place = match random.u64(..3) {
+                    0 => fill.at_end(len, 1 << random.u64(..6), limit),
+                    _ => fill.at_place(random.u64(..fill.tail() + 3000), len, limit),
                 };
                 let Some(place) = place else { continue };
                 assert_eq!(place.end - place.at, len);

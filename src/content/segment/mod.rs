@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use nexus_kernel::disk::{Disk, DiskFile};
+use nexus_kernel::ports::disk::{Disk, DiskFile};
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::{Condvar, Mutex, RwLock};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, Result};
 use parking_lot::RwLock;
 
@@ -110,7 +110,7 @@ mod tests {
     use std::path::Path;
 
     use nexus_drivers::disk::SimDisk;
-    use nexus_kernel::disk::Disk;
+    use nexus_kernel::ports::disk::Disk;
 
     use super::*;
 

@@ -71,10 +71,10 @@ mod tests {
     #[test]
     fn random_writes_in_a_small_file_make_no_run() {
         let seed = 0x0da7_aba5;
-        let mut random = crate::tests::random::Random::new(seed);
+        let mut random = fastrand::Rng::with_seed(seed);
         let mut runs = Runs::default();
         for _ in 0..100_000 {
-            let bytes = runs.note(Ino(1), random.below(1024) * 4096, 4096);
+            let bytes = runs.note(Ino(1), random.u64(..1024) * 4096, 4096);
             assert!(bytes < 256 << 10, "seed {seed:#x}: {bytes}");
         }
     }

@@ -5,12 +5,12 @@
 //!   extents merge.
 //! - Data copied by GC has a separate stream, which keeps long-lived data apart from new data.
 //!
-//! Each security domain ([`Audience`]) has its own set of streams.
+//! Each security domain ([`SecurityDomain`]) has its own set of streams.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nexus_kernel::content::{Audience, WriteHint};
+use nexus_kernel::ports::content::{SecurityDomain, WriteHint};
 use nexus_kernel::{Error, Ino, Result};
 
 use crate::segment::runs::Runs;
@@ -52,13 +52,13 @@ pub enum Origin {
     /// A write to a file.
     File(WriteHint),
     /// A copy made by GC.
-    Gc(Audience),
+    Gc(SecurityDomain),
 }
 
 /// All write streams of one store.
 pub struct WriteStreams {
     sizes: StreamSizes,
-    domains: BTreeMap<Audience, DomainStreams>,
+    domains: BTreeMap<SecurityDomain, DomainStreams>,
     shut_down: bool,
 }
 
@@ -96,7 +96,7 @@ impl WriteStreams {
     /// Resumes writing to a private segment that a previous process left open. Returns false if no stream is free for
     /// it.
     pub fn adopt(&mut self, segment: &Arc<Segment>) -> bool {
-        self.domain(Audience::Private).adopt(segment)
+        self.domain(SecurityDomain::Private).adopt(segment)
     }
 
     /// Allocates a range for a write of `len` bytes.
@@ -104,8 +104,8 @@ impl WriteStreams {
         if self.shut_down {
             return Err(Error::NoStore);
         }
-        let (Origin::File(WriteHint { audience, .. }) | Origin::Gc(audience)) = origin;
-        self.domain(audience).reserve(origin, len, now_ms, make)
+        let (Origin::File(WriteHint { audience: domain, .. }) | Origin::Gc(domain)) = origin;
+        self.domain(domain).reserve(origin, len, now_ms, make)
     }
 
     /// Closes all segments and rejects further writes.
@@ -116,15 +116,16 @@ impl WriteStreams {
 
     /// Releases the stream of a file that has no writers left. The next file continues in the same segment.
     pub fn closed(&mut self, ino: Ino) {
-        self.domains.values_mut().for_each(|domain| domain.closed(ino));
+        self.domains.values_mut().for_each(|streams| streams.closed(ino));
     }
 
     /// Closes the segments that `choose` selects. Their streams create new ones on demand.
     pub fn close_segments(&mut self, mut choose: impl FnMut(&Arc<Segment>) -> bool) {
-        self.domains.retain(|audience, domain| domain.close_segments(&mut choose) || *audience == Audience::Private);
+        self.domains
+            .retain(|domain, streams| streams.close_segments(&mut choose) || *domain == SecurityDomain::Private);
     }
 
-    fn domain(&mut self, audience: Audience) -> &mut DomainStreams {
+    fn domain(&mut self, domain: SecurityDomain) -> &mut DomainStreams {
         let sizes = self.sizes;
         let new = || DomainStreams {
             sizes,
@@ -134,7 +135,7 @@ impl WriteStreams {
             runs: Runs::default(),
             writes: 0,
         };
-        self.domains.entry(audience).or_insert_with(new)
+        self.domains.entry(domain).or_insert_with(new)
     }
 }
 

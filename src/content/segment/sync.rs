@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nexus_kernel::content::{Image, ImageLimits};
+use nexus_kernel::ports::content::{JournalLimits, JournaledData};
 use nexus_kernel::{Error, Result};
 
 use super::Segment;
@@ -86,8 +86,13 @@ impl Syncer {
         Ok(())
     }
 
-    /// Passes all unsynced data to `keep`, to be journaled in the WAL. Returns false if the segments must be synced instead.
-    pub fn journal(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+    /// Passes all unsynced data to `keep`, to be journaled in the WAL. Returns false if the segments must be synced
+    /// instead.
+    pub fn journal(
+        &self,
+        limits: JournalLimits,
+        keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>,
+    ) -> Result<bool> {
         self.ctx.poison.check()?;
         // Journaled data can only be replayed into a file whose directory entry is durable.
         if !self.segments.is_dir_durable() {
@@ -108,7 +113,11 @@ impl Syncer {
 }
 
 /// Passes the ranges to `keep`. Returns false if one could not be read; errors come only from `keep`.
-fn journal_ranges(written: &Written, each: usize, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+fn journal_ranges(
+    written: &Written,
+    each: usize,
+    keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>,
+) -> Result<bool> {
     let mut buf = Vec::new();
     for (segment, offset, len) in written.parts(each) {
         // A segment whose descriptor was closed is already durable.
@@ -117,7 +126,7 @@ fn journal_ranges(written: &Written, each: usize, keep: &mut dyn FnMut(Image<'_>
         if file.read_at(&mut buf, offset).is_err() {
             return Ok(false);
         }
-        keep(Image { blob: segment.id(), offset, bytes: &buf })?;
+        keep(JournaledData { blob: segment.id(), offset, bytes: &buf })?;
     }
     Ok(true)
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nexus_kernel::disk::DiskFile;
+use nexus_kernel::ports::disk::DiskFile;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, StoreId};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use nexus_kernel::failpoint::reach;
+use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, Result, StoreId, block_on};
 use parking_lot::Mutex;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nexus_kernel::disk::{Disk, DiskSpace};
+use nexus_kernel::ports::disk::{Disk, DiskSpace};
 use nexus_kernel::{Clock, Error, Result};
 use parking_lot::Mutex;
 

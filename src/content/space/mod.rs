@@ -15,9 +15,9 @@ pub(crate) mod zones;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use nexus_kernel::content::{Audience, WriteHint};
-use nexus_kernel::coverage::Coverage;
-use nexus_kernel::disk::DiskSpace;
+use nexus_kernel::ports::content::{SecurityDomain, WriteHint};
+use nexus_kernel::ports::disk::DiskSpace;
+use nexus_kernel::query::coverage::Coverage;
 use nexus_kernel::{Error, Result, Zone};
 
 use budget::DiskBudget;
@@ -65,7 +65,7 @@ impl SpaceManager {
             }
         }
         let zones = self.zones.all();
-        let Some(zone) = zones.iter().find(|zone| Audience::of(&***zone) == hint.audience) else {
+        let Some(zone) = zones.iter().find(|zone| SecurityDomain::of(&***zone) == hint.audience) else {
             return self.budget.charge(len, SpaceClass::Writer);
         };
         let coverage = Coverage::of(&**zone, hint.ino, hint.offset..hint.offset.saturating_add(len))?;
@@ -110,18 +110,16 @@ impl SpaceManager {
         if is_freed_soon { Ok(()) } else { Err(error) }
     }
 
-    /// Sets `len` bytes aside for a zone, waiting for GC if that can help. Hold the result until the extents are committed.
+    /// Sets `len` bytes aside for a zone, waiting for GC if that can help. Hold the result until the extents are
+    /// committed.
     pub fn reserve(&self, zone: &dyn Zone, len: u64) -> Result<Box<dyn Send>> {
         let mut wait = WaitState::without_policy();
         loop {
             match self.reservations.try_reserve(zone, len) {
                 Err(full @ (Error::NoSpace | Error::QuotaExceeded)) => {
                     // Rewriting the whole disk for a request that can't fit anyway would only delay the error.
-                    let freeable = self
-                        .zones
-                        .orphans()?
-                        .bytes
-                        .saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
+                    let orphan_bytes = self.zones.orphans()?.bytes;
+                    let freeable = orphan_bytes.saturating_add(self.waiter.garbage_bytes(LAST_RESORT_LIVE_PERCENT)?);
                     let may_fit = self.budget.gauge.shortfall(len, SpaceClass::Writer) <= freeable;
                     self.waiter.wait(&mut wait, if may_fit { WaitFor::Space } else { WaitFor::Uploads }, full)?;
                 }

@@ -5,17 +5,17 @@
 //! What no placeholder holds (the disk has no fallocate, or an older build promised too much) is only subtracted from
 //! the free space.
 //!
-//! A replicated zone may have far more reserved than a small member's disk holds. A member therefore holds only what was
-//! reserved through it, and the placeholder's length is its record of that amount.
+//! A replicated zone may have far more reserved than a small member's disk holds. A member therefore holds only what
+//! was reserved through it, and the placeholder's length is its record of that amount.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use nexus_kernel::disk::DiskFile;
 use nexus_kernel::model::{self, Blob, Extent, keys};
-use nexus_kernel::scan::pages;
+use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::query::scan::pages;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 use parking_lot::Mutex;
 
@@ -147,8 +147,8 @@ impl Reservations {
     }
 
     /// Takes the space for a write of `len` reserved bytes from the zone's placeholder. Returns whether it had enough.
-    /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for a
-    /// write that has drawn its bytes and still did not fit.
+    /// Little more than that is freed, because other programs can take it. With `len` 0, frees more of the margin, for
+    /// a write that has drawn its bytes and still did not fit.
     pub fn draw(&self, zone: &dyn Zone, len: u64) -> Result<bool> {
         let mut holdings = self.holdings.lock();
         let Some(holding) = holdings.get_mut(&zone.info().id) else { return Ok(false) };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use nexus_kernel::interrupt::is_given_up;
+use nexus_kernel::util::interrupt::is_cancelled;
 use nexus_kernel::{Error, Result, StoreId};
 use parking_lot::Mutex;
 
@@ -166,7 +166,7 @@ impl SpaceWaiter {
 
     /// Waits after a write failed with `full`. Returns `Ok` when a retry is worthwhile, and `full` when it is not.
     pub fn wait(&self, wait: &mut WaitState, wanted: WaitFor, full: Error) -> Result<()> {
-        if is_given_up() {
+        if is_cancelled() {
             return Err(Error::Interrupted);
         }
         if wait.progress.is_none() {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::scan::orphans;
+use nexus_kernel::query::scan::orphans;
 use nexus_kernel::{Ino, Result, Zone};
 use parking_lot::RwLock;
 

@@ -1,19 +1,19 @@
 //! Segment layout, reads, sealing, restarts and the limit on open files.
 
-use nexus_kernel::content::{Audience, ContentStore, ContentSync, WriteHint};
-use nexus_kernel::disk::Disk;
-use nexus_kernel::model::{BlobState, Piece};
+use nexus_kernel::model::{BlobSlice, BlobState};
+use nexus_kernel::ports::content::{ContentStore, ContentSync, SecurityDomain, WriteHint};
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Command, Error, Ino, Result, StoreId};
 
 use nexus_drivers::disk::SimDisk;
 
 use super::rig::{Model, Rig, memory, small};
 use crate::metadata::blob_extents;
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::{ContentConfig, Cursor, OthersContent};
 
 fn hint(ino: u64, offset: u64) -> WriteHint {
-    WriteHint { ino: Ino(ino), offset, size: offset, store: StoreId(0), audience: Audience::Private }
+    WriteHint { ino: Ino(ino), offset, size: offset, store: StoreId(0), audience: SecurityDomain::Private }
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn a_sequential_file_has_few_extents() {
     let rig = Rig::new();
     let (big, other) = (rig.create().unwrap(), rig.create().unwrap());
     let mut model = Model::default();
-    let mut random = Random::new(1);
+    let mut random = Rng::with_seed(1);
     for piece in 0..64u64 {
         // Interleave small writes to another file.
         let data = random.bytes(8 << 10);
@@ -42,7 +42,7 @@ fn reordered_writes_are_stored_in_file_order() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
     let mut model = Model::default();
-    let mut random = Random::new(2);
+    let mut random = Rng::with_seed(2);
     let order = [0u64, 1, 2, 3, 4, 5, 7, 6, 8, 11, 9, 10, 12, 13, 15, 14];
     for piece in order {
         let data = random.bytes(8 << 10);
@@ -59,19 +59,19 @@ fn reordered_writes_are_stored_in_file_order() {
 #[test]
 fn pieces_carry_checksums_that_verify() {
     let rig = Rig::new();
-    let data = Random::new(3).bytes(150_000);
+    let data = Rng::with_seed(3).bytes(150_000);
     let staged = rig.store.write(hint(5, 0), &data).unwrap();
     let mut at = 0;
     for piece in &staged.pieces {
         assert_eq!(piece.crc, crc32c::crc32c(&data[at..at + piece.len as usize]));
         at += piece.len as usize;
         assert_eq!(rig.store.verify(piece), Ok(true));
-        assert_eq!(rig.store.verify(&Piece { crc: piece.crc ^ 1, ..*piece }), Ok(false));
+        assert_eq!(rig.store.verify(&BlobSlice { crc: piece.crc ^ 1, ..*piece }), Ok(false));
     }
     assert_eq!(at, data.len());
     let first = staged.pieces[0];
-    assert_eq!(rig.store.verify(&Piece { blob: nexus_kernel::BlobId(77), ..first }), Ok(false), "no such blob");
-    assert_eq!(rig.store.verify(&Piece { blob_offset: 1 << 40, ..first }), Ok(false), "beyond the end");
+    assert_eq!(rig.store.verify(&BlobSlice { blob: nexus_kernel::BlobId(77), ..first }), Ok(false), "no such blob");
+    assert_eq!(rig.store.verify(&BlobSlice { blob_offset: 1 << 40, ..first }), Ok(false), "beyond the end");
     let mut buf = [0];
     assert_eq!(rig.store.read(nexus_kernel::BlobId(77), 0, &mut buf), Err(Error::NotFound));
 }
@@ -83,7 +83,7 @@ fn a_staged_write_prevents_sealing() {
     rig.write(ino, 0, b"kept").unwrap();
     let staged = rig
         .store
-        .write(WriteHint { ino, offset: 4, size: 4, store: StoreId(0), audience: Audience::Private }, b"late")
+        .write(WriteHint { ino, offset: 4, size: 4, store: StoreId(0), audience: SecurityDomain::Private }, b"late")
         .unwrap();
     let blob = staged.pieces[0].blob;
     rig.collect().unwrap();
@@ -102,7 +102,7 @@ fn a_staged_write_prevents_sealing() {
 fn sealed_content_is_unchanged_and_survives_a_restart() {
     let rig = Rig::new();
     let mut model = Model::default();
-    let mut random = Random::new(4);
+    let mut random = Rng::with_seed(4);
     for _ in 0..20 {
         let ino = rig.create().unwrap();
         let data = random.some_bytes(60_000);
@@ -170,7 +170,7 @@ fn live_extents_are_found_past_stale_back_references() {
 fn open_files_are_bounded() {
     let rig = Rig::new();
     let mut model = Model::default();
-    let mut random = Random::new(5);
+    let mut random = Rng::with_seed(5);
     for _ in 0..60 {
         let ino = rig.create().unwrap();
         let data = random.bytes(50_000);
@@ -221,7 +221,7 @@ fn a_missing_or_truncated_blob_fails_recovery() {
 fn damage_to_a_sealed_blob_is_found_by_a_deep_check() {
     let rig = Rig::new();
     let ino = rig.create().unwrap();
-    rig.write(ino, 0, &Random::new(6).bytes(5000)).unwrap();
+    rig.write(ino, 0, &Rng::with_seed(6).bytes(5000)).unwrap();
     rig.collect().unwrap();
     assert_eq!(rig.findings(true), []);
     let id = rig.extents(ino).unwrap()[0].1.blob;
@@ -261,7 +261,7 @@ fn after_a_failed_sync_writes_are_refused() {
 #[test]
 fn deleting_a_segment_does_not_fail_a_concurrent_sync() {
     let rig = Rig::new();
-    let mut random = Random::new(8);
+    let mut random = Rng::with_seed(8);
     for _ in 0..12 {
         let ino = rig.create().unwrap();
         rig.write(ino, 0, &random.bytes(20_000)).unwrap();
@@ -286,7 +286,7 @@ fn deleting_a_segment_does_not_fail_a_concurrent_sync() {
 #[test]
 fn a_sync_makes_every_segment_durable_with_its_name() {
     let rig = Rig::new();
-    let mut random = Random::new(7);
+    let mut random = Rng::with_seed(7);
     let mut pieces = Vec::new();
     for ino in 1..40 {
         let staged = rig.store.write(hint(ino, 0), &random.some_bytes(40_000)).unwrap();
@@ -315,7 +315,7 @@ fn damage_to_an_open_segment_is_found_once_it_is_sealed() {
     for damaged in [None, Some(100_000)] {
         let rig = Rig::open(SimDisk::new(), memory(), config.clone()).unwrap();
         let ino = rig.create().unwrap();
-        let data = Random::new(7).bytes((3 << 20) + 5000);
+        let data = Rng::with_seed(7).bytes((3 << 20) + 5000);
         for (n, part) in data.chunks(1 << 20).enumerate() {
             rig.write(ino, (n as u64) << 20, part).unwrap();
         }
@@ -335,13 +335,13 @@ fn damage_to_an_open_segment_is_found_once_it_is_sealed() {
 #[test]
 fn no_blob_mixes_security_domains() {
     let rig = Rig::new();
-    let audiences = [Audience::Private, Audience::Zone([1; 16]), Audience::Zone([2; 16])];
+    let audiences = [SecurityDomain::Private, SecurityDomain::Zone([1; 16]), SecurityDomain::Zone([2; 16])];
     let mut seen = std::collections::BTreeMap::new();
-    for (round, (ino, audience)) in (0..40).flat_map(|round| (1..).zip(audiences).map(move |each| (round, each))) {
-        let written = rig.store.write(WriteHint { audience, ..hint(ino, round * 4096) }, &[1; 4096]).unwrap();
-        let copied = rig.store.writer.write_copy(StoreId(0), audience, &[2; 100]).unwrap();
+    for (round, (ino, domain)) in (0..40).flat_map(|round| (1..).zip(audiences).map(move |each| (round, each))) {
+        let written = rig.store.write(WriteHint { audience: domain, ..hint(ino, round * 4096) }, &[1; 4096]).unwrap();
+        let copied = rig.store.writer.write_copy(StoreId(0), domain, &[2; 100]).unwrap();
         for piece in written.pieces.iter().chain(&copied.pieces) {
-            assert_eq!(*seen.entry(piece.blob).or_insert(audience), audience);
+            assert_eq!(*seen.entry(piece.blob).or_insert(domain), domain);
         }
     }
 }

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::clock::Timestamp;
 use nexus_kernel::command::{AttrChange, NewKind};
-use nexus_kernel::content::{Audience, ContentStore, WriteHint};
-use nexus_kernel::direct_zone::DirectZone;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::model::{Blob, Extent};
+use nexus_kernel::ports::clock::Timestamp;
+use nexus_kernel::ports::content::{ContentStore, SecurityDomain, WriteHint};
+use nexus_kernel::ports::direct_zone::DirectZone;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Clock, Command, Error, Ino, ObjectStore, Result, StoreId, Zone, ZoneIndex, machine};
-use nexus_zone::{Access, Background, LocalZone, LogConfig, NewZone, NodeLog, Preallocate, ZoneConfig, ZoneParts};
+use nexus_zone::{Access, Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 use crate::metadata::zone_blobs;
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::{ContentConfig, Finding, Progress, ReclaimConfig, Reclaimer, SegmentStore, Severity, check};
 
 /// A clock that advances only when a test moves it.
@@ -96,14 +96,14 @@ fn logged_zone(
     let root = Path::new(ROOT);
     let options = RedbOptions { cache_bytes: 1 << 20, verify_up_to_bytes: 0, ..RedbOptions::default() };
     let metastore = Arc::new(RedbMetastore::open_or_create(disk.clone(), &root.join("zone.redb"), options)?);
-    let config = LogConfig {
+    let config = WalConfig {
         segment_bytes: 64 << 10,
         max_spares: 2,
         image_bytes: 16 << 10,
         unsettled_bytes: 100 << 10,
         preallocate: Preallocate::Inline,
     };
-    let log = NodeLog::open(disk, &root.join("log"), store, config)?;
+    let log = Wal::open(disk, &root.join("log"), store, config)?;
     let parts = ZoneParts { zone: ZoneIndex(0), log, metastore, clock };
     let config =
         ZoneConfig { access, background: Background::Inline, memtable_bytes: 64 << 10, ..ZoneConfig::default() };
@@ -156,8 +156,9 @@ impl Rig {
 
     pub fn write(&self, ino: Ino, offset: u64, data: &[u8]) -> Result<()> {
         let size = self.zone.inode(ino)?.ok_or(Error::Stale)?.size;
-        let staged =
-            self.store.write(WriteHint { ino, offset, size, store: StoreId(0), audience: Audience::Private }, data)?;
+        let staged = self
+            .store
+            .write(WriteHint { ino, offset, size, store: StoreId(0), audience: SecurityDomain::Private }, data)?;
         let (pieces, store) = (staged.pieces.clone(), staged.store);
         self.zone.propose(&Command::Write {
             ino,
@@ -300,10 +301,10 @@ impl Model {
     }
 
     /// Applies a random change to both the volume and the model. On error the model is unchanged.
-    pub fn step(&mut self, rig: &Rig, random: &mut Random) -> Result<()> {
+    pub fn step(&mut self, rig: &Rig, random: &mut Rng) -> Result<()> {
         let inos: Vec<_> = self.files.keys().copied().collect();
-        let pick = |random: &mut Random| inos.get(random.below(inos.len().max(1) as u64) as usize).copied();
-        match (random.below(20), pick(random)) {
+        let pick = |random: &mut Rng| inos.get(random.u64(..inos.len().max(1) as u64) as usize).copied();
+        match (random.u64(..20), pick(random)) {
             (0..3, _) | (_, None) => {
                 let ino = rig.create()?;
                 self.files.insert(ino, Vec::new());
@@ -313,16 +314,16 @@ impl Model {
                 self.files.remove(&ino);
             }
             (5..7, Some(ino)) => {
-                let size = random.below(self.files[&ino].len() as u64 + 1);
+                let size = random.u64(..self.files[&ino].len() as u64 + 1);
                 rig.truncate(ino, size)?;
                 self.files.get_mut(&ino).unwrap().truncate(size as usize);
             }
             (7..10, Some(from)) => {
                 let Some(to) = pick(random).filter(|to| *to != from) else { return Ok(()) };
                 let source = self.files[&from].clone();
-                let from_offset = random.below(source.len() as u64 + 1);
-                let len = random.below(40_000).min(source.len() as u64 - from_offset);
-                let to_offset = random.below(self.files[&to].len() as u64 + 1);
+                let from_offset = random.u64(..source.len() as u64 + 1);
+                let len = random.u64(..40_000).min(source.len() as u64 - from_offset);
+                let to_offset = random.u64(..self.files[&to].len() as u64 + 1);
                 rig.clone_range(from, from_offset, to, to_offset, len)?;
                 if len > 0 {
                     self.write(to, to_offset, &source[from_offset as usize..(from_offset + len) as usize]);
@@ -330,7 +331,7 @@ impl Model {
             }
             (10..13, Some(ino)) => {
                 // Sequential writes, which get their own stream once the run is long enough.
-                for _ in 0..1 + random.below(12) {
+                for _ in 0..1 + random.u64(..12) {
                     let data = random.bytes(8192);
                     let at = self.files[&ino].len() as u64;
                     rig.write(ino, at, &data)?;
@@ -338,8 +339,8 @@ impl Model {
                 }
             }
             (_, Some(ino)) => {
-                let offset = random.below(self.files[&ino].len() as u64 + 5000);
-                let max = random.pick(&[50, 6000, 30_000]);
+                let offset = random.u64(..self.files[&ino].len() as u64 + 5000);
+                let max = random.choice([50, 6000, 30_000]).unwrap();
                 let data = random.some_bytes(max);
                 rig.write(ino, offset, &data)?;
                 self.write(ino, offset, &data);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use nexus_kernel::interrupt::let_go_on;
+use nexus_kernel::util::interrupt::run_detached;
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Zone};
 
 use crate::metadata::file_extents;
@@ -41,11 +41,11 @@ impl Uploader {
         Uploader { stores, segments, sealer, signal }
     }
 
-    /// Uploads `blobs` and waits for them. If the caller is killed, the upload continues on its own thread: other callers
-    /// may be waiting for the same blobs, and a request to a store must not be left half done.
+    /// Uploads `blobs` and waits for them. If the caller is killed, the upload continues on its own thread: other
+    /// callers may be waiting for the same blobs, and a request to a store must not be left half done.
     pub fn upload(self: &Arc<Self>, blobs: &[BlobId]) -> Result<()> {
         let (this, blobs) = (Arc::clone(self), blobs.to_vec());
-        let_go_on(move || this.upload_blobs(&blobs)).unwrap_or(Err(Error::Interrupted))
+        run_detached(move || this.upload_blobs(&blobs)).unwrap_or(Err(Error::Interrupted))
     }
 
     /// See [`crate::SegmentStore::flush_files`].

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use nexus_kernel::disk::DiskFile;
-use nexus_kernel::failpoint::reach;
-use nexus_kernel::object_store::BlobSource;
+use nexus_kernel::ports::disk::DiskFile;
+use nexus_kernel::ports::object_store::BlobSource;
+use nexus_kernel::util::failpoint::reach;
 use nexus_kernel::{BlobId, Error, ObjectStore, Result, block_on};
 
 use crate::checksum::ChecksumStore;
@@ -160,11 +160,8 @@ impl Sealer {
     /// was lost, but a daemon that this one has fenced off may have had an upload with the same id in flight.
     fn confirm_or_replace(&self, store: &dyn ObjectStore, blob: BlobId, source: SegmentSource<'_>) -> Result<u64> {
         let len = source.len;
-        match self
-            .stores
-            .sealed_len(blob)
-            .and_then(|stored| if stored == len { self.reader.scrub(blob) } else { Ok(stored) })
-        {
+        let stored = self.stores.sealed_len(blob);
+        match stored.and_then(|stored| if stored == len { self.reader.scrub(blob) } else { Ok(stored) }) {
             Ok(stored) if stored == len => return Ok(len),
             Ok(_) | Err(Error::Corrupt(_)) => {}
             Err(error) => return Err(error),

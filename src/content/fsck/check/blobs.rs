@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::{self, Blob, BlobState, Extent, keys};
+use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Error, Result, Table};
 
 use super::Checker;

@@ -1,7 +1,7 @@
 //! Checks extents against inodes and blob records.
 
-use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::{self, Blob, Extent, FileKind, Inode, MAX_FILE_BYTES, keys};
+use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Ino, Result, Table};
 
 use super::Checker;

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::ControlFlow;
 
-use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::Blob;
+use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{BlobId, Error, Result, Table, Zone};
 
 use crate::SegmentStore;

@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use nexus_kernel::metastore::MetaRead;
 use nexus_kernel::model::{
     self, Acl, Dentry, FileKind, Inode, InodeFlags, MAX_FILE_BYTES, SLOT_BITS, Usage, XATTR_ACL_ACCESS,
     XATTR_ACL_DEFAULT, ZoneInfo, keys, name_hash,
 };
+use nexus_kernel::ports::metastore::MetaRead;
 use nexus_kernel::{Ino, Name, Result, Table};
 
 use super::Checker;

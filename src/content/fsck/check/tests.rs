@@ -1,10 +1,10 @@
 //! The checker finds each kind of damage in isolation, and none in a healthy volume.
 
 use nexus_kernel::command::{NewKind, RangeOp, XattrMode};
-use nexus_kernel::metastore::{Durability, Key, Metastore, WriteBatch};
 use nexus_kernel::model::{
     self, Blob, BlobState, Dentry, Extent, FileKind, Inode, InodeFlags, Usage, XATTR_ACL_DEFAULT, ZoneInfo, keys,
 };
+use nexus_kernel::ports::metastore::{Durability, Key, Metastore, WriteBatch};
 use nexus_kernel::{BlobId, Command, Ino, MetaRead, Name, Table};
 
 use crate::Severity;
@@ -237,7 +237,7 @@ fn every_damage_is_found() {
 fn an_unreferenced_segment_is_only_a_note() {
     let volume = volume();
     let path = std::path::Path::new(crate::tests::rig::ROOT).join("segments/000abc000000ffff.seg");
-    nexus_kernel::disk::Disk::create(&volume.rig.disk, &path).unwrap();
+    nexus_kernel::ports::disk::Disk::create(&volume.rig.disk, &path).unwrap();
     let findings = volume.rig.findings(true);
     assert!(findings.len() == 1 && findings[0].severity == Severity::Note, "{findings:?}");
 }

@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::Key;
 use nexus_kernel::model::{FileKind, Inode, InodeFlags};
+use nexus_kernel::ports::metastore::Key;
 use nexus_kernel::{BlobId, Error, Ino, Result, Table, Timestamp, Zone};
 
 use crate::SegmentStore;

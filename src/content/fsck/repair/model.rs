@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use nexus_kernel::metastore::{Key, MetaRead};
 use nexus_kernel::model::{self, Blob, Dentry, Extent, FileKind, Inode, SLOT_BITS, Usage, keys, name_hash};
+use nexus_kernel::ports::metastore::{Key, MetaRead};
 use nexus_kernel::{BlobId, Error, Ino, Result, Table};
 use serde::Serialize;
 

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use nexus_kernel::machine::MOUNT_PREFIX;
-use nexus_kernel::metastore::{Key, MetaRead};
 use nexus_kernel::model::{self, FileKind, InodeFlags, MountTarget, keys};
+use nexus_kernel::ports::metastore::{Key, MetaRead};
 use nexus_kernel::{Result, Table};
 
 use super::model::Model;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use nexus_kernel::command::NewKind;
-use nexus_kernel::direct_zone::DirectZone;
-use nexus_kernel::metastore::{Durability, Metastore, WriteBatch};
 use nexus_kernel::model::{Extent, FileKind, MountTarget, keys};
-use nexus_kernel::scan::stands_in;
+use nexus_kernel::ports::direct_zone::DirectZone;
+use nexus_kernel::ports::metastore::{Durability, Metastore, WriteBatch};
+use nexus_kernel::query::scan::is_mounted_in;
 use nexus_kernel::{BlobId, Command, Error, Ino, MetaRead, Name, Table};
 
 use super::{RepairPlan, plan_repair};
@@ -104,7 +104,7 @@ fn mount_points_survive_a_repair() {
     let before = volume.rig.zone.inode(place).unwrap();
     assert_eq!(repair(&volume, "beside").repairs.len(), 1);
     assert_eq!(volume.rig.zone.inode(place).unwrap(), before);
-    assert!(stands_in(&*volume.rig.zone, &[7; 16]).unwrap());
+    assert!(is_mounted_in(&*volume.rig.zone, &[7; 16]).unwrap());
 
     // Its name is lost.
     let (volume, outer, place) = mounted();
@@ -113,7 +113,7 @@ fn mount_points_survive_a_repair() {
     repair(&volume, "its name");
     let found = find(&volume, &["lost+found", &format!("#{}", place.0)]);
     assert_eq!(found, Some(place));
-    assert!(stands_in(&*volume.rig.zone, &[7; 16]).unwrap());
+    assert!(is_mounted_in(&*volume.rig.zone, &[7; 16]).unwrap());
     let (_, dentry) = volume.dentry(find(&volume, &["lost+found"]).unwrap(), &format!("#{}", place.0));
     assert_eq!(dentry.kind, FileKind::Mount);
 
@@ -122,7 +122,7 @@ fn mount_points_survive_a_repair() {
     volume.set(Table::Symlink, keys::ino(place), None);
     repair(&volume, "its target");
     assert_eq!(volume.dentry(outer, "place").1.kind, FileKind::Directory);
-    assert!(!stands_in(&*volume.rig.zone, &[7; 16]).unwrap());
+    assert!(!is_mounted_in(&*volume.rig.zone, &[7; 16]).unwrap());
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn reading_a_lost_range_fails() {
     let (metastore, clock) = (std::sync::Arc::new(memory.clone()), volume.rig.clock.clone());
     let zone = DirectZone::open_or_format(metastore, volume.rig.store.clone(), clock, (0, 0)).unwrap();
     let fs = NexusFs::with_zone(std::sync::Arc::new(zone), volume.rig.store.clone(), FsOptions::default()).unwrap();
-    let node = nexus_kernel::NodeId::new(nexus_kernel::ZoneIndex(0), volume.file);
+    let node = nexus_kernel::FileId::new(nexus_kernel::ZoneIndex(0), volume.file);
     let mut buffer = [7; 1000];
     assert!(matches!(fs.read(node, 0, 500, &mut buffer), Err(Error::Io(text)) if text.contains("are lost")));
     assert_eq!(fs.read(node, 0, 12_000, &mut buffer), Ok(1000), "a hole");

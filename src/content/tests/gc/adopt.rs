@@ -3,14 +3,14 @@
 use nexus_kernel::Error;
 
 use crate::ContentConfig;
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Rig, small};
 
 #[test]
 fn adoption_copies_everything_except_unreadable_blobs() {
     let first = Rig::new();
     let (gone, stays) = (first.config.writer, 0xdef);
-    let mut random = Random::new(9);
+    let mut random = Rng::with_seed(9);
     let mut files = Vec::new();
     for _ in 0..6 {
         let (ino, data) = (first.create().unwrap(), random.bytes(50_000));

@@ -1,20 +1,20 @@
 //! Random file operations checked against a model, while GC seals, drops and compacts.
 
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{ContentStore, Error};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Model, Rig};
 
 #[test]
 fn gc_never_changes_file_contents() {
     for seed in 0..25 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut rig = Rig::new();
         let mut model = Model::default();
         for step in 0..300 {
             let context = format!("seed {seed}, step {step}");
-            match random.below(40) {
+            match random.u64(..40) {
                 0 => {
                     rig.collect().unwrap();
                 }
@@ -57,15 +57,13 @@ fn gc_never_changes_file_contents() {
 fn a_randomly_written_file_is_defragmented_once_reported() {
     const BLOCK: usize = 1000;
     let rig = Rig::new();
-    let mut random = Random::new(14);
+    let mut random = Rng::with_seed(14);
     let ino = rig.create().unwrap();
     let mut model = Model::default();
     let mut blocks: Vec<usize> = (0..200).collect();
     model.write(ino, 0, &random.bytes(200 * BLOCK));
     rig.write(ino, 0, &model.files[&ino]).unwrap();
-    for at in (1..blocks.len()).rev() {
-        blocks.swap(at, random.below(at as u64 + 1) as usize);
-    }
+    random.shuffle(&mut blocks);
     for block in blocks {
         let data = random.bytes(BLOCK);
         rig.write(ino, (block * BLOCK) as u64, &data).unwrap();
@@ -93,7 +91,7 @@ fn a_randomly_written_file_is_defragmented_once_reported() {
 #[test]
 fn compaction_keeps_shared_content_shared() {
     let rig = Rig::new();
-    let mut random = Random::new(11);
+    let mut random = Rng::with_seed(11);
     let keep = rig.create().unwrap();
     let data = random.bytes(10_000);
     rig.write(keep, 0, &data).unwrap();
@@ -129,7 +127,7 @@ fn compaction_keeps_shared_content_shared() {
 #[test]
 fn a_blob_that_cannot_be_read_does_not_hold_up_the_others() {
     let rig = Rig::new();
-    let mut random = Random::new(12);
+    let mut random = Rng::with_seed(12);
     // Four segments with six files each.
     let files: Vec<_> = (0..24)
         .map(|_| {
@@ -160,7 +158,7 @@ fn a_blob_that_cannot_be_read_does_not_hold_up_the_others() {
 #[test]
 fn compaction_does_not_copy_corrupt_data() {
     let rig = Rig::new();
-    let mut random = Random::new(13);
+    let mut random = Rng::with_seed(13);
     // All six files fit in one segment.
     let files: Vec<_> = (0..6)
         .map(|_| {

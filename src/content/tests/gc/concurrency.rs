@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_kernel::Zone;
-use nexus_kernel::content::{ContentStore, ContentSync};
+use nexus_kernel::ports::content::{ContentStore, ContentSync};
 
-use crate::tests::random::Random;
+use crate::tests::random::Rng;
 use crate::tests::rig::{Model, Rig};
 use crate::{ReclaimConfig, Reclaimer};
 
@@ -34,7 +34,7 @@ fn writers_readers_and_gc_run_concurrently() {
         .map(|writer| {
             let rig = rig.clone();
             std::thread::spawn(move || {
-                let mut random = Random::new(seed + writer);
+                let mut random = Rng::with_seed(seed + writer);
                 let mut model = Model::default();
                 for step in 0..250 {
                     model.step(&rig, &mut random).unwrap();

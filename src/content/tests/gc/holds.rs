@@ -7,10 +7,10 @@ use std::sync::Arc;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::direct_zone::DirectZone;
+use nexus_kernel::ports::direct_zone::DirectZone;
 use nexus_kernel::{BlobId, Zone};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{ROOT, Rig, TestClock, eager, small};
 use crate::{Held, Reclaimer, SegmentStore, ZoneSet};
 
@@ -56,7 +56,7 @@ impl Restarted {
 
 fn rig_with_files() -> (Rig, Vec<(nexus_kernel::Ino, Vec<u8>)>) {
     let rig = Rig::new();
-    let mut random = Random::new(5);
+    let mut random = Rng::with_seed(5);
     let mut files = Vec::new();
     for round in 0..8 {
         let (ino, data) = (rig.create().unwrap(), random.bytes(20_000));

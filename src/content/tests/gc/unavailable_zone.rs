@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::content::{Audience, WriteHint};
-use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
-use nexus_kernel::zone::{SETTLED_KEY, ZoneStats};
+use nexus_kernel::ports::content::{SecurityDomain, WriteHint};
+use nexus_kernel::ports::direct_zone::DirectZone;
+use nexus_kernel::ports::zone::{SETTLED_KEY, ZoneStats};
 use nexus_kernel::{
-    BlobId, Clock, Command, ContentStore, Error, Ino, Interest, MetaRead, Name, Outcome, Result, StoreId, Timestamp,
+    BlobId, Clock, Command, ContentStore, Error, Ino, MetaRead, Name, Outcome, ReadSet, Result, StoreId, Timestamp,
     Zone,
 };
 
@@ -53,7 +53,7 @@ impl Zone for Shared {
         Ok(())
     }
 
-    fn be_current(&self, _interest: Interest<'_>) -> Result<()> {
+    fn be_current(&self, _interest: ReadSet<'_>) -> Result<()> {
         self.propose(&Command::SetSys { key: SETTLED_KEY.into(), value: None }).map(drop)
     }
 
@@ -173,7 +173,7 @@ fn leftovers_are_kept_until_the_zone_is_up_to_date() {
     let (deleted, data) = (rig.create().unwrap(), vec![5; 3000]);
     rig.write(deleted, 0, &[7; 3000]).unwrap();
     let ino = Ino(deleted.0 + 1);
-    let hint = WriteHint { ino, offset: 0, size: 0, store: StoreId(0), audience: Audience::Private };
+    let hint = WriteHint { ino, offset: 0, size: 0, store: StoreId(0), audience: SecurityDomain::Private };
     let staged = rig.store.write(hint, &data).unwrap();
     let blob = rig.extents(deleted).unwrap()[0].1.blob;
     assert_eq!(staged.pieces[0].blob, blob, "small files share a segment");

@@ -6,11 +6,11 @@ use nexus_drivers::disk::SimDisk;
 use nexus_kernel::{ContentStore, Error};
 
 use crate::ContentConfig;
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// A volume with segments to seal, blobs to drop and to compact, and a file to defragment.
-fn prepared(rig: &Rig, random: &mut Random) -> Model {
+fn prepared(rig: &Rig, random: &mut Rng) -> Model {
     let mut model = Model::default();
     let mut files = Vec::new();
     for _ in 0..12 {
@@ -48,7 +48,7 @@ fn the_next_pass_finishes_the_work_after_a_kill_at_any_step() {
     let mut steps = 0;
     for step in 0.. {
         let rig = Rig::new();
-        let model = prepared(&rig, &mut Random::new(21));
+        let model = prepared(&rig, &mut Rng::with_seed(21));
         rig.disk.fail_after(step, Error::Io("killed".into()));
         let whole = rig.collect();
         rig.disk.heal();
@@ -75,7 +75,7 @@ fn the_next_pass_finishes_the_work_after_a_kill_at_any_step() {
 fn a_failure_at_any_step_is_survived_without_a_restart_or_refuses_writes() {
     for step in 0..200 {
         let rig = Rig::new();
-        let mut model = prepared(&rig, &mut Random::new(22));
+        let mut model = prepared(&rig, &mut Rng::with_seed(22));
         rig.disk.fail_once_after(step, Error::NoSpace);
         let _ = rig.collect();
         rig.disk.heal();
@@ -101,7 +101,7 @@ fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
     for step in 0..60 {
         let config = ContentConfig { closed_files: 0, ..small() };
         let rig = Rig::open(SimDisk::new(), memory(), config).unwrap();
-        let (mut model, mut random) = (Model::default(), Random::new(24));
+        let (mut model, mut random) = (Model::default(), Rng::with_seed(24));
         for _ in 0..12 {
             let (ino, data) = (rig.create().unwrap(), random.bytes(20_000));
             rig.write(ino, 0, &data).unwrap();
@@ -124,7 +124,7 @@ fn a_segment_that_could_not_be_moved_is_moved_by_a_later_pass() {
 #[test]
 fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
     for seed in 0..3 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut rig = Rig::open(SimDisk::new(), Metadata::Logged, small()).unwrap();
         let mut model = Model::default();
         for round in 0..6 {
@@ -164,7 +164,7 @@ fn a_power_cut_at_any_sync_of_a_pass_loses_nothing_that_was_synced() {
 fn no_recovery_misses_content_that_was_dropped() {
     for seed in 0..30 {
         let rig = Rig::open(SimDisk::new(), Metadata::Logged, small()).unwrap();
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut model = Model::default();
         let (kept, gone) = (rig.create().unwrap(), rig.create().unwrap());
         // Fill a separate segment, without syncing.
@@ -192,7 +192,7 @@ fn no_recovery_misses_content_that_was_dropped() {
 #[test]
 fn only_unreferenced_content_is_deleted() {
     let rig = Rig::new();
-    let model = prepared(&rig, &mut Random::new(23));
+    let model = prepared(&rig, &mut Rng::with_seed(23));
     // Simulate a volume that has lost all of its commands.
     let other = Rig::open(rig.disk.fork(), memory(), small()).unwrap();
     other.collect().unwrap();

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::ports::content::ContentSync;
 use nexus_kernel::{ContentStore, Error};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{ROOT, Rig};
 use crate::{Held, SegmentStore, ZoneSet};
 
@@ -27,13 +27,13 @@ fn next(rig: &Rig) -> Arc<SegmentStore> {
 fn a_damaged_range_is_neither_read_nor_sealed_until_restored() {
     let rig = Rig::new();
     let (first, second) = (rig.create().unwrap(), rig.create().unwrap());
-    let data = Random::new(3).bytes(9000);
+    let data = Rng::with_seed(3).bytes(9000);
     rig.write(first, 0, &data).unwrap();
     rig.write(second, 0, &data).unwrap();
     let piece = |ino| {
         let extent = rig.extents(ino).unwrap()[0].1;
         let (len, crc) = (extent.len, crc32c::crc32c(&data[..extent.len as usize]));
-        Piece { len, blob: extent.blob, blob_offset: extent.blob_offset, crc }
+        BlobSlice { len, blob: extent.blob, blob_offset: extent.blob_offset, crc }
     };
     let (lost, whole) = (piece(first), piece(second));
     let (path, _) =

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::Error;
-use nexus_kernel::content::{ContentStore, ContentSync};
+use nexus_kernel::ports::content::{ContentStore, ContentSync};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Metadata, Model, ROOT, Rig, small};
 
 fn open(disk: SimDisk, context: &str) -> Rig {
@@ -53,7 +53,7 @@ fn a_small_write_needs_only_one_wal_sync() {
 #[test]
 fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
     for seed in 0..3 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut rig = open(SimDisk::new(), "new");
         let mut model = Model::default();
         for _ in 0..10 {
@@ -61,11 +61,11 @@ fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
         }
         for round in 0..60u64 {
             let context = format!("seed {seed}, round {round}");
-            for _ in 0..1 + random.below(2) {
+            for _ in 0..1 + random.u64(..2) {
                 model.step(&rig, &mut random).unwrap();
             }
             rig.zone.sync().unwrap();
-            match random.below(8) {
+            match random.u64(..8) {
                 0 => {
                     model.files.keys().for_each(|ino| rig.store.scattered(*ino, 0..u64::MAX));
                     rig.collect().unwrap();
@@ -90,7 +90,7 @@ fn small_syncs_survive_power_cuts_and_power_cuts_while_recovering() {
                 model.assert_same(&again, &context);
                 again.assert_consistent(&context);
             }
-            if random.below(4) == 0 {
+            if random.u64(..4) == 0 {
                 // Reuse the unreferenced ranges, then continue from a second power cut.
                 let ino = once.create().unwrap();
                 let data = random.bytes(5000);
@@ -110,13 +110,13 @@ fn a_read_only_volume_sees_journaled_data_and_is_not_modified() {
     for seed in 0..20 {
         let rig = open(SimDisk::new(), "new");
         let mut model = Model::default();
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let ino = rig.create().unwrap();
         rig.write(ino, 0, b"a segment").unwrap();
         model.write(ino, 0, b"a segment");
         rig.zone.sync().unwrap();
         for _ in 0..10 {
-            let (at, data) = (random.below(9000), random.bytes(2000));
+            let (at, data) = (random.u64(..9000), random.bytes(2000));
             rig.write(ino, at, &data).unwrap();
             model.write(ino, at, &data);
             rig.zone.sync().unwrap();
@@ -159,7 +159,7 @@ fn journaled_data_survives_a_failed_segment_sync() {
 }
 
 fn read(disk: &SimDisk, path: &Path, len: u64) -> Vec<u8> {
-    use nexus_kernel::disk::Disk;
+    use nexus_kernel::ports::disk::Disk;
     let mut bytes = vec![0; len as usize];
     disk.open(path).unwrap().read_at(&mut bytes, 0).unwrap();
     bytes

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
-use nexus_kernel::content::{Audience, WriteHint};
-use nexus_kernel::disk::Disk;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::ports::content::{SecurityDomain, WriteHint};
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Clock, Command, ContentStore, Error, Ino, ObjectStore, Result, StoreId, block_on};
 use parking_lot::Mutex;
 
 use crate::StoreShape;
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Metadata, Model, ROOT, Rig, eager, small};
 use crate::{ContentConfig, ReclaimConfig, Reclaimer};
 
@@ -142,7 +142,7 @@ fn assert_kept(moments: Vec<Moment>, model: &Model) {
 }
 
 fn write_and_sync(rig: &Rig, model: &mut Model, seed: u64, bytes: usize) -> Ino {
-    let (ino, data) = (rig.create().unwrap(), Random::new(seed).bytes(bytes));
+    let (ino, data) = (rig.create().unwrap(), Rng::with_seed(seed).bytes(bytes));
     rig.write(ino, 0, &data).unwrap();
     model.write(ino, 0, &data);
     sync(rig, ino);
@@ -168,7 +168,7 @@ fn uploaded_data_stays_in_the_store_during_compaction() {
     for round in 0..6 {
         let inos: Vec<_> = (0..4).map(|_| rig.create().unwrap()).collect();
         for (n, ino) in inos.iter().enumerate() {
-            let data = Random::new(round * 10 + n as u64).bytes(9_000);
+            let data = Rng::with_seed(round * 10 + n as u64).bytes(9_000);
             rig.write(*ino, 0, &data).unwrap();
             if n == 0 {
                 model.write(*ino, 0, &data);
@@ -268,9 +268,9 @@ fn compaction_backs_off_from_a_store_that_rejects_puts() {
     let mut model = Model::default();
     let inos: Vec<_> = (0..3).map(|_| rig.create().unwrap()).collect();
     for ino in &inos {
-        rig.write(*ino, 0, &Random::new(ino.0).bytes(9_000)).unwrap();
+        rig.write(*ino, 0, &Rng::with_seed(ino.0).bytes(9_000)).unwrap();
     }
-    model.write(inos[0], 0, &Random::new(inos[0].0).bytes(9_000));
+    model.write(inos[0], 0, &Rng::with_seed(inos[0].0).bytes(9_000));
     sync(&rig, inos[0]);
     rig.reclaimer.seal_once().unwrap();
     inos[1..].iter().for_each(|ino| rig.unlink(*ino).unwrap());
@@ -311,12 +311,12 @@ fn an_unreachable_store_does_not_block_other_stores() {
     let stays = write_and_sync(&rig, &mut model, 1, 9_000);
     rig.reclaimer.migrate(&rig.zone, &[stays], StoreId(1), 1 << 20).unwrap();
     let waits = rig.create().unwrap();
-    rig.write(waits, 0, &Random::new(2).bytes(9_000)).unwrap();
-    let data = Random::new(3).bytes(9_000);
+    rig.write(waits, 0, &Rng::with_seed(2).bytes(9_000)).unwrap();
+    let data = Rng::with_seed(3).bytes(9_000);
     let ino = rig.create().unwrap();
     let staged = rig
         .store
-        .write(WriteHint { ino, offset: 0, size: 0, store: StoreId(1), audience: Audience::Private }, &data)
+        .write(WriteHint { ino, offset: 0, size: 0, store: StoreId(1), audience: SecurityDomain::Private }, &data)
         .unwrap();
     let (pieces, store, now) = (staged.pieces.clone(), staged.store, rig.clock.now());
     rig.zone.propose(&Command::Write { ino, offset: 0, pieces, store, kill_privileges: false, now }).unwrap();
@@ -353,7 +353,7 @@ fn remote_compaction_is_rate_limited() {
 #[test]
 fn a_copied_data_directory_reads_objects_uploaded_after_the_copy() {
     let (rig, bucket) = volume();
-    let (ino, data) = (rig.create().unwrap(), Random::new(43).bytes(20_000));
+    let (ino, data) = (rig.create().unwrap(), Rng::with_seed(43).bytes(20_000));
     rig.write(ino, 0, &data).unwrap();
     let copy = rig.disk.fork();
     rig.write(rig.create().unwrap(), 0, &data[..9_000]).unwrap();

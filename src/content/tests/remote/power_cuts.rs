@@ -8,12 +8,12 @@ use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, Error, Ino, ObjectStore, Result, block_on};
 use parking_lot::Mutex;
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Metadata, Model, Rig, memory, small};
 
 /// The points of an upload at which power is cut, in addition to every sync.
@@ -158,7 +158,7 @@ impl Expected {
 fn a_power_cut_during_an_upload_loses_no_synced_data() {
     let (mut cuts, mut again) = (0, 0);
     for seed in 0..3 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut remote = Arc::<RemoteStore>::default();
         let mut rig = open(SimDisk::new(), &remote).unwrap();
         let mut model = Model::default();
@@ -169,7 +169,7 @@ fn a_power_cut_during_an_upload_loses_no_synced_data() {
             rig.zone.sync().unwrap();
             rig.clock.advance_ms(10_000);
             let (ino, mut written) = (rig.create().unwrap(), Vec::new());
-            for piece in 0..random.below(20) {
+            for piece in 0..random.u64(..20) {
                 let data = random.bytes(8_000);
                 rig.write(ino, piece * 8_000, &data).unwrap();
                 written.extend_from_slice(&data);
@@ -208,7 +208,7 @@ fn a_power_cut_during_an_upload_loses_no_synced_data() {
 }
 
 /// Writes a file large enough to fill several segments.
-fn stream(rig: &Rig, random: &mut Random) -> (Ino, Vec<u8>) {
+fn stream(rig: &Rig, random: &mut Rng) -> (Ino, Vec<u8>) {
     let (ino, data) = (rig.create().unwrap(), random.bytes(800_000));
     for (at, piece) in data.chunks(65_536).enumerate() {
         rig.write(ino, at as u64 * 65_536, piece).unwrap();
@@ -227,7 +227,7 @@ fn a_large_file_is_uploaded_unsynced_and_is_transient_unless_a_caller_syncs() {
             rig.write(rig.create().unwrap(), 0, b"little").unwrap();
             rig.store.sync().unwrap();
         }
-        let (ino, data) = stream(&rig, &mut Random::new(7));
+        let (ino, data) = stream(&rig, &mut Rng::with_seed(7));
         assert_eq!(rig.store.is_leaving(), !awaited);
         let synced = Arc::new(Mutex::new(0));
         let count = synced.clone();
@@ -244,7 +244,7 @@ fn a_large_file_is_uploaded_unsynced_and_is_transient_unless_a_caller_syncs() {
 fn corrupt_data_is_not_uploaded() {
     let remote = Arc::<RemoteStore>::default();
     let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
-    let (ino, _) = stream(&rig, &mut Random::new(8));
+    let (ino, _) = stream(&rig, &mut Rng::with_seed(8));
     let extent = rig.extents(ino).unwrap()[2].1;
     let name = format!("{:016x}.seg", extent.blob.0);
     let (path, _) = rig.disk.files().into_iter().find(|(path, _)| path.ends_with(&name)).unwrap();

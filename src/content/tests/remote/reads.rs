@@ -7,7 +7,7 @@ use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::{BlobId, Error, ObjectStore, block_on};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Model, Rig, memory, small};
 
 #[test]
@@ -15,7 +15,7 @@ fn reads_are_checked_frame_by_frame() {
     let blobs = Arc::new(MemoryStore::new());
     let rig = Rig::over(SimDisk::new(), memory(), blobs, small()).unwrap();
     let mut model = Model::default();
-    let mut random = Random::new(41);
+    let mut random = Rng::with_seed(41);
     for _ in 0..60 {
         model.step(&rig, &mut random).unwrap();
     }
@@ -35,17 +35,17 @@ fn reads_are_checked_frame_by_frame() {
 fn a_wrong_checksum_is_an_error_not_wrong_data() {
     let rig = Rig::over(SimDisk::new(), memory(), Arc::new(MemoryStore::new()), small()).unwrap();
     let ino = rig.create().unwrap();
-    let data = Random::new(42).bytes(20_000);
+    let data = Rng::with_seed(42).bytes(20_000);
     rig.write(ino, 0, &data).unwrap();
     rig.collect().unwrap();
     let blob = rig.extents(ino).unwrap()[0].1.blob;
     let len = rig.blobs()[&blob].len;
     // A valid checksum file for different data.
-    let other = nexus_kernel::disk::Disk::create(&rig.disk, std::path::Path::new("/other")).unwrap();
+    let other = nexus_kernel::ports::disk::Disk::create(&rig.disk, std::path::Path::new("/other")).unwrap();
     other.write_at(&vec![1; len as usize], 0).unwrap();
     let sums = crate::checksum::format::FrameChecksums::from_file(blob, &*other, len, 4096).unwrap().encode();
     let path = std::path::Path::new(crate::tests::rig::ROOT).join(format!("sums/{:016x}.sum", blob.0));
-    nexus_kernel::disk::Disk::open(&rig.disk, &path).unwrap().write_at(&sums, 0).unwrap();
+    nexus_kernel::ports::disk::Disk::open(&rig.disk, &path).unwrap().write_at(&sums, 0).unwrap();
     assert!(matches!(rig.read(ino), Err(Error::Corrupt(_))));
     assert_eq!(rig.findings(true).len(), 1);
 }
@@ -57,7 +57,7 @@ fn a_dry_run_counts_garbage_and_a_scrub_reads_every_blob() {
     let rig = Rig::over(SimDisk::new(), memory(), blobs.clone(), small()).unwrap();
     let inos: Vec<_> = (0..6).map(|_| rig.create().unwrap()).collect();
     for (n, ino) in inos.iter().enumerate() {
-        rig.write(*ino, 0, &Random::new(n as u64).bytes(30_000)).unwrap();
+        rig.write(*ino, 0, &Rng::with_seed(n as u64).bytes(30_000)).unwrap();
         rig.collect().unwrap();
     }
     let collector = &rig.reclaimer;

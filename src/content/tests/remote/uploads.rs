@@ -9,13 +9,13 @@ use bytes::Bytes;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::object_store::MemoryStore;
 use nexus_kernel::conformance::object_store::Memory;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::model::BlobState;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::{BlobId, ContentStore, Error, Ino, ObjectStore, Result};
 use parking_lot::{Condvar, Mutex};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{ROOT, Rig, memory, small};
 
 /// How long an upload waits for a concurrent one, so that the test ends if none comes.
@@ -93,7 +93,7 @@ impl ObjectStore for RemoteStore {
 fn volume(remote: &Arc<RemoteStore>) -> (Rig, Vec<(Ino, Vec<u8>)>) {
     let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
     let write = |seed| {
-        let (ino, data) = (rig.create().unwrap(), Random::new(seed).bytes(30_000));
+        let (ino, data) = (rig.create().unwrap(), Rng::with_seed(seed).bytes(30_000));
         rig.write(ino, 0, &data).unwrap();
         (ino, data)
     };
@@ -123,7 +123,7 @@ fn remote_files_are_defragmented_within_the_rate_limit() {
     let remote = Arc::new(RemoteStore::default());
     remote.uploads.lock().max = 2;
     let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
-    let (ino, data) = (rig.create().unwrap(), Random::new(3).bytes(200 * BLOCK));
+    let (ino, data) = (rig.create().unwrap(), Rng::with_seed(3).bytes(200 * BLOCK));
     for (at, block) in data.chunks(BLOCK).enumerate().rev() {
         rig.write(ino, (at * BLOCK) as u64, block).unwrap();
     }
@@ -190,7 +190,7 @@ fn a_segment_closed_during_a_pass_is_uploaded_by_that_pass() {
     let remote = Arc::new(RemoteStore::default());
     let config = crate::ContentConfig { stream_segment_bytes: 64 << 10, ..small() };
     let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), config).unwrap();
-    let (ino, data) = (rig.create().unwrap(), Random::new(1).bytes(256 << 10));
+    let (ino, data) = (rig.create().unwrap(), Rng::with_seed(1).bytes(256 << 10));
     let begun = |count| {
         let mut uploads = remote.uploads.lock();
         remote.begun.wait_while_for(&mut uploads, |uploads| uploads.tries < count, TIMEOUT);
@@ -295,13 +295,13 @@ fn a_flush_uploads_only_the_given_files() {
     let rig = Rig::over(SimDisk::new(), memory(), remote, small()).unwrap();
     let zone = rig.zone.as_ref();
     let (wanted, other) = (rig.create().unwrap(), rig.create().unwrap());
-    rig.write(wanted, 0, &Random::new(1).bytes(50_000)).unwrap();
-    rig.write(other, 0, &Random::new(2).bytes(200_000)).unwrap();
+    rig.write(wanted, 0, &Rng::with_seed(1).bytes(50_000)).unwrap();
+    rig.write(other, 0, &Rng::with_seed(2).bytes(200_000)).unwrap();
     let mark = rig.store.newest_segment();
     assert_eq!(rig.store.flush_files(zone, &[wanted], mark, false).unwrap(), 50_000);
     rig.store.flush_files(zone, &[wanted], mark, true).unwrap();
     // Write more than fits in the segments up to `mark`.
-    rig.write(wanted, 50_000, &Random::new(3).bytes(200_000)).unwrap();
+    rig.write(wanted, 50_000, &Rng::with_seed(3).bytes(200_000)).unwrap();
     let mut steps = 0;
     while rig.store.flush_files(zone, &[wanted], mark, true).unwrap() > 0 {
         steps += 1;
@@ -321,8 +321,8 @@ fn a_segment_that_may_be_stored_takes_no_more_writes() {
         *remote.uploads.lock() = Uploads { loses_response, unreachable: !loses_response, max: 2, ..Uploads::default() };
         let disk = SimDisk::new();
         let metadata = memory();
-        let old = Random::new(1).bytes(30_000);
-        let new = Random::new(2).bytes(20_000);
+        let old = Rng::with_seed(1).bytes(30_000);
+        let new = Rng::with_seed(2).bytes(20_000);
         let rig = Rig::over(disk.clone(), metadata.clone(), remote.clone(), small()).unwrap();
         let ino = rig.create().unwrap();
         rig.write(ino, 0, &old).unwrap();
@@ -355,7 +355,7 @@ fn a_foreign_object_with_the_same_id_is_replaced() {
         let remote = Arc::new(RemoteStore::default());
         remote.uploads.lock().max = 2;
         let rig = Rig::over(SimDisk::new(), memory(), remote.clone(), small()).unwrap();
-        let (ino, data) = (rig.create().unwrap(), Random::new(43).bytes(20_000));
+        let (ino, data) = (rig.create().unwrap(), Rng::with_seed(43).bytes(20_000));
         rig.write(ino, 0, &data).unwrap();
         let blob = rig.extents(ino).unwrap()[0].1.blob;
         nexus_kernel::block_on(remote.blobs.put(blob, &mut Memory::new(vec![1; others_len]))).unwrap();

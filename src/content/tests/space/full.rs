@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::content::ContentStore;
+use nexus_kernel::ports::content::ContentStore;
 use nexus_kernel::{Error, Zone};
 
-use crate::tests::random::Random;
+use crate::tests::random::{RandomBytes, Rng};
 use crate::tests::rig::{Model, Rig, eager, memory, small};
 use crate::{ContentConfig, ReclaimConfig, Reclaimer};
 
@@ -17,7 +17,7 @@ fn full_rig() -> (Rig, Model) {
     disk.set_capacity(Some(CAPACITY));
     let rig = Rig::open(disk, memory(), small()).unwrap();
     let mut model = Model::default();
-    let mut random = Random::new(31);
+    let mut random = Rng::with_seed(31);
     loop {
         let ino = rig.create().unwrap();
         model.files.insert(ino, Vec::new());
@@ -58,7 +58,7 @@ fn deleting_files_frees_space() {
     }
     model.assert_same(&rig, "space freed");
     let mut written = 0;
-    let mut random = Random::new(32);
+    let mut random = Rng::with_seed(32);
     let ino = rig.create().unwrap();
     while rig.store.check_space(100_000).is_ok() {
         let data = random.bytes(10_000);
@@ -86,7 +86,7 @@ fn a_writer_waits_for_gc_to_free_space() {
     let thread =
         Reclaimer::new(rig.store.clone(), crate::ZoneSet::new(zones), rig.clock.clone(), config).spawn().unwrap();
     let ino = rig.create().unwrap();
-    let data = Random::new(33).bytes(50_000);
+    let data = Rng::with_seed(33).bytes(50_000);
     rig.write(ino, 0, &data).unwrap();
     model.write(ino, 0, &data);
     thread.stop();

@@ -1,10 +1,10 @@
 //! Overwriting on a nearly full disk: a write waits while GC can free space, and fails once it cannot.
 
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::content::ContentStore;
+use nexus_kernel::ports::content::ContentStore;
 use nexus_kernel::{Error, Ino};
 
-use crate::tests::random::Random;
+use crate::tests::random::Rng;
 use crate::tests::rig::{Metadata, Model, Rig, eager, memory, small};
 use crate::{ContentConfig, ReclaimConfig, ReclaimHandle, Reclaimer, ZoneSet};
 
@@ -40,10 +40,10 @@ pub fn fill(rig: &Rig, blocks: u64) -> (Ino, u64) {
 
 /// Overwrites `count` random blocks of a file that [`fill`] made, and checks its content.
 fn overwrite(rig: &Rig, (ino, blocks): (Ino, u64), count: u64) {
-    let (mut model, mut random) = (Model::default(), Random::new(ino.0));
+    let (mut model, mut random) = (Model::default(), Rng::with_seed(ino.0));
     model.write(ino, 0, &vec![7; (blocks * BLOCK) as usize]);
     for done in 0..count {
-        let (offset, data) = (random.below(blocks) * BLOCK, [done as u8; BLOCK as usize]);
+        let (offset, data) = (random.u64(..blocks) * BLOCK, [done as u8; BLOCK as usize]);
         rig.write(ino, offset, &data).unwrap_or_else(|error| panic!("after {done} overwrites: {error}"));
         model.write(ino, offset, &data);
     }

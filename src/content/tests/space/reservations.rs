@@ -1,7 +1,7 @@
 //! Space reserved by fallocate(2): other writes cannot use it, and it is freed with its range.
 
 use nexus_kernel::command::RangeOp;
-use nexus_kernel::content::ContentStore;
+use nexus_kernel::ports::content::ContentStore;
 use nexus_kernel::{Clock, Command, Error, Ino, Result};
 
 use super::overwrite::{BLOCK, fill, small_disk};
