@@ -60,10 +60,10 @@ fn a_randomly_written_file_is_defragmented_once_reported() {
     let mut random = Rng::with_seed(14);
     let ino = rig.create().unwrap();
     let mut model = Model::default();
-    let mut blocks: Vec<usize> = (0..200).collect();
+    // A permutation in which no shared block is written right after its predecessor, so their extents never merge.
+    let blocks = (0..200).map(|step| step * 123 % 200);
     model.write(ino, 0, &random.bytes(200 * BLOCK));
     rig.write(ino, 0, &model.files[&ino]).unwrap();
-    random.shuffle(&mut blocks);
     for block in blocks {
         let data = random.bytes(BLOCK);
         rig.write(ino, (block * BLOCK) as u64, &data).unwrap();
