@@ -21,9 +21,7 @@ pub struct Hosts {
 impl Hosts {
     /// Creates `count` connected hosts.
     pub fn new(count: usize) -> Check<Hosts> {
-        // Interface names are limited to 15 bytes.
-        let prefix = format!("nh{}", std::process::id() % 1_000_000);
-        let hosts = Hosts { prefix, count, cuts: BTreeSet::new(), unplugged: BTreeSet::new() };
+        let hosts = Hosts { prefix: Hosts::prefix(), count, cuts: BTreeSet::new(), unplugged: BTreeSet::new() };
         let p = &hosts.prefix;
         let mut script = format!("ip link add {p}b type bridge && ip link set {p}b up\n");
         for host in 0..count {
@@ -41,6 +39,11 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// The start of the names of this process's namespaces and links. Interface names are limited to 15 bytes.
+    pub(crate) fn prefix() -> String {
+        format!("nh{}", std::process::id())
+    }
+
     /// A host's address.
     pub fn address(host: usize) -> String {
         format!("10.77.0.{}", host + 1)
@@ -51,16 +54,11 @@ impl Hosts {
         PathBuf::from(format!("/run/netns/{}n{host}", self.prefix))
     }
 
-    /// Limits each host's outgoing bandwidth to `rate`, in the syntax of tc(8). Returns `false` if Linux lacks the tbf
-    /// queueing discipline.
-    pub fn slow_down(&self, rate: &str) -> Check<bool> {
+    /// Limits each host's outgoing bandwidth to `rate`, in the syntax of tc(8).
+    pub fn slow_down(&self, rate: &str) -> Check {
         let p = &self.prefix;
         let line = |host| format!("tc -n {p}n{host} qdisc add dev eth0 root tbf rate {rate} burst 16k latency 100ms\n");
-        let ended = Tool::shell(&(0..self.count).map(line).collect::<String>()).run()?;
-        if ended.err.contains("qdisc kind is unknown") {
-            return Ok(false);
-        }
-        ended.check().during("limiting bandwidth").map(|()| true)
+        Tool::shell(&(0..self.count).map(line).collect::<String>()).ok().map(drop).during("limiting bandwidth")
     }
 
     /// Drops the packets of each (sender, receiver) pair in `cuts`, takes the links of `unplugged` down, and restores

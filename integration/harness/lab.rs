@@ -22,10 +22,14 @@ pub const ASYNC: &str = "zone_commit=async";
 const ZONE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The settings of a test run. Every case receives them.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Lab {
     /// The daemon's binary.
     pub binary: PathBuf,
+    /// The daemon's binary of release de83ad5, if it was built.
+    pub released_binary: Option<PathBuf>,
+    /// The `nexus-suite` binary, which also runs the storm's clients.
+    pub runner: PathBuf,
     /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.
     pub tools: PathBuf,
     /// A directory on the host file system for all temporary files.
@@ -48,8 +52,6 @@ pub struct Lab {
     pub seed: u64,
     /// Overrides the duration of the suites that run for a fixed time.
     pub seconds: Option<u64>,
-    /// The one case that this process is for, while others run in theirs.
-    pub only: Option<String>,
 }
 
 /// The file system under test: a fresh mount, or a fresh host directory in its place.
@@ -145,6 +147,14 @@ impl Lab {
         match self.folder {
             Some(_) => Err(Stop::Skipped("needs a mount".to_owned())),
             None => Ok(()),
+        }
+    }
+
+    /// Skips the case unless `path`, relative to the tools' root directory, is installed.
+    pub fn needs_tool(&self, path: &str) -> Check {
+        match self.tools.with_file_name(path).exists() {
+            true => Ok(()),
+            false => Err(Stop::Skipped(format!("needs {path}, which scripts/test installs"))),
         }
     }
 

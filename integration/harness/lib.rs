@@ -2,15 +2,16 @@
 //!
 //! It depends on no other Nexus crate, so a suite sees exactly what a user sees.
 
+pub mod case;
 pub mod close;
 pub mod cluster;
 pub mod failure;
 pub mod hosts;
+pub mod janitor;
 pub mod lab;
 pub mod mount;
 pub mod ports;
 pub mod random;
-pub mod report;
 pub mod s3;
 pub mod scratch;
 pub mod status;

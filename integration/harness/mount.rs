@@ -82,6 +82,11 @@ impl Mount {
         self.environment.retain(|(other, _)| other != name);
     }
 
+    /// Replaces the program under test, from the next start on.
+    pub fn set_binary(&mut self, binary: &Path) {
+        self.binary = binary.to_owned();
+    }
+
     /// Selects the FUSE transport. [`Mount::start`] verifies that the daemon uses it.
     pub fn over(mut self, transport: Option<Transport>) -> Mount {
         self.transport = transport;

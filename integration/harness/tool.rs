@@ -189,6 +189,14 @@ impl Drop for Group {
     }
 }
 
+/// Skips the case unless the shell script `probe` succeeds. `what` names the feature that it probes.
+pub fn needs_feature(what: &str, probe: &str) -> Check {
+    match Tool::shell(probe).run()?.code {
+        0 => Ok(()),
+        _ => Err(Stop::Skipped(format!("needs {what}"))),
+    }
+}
+
 /// Polls until `condition` holds. Fails after `limit`, with a message that names `what`.
 pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> Check<bool>) -> Check {
     let start = Instant::now();

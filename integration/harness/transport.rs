@@ -20,6 +20,8 @@ pub enum Transport {
     /// io_uring.
     #[value(name = "io_uring")]
     Ring,
+    /// The fuser crate, an independent implementation of the protocol.
+    Fuser,
 }
 
 impl Transport {
@@ -34,7 +36,7 @@ impl Transport {
     fn missing(self) -> Option<String> {
         let read = |path| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         match (self, read(SWITCH).as_deref()) {
-            (Transport::Device, _) => None,
+            (Transport::Device | Transport::Fuser, _) => None,
             (Transport::Ring, None) => Some("this Linux has no FUSE over io_uring".to_owned()),
             (Transport::Ring, Some("Y")) => {
                 (read(ALLOWED).as_deref() == Some("2")).then(|| format!("io_uring is disabled, see {ALLOWED}"))
@@ -49,6 +51,7 @@ impl fmt::Display for Transport {
         f.write_str(match self {
             Transport::Device => "device",
             Transport::Ring => "io_uring",
+            Transport::Fuser => "fuser",
         })
     }
 }

@@ -3,9 +3,9 @@
 
 use std::fs;
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 
 /// An fsx configuration.
@@ -65,15 +65,13 @@ const PROFILES: [Profile; 6] = [
     },
 ];
 
-/// Cases that run at a time: each waits for the disk half of the time.
-pub const LANES: usize = 3;
-
 /// One case for each profile and seed.
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let seeds = lab.seed..lab.seed + if lab.zone { 1 } else { lab.scale(2, 4) };
     let pairs = seeds.flat_map(|seed| PROFILES.map(|profile| (profile, seed)));
     pairs
         .map(|(profile, seed)| Case::new(format!("{} seed={seed}", profile.name), move |lab| run(lab, profile, seed)))
+        .map(|case| case.requires(|lab| lab.needs_tool("bin/fsx")))
         .collect()
 }
 

@@ -6,14 +6,21 @@
 use std::fs;
 use std::path::Path;
 
+use nexus_harness::case::{self, Case, Tally};
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::{self, Case, Tally};
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
 /// The users that the tests act as. They are created if missing.
 const USERS: [&str; 2] = ["nobody", "tests"];
+
+/// The writable run and, outside zones, the read-only run.
+pub fn cases(lab: &Lab) -> Vec<Case> {
+    let names = ["writable", "read-only"].into_iter().take(if lab.zone { 1 } else { 2 });
+    let case = |name: &'static str| Case::new(name, move |lab| run(lab, &[name.to_owned()]).check());
+    names.map(|name| case(name).requires(|lab| lab.needs_tool("bin/pjdfstest"))).collect()
+}
 
 /// Runs pjdfstest and counts each of its tests.
 pub fn run(lab: &Lab, filter: &[String]) -> Tally {
@@ -35,7 +42,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
             }
             Err(stop) => {
                 let case = Case::new(name, move |_: &Lab| Err(stop.clone()));
-                let part = report::run(lab, &[case], &[]);
+                let part = case::run(lab, &[case], &[]);
                 tally.failed += part.failed;
                 tally.skipped += part.skipped;
             }

@@ -3,10 +3,10 @@
 use std::fs::{self, File};
 use std::path::Path;
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 use nexus_harness::tree;
 

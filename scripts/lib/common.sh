@@ -6,6 +6,10 @@ PJDFSTEST_VERSION=0.2.2
 FSX_VERSION=0.3.2
 # The server of Azure's blobs, from npm.
 AZURITE_VERSION=3.37.0
+# Installed only if cargo-nextest is missing.
+NEXTEST_VERSION=0.9.143
+# The release that zones must stay compatible with.
+RELEASED_COMMIT=de83ad5
 
 section() { printf '\n== %s\n' "$*"; }
 
@@ -52,6 +56,42 @@ need_tools() {
     CARGO_TARGET_DIR=$PWD/target/tools-build cargo install --locked --force --root target/tools "${want[@]}" \
         >"$LOGS/tools.log" 2>&1 || { tail -20 "$LOGS/tools.log" >&2; die "cannot build ${want[*]}"; }
     rm -rf target/tools-build
+}
+
+# cargo-nextest, into target/tools unless it is in the path.
+need_nextest() {
+    PATH=$PATH:$PWD/target/tools/bin
+    command -v cargo-nextest >/dev/null && return 0
+    echo "building cargo-nextest@$NEXTEST_VERSION"
+    cargo install --locked --debug --root target/tools "cargo-nextest@$NEXTEST_VERSION" \
+        >"$LOGS/nextest.log" 2>&1 || { tail -20 "$LOGS/nextest.log" >&2; die "cannot build cargo-nextest"; }
+}
+
+# Sets FEATURES to the optional cargo features that this machine can build. Building everything with one set of
+# features compiles each crate once.
+choose_features() {
+    FEATURES=(--features nexus-drivers/sqlite)
+    pkg-config --exists sqlite3 2>/dev/null || FEATURES=()
+}
+
+# Sets NEXUS_RELEASED_BINARY, unless it is set, to the released nexus-fuse, which is built once from git history.
+need_released() {
+    local dir=$PWD/target/released/$RELEASED_COMMIT
+    [ -z "${NEXUS_RELEASED_BINARY-}" ] || return 0
+    if [ ! -x "$dir/nexus-fuse" ]; then
+        if ! git cat-file -e "$RELEASED_COMMIT^{commit}" 2>/dev/null; then
+            echo "SKIPPED: this checkout does not contain commit $RELEASED_COMMIT; the upgrade suite does not run"
+            return 0
+        fi
+        echo "building $RELEASED_COMMIT"
+        mkdir -p "$dir/source"
+        git archive "$RELEASED_COMMIT" | tar -x -C "$dir/source"
+        (cd "$dir/source" && cargo build --locked --target-dir target -p nexus-fuse) >"$LOGS/released.log" 2>&1 ||
+            { tail -20 "$LOGS/released.log" >&2; die "cannot build $RELEASED_COMMIT"; }
+        mv "$dir/source/target/debug/nexus-fuse" "$dir/"
+        rm -rf "$dir/source"
+    fi
+    export NEXUS_RELEASED_BINARY=$dir/nexus-fuse
 }
 
 # Azurite, into target/tools/azurite.
@@ -113,22 +153,9 @@ make_scratch() {
 
 # Leaves no process, mount, loop device or folder behind, however a suite ended.
 clean_up() {
-    local status=$? pid point device file
+    local status=$?
     trap - EXIT
-    for file in /proc/[0-9]*; do
-        pid=${file#/proc/}
-        [ "$pid" = $$ ] && continue
-        if tr '\0' '\n' <"$file/cmdline" 2>/dev/null | grep -qsF "$SCRATCH"; then
-            kill -KILL "$pid" 2>/dev/null || true
-        fi
-    done
-    while read -r _ point _; do
-        case $point in "$SCRATCH"/*) umount -l "$point" 2>/dev/null || true ;; esac
-    done < <(tac /proc/mounts)
-    while read -r device file; do
-        case $file in "$SCRATCH"/*) losetup -d "$device" 2>/dev/null || true ;; esac
-    done < <(losetup -n -l -O NAME,BACK-FILE 2>/dev/null || true)
-    rm -rf --one-file-system "$SCRATCH"
+    bash scripts/lib/sweep || true
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
     exit "$status"
 }
@@ -143,6 +170,14 @@ add_up() {
     PASSED=$((PASSED + $(sed -E 's/.*: ([0-9]+) passed.*/\1/' <<<"$line")))
     FAILED=$((FAILED + $(sed -E 's/.* ([0-9]+) failed.*/\1/' <<<"$line")))
     case $line in *skipped*) SKIPPED=$((SKIPPED + $(sed -E 's/.* ([0-9]+) skipped.*/\1/' <<<"$line"))) ;; esac
+}
+
+# Copies nextest's output, and appends its summary as "NAME: N passed, N failed, N skipped".
+nextest_summary() {
+    awk -v name="$1" '{ print; fflush() }
+        $1 == "Summary" { for (i = 2; i <= NF; i++) { word = $i; sub(/[:,]$/, "", word); n[word] = $(i - 1) } }
+        END { run = n["tests"] + n["test"]
+            if ("passed" in n) printf "%s: %d passed, %d failed, %d skipped\n", name, n["passed"], run - n["passed"], n["skipped"] }'
 }
 
 # Runs one suite: its name, its time limit in seconds, its command. A suite that dies or

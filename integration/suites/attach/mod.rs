@@ -9,11 +9,11 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point};
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
@@ -24,9 +24,6 @@ use serde_json::{Value, json};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How long the volume's own files may take while the server is down.
 const PROMPT: Duration = Duration::from_secs(5);
-
-/// Cases that run at a time: they wait most of the time.
-pub const LANES: usize = 3;
 
 /// The cases.
 pub fn cases() -> Vec<Case> {

@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 
 use super::{Bench, PATIENCE, expect};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::is_mount_point;
-use nexus_harness::report::Case;
 use nexus_harness::s3::KEYS;
 use nexus_harness::tool::{Tool, wait_until};
 

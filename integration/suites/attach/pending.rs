@@ -8,10 +8,10 @@ use std::time::Instant;
 use rustix::process::Signal;
 
 use super::{Bench, PATIENCE, PROMPT, expect};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{is_mount_point, signal};
-use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 
 /// The cases.

@@ -13,7 +13,7 @@ use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::scratch::Scratch;
-use nexus_harness::tool::{Tool, wait_until};
+use nexus_harness::tool::{Tool, needs_feature, wait_until};
 
 /// How long a server may take to start listening.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -38,6 +38,14 @@ pub enum Cloud {
 }
 
 impl Cloud {
+    /// Skips the case unless the server is installed.
+    pub fn needs_server(self, lab: &Lab) -> Check {
+        match self {
+            Cloud::Gcs => Ok(()),
+            Cloud::Azure => lab.needs_tool("azurite"),
+            Cloud::Minio => lab.needs_tool("minio/bin/minio").or_else(|_| needs_feature("MinIO", "command -v minio")),
+        }
+    }
     /// The URL scheme.
     pub fn scheme(self) -> &'static str {
         match self {
@@ -65,7 +73,7 @@ impl Emulator {
         let mut command = match cloud {
             Cloud::Gcs => gcs(&folder, port)?,
             Cloud::Azure => azurite(lab, &folder, port)?,
-            Cloud::Minio => minio(lab, &folder, port)?,
+            Cloud::Minio => minio(lab, &folder, port),
         };
         let words = File::create(&log)?;
         command.stdin(Stdio::piped()).stdout(words.try_clone()?).stderr(words);
@@ -209,15 +217,13 @@ fn keys(secret: &str) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn minio(lab: &Lab, folder: &Path, port: u16) -> Check<Command> {
+fn minio(lab: &Lab, folder: &Path, port: u16) -> Command {
     let installed = lab.tools.parent().map(|tools| tools.join("minio/bin/minio")).filter(|program| program.exists());
-    if installed.is_none() && Tool::shell("command -v minio").run()?.code != 0 {
-        return Err(Stop::Skipped("MinIO is not installed".to_owned()));
-    }
+
     let mut command = Command::new(installed.unwrap_or("minio".into()));
     command.args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")]).arg(folder.join("data"));
     command.envs([("MINIO_ROOT_USER", MINIO_USER), ("MINIO_ROOT_PASSWORD", MINIO_KEY), ("MINIO_BROWSER", "off")]);
-    Ok(command)
+    command
 }
 
 fn azurite(lab: &Lab, folder: &Path, port: u16) -> Check<Command> {

@@ -7,11 +7,11 @@ mod emulator;
 use std::fs;
 use std::time::Duration;
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
@@ -21,15 +21,12 @@ use emulator::{Cloud, Emulator};
 /// How long GC may take to remove deleted content from the bucket.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Cases that run at a time.
-pub const LANES: usize = 2;
-
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for cloud in [Cloud::Azure, Cloud::Gcs, Cloud::Minio] {
         let name = |what: &str| format!("{}: {what}", cloud.scheme());
-        cases.extend([
+        let all = [
             Case::new(name("the driver passes the conformance suite"), move |lab| conforms(lab, cloud)),
             Case::new(name("a volume is read back from its bucket"), move |lab| comes_back(lab, cloud)),
             Case::new(name("a wrong bucket or key is reported"), move |lab| refusals(lab, cloud)),
@@ -37,9 +34,13 @@ pub fn cases() -> Vec<Case> {
             Case::new(name("an attached bucket behaves like a directory"), move |lab| {
                 attached::like_a_folder(lab, cloud)
             }),
-        ]);
+        ];
+        cases.extend(all.map(|case| case.requires(move |lab| cloud.needs_server(lab))));
     }
-    cases.push(Case::new("a mounted volume gains a GCS store and an Azure store", both));
+    cases.push(
+        Case::new("a mounted volume gains a GCS store and an Azure store", both)
+            .requires(|lab| Cloud::Azure.needs_server(lab)),
+    );
     cases
 }
 

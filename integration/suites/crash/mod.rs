@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nexus_harness::case::Case;
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::scratch::{Image, ImageKind, Scratch};
 use nexus_harness::tool::wait_until;
 use nexus_harness::transport::Transport;
@@ -29,8 +29,6 @@ use verdict::Promise;
 use worker::{Shared, Step};
 
 const WORKERS: usize = 4;
-/// Cases that run at a time: they wait for disks, and for nodes to start.
-pub const LANES: usize = 2;
 /// How long the members of a zone may take to converge.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -38,21 +36,27 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub fn cases(lab: &Lab) -> Vec<Case> {
     let mut cases = Vec::new();
     let rounds = lab.scale(14, 60);
-    for seed in lab.seed..lab.seed + lab.scale(3, 6) {
-        let by_turns = |index| if (seed + index) % 2 == 0 { Transport::Device } else { Transport::Ring };
-        let transport = lab.transport.unwrap_or(by_turns(0));
-        let name = format!("sigkill seed={seed} {transport}");
-        cases.push(Case::new(name, move |lab| sigkill(&lab.or_over(transport), seed, rounds)));
-        for (index, kind) in (0..).zip([ImageKind::Ext4, ImageKind::Xfs]) {
-            let transport = lab.transport.unwrap_or(by_turns(index));
-            let name = format!("power-loss-{} seed={seed} {transport}", kind.name());
-            cases.push(Case::new(name, move |lab| power_loss(&lab.or_over(transport), kind, seed, rounds / 2)));
-        }
-    }
     for options in ["", ASYNC] {
         for crash in [Crash::Kill, Crash::Power, Crash::AllPower] {
             let name = format!("{} seed={} {options}", crash.name(), lab.seed).trim_end().to_owned();
             cases.push(Case::new(name, move |lab| member(lab, options, crash, lab.seed, rounds / 3)));
+        }
+    }
+    for seed in lab.seed..lab.seed + lab.scale(3, 6) {
+        let by_turns = |index| if (seed + index) % 2 == 0 { Transport::Device } else { Transport::Ring };
+        let transport = lab.transport.unwrap_or(by_turns(0));
+        let name = format!("sigkill seed={seed} {transport}");
+        cases.push(
+            Case::new(name, move |lab| sigkill(&lab.or_over(transport), seed, rounds))
+                .requires(move |_| transport.needed()),
+        );
+        for (index, kind) in (0..).zip([ImageKind::Ext4, ImageKind::Xfs]) {
+            let transport = lab.transport.unwrap_or(by_turns(index));
+            let name = format!("power-loss-{} seed={seed} {transport}", kind.name());
+            cases.push(
+                Case::new(name, move |lab| power_loss(&lab.or_over(transport), kind, seed, rounds / 2))
+                    .requires(move |_| transport.needed()),
+            );
         }
     }
     cases

@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use client::{Client, Common, Order};
+use nexus_harness::case::{Case, Tally};
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, Stop, ensure};
 use nexus_harness::lab::{ASYNC, Lab};
-use nexus_harness::report::Tally;
 use record::{Key, Line};
 
 /// How long faults are injected in each run.
@@ -27,6 +27,8 @@ const RUN: Duration = Duration::from_secs(20);
 const LIVENESS: Duration = Duration::from_secs(60);
 /// Clients per node.
 const CLIENTS: usize = 2;
+/// The number of cluster configurations. Consecutive seeds cycle through them.
+const CONFIGURATIONS: u64 = 5;
 
 /// How many runs to make.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,13 +39,21 @@ pub struct Amount {
     pub minutes: Option<u64>,
 }
 
+/// One case for each cluster configuration.
+pub fn cases(lab: &Lab) -> Vec<Case> {
+    let case = |seed: u64| {
+        Case::new(format!("seed={seed}"), move |lab| run(lab, Amount::default(), &[seed.to_string()]).check()).alone()
+    };
+    (lab.seed..lab.seed.saturating_add(CONFIGURATIONS)).map(case).collect()
+}
+
 /// Runs one seed after another. A non-empty `filter` lists the seeds.
 pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
     let wanted: Vec<u64> = filter.iter().filter_map(|word| word.parse().ok()).collect();
     let until =
         amount.minutes.or(lab.soak.then_some(60)).map(|minutes| Instant::now() + Duration::from_secs(60 * minutes));
-    let count = amount.seeds.unwrap_or(5);
+    let count = amount.seeds.unwrap_or(CONFIGURATIONS);
     let seeds: Box<dyn Iterator<Item = u64>> = match until {
         _ if !wanted.is_empty() => Box::new(wanted.into_iter()),
         Some(until) => Box::new((lab.seed..).take_while(move |_| Instant::now() < until)),
@@ -51,7 +61,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
     };
     for seed in seeds {
         // The numbers of full members and witnesses. `Turns` and `Homes` let nodes obtain write delegations.
-        let (members, order) = match seed % 5 {
+        let (members, order) = match seed % CONFIGURATIONS {
             0 => ((2, 1), Order::Mixed),
             1 => ((3, 0), Order::Mixed),
             2 => ((5, 0), Order::Mixed),

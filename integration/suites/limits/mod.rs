@@ -6,9 +6,10 @@ mod disk_full;
 mod files;
 mod space;
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Place;
-use nexus_harness::report::Case;
+use nexus_harness::tool::needs_feature;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {
@@ -16,7 +17,8 @@ pub fn cases() -> Vec<Case> {
         Case::new("many-files", directory::many_files),
         Case::new("listing-while-changing", directory::listing_while_changing),
         Case::new("names", directory::names),
-        Case::new("open-files", files::open_files),
+        Case::new("open-files", files::open_files)
+            .requires(|_| needs_feature("a limit of 10200 open files", "ulimit -n 10200")),
         Case::new("large-write", files::large_write),
         Case::new("written-at-random", files::written_at_random),
         Case::new("sparse-8-tib", files::sparse),

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use actor::Actors;
 use compare::{Difference, Pair};
+use nexus_harness::case::Tally;
 use nexus_harness::failure::{Check, Stop};
 use nexus_harness::lab::{Lab, Place};
-use nexus_harness::report::Tally;
 use nexus_harness::scratch::Scratch;
 use op::{Call, Node, Op, User};
 

@@ -14,10 +14,7 @@ mod requests;
 mod slow;
 mod unreachable;
 
-use nexus_harness::report::Case;
-
-/// Cases that run at a time: they wait for the network most of the time.
-pub const LANES: usize = 2;
+use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {

@@ -10,7 +10,7 @@ mod scripts;
 mod sqlite;
 mod watch;
 
-use nexus_harness::report::Case;
+use nexus_harness::case::Case;
 
 /// The cases of this suite.
 pub fn cases() -> Vec<Case> {

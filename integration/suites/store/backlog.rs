@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::{Far, PATIENCE};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
-use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 
 /// The backlog limit.

@@ -4,11 +4,11 @@ use std::fs;
 use std::io::Write;
 
 use super::{PATIENCE, drop_caches};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};

@@ -8,11 +8,11 @@ use std::time::Instant;
 use rustix::process::Signal;
 
 use super::Far;
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::is_all;
 use nexus_harness::mount::signal;
-use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::transport::Transport;
 

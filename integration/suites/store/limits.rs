@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::Far;
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 
 /// The limit, in bytes per second.

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::PATIENCE;
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Ended, Tool, wait_until};
 

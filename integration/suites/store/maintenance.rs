@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{Far, PATIENCE};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};

@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point};
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
 use nexus_harness::tool::{Tool, wait_until};
@@ -37,9 +37,6 @@ use nexus_harness::s3::Server;
 const PATIENCE: Duration = Duration::from_secs(90);
 /// How long a local change may take while the server does not respond.
 const PROMPT: Duration = Duration::from_secs(5);
-
-/// Cases that run at a time: they wait for servers, disks and time limits most of the time.
-pub const LANES: usize = 4;
 
 /// The cases.
 pub fn cases() -> Vec<Case> {

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use super::{PATIENCE, drop_caches};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::status;

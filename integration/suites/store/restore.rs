@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{Far, PATIENCE};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
 use nexus_harness::random::Random;
-use nexus_harness::report::Case;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::{Far, PATIENCE, drop_caches};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{is_mount_point, signal};
-use nexus_harness::report::Case;
 use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};

@@ -4,9 +4,9 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use super::{Far, PATIENCE};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::Case;
 use nexus_harness::tool::wait_until;
 
 /// How long an idle file may take to reach the bucket on a busy machine. It normally takes a second.

@@ -41,12 +41,12 @@ pub type Legacy = Vec<(String, Journal)>;
 
 impl Crowd {
     /// Starts a client for each of `orders`, all with the same stop file.
-    pub fn start(orders: &[Orders], stop: &Path) -> Check<Crowd> {
+    pub fn start(program: &Path, orders: &[Orders], stop: &Path) -> Check<Crowd> {
         let mut crowd = Crowd { clients: Vec::new(), stop: stop.to_owned() };
-        let program = std::env::current_exe()?;
+
         for one in orders {
-            let mut command = Command::new(&program);
-            command.arg("storm-client").arg("--").args(one.words());
+            let mut command = Command::new(program);
+            command.arg("storm-client").args(one.words());
             command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
             crowd.clients.push(Client {
                 child: command.spawn()?,

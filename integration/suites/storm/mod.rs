@@ -22,13 +22,13 @@ use rustix::process::Signal;
 use client::{Habit, Orders};
 use clients::{Crowd, Legacy};
 use linux::{Connections, Messages};
+use nexus_harness::case::{Case, Tally};
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::{Mount, is_mount_point, signal};
 use nexus_harness::random::Random;
-use nexus_harness::report::Tally;
 use nexus_harness::scratch::Scratch;
-use nexus_harness::tool::wait_until;
+use nexus_harness::tool::{needs_feature, wait_until};
 
 /// The default duration in seconds, and that of a soak test.
 const CI_SECONDS: u64 = 75;
@@ -94,6 +94,12 @@ impl Disaster {
     fn kills(self) -> bool {
         matches!(self, Disaster::Kill | Disaster::Suspended(Blow::Kill))
     }
+}
+
+/// All rounds as one case, because they share a volume.
+pub fn cases() -> Vec<Case> {
+    let needs_fusectl = |_: &Lab| needs_feature("fusectl", "unshare --mount mount -t fusectl fusectl /sys/fs/fuse");
+    vec![Case::new("teardown under load", |lab| run(lab, &[]).check()).alone().requires(needs_fusectl)]
 }
 
 /// Runs rounds until the time is up, and counts each. A non-empty `filter` lists the rounds to run.
@@ -168,7 +174,7 @@ impl<'a> Storm<'a> {
         let stop = self.scratch.path().join("stop");
         let orders: Vec<Orders> =
             (0..count).map(|client| self.orders(number, client, device, &stop, very_many, &mut random)).collect();
-        let mut crowd = Crowd::start(&orders, &stop)?;
+        let mut crowd = Crowd::start(&self.lab.runner, &orders, &stop)?;
         self.load(&mut crowd, very_many, &mut random)?;
         crowd.check_all_work()?;
         let old = self.strike(disaster, device, &mut random)?;

@@ -20,10 +20,11 @@ use admin::{failed, lifecycle, nested, options, reports};
 use conditions::{bandwidth, latency, quiescence, stress};
 use consistency::{close_to_open, contention, delegation, invalidation, locks, unlinked, watch, write_behind};
 use content::{buckets, fsck, isolation, missing, replication};
+pub use membership::released;
 use membership::{certificates, cloned, open_join, recover, upgrade, witness};
+use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::Case;
 use nexus_harness::tool::{Tool, wait_until};
 use nodes::{Node, Nodes};
 
@@ -34,9 +35,6 @@ const FAILOVER: Duration = Duration::from_secs(10);
 /// How long an operation may take that needs no other node.
 const PROMPT: Duration = Duration::from_secs(5);
 
-/// Cases that run at a time: they wait for leases, timeouts and elections most of the time.
-pub const LANES: usize = 4;
-
 /// The cases.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
@@ -44,7 +42,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("certificates are renewed automatically", certificates::renewed),
         Case::new("a removed member's content is adopted once its replica is back", replication::inherited),
         Case::new("a zone is left, and destroyed for all", lifecycle::destroyed),
-        Case::new("slow links cause no timeouts", bandwidth::lines),
+        Case::new("slow links cause no timeouts", bandwidth::lines).requires(|_| bandwidth::needs_tbf()),
         Case::new("members work with high latency", latency::apart),
         Case::new("a directory is shared, and joined elsewhere", shared),
         Case::new("exactly one concurrent exclusive create wins", exclusive),

@@ -3,13 +3,19 @@
 use std::fs;
 
 use crate::zones::{Node, Nodes, expect};
-use nexus_harness::failure::{Check, Stop, ensure};
+use nexus_harness::failure::{Check, ensure};
 use nexus_harness::hosts::Hosts;
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
+use nexus_harness::tool::needs_feature;
 
 /// The number of files created before the share. Transferring their names takes several seconds.
 const FILES: usize = 6000;
+
+/// Skips the case if Linux cannot limit a link's bandwidth.
+pub fn needs_tbf() -> Check {
+    needs_feature("sch_tbf", "unshare --net tc qdisc add dev lo root tbf rate 1mbit burst 16k latency 100ms")
+}
 
 /// Joining, writing and reading all work at 2 Mbit/s.
 pub fn lines(lab: &Lab) -> Check {
@@ -19,9 +25,7 @@ pub fn lines(lab: &Lab) -> Check {
         Node::at_address(lab, name, &address, |mount| mount.within_network(&hosts.namespace(host)))
     };
     let (alice, bob) = (on_host("alice", 0)?, on_host("bob", 1)?);
-    if !hosts.slow_down("2mbit")? {
-        return Err(Stop::Skipped("Linux lacks sch_tbf".to_owned()));
-    }
+    hosts.slow_down("2mbit")?;
     fs::create_dir(&alice.zone)?;
     (0..FILES).try_for_each(|number| fs::write(alice.path(&format!("{number:0200}")), ""))?;
     let invite = alice.mount.program().arg("share").arg(&alice.zone).ok()?;

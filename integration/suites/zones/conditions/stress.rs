@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::XattrFlags;
 
+use nexus_harness::case::Case;
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
-use nexus_harness::report::Case;
 use nexus_harness::tool::Tool;
 
 /// How long the members may take to converge.

@@ -4,5 +4,6 @@ pub mod certificates;
 pub mod cloned;
 pub mod open_join;
 pub mod recover;
+pub mod released;
 pub mod upgrade;
 pub mod witness;

@@ -1,0 +1,112 @@
+//! `nexus-suite`: runs one mount suite in a chosen configuration, one case after another.
+//!
+//! It serves soak tests and reproducing a failure. `scripts/test` runs the same cases through nextest.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use nexus_harness::failure::Check;
+use nexus_harness::janitor::Janitor;
+use nexus_harness::lab::Lab;
+use nexus_harness::transport::Transport;
+use nexus_suites::{Amount, Suite};
+
+/// Runs a suite of tests on a mount of the real daemon. Needs root.
+#[derive(Parser)]
+struct Arguments {
+    /// The suite to run.
+    suite: Suite,
+    /// Run only cases whose names contain one of these. For model and history they are seeds, for storm rounds.
+    cases: Vec<String>,
+    /// The daemon's binary.
+    #[arg(long, default_value = "target/debug/nexus-fuse")]
+    binary: PathBuf,
+    /// The daemon's binary of release de83ad5, for the upgrade suite.
+    #[arg(long, value_name = "BINARY")]
+    released_binary: Option<PathBuf>,
+    /// The directory with the pjdfstest and fsx binaries. Other tools are installed next to it.
+    #[arg(long, default_value = "target/tools/bin")]
+    tools: PathBuf,
+    /// A directory on the host file system for all temporary files.
+    #[arg(long, default_value = "/tmp")]
+    scratch: PathBuf,
+    /// Test this directory instead of a mount.
+    #[arg(long, value_name = "DIRECTORY")]
+    no_mount: Option<PathBuf>,
+    /// The FUSE transport. By default the daemon chooses, and the crash suite alternates.
+    #[arg(long)]
+    transport: Option<Transport>,
+    /// Keep content in an S3 server, behind a tiny cache.
+    #[arg(long)]
+    store: bool,
+    /// Test in a zone of three daemons.
+    #[arg(long, conflicts_with_all = ["store", "no_mount"])]
+    zone: bool,
+    /// Test in a zone of three daemons with write delegation.
+    #[arg(long, conflicts_with_all = ["store", "no_mount", "zone"])]
+    zone_async: bool,
+    /// Test in a zone of three daemons, and send the model test's calls to each in turn.
+    #[arg(long, conflicts_with_all = ["store", "no_mount", "zone", "zone_async"])]
+    zone_spread: bool,
+    /// The first seed of randomised tests. Each test prints the seeds that it uses.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// The duration of the suites that run for a fixed time.
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// The number of runs of the history suite, each with the next seed.
+    #[arg(long)]
+    seeds: Option<u64>,
+    /// The duration of the history suite, instead of a number of runs.
+    #[arg(long, conflicts_with = "seeds")]
+    minutes: Option<u64>,
+    /// Use the sizes and durations of a soak test.
+    #[arg(long)]
+    soak: bool,
+}
+
+fn main() -> ExitCode {
+    // The storm suite starts its clients as `nexus-suite storm-client ARGUMENT...`.
+    let result = if std::env::args_os().nth(1).is_some_and(|word| word == "storm-client") {
+        nexus_suites::storm_client(&std::env::args().skip(2).collect::<Vec<_>>()).map(|()| true)
+    } else {
+        run(Arguments::parse())
+    };
+    match result {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(stop) => {
+            eprintln!("{stop:?}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Returns whether nothing failed, and something passed or the transport is unavailable.
+fn run(arguments: Arguments) -> Check<bool> {
+    let janitor = Janitor::start(&arguments.scratch)?;
+    let lab = Lab {
+        binary: std::path::absolute(arguments.binary)?,
+        released_binary: arguments.released_binary.map(std::path::absolute).transpose()?,
+        runner: std::env::current_exe()?,
+        tools: std::path::absolute(arguments.tools)?,
+        scratch: janitor.path().to_owned(),
+        folder: arguments.no_mount.map(std::fs::canonicalize).transpose()?,
+        transport: arguments.transport,
+        store: arguments.store,
+        zone: arguments.zone || arguments.zone_async || arguments.zone_spread,
+        zone_async: arguments.zone_async,
+        zone_spread: arguments.zone_spread,
+        soak: arguments.soak,
+        seed: arguments.seed,
+        seconds: arguments.seconds,
+    };
+    let amount = Amount { seeds: arguments.seeds, minutes: arguments.minutes };
+    let tally = arguments.suite.run(&lab, &arguments.cases, amount);
+    let (store, zone) = (if lab.store { "-store" } else { "" }, if lab.zone { "-zone" } else { "" });
+    let transport = lab.transport.map(|transport| format!("-{transport}")).unwrap_or_default();
+    println!("{}", tally.line(&format!("{}{store}{zone}{transport}", arguments.suite)));
+    let is_unavailable = lab.transport.is_some_and(|transport| transport.needed().is_err());
+    Ok(tally.failed == 0 && (tally.passed > 0 || is_unavailable))
+}

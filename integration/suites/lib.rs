@@ -1,0 +1,106 @@
+//! The suites that test Nexus through a real mount. Each module's header says what its suite checks.
+//!
+//! There are two ways to run them, both as root. `cargo nextest run --workspace` runs the [`matrix`] of suites and
+//! configurations, as `scripts/test` does. The `nexus-suite` program runs one suite in any configuration, with any
+//! seed or duration.
+
+mod attach;
+mod clouds;
+mod crash;
+mod fsx;
+mod history;
+mod limits;
+pub mod matrix;
+mod model;
+mod network;
+mod pjdfstest;
+mod programs;
+mod soak;
+mod store;
+mod storm;
+mod zones;
+
+use std::fmt;
+
+use clap::ValueEnum;
+use nexus_harness::case::{self, Case, Tally};
+use nexus_harness::lab::Lab;
+
+pub use history::Amount;
+pub use storm::client as storm_client;
+
+/// A suite of tests.
+#[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
+pub enum Suite {
+    /// POSIX conformance of names, modes, owners and timestamps, with pjdfstest.
+    Pjdfstest,
+    /// File content under random reads, writes, mmaps and truncations, with fsx.
+    Fsx,
+    /// Random system calls, compared with the host file system.
+    Model,
+    /// SIGKILL and power loss under load.
+    Crash,
+    /// Unmounts, aborts, and killed or suspended processes under load.
+    Storm,
+    /// Real programs such as git, SQLite and PostgreSQL.
+    Programs,
+    /// Content in an S3 server that is slow, down, killed or corrupt.
+    Store,
+    /// Content in emulators of Google Cloud Storage and Azure, and in MinIO.
+    Clouds,
+    /// Existing buckets attached as directories.
+    Attach,
+    /// Directories replicated among several daemons.
+    Zones,
+    /// A zone with members of the released build and of this one.
+    Upgrade,
+    /// Linearizability of a zone under partitions, suspensions and kills.
+    History,
+    /// An S3 server behind a faulty network.
+    Network,
+    /// Many files, large files and full disks.
+    Limits,
+    /// Minutes of stress-ng and dbench, and five million files.
+    Soak,
+}
+
+impl Suite {
+    /// The suite's cases. A suite of many tiny tests that share a mount has only one or two.
+    pub fn cases(self, lab: &Lab) -> Vec<Case> {
+        match self {
+            Suite::Pjdfstest => pjdfstest::cases(lab),
+            Suite::Fsx => fsx::cases(lab),
+            Suite::Model => vec![Case::new("random system calls", |lab| model::run(lab, &[]).check())],
+            Suite::Crash => crash::cases(lab),
+            Suite::Storm => storm::cases(),
+            Suite::Programs => programs::cases(),
+            Suite::Store => store::cases(),
+            Suite::Clouds => clouds::cases(),
+            Suite::Attach => attach::cases(),
+            Suite::Zones => zones::cases(),
+            Suite::Upgrade => zones::released::cases(),
+            Suite::History => history::cases(lab),
+            Suite::Network => network::cases(),
+            Suite::Limits => limits::cases(),
+            Suite::Soak => soak::cases(),
+        }
+    }
+
+    /// Runs the suite in this process and prints each result. `filter` selects cases by name, or lists the seeds or
+    /// rounds of a randomised suite. `amount` applies to [`Suite::History`].
+    pub fn run(self, lab: &Lab, filter: &[String], amount: Amount) -> Tally {
+        match self {
+            Suite::Pjdfstest => pjdfstest::run(lab, filter),
+            Suite::Model => model::run(lab, filter),
+            Suite::Storm => storm::run(lab, filter),
+            Suite::History => history::run(lab, amount, filter),
+            _ => case::run(lab, &self.cases(lab), filter),
+        }
+    }
+}
+
+impl fmt::Display for Suite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}

@@ -1,0 +1,123 @@
+//! Which suites run in which configurations, and which part of that runs without `--full`.
+
+use nexus_harness::case::Case;
+use nexus_harness::lab::Lab;
+use nexus_harness::transport::Transport;
+
+use crate::Suite;
+use Variant::{Plain, Store, Via, Zone, ZoneAsync, ZoneSpread};
+
+/// A configuration of the file system under test.
+#[derive(Clone, Copy)]
+enum Variant {
+    /// A local volume, with the transport that the daemon chooses.
+    Plain,
+    /// A local volume with this transport.
+    Via(Transport),
+    /// Content in an S3 server, behind a tiny cache.
+    Store,
+    /// A zone of three daemons.
+    Zone,
+    /// A zone with write delegation.
+    ZoneAsync,
+    /// A zone whose members receive the calls in turn.
+    ZoneSpread,
+}
+
+const DEVICE: Variant = Via(Transport::Device);
+const RING: Variant = Via(Transport::Ring);
+const FUSER: Variant = Via(Transport::Fuser);
+const ALL: usize = usize::MAX;
+
+/// Each suite's variants, with the number of leading cases that run without `--full`.
+const MATRIX: &[(Suite, &[(Variant, usize)])] = &[
+    (Suite::Pjdfstest, &[(DEVICE, ALL), (RING, ALL), (FUSER, ALL), (Store, ALL), (Zone, ALL), (ZoneAsync, ALL)]),
+    // Six profiles make one seed.
+    (Suite::Fsx, &[(DEVICE, 6), (RING, 2), (FUSER, 2), (Store, 0), (Zone, 0), (ZoneAsync, 0)]),
+    (Suite::Model, &[(DEVICE, 0), (RING, 0), (FUSER, 0), (Store, 0), (Zone, 0), (ZoneAsync, 0), (ZoneSpread, 0)]),
+    (Suite::Model, &[(Plain, ALL)]),
+    (Suite::Storm, &[(Plain, ALL), (DEVICE, 0), (RING, 0), (FUSER, 0)]),
+    // The six zone cases, and the three of the first seed.
+    (Suite::Crash, &[(Plain, 9)]),
+    (Suite::History, &[(Plain, 3)]),
+    (Suite::Upgrade, &[(Plain, 0)]),
+    (Suite::Zones, &[(Plain, ALL)]),
+    (Suite::Store, &[(Plain, ALL)]),
+    (Suite::Network, &[(Plain, ALL)]),
+    (Suite::Clouds, &[(Plain, ALL)]),
+    (Suite::Attach, &[(Plain, ALL)]),
+    (Suite::Programs, &[(Plain, ALL)]),
+    (Suite::Limits, &[(Plain, ALL)]),
+];
+
+/// How long the suites that run for a fixed time take without `--full`.
+const SHORT_SECONDS: u64 = 35;
+
+/// One case in one configuration.
+pub struct Entry {
+    /// `SUITE[::VARIANT][::alone]::CASE`. The nextest configuration schedules tests by these parts.
+    pub name: String,
+    /// The case.
+    pub case: Case,
+    /// The settings to run it with.
+    pub lab: Lab,
+    /// Whether it runs only with `--full`.
+    pub needs_full: bool,
+}
+
+/// Lists the whole matrix. `base` holds the paths and the seed, and `full` selects the long durations.
+pub fn entries(base: &Lab, full: bool) -> Vec<Entry> {
+    let base = Lab { seconds: base.seconds.or((!full).then_some(SHORT_SECONDS)), ..base.clone() };
+    let mut entries = Vec::new();
+    for (suite, variants) in MATRIX {
+        for (variant, by_default) in *variants {
+            let (label, lab) = variant.apply(base.clone());
+            for (index, case) in suite.cases(&lab).into_iter().enumerate() {
+                let alone = if case.is_alone { "::alone" } else { "" };
+                let name = format!("{suite}{label}{alone}::{}", case.name);
+                entries.push(Entry { name, case, lab: lab.clone(), needs_full: index >= *by_default });
+            }
+        }
+    }
+    entries
+}
+
+impl Variant {
+    /// Returns the variant's part of a test name, and `lab` with its settings.
+    fn apply(self, lab: Lab) -> (String, Lab) {
+        match self {
+            Plain => (String::new(), lab),
+            Via(transport) => (format!("::{transport}"), Lab { transport: Some(transport), ..lab }),
+            Store => ("::store".to_owned(), Lab { store: true, ..lab }),
+            Zone => ("::zone".to_owned(), Lab { zone: true, ..lab }),
+            ZoneAsync => ("::zone_async".to_owned(), Lab { zone: true, zone_async: true, ..lab }),
+            ZoneSpread => ("::zone_spread".to_owned(), Lab { zone: true, zone_spread: true, ..lab }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::ValueEnum;
+
+    use super::*;
+
+    #[test]
+    fn names_are_unique() {
+        let mut seen = BTreeSet::new();
+        for entry in entries(&Lab::default(), true) {
+            assert!(seen.insert(entry.name.clone()), "{} is listed twice", entry.name);
+        }
+    }
+
+    #[test]
+    fn every_suite_but_the_long_ones_runs_by_default() {
+        let entries = entries(&Lab::default(), false);
+        for suite in Suite::value_variants() {
+            let runs = entries.iter().any(|entry| !entry.needs_full && entry.name.starts_with(&format!("{suite}::")));
+            assert_eq!(runs, !matches!(suite, Suite::Soak | Suite::Upgrade), "{suite}");
+        }
+    }
+}
