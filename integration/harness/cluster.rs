@@ -22,7 +22,7 @@ pub const MARKER: &str = "marker";
 /// The port of daemons that have their own network namespace.
 const PORT: u16 = 7420;
 /// How long a zone may take to be mounted again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A fault that can be injected. The numbers are node indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -79,7 +79,7 @@ impl Cluster {
         let count = with_files + witnesses;
         let hosts = Hosts::new(count)?;
         let address = |number| Ok(format!("{}:{PORT}", Hosts::address(number)));
-        let on_host = |mount: Mount, number| mount.with_options(options).within_network(&hosts.namespace(number));
+        let on_host = |mount: Mount, number| mount.with_options(options).in_network(&hosts.namespace(number));
         let nodes = start(lab, count, address, on_host, |_| None)?;
         Cluster::of(nodes, with_files, Some(hosts))
     }
@@ -213,7 +213,7 @@ impl Cluster {
     /// Waits until the zone is mounted on a node.
     fn mounted(&self, number: usize) -> Check {
         let marker = self.zone(number).join(MARKER);
-        wait_until("the zone is mounted at a node", PATIENCE, || Ok(marker.exists()))
+        wait_until("the zone is mounted at a node", TIMEOUT, || Ok(marker.exists()))
     }
 
     /// Restarts a node's daemon, after SIGKILL if `kill` is set and after a clean unmount otherwise.
@@ -265,15 +265,15 @@ impl Cluster {
 
     /// Waits until the text of `zone status` on a node contains `words`.
     pub fn says(&self, number: usize, words: &str) -> Check {
-        wait_until(&format!("node {number} says {words}"), PATIENCE, || {
+        wait_until(&format!("node {number} says {words}"), TIMEOUT, || {
             Ok(self.zone_tool(number, &["status", "zone"]).ok()?.contains(words))
         })
     }
 
     /// Waits until all full members have the same state digest.
-    pub fn agree(&self, patience: Duration) -> Check {
+    pub fn agree(&self, timeout: Duration) -> Check {
         let mut last = Vec::new();
-        wait_until("all nodes have the same state", patience, || {
+        wait_until("all nodes have the same state", timeout, || {
             let digest = |number| self.zone_tool(number, &["digest", "zone"]).ok();
             last = (0..self.with_files).map(digest).collect::<Check<_>>()?;
             Ok(last.iter().all(|digest| Some(digest) == last.first()))
@@ -296,7 +296,7 @@ impl Cluster {
     }
 
     /// The last lines of each daemon's log.
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let words = |(number, node): (usize, &Node)| format!("      {number}: {}\n", tail(&node.log));
         self.nodes.iter().enumerate().map(words).collect()
     }

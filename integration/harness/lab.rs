@@ -19,7 +19,7 @@ const IN_ZONE: usize = 1;
 /// The mount option that enables write delegation: a node acknowledges changes before it replicates them.
 pub const ASYNC: &str = "zone_commit=async";
 /// How long the members of a zone may take to converge.
-const ZONE_PATIENCE: Duration = Duration::from_secs(60);
+const ZONE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of a test run. Every case receives them.
 #[derive(Clone, Default)]
@@ -134,11 +134,11 @@ impl Lab {
             transport.needed()?;
         }
         let mount = Mount::new(&self.binary, data, &scratch.folder("mnt")?, &scratch.path().join("daemon.log"));
-        Ok(mount.over(self.transport))
+        Ok(mount.with_transport(self.transport))
     }
 
     /// Returns these settings with `transport`, unless they already name one.
-    pub fn or_over(&self, transport: Transport) -> Lab {
+    pub fn or_transport(&self, transport: Transport) -> Lab {
         Lab { transport: self.transport.or(Some(transport)), ..self.clone() }
     }
 
@@ -218,7 +218,7 @@ impl Place {
     /// Unmounts, checks the log and runs fsck. Call it at the end of a case that passed.
     pub fn finish(mut self) -> Check {
         if let Some(zone) = self.zone.take() {
-            zone.agree(ZONE_PATIENCE)?;
+            zone.agree(ZONE_TIMEOUT)?;
             return zone.finish();
         }
         match &mut self.mount {

@@ -15,7 +15,7 @@ use crate::tool::{Tool, wait_until, without_credentials};
 use crate::transport::Transport;
 
 /// How long a daemon may take to start, recover or exit.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mount of the daemon under test, with its own data directory.
 pub struct Mount {
@@ -61,7 +61,7 @@ impl Mount {
     }
 
     /// Removes arguments, from the next start on.
-    pub fn forget_arguments(&mut self, arguments: &[&str]) {
+    pub fn remove_arguments(&mut self, arguments: &[&str]) {
         self.arguments.retain(|argument| !arguments.contains(&argument.as_str()));
     }
 
@@ -78,7 +78,7 @@ impl Mount {
     }
 
     /// Removes an environment variable in place, from the next start on.
-    pub fn forget_variable(&mut self, name: &str) {
+    pub fn remove_variable(&mut self, name: &str) {
         self.environment.retain(|(other, _)| other != name);
     }
 
@@ -88,13 +88,13 @@ impl Mount {
     }
 
     /// Selects the FUSE transport. [`Mount::start`] verifies that the daemon uses it.
-    pub fn over(mut self, transport: Option<Transport>) -> Mount {
+    pub fn with_transport(mut self, transport: Option<Transport>) -> Mount {
         self.transport = transport;
         self
     }
 
     /// Runs the daemon in a network namespace, given as a file in /run/netns.
-    pub fn within_network(mut self, namespace: &Path) -> Mount {
+    pub fn in_network(mut self, namespace: &Path) -> Mount {
         self.network = Some(namespace.to_owned());
         self
     }
@@ -119,8 +119,8 @@ impl Mount {
     pub fn start(&mut self) -> Check {
         self.launch()?;
         let point = self.point.clone();
-        wait_until("the mount responds", PATIENCE, || {
-            ensure!(self.is_running()?, "the daemon exited: {}", self.last_words());
+        wait_until("the mount responds", TIMEOUT, || {
+            ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
             Ok(is_mount_point(&point)? && fs::metadata(&point).is_ok())
         })?;
         self.check_daemon()
@@ -130,8 +130,8 @@ impl Mount {
     /// transport. A silent fallback would test something else.
     fn check_daemon(&mut self) -> Check {
         let pid = self.pid()?;
-        wait_until("the daemon reports its status", PATIENCE, || {
-            ensure!(self.is_running()?, "the daemon exited: {}", self.last_words());
+        wait_until("the daemon reports its status", TIMEOUT, || {
+            ensure!(self.is_running()?, "the daemon exited: {}", self.log_tail());
             // There is no status until the control socket exists.
             let status = status::volume(self)?;
             if status.get("pid").is_none_or(|reported| *reported != pid) {
@@ -193,7 +193,7 @@ impl Mount {
     }
 
     /// Hands the daemon's process to the caller, who must end it. Another daemon can then be started.
-    pub fn let_go(&mut self) -> Check<Child> {
+    pub fn take_daemon(&mut self) -> Check<Child> {
         self.daemon.take().ok_or_else(|| Stop::Failed("the daemon is not running".to_owned()))
     }
 
@@ -215,9 +215,9 @@ impl Mount {
 
     /// Unmounts with umount(2). The daemon must then exit successfully.
     pub fn stop(&mut self) -> Check {
-        ensure!(self.is_running()?, "the daemon exited early: {}", self.last_words());
+        ensure!(self.is_running()?, "the daemon exited early: {}", self.log_tail());
         let point = self.point.clone();
-        wait_until("the mount is no longer busy", PATIENCE, || {
+        wait_until("the mount is no longer busy", TIMEOUT, || {
             match rustix::mount::unmount(&point, UnmountFlags::empty()) {
                 Ok(()) => Ok(true),
                 Err(rustix::io::Errno::BUSY) => Ok(false),
@@ -230,7 +230,7 @@ impl Mount {
     /// Waits for the daemon to exit successfully after an unmount.
     pub fn ended(&mut self) -> Check {
         let mut ended = None;
-        wait_until("the daemon exits", PATIENCE, || {
+        wait_until("the daemon exits", TIMEOUT, || {
             ended = match &mut self.daemon {
                 Some(child) => child.try_wait()?,
                 None => fail!("the daemon is not running"),
@@ -240,7 +240,7 @@ impl Mount {
         self.daemon = None;
         match ended {
             Some(status) if status.success() => Ok(()),
-            _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}: {}", self.last_words()))),
+            _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}: {}", self.log_tail()))),
         }
     }
 
@@ -265,7 +265,7 @@ impl Mount {
     }
 
     /// The last lines of the daemon's log.
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let said = fs::read(&self.log).unwrap_or_default();
         let said = String::from_utf8_lossy(&said);
         let lines: Vec<&str> = said.lines().collect();

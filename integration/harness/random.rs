@@ -44,7 +44,7 @@ impl Random {
         0
     }
 
-    /// Returns `len` random bytes.
+    /// Returns `len` random bytes. From the same state, a shorter result is a prefix of a longer one.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         self.0.fill(&mut bytes);
@@ -61,6 +61,14 @@ mod tests {
         let (mut a, mut b) = (Random::new(7), Random::new(7));
         assert_eq!(a.bytes(100), b.bytes(100));
         assert_ne!(a.next_u64(), Random::new(8).next_u64());
+    }
+
+    #[test]
+    fn fewer_bytes_are_a_prefix_of_more() {
+        let long = Random::new(7).bytes(40);
+        for len in 0..40 {
+            assert_eq!(Random::new(7).bytes(len), long[..len]);
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::scratch::Scratch;
 use crate::tool::wait_until;
 
 /// How long the server may take to stop after SIGSTOP.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// The server's access key, which is also its secret key.
 const KEY: &str = "nexus-test";
 /// The server's access key and secret key.
@@ -69,7 +69,7 @@ impl Server {
         let Some(process) = &self.process else { return Ok(()) };
         signal(process.id(), what)?;
         // The other threads keep responding until the one that received the signal has run.
-        wait_until("the server is suspended", PATIENCE, || Ok(what != Signal::STOP || is_all(process.id(), &['T'])?))
+        wait_until("the server is suspended", TIMEOUT, || Ok(what != Signal::STOP || is_all(process.id(), &['T'])?))
     }
 
     /// The URL for `--store`.

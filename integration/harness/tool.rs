@@ -94,7 +94,7 @@ impl Tool {
     }
 
     /// Sets the time limit, after which the program is killed and the case fails. The default is 300 seconds.
-    pub fn limit_s(mut self, seconds: u64) -> Tool {
+    pub fn timeout_s(mut self, seconds: u64) -> Tool {
         self.limit = Duration::from_secs(seconds);
         self
     }
@@ -115,8 +115,8 @@ impl Tool {
         };
         let feed = group.0.stdin.take().zip(self.input.take());
         let feeder = feed.map(|(mut stdin, bytes)| std::thread::spawn(move || stdin.write_all(&bytes)));
-        let out = group.0.stdout.take().map(drain);
-        let err = group.0.stderr.take().map(drain);
+        let out = group.0.stdout.take().map(capture);
+        let err = group.0.stderr.take().map(capture);
         let start = Instant::now();
         let status = loop {
             if let Some(status) = group.0.try_wait()? {
@@ -130,7 +130,7 @@ impl Tool {
         };
         // Background children would keep the pipes open.
         group.kill();
-        let collect = |reader: Option<Drain>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
+        let collect = |reader: Option<Capture>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
         let (out, err) = (collect(out), collect(err));
         if let Some(feeder) = feeder {
             // A program may exit without reading all its input. The exit code decides whether that is an error.
@@ -161,9 +161,9 @@ impl Ended {
     }
 }
 
-type Drain = std::thread::JoinHandle<String>;
+type Capture = std::thread::JoinHandle<String>;
 
-fn drain(mut from: impl Read + Send + 'static) -> Drain {
+fn capture(mut from: impl Read + Send + 'static) -> Capture {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         let _ = from.read_to_end(&mut bytes);

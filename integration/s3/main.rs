@@ -1,7 +1,7 @@
-//! `nexus-s3-server PORT FOLDER [DELAY_MS]`: an S3 server on 127.0.0.1 whose buckets are the folders in
-//! FOLDER. Access key and secret key are both `nexus-test`; what is refused otherwise is in [`rules`]. Ends
-//! when its standard input does, so that nobody has to look for it when a test is gone. Each request waits
-//! DELAY_MS first, as if the server were far away.
+//! `nexus-s3-server PORT FOLDER [DELAY_MS]`: an S3 server on 127.0.0.1 whose buckets are the subdirectories of FOLDER.
+//!
+//! The access key and the secret key are both `nexus-test`; [`rules`] lists the errors that it simulates. It exits when
+//! its standard input closes, so it never outlives a test. DELAY_MS delays each request, to simulate latency.
 
 mod rules;
 
@@ -39,12 +39,12 @@ async fn serve(port: u16, folder: &str, delay: Duration) -> Result<(), Box<dyn E
     println!("listening on {}", listener.local_addr()?);
     loop {
         let (socket, _) = listener.accept().await?;
-        // Else each small answer waits for an acknowledgement.
+        // Otherwise Nagle's algorithm delays each small response.
         socket.set_nodelay(true)?;
         let service = service.clone();
         tokio::spawn(async move {
             let builder = Builder::new(TokioExecutor::new());
-            // A client that goes away is no concern of the server's.
+            // A client may disconnect at any time.
             let _ = builder.serve_connection(TokioIo::new(socket), service).await;
         });
     }

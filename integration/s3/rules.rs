@@ -1,14 +1,14 @@
-//! What the server refuses, as Amazon's does: <https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html>.
+//! The Amazon S3 errors that the server simulates: <https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html>.
 //!
-//! | | |
+//! | Request | Error |
 //! |---|---|
 //! | key `nexus-expired` | `ExpiredToken` |
 //! | key `nexus-reader`, to change anything | `AccessDenied` |
 //! | bucket `abroad`, signed for another region than eu-west-1 | `AuthorizationHeaderMalformed` |
-//! | a bucket that is not there | `NoSuchBucket`; s3s-fs makes it at the first upload |
+//! | a missing bucket | `NoSuchBucket`; s3s-fs would create it at the first upload |
 //! | a date that is more than 15 minutes off | `RequestTimeTooSkewed` |
 //!
-//! Secret keys are as the access keys.
+//! Each secret key equals its access key.
 
 use std::path::PathBuf;
 
@@ -17,12 +17,12 @@ use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Result, s3_error};
 use time::{Date, Duration, Month, OffsetDateTime, Time};
 
-/// A bucket elsewhere, and where it is.
+/// A bucket in another region, and that region.
 const ABROAD: (&str, &str) = ("abroad", "eu-west-1");
-/// How far dates may be off.
-const MOST_SKEW: Duration = Duration::minutes(15);
+/// The allowed clock skew.
+const MAX_SKEW: Duration = Duration::minutes(15);
 
-/// The keys.
+/// The access keys that the server knows.
 pub struct Keys;
 
 #[async_trait::async_trait]
@@ -36,11 +36,11 @@ impl S3Auth for Keys {
     }
 }
 
-/// What is refused of requests with a signature that fits.
+/// The checks applied to correctly signed requests.
 pub struct Rules {
-    /// Where the buckets are.
+    /// The directory that holds the buckets.
     pub folder: PathBuf,
-    /// How long each request waits.
+    /// The delay before each request.
     pub delay: std::time::Duration,
 }
 
@@ -55,7 +55,7 @@ impl S3Access for Rules {
             return Err(s3_error!(AccessDenied, "Anonymous access is forbidden."));
         };
         let now = OffsetDateTime::now_utc();
-        if moment(header("x-amz-date")).is_some_and(|when| (now - when).abs() > MOST_SKEW) {
+        if moment(header("x-amz-date")).is_some_and(|when| (now - when).abs() > MAX_SKEW) {
             return Err(s3_error!(
                 RequestTimeTooSkewed,
                 "The difference between the request time and now is too large."
@@ -78,7 +78,7 @@ impl S3Access for Rules {
     }
 }
 
-/// A date like `20261127T151656Z`.
+/// Parses a date such as `20261127T151656Z`.
 fn moment(text: &str) -> Option<OffsetDateTime> {
     let part = |from: usize, to: usize| text.get(from..to)?.parse::<u8>().ok();
     let month = Month::try_from(part(4, 6)?).ok()?;

@@ -84,7 +84,7 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
     let share = if lab.zone { profile.share / 8.0 } else { profile.share };
     let operations = (lab.scale(8_000.0, 60_000.0) * share) as u64;
     Tool::new(lab.tools.join("fsx"))
-        .limit_s(lab.scale(300, 3600))
+        .timeout_s(lab.scale(300, 3600))
         .args(["-q", "-N", &operations.to_string(), "-S", &seed.to_string(), "-f"])
         .arg(&settings)
         .arg("-P")

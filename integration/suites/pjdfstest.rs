@@ -85,7 +85,7 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
     if remount {
         tool = tool.arg(outside.folder("over")?).arg(&lab.binary);
     }
-    tool = tool.arg(program).limit_s(900);
+    tool = tool.arg(program).timeout_s(900);
     tool = tool.arg("-c").arg(&settings).arg("-p").arg(&root).arg("-s").arg(second.0);
     if remount {
         tool = tool.arg("erofs");

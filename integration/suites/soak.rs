@@ -87,7 +87,7 @@ fn stress(lab: &Lab, name: &str) -> Check {
             .args(["--temp-path", ".", "--verify", "--oomable", "--timeout", &seconds.to_string()])
             .args([&format!("--{name}"), "2"])
             .within(&folder)
-            .limit_s(seconds * 8 + 120)
+            .timeout_s(seconds * 8 + 120)
             .run()
     };
     let mut ended = stress()?;
@@ -111,7 +111,7 @@ fn dbench(lab: &Lab, clients: u32) -> Check {
         .arg("-D")
         .arg(place.root())
         .args(["-t", &seconds.to_string(), &clients.to_string()])
-        .limit_s(seconds * 4 + 300)
+        .timeout_s(seconds * 4 + 300)
         .ok()?;
     ensure!(said.contains("Throughput"), "dbench printed no result");
     place.finish()

@@ -174,10 +174,14 @@ add_up() {
 
 # Copies nextest's output, and appends its summary as "NAME: N passed, N failed, N skipped".
 nextest_summary() {
-    awk -v name="$1" '{ print; fflush() }
-        $1 == "Summary" { for (i = 2; i <= NF; i++) { word = $i; sub(/[:,]$/, "", word); n[word] = $(i - 1) } }
-        END { run = n["tests"] + n["test"]
-            if ("passed" in n) printf "%s: %d passed, %d failed, %d skipped\n", name, n["passed"], run - n["passed"], n["skipped"] }'
+    local line summary= pattern='Summary .* ([0-9]+)(/[0-9]+)? tests? run: ([0-9]+) passed.* ([0-9]+) skipped'
+    while IFS= read -r line; do
+        # Leave out the suites' cases that were merely not selected.
+        [[ $line == *" SKIP "*::suites\ * && $line != *"[skipped: "* ]] || printf '%s\n' "$line"
+        [[ $line =~ $pattern ]] || continue
+        summary="$1: ${BASH_REMATCH[3]} passed, $((BASH_REMATCH[1] - BASH_REMATCH[3])) failed, ${BASH_REMATCH[4]} skipped"
+    done
+    printf '%s\n' "$summary"
 }
 
 # Runs one suite: its name, its time limit in seconds, its command. A suite that dies or

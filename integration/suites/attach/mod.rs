@@ -21,7 +21,7 @@ use nexus_harness::tool::{Tool, wait_until};
 use serde_json::{Value, json};
 
 /// How long it may take to see an external change, to use a recovered bucket, or to get an error.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the volume's own files may take while the server is down.
 const PROMPT: Duration = Duration::from_secs(5);
 
@@ -47,7 +47,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// A volume with a bucket attached at `data`.
-struct Bench {
+struct Fixture {
     // Fields are dropped in this order.
     mount: Mount,
     server: Server,
@@ -55,13 +55,13 @@ struct Bench {
     seed: u64,
 }
 
-impl Bench {
-    fn new(lab: &Lab) -> Check<Bench> {
-        Bench::with_variables(lab, &[])
+impl Fixture {
+    fn new(lab: &Lab) -> Check<Fixture> {
+        Fixture::with_variables(lab, &[])
     }
 
     /// Starts the daemon with `variables`, which override the server's credentials.
-    fn with_variables(lab: &Lab, variables: &[(&str, &str)]) -> Check<Bench> {
+    fn with_variables(lab: &Lab, variables: &[(&str, &str)]) -> Check<Fixture> {
         let scratch = Scratch::new(&lab.scratch, "attach")?;
         let server = Server::start(lab, &scratch)?;
         let mut mount = server.credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?);
@@ -69,15 +69,15 @@ impl Bench {
             mount = mount.with_variable(name, value);
         }
         mount.start()?;
-        let bench = Bench { mount, server, _scratch: scratch, seed: lab.seed };
+        let bench = Fixture { mount, server, _scratch: scratch, seed: lab.seed };
         fs::create_dir(bench.mount.point().join("data"))?;
         fs::create_dir_all(bench.there(""))?;
         bench.listens()?;
         Ok(bench)
     }
 
-    fn attached(lab: &Lab) -> Check<Bench> {
-        let bench = Bench::new(lab)?;
+    fn attached(lab: &Lab) -> Check<Fixture> {
+        let bench = Fixture::new(lab)?;
         fs::write(bench.there("first"), "first")?;
         bench.attach("bucket/shared", &["--refresh", "1"]).ok()?;
         Ok(bench)
@@ -85,7 +85,7 @@ impl Bench {
 
     /// Waits for the control socket, which may appear slightly after the mount.
     fn listens(&self) -> Check {
-        wait_until("the daemon reports its status", PATIENCE, || {
+        wait_until("the daemon reports its status", TIMEOUT, || {
             Ok(self.mount.program().arg("status").arg(self.mount.point()).run()?.code == 0)
         })
     }
@@ -116,7 +116,7 @@ impl Bench {
 
 fn limits(lab: &Lab) -> Check {
     const RATE: u64 = 4 << 20;
-    let mut bench = Bench::new(lab)?;
+    let mut bench = Fixture::new(lab)?;
     bench.attach("bucket/shared", &["--upload-limit", "4M", "--download-limit", "4M/s", "--max-requests", "2"]).ok()?;
     for round in ["attached", "mounted again"] {
         let status = status::volume(&bench.mount)?;
@@ -141,7 +141,7 @@ fn limits(lab: &Lab) -> Check {
             bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
             bench.mount.ended()?;
             bench.mount.start()?;
-            wait_until("the bucket is attached again", PATIENCE, || is_mount_point(&bench.here("")))?;
+            wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
         }
     }
     let set = |limits: &[&str]| bench.mount.program().args(["store", "set"]).arg(bench.here("")).args(limits).run();
@@ -164,11 +164,9 @@ fn limits(lab: &Lab) -> Check {
 }
 
 /// Requests to the bucket appear in `status` and `metrics`.
-fn counted(bench: &Bench) -> Check {
+fn counted(bench: &Fixture) -> Check {
     let ask = |name: &str| bench.mount.program().arg(name).arg(bench.mount.point()).ok();
-    let status = status::volume(&bench.mount)?;
-    let gets = status.pointer("/attachments/0/store/gets").and_then(Value::as_u64);
-    ensure!(gets > Some(0), "status shows no requests: {status}");
+    ensure!(attachment_number(bench, "/store/gets")? > 0, "status shows no requests");
     let metrics = ask("metrics")?;
     let label = format!("store=\"{}\",operation=\"get\"", bench.here("").display());
     let line = metrics.lines().find(|line| line.contains(&label)).unwrap_or_default();
@@ -179,7 +177,8 @@ fn counted(bench: &Bench) -> Check {
 
 /// The server rejects the daemon's own credentials, and accepts those in the attachment's file.
 fn credentials(lab: &Lab) -> Check {
-    let mut bench = Bench::with_variables(lab, &[("AWS_ACCESS_KEY_ID", "nobody"), ("AWS_SECRET_ACCESS_KEY", "wrong")])?;
+    let mut bench =
+        Fixture::with_variables(lab, &[("AWS_ACCESS_KEY_ID", "nobody"), ("AWS_SECRET_ACCESS_KEY", "wrong")])?;
     let (key, secret) = nexus_harness::s3::KEYS;
     let file = bench.mount.data().with_extension("keys");
     fs::write(&file, format!("[work]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"))?;
@@ -201,20 +200,29 @@ fn credentials(lab: &Lab) -> Check {
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.ended()?;
     bench.mount.start()?;
-    wait_until("the bucket is attached again", PATIENCE, || is_mount_point(&bench.here("")))?;
+    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
     expect(&bench.here("first"), b"first")?;
     bench.finish()
 }
 
+/// A number from the first attachment's entry in `status`, given as a JSON pointer.
+fn attachment_number(bench: &Fixture, pointer: &str) -> Check<u64> {
+    let status = status::volume(&bench.mount)?;
+    match status.pointer(&format!("/attachments/0{pointer}")).and_then(Value::as_u64) {
+        Some(number) => Ok(number),
+        None => fail!("status has no attachment with {pointer}: {status}"),
+    }
+}
+
 /// The attachments in `status`. Fails unless the volume is healthy.
-fn attachments(bench: &Bench) -> Check<Vec<Value>> {
+fn attachments(bench: &Fixture) -> Check<Vec<Value>> {
     let status = status::volume(&bench.mount)?;
     ensure!(status.pointer("/health/ok").is_some_and(|ok| *ok == true), "the volume is not healthy: {status}");
     Ok(status.get("attachments").and_then(Value::as_array).cloned().unwrap_or_default())
 }
 
 /// Whether `status` lists the bucket as attached and mounted at `at`.
-fn is_listed(bench: &Bench, at: &Path) -> Check<bool> {
+fn is_listed(bench: &Fixture, at: &Path) -> Check<bool> {
     let is_match = |one: &Value| {
         one["url"] == "s3://bucket/shared" && one["target"].as_str() == at.to_str() && one["mounted"] == true
     };
@@ -236,7 +244,7 @@ fn expect(path: &Path, content: &[u8]) -> Check {
 }
 
 fn here_and_there(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     expect(&bench.here("first"), b"first")?;
     let shell = |line: &str| Tool::shell(line).within(bench.here("")).ok();
     shell("echo one > a; echo two >> a; mkdir -p d/e; cp a d/e/b; mv a c; truncate -s 3 d/e/b")?;
@@ -268,25 +276,25 @@ fn here_and_there(lab: &Lab) -> Check {
 }
 
 fn elsewhere(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     expect(&bench.here("first"), b"first")?;
     ensure!(!bench.here("new/file").exists(), "the file is visible before it exists");
     fs::create_dir(bench.there("new"))?;
     fs::write(bench.there("new/file"), "new")?;
     fs::write(bench.there("first"), "another")?;
-    wait_until("the new file is seen", PATIENCE, || Ok(bench.here("new/file").exists()))?;
+    wait_until("the new file is seen", TIMEOUT, || Ok(bench.here("new/file").exists()))?;
     expect(&bench.here("new/file"), b"new")?;
-    wait_until("the changed file is seen", PATIENCE, || {
+    wait_until("the changed file is seen", TIMEOUT, || {
         Ok(fs::read(bench.here("first")).is_ok_and(|read| read == b"another"))
     })?;
     fs::remove_file(bench.there("first"))?;
-    wait_until("the file is gone", PATIENCE, || Ok(!bench.here("first").exists()))?;
+    wait_until("the file is gone", TIMEOUT, || Ok(!bench.here("first").exists()))?;
     ensure!(names(&bench.here(""))? == ["new"], "{:?}", names(&bench.here(""))?);
     bench.finish()
 }
 
 fn copies(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     let point = bench.mount.point().to_owned();
     Tool::shell("mkdir -p t/a/b; for i in $(seq 60); do head -c $((i * 997)) /dev/urandom > t/a/b/$i; done; cp -r t data/; cp -r data/t back; diff -r t back; diff -r t data/t; rm -r data/t; test ! -e data/t")
         .within(&point)
@@ -302,7 +310,7 @@ fn copies(lab: &Lab) -> Check {
 }
 
 fn refusals(lab: &Lab) -> Check {
-    let bench = Bench::new(lab)?;
+    let bench = Fixture::new(lab)?;
     let refused = |tool: Tool, says: &str| -> Check {
         let ended = tool.run()?;
         ensure!(ended.code != 0 && ended.err.contains(says) && ended.err.lines().count() == 1, "{:?}", ended.err);
@@ -327,7 +335,7 @@ fn refusals(lab: &Lab) -> Check {
 }
 
 fn away(lab: &Lab) -> Check {
-    let mut bench = Bench::attached(lab)?;
+    let mut bench = Fixture::attached(lab)?;
     fs::write(bench.there("second"), "second")?;
     bench.server.stop()?;
     let started = Instant::now();
@@ -336,7 +344,7 @@ fn away(lab: &Lab) -> Check {
         Err(error) => ensure!(error.raw_os_error() == Some(5), "not EIO: {error}"),
     }
     ensure!(fs::write(bench.here("third"), "third").is_err(), "a write succeeded without the server");
-    ensure!(started.elapsed() < PATIENCE, "the errors took {:?}", started.elapsed());
+    ensure!(started.elapsed() < TIMEOUT, "the errors took {:?}", started.elapsed());
     let path = bench.here("first");
     let reader = std::thread::spawn(move || fs::metadata(path).is_ok());
     let started = Instant::now();
@@ -346,26 +354,26 @@ fn away(lab: &Lab) -> Check {
     ensure!(started.elapsed() < PROMPT, "the volume's own files took {:?}", started.elapsed());
     ensure!(reader.join().is_ok(), "the reader panicked");
     bench.server.resume()?;
-    wait_until("the bucket is back", PATIENCE, || Ok(fs::read(bench.here("second")).is_ok()))?;
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("second")).is_ok()))?;
     expect(&bench.here("second"), b"second")?;
     // Mounting also works without the server.
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
-    bench.mount.let_go()?.wait()?;
+    bench.mount.take_daemon()?.wait()?;
     bench.server.stop()?;
     bench.mount.start()?;
-    wait_until("it is attached", PATIENCE, || is_mount_point(&bench.here("")))?;
+    wait_until("it is attached", TIMEOUT, || is_mount_point(&bench.here("")))?;
     ensure!(fs::read(bench.here("second")).is_err(), "a read succeeded without the server");
     bench.server.resume()?;
-    wait_until("the bucket is back", PATIENCE, || Ok(fs::read(bench.here("second")).is_ok()))?;
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("second")).is_ok()))?;
     bench.listens()?;
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
-    bench.mount.let_go()?.wait()?;
+    bench.mount.take_daemon()?.wait()?;
     ensure!(!is_mount_point(&bench.here(""))?, "the attached bucket is still mounted");
     bench.mount.fsck()
 }
 
 fn silent(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     bench.server.signal(rustix::process::Signal::STOP)?;
     let path = bench.here("first");
     let reader = std::thread::spawn(move || fs::read(path));
@@ -378,13 +386,13 @@ fn silent(lab: &Lab) -> Check {
     let failed_after = started.elapsed();
     bench.server.signal(rustix::process::Signal::CONT)?;
     ensure!(took < PROMPT, "the volume's own files took {took:?}");
-    ensure!(matches!(read, Ok(Err(_))) && failed_after < PATIENCE, "a read ended after {failed_after:?}");
-    wait_until("the bucket is back", PATIENCE, || Ok(fs::read(bench.here("first")).is_ok()))?;
+    ensure!(matches!(read, Ok(Err(_))) && failed_after < TIMEOUT, "a read ended after {failed_after:?}");
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("first")).is_ok()))?;
     bench.finish()
 }
 
 fn maps(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     let program = "
 import mmap, os, random
 random.seed(7)
@@ -412,13 +420,13 @@ open('../want', 'wb').write(want)
 }
 
 fn killed(lab: &Lab) -> Check {
-    let mut bench = Bench::attached(lab)?;
-    let mut daemon = bench.mount.let_go()?;
+    let mut bench = Fixture::attached(lab)?;
+    let mut daemon = bench.mount.take_daemon()?;
     daemon.kill()?;
     daemon.wait()?;
     bench.mount.start()?;
     // Until then, Linux may still answer from the dead mount's cache.
-    wait_until("it is attached again", PATIENCE, || {
+    wait_until("it is attached again", TIMEOUT, || {
         Ok(is_mount_point(&bench.here(""))? && fs::read(bench.here("first")).is_ok())
     })?;
     expect(&bench.here("first"), b"first")?;
@@ -433,11 +441,11 @@ fn killed(lab: &Lab) -> Check {
 
 /// An attachment survives renames of its ancestors and mounts of other subdirectories.
 fn moved(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
+    let mut bench = Fixture::new(lab)?;
     let point = bench.mount.point().to_owned();
     let (old, new) = (point.join("old/at"), point.join("new/at"));
 
-    let remount = |bench: &mut Bench| -> Check {
+    let remount = |bench: &mut Fixture| -> Check {
         bench.mount.program().arg("umount").arg(&point).ok()?;
         bench.mount.ended()?;
         bench.mount.start()?;
@@ -478,7 +486,7 @@ fn moved(lab: &Lab) -> Check {
     // Rename, then kill the daemon before anything looks up the new name.
     let newer = point.join("newer/at");
     fs::rename(point.join("new"), point.join("newer"))?;
-    let mut daemon = bench.mount.let_go()?;
+    let mut daemon = bench.mount.take_daemon()?;
     daemon.kill()?;
     daemon.wait()?;
     bench.mount.start()?;
@@ -493,12 +501,12 @@ fn moved(lab: &Lab) -> Check {
 
 fn many(lab: &Lab) -> Check {
     const FILES: usize = 2500;
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     fs::create_dir(bench.there("many"))?;
     for i in 0..FILES {
         fs::write(bench.there(&format!("many/{i:05}")), "")?;
     }
-    wait_until("the directory is seen", PATIENCE, || Ok(bench.here("many").exists()))?;
+    wait_until("the directory is seen", TIMEOUT, || Ok(bench.here("many").exists()))?;
     let listed = names(&bench.here("many"))?;
     ensure!(listed == names(&bench.there("many"))?, "{} names of {FILES} are listed", listed.len());
     // All these keys sort before the directory `log` in a listing.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 
-use super::{Bench, PATIENCE, expect};
+use super::{Fixture, TIMEOUT, attachment_number, expect};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
@@ -21,7 +21,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// A signed request for an object below the attached prefix.
-fn request(bench: &Bench, key: &str) -> Tool {
+fn request(bench: &Fixture, key: &str) -> Tool {
     let curl = Tool::new("curl").args(["-fsS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3"]);
     let curl = curl.args(["-u", &format!("{}:{}", KEYS.0, KEYS.1), "-H", "x-amz-content-sha256:UNSIGNED-PAYLOAD"]);
     curl.arg(format!("{}/bucket/shared/{key}", bench.server.endpoint()))
@@ -29,7 +29,7 @@ fn request(bench: &Bench, key: &str) -> Tool {
 
 fn headers(lab: &Lab) -> Check {
     const KEPT: [&str; 3] = ["content-type: text/x-own", "cache-control: no-store", "x-amz-meta-team: web"];
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     request(&bench, "a").args(["-X", "PUT", "-d", "one"]).args(KEPT.iter().flat_map(|header| ["-H", header])).ok()?;
     for (line, key, wanted) in [
         ("echo two >> a", "a", &KEPT[..]),
@@ -46,7 +46,7 @@ fn headers(lab: &Lab) -> Check {
 }
 
 fn complete(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     let program = "
 import os, subprocess, threading
 there = lambda name: os.environ['THERE'] + '/' + name
@@ -74,14 +74,14 @@ os.close(f)
     expect(&bench.there("final"), b"half and rest")?;
     bench.attach("bucket/shared", &[]).ok()?;
     Tool::shell("echo copied > ../source; cp ../source copy").within(bench.here("")).ok()?;
-    let status = bench.mount.program().arg("status").arg(bench.mount.point()).ok()?;
-    ensure!(status.contains(" 1 to put"), "cp did not upload exactly once: {status}");
+    let puts = attachment_number(&bench, "/store/puts")?;
+    ensure!(puts == 1, "cp uploaded {puts} times instead of once");
     bench.finish()
 }
 
 fn remounted(lab: &Lab) -> Check {
     const PREFIX: &str = "März (1) 100%";
-    let mut bench = Bench::new(lab)?;
+    let mut bench = Fixture::new(lab)?;
     bench.attach(&format!("bucket/shared/{PREFIX}"), &["--keep-mtime"]).ok()?;
     let copy = "mkdir source; echo a > source/a.txt; touch -d @1000000000.5 source/a.txt; rsync -a source/ data/";
     Tool::shell(copy).within(bench.mount.point()).ok()?;
@@ -90,7 +90,7 @@ fn remounted(lab: &Lab) -> Check {
     bench.mount.ended()?;
     (0..300).try_for_each(|number| fs::write(bench.there(PREFIX).join(number.to_string()), ""))?;
     bench.mount.start()?;
-    wait_until("the bucket is attached again", PATIENCE, || is_mount_point(&bench.here("")))?;
+    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
     let entries = fs::read_dir(bench.here(""))?.collect::<Result<Vec<_>, _>>()?;
     ensure!(entries.len() == 301, "{} entries are listed", entries.len());
     for entry in entries.iter().step_by(50) {

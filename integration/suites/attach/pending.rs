@@ -1,4 +1,4 @@
-//! Changes of an attached bucket that take long, or that it does not take.
+//! Changes to an attached bucket that are slow, or that the bucket rejects.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use super::{Bench, PATIENCE, PROMPT, expect};
+use super::{Fixture, PROMPT, TIMEOUT, attachment_number, expect};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -17,49 +17,49 @@ use nexus_harness::tool::{Tool, wait_until};
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("what is closed while the server is away is not lost", kept),
-        Case::new("who waits to change a silent bucket can be killed", killed),
-        Case::new("a long upload holds up no other file", beside),
-        Case::new("what is not allowed is EACCES, and is kept", denied),
+        Case::new("a file closed while the server is down is uploaded later", kept),
+        Case::new("a process that waits for an unresponsive bucket can be killed", killed),
+        Case::new("a long upload blocks no other file", beside),
+        Case::new("a denied change gives EACCES and stays pending", denied),
     ]
 }
 
 fn kept(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
+    let mut bench = Fixture::new(lab)?;
     fs::write(bench.there("first"), "first")?;
     bench.attach("bucket/shared", &["--refresh", "60"]).ok()?;
     expect(&bench.here("first"), b"first")?;
     bench.server.stop()?;
-    // Not in this process, whose children would wait for the bucket as they close the file.
+    // Write from a separate process: this one's children would block when they close the inherited file.
     let said = Tool::shell("printf late | tee first").within(bench.here("")).run()?;
-    ensure!(said.err.contains("Input/output error"), "close says that the bucket has it: {said:?}");
+    ensure!(said.err.contains("Input/output error"), "close did not report the failed upload: {said:?}");
     bench.mount.kill()?;
     bench.mount.start()?;
-    wait_until("it is attached again", PATIENCE, || is_mount_point(&bench.here("")))?;
+    wait_until("it is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
     expect(&bench.here("first"), b"late")?;
     let pending = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(bench.here("first")).ok()?;
-    ensure!(pending == "4", "{pending} bytes are said to be only here");
+    ensure!(pending == "4", "{pending} bytes are reported as pending");
     let refused = bench.mount.program().arg("detach").arg(bench.here("")).run()?;
     ensure!(refused.code != 0 && refused.err.contains("--discard"), "{refused:?}");
     let left = bench.mount.program().arg("umount").arg(bench.mount.point()).run()?;
     ensure!(left.code == 0 && left.err.contains("not taken 1 of their files"), "{left:?}");
     bench.mount.ended()?;
     bench.mount.start()?;
-    ensure!(waits(&bench)?, "status does not tell of it");
+    ensure!(waits(&bench)?, "status does not report the pending file");
     bench.server.resume()?;
-    wait_until("it is stored", PATIENCE, || Ok(!waits(&bench)?))?;
+    wait_until("it is stored", TIMEOUT, || Ok(!waits(&bench)?))?;
     expect(&bench.there("first"), b"late")?;
     bench.finish()
 }
 
-fn waits(bench: &Bench) -> Check<bool> {
-    Ok(bench.mount.program().arg("status").arg(bench.mount.point()).run()?.out.contains("until the bucket takes them"))
+fn waits(bench: &Fixture) -> Check<bool> {
+    Ok(attachment_number(bench, "/waiting_files")? > 0)
 }
 
 fn killed(lab: &Lab) -> Check {
-    let bench = Bench::new(lab)?;
+    let bench = Fixture::new(lab)?;
     bench.attach("bucket/shared", &["--refresh", "60"]).ok()?;
-    // The last one closes its file as it dies.
+    // The last program closes its file by exiting.
     for (name, call) in [("a", "os.close(f)"), ("b", "os.fsync(f)"), ("c", "os.unlink('c')"), ("d", "signal.pause()")] {
         let program = format!(
             "import os, signal; f = os.open('{name}', os.O_CREAT | os.O_WRONLY); os.write(f, b'new')\n\
@@ -79,24 +79,24 @@ fn killed(lab: &Lab) -> Check {
         signal(child.id(), Signal::TERM)?;
         wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
         bench.server.signal(Signal::CONT)?;
-        wait_until("what it left is done", PATIENCE, || Ok(!waits(&bench)?))?;
+        wait_until("its pending change is uploaded", TIMEOUT, || Ok(!waits(&bench)?))?;
     }
     ["a", "b", "d"].iter().try_for_each(|name| expect(&bench.there(name), b"new"))?;
     bench.finish()
 }
 
 fn beside(lab: &Lab) -> Check {
-    let bench = Bench::attached(lab)?;
+    let bench = Fixture::attached(lab)?;
     let limit =
         |rate| bench.mount.program().args(["store", "set"]).arg(bench.here("")).args(["--upload-limit", rate]).ok();
     let shell = |line: &str| Tool::shell(line).within(bench.here("")).ok();
-    let status = || bench.mount.program().arg("status").arg(bench.mount.point()).ok();
+
     limit("200K")?;
     let took = std::thread::scope(|scope| -> Check<_> {
-        // Not in this process, whose children would close the file, too.
+        // Write from a separate process: this one's children would also close the file.
         let write = Tool::python("with open('large', 'wb') as f: f.write(bytes(6 << 20))").within(bench.here(""));
         let writer = scope.spawn(|| write.ok());
-        wait_until("the upload has begun", PATIENCE, || Ok(status()?.contains(" 1 to put")))?;
+        wait_until("the upload has begun", TIMEOUT, || Ok(attachment_number(&bench, "/store/puts")? == 1))?;
         let began = Instant::now();
         shell("head -c 1 large; mv first second; cat second; echo x > third; rm third")?;
         let took = began.elapsed();
@@ -104,14 +104,14 @@ fn beside(lab: &Lab) -> Check {
         ensure!(matches!(writer.join(), Ok(Ok(_))), "the large file was not stored");
         Ok(took)
     })?;
-    ensure!(took < 2 * PROMPT, "others waited {took:?} of the 30 s that it would take");
+    ensure!(took < 2 * PROMPT, "other files waited {took:?} for an upload of 30 s");
     expect(&bench.there("large"), &vec![0; 6 << 20])?;
     bench.finish()
 }
 
 fn denied(lab: &Lab) -> Check {
     let reader = [("AWS_ACCESS_KEY_ID", "nexus-reader"), ("AWS_SECRET_ACCESS_KEY", "nexus-reader")];
-    let bench = Bench::with_variables(lab, &reader)?;
+    let bench = Fixture::with_variables(lab, &reader)?;
     fs::write(bench.there("first"), "first")?;
     bench.attach("bucket/shared", &["--refresh", "0"]).ok()?;
     for line in ["rm first", "mkdir d", "mv first second", "echo x | tee first"] {

@@ -1,4 +1,4 @@
-//! Bad input: each is refused with a clear message and a non-zero exit, and changes nothing.
+//! Bad input is rejected with a clear message and a non-zero exit status, and changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use super::sandbox::{Ended, PROGRAM, Sandbox};
 
-/// Everything under a folder: modes, and contents of files.
-fn picture(folder: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
-    let mut picture = BTreeMap::new();
+/// The modes and contents of everything under a directory.
+fn read_tree(folder: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+    let mut read_tree = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap().flatten() {
@@ -21,13 +21,13 @@ fn picture(folder: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
             } else if metadata.is_file() {
                 fs::File::open(entry.path()).unwrap().read_to_end(&mut content).unwrap();
             }
-            picture.insert(entry.path(), (metadata.permissions().mode(), content));
+            read_tree.insert(entry.path(), (metadata.permissions().mode(), content));
         }
     }
-    picture
+    read_tree
 }
 
-/// What differs, by name.
+/// The paths that differ.
 fn changes(before: &BTreeMap<PathBuf, (u32, Vec<u8>)>, after: &BTreeMap<PathBuf, (u32, Vec<u8>)>) -> Vec<PathBuf> {
     let names = before.keys().chain(after.keys());
     names.filter(|name| before.get(*name) != after.get(*name)).cloned().collect()
@@ -35,7 +35,7 @@ fn changes(before: &BTreeMap<PathBuf, (u32, Vec<u8>)>, after: &BTreeMap<PathBuf,
 
 struct Case {
     name: &'static str,
-    /// Shell commands that make the scene.
+    /// Shell commands that set up the case.
     scene: &'static str,
     words: &'static [&'static str],
     env: &'static [(&'static str, &'static str)],
@@ -45,7 +45,7 @@ struct Case {
 const DEFAULT: Case = Case { name: "", scene: "", words: &["mount", "m", "--data", "d"], env: &[], message: &[] };
 
 #[test]
-fn mount_points_and_settings() {
+fn bad_mount_points_and_settings_are_rejected() {
     let cases = [
         Case { name: "a file", scene: "touch m", message: &["m is not a directory"], ..DEFAULT },
         Case {
@@ -180,18 +180,18 @@ fn mount_points_and_settings() {
     for case in cases {
         let sandbox = Sandbox::new();
         assert_eq!(sandbox.script(case.scene).status, 0, "{}", case.name);
-        let before = picture(sandbox.path());
+        let before = read_tree(sandbox.path());
         let mut command = sandbox.command(PROGRAM);
         command.args(case.words).envs(case.env.iter().copied());
         let ended = Ended::of(command.output().unwrap());
         assert!(ended.status == 1 || ended.status == 2, "{}: {ended:?}", case.name);
         ended.failed(ended.status, case.message);
-        assert_eq!(changes(&before, &picture(sandbox.path())), Vec::<PathBuf>::new(), "{}", case.name);
+        assert_eq!(changes(&before, &read_tree(sandbox.path())), Vec::<PathBuf>::new(), "{}", case.name);
     }
 }
 
 #[test]
-fn what_is_in_use() {
+fn a_volume_or_mount_point_in_use_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     let point = sandbox.at("m").display().to_string();
@@ -201,17 +201,17 @@ fn what_is_in_use() {
     sandbox.run(&["mount", "m", "--data", "d2"]).failed(1, &["is mounted on", &point, "already"]);
     assert!(!sandbox.at("d2").exists());
     fs::write(sandbox.at("m/file"), "still served").unwrap();
-    // Without a socket nobody can ask the daemon, and nobody else may look.
+    // Without its socket the daemon cannot be queried, and the volume is still locked.
     fs::remove_file(sandbox.at("d/control.sock")).unwrap();
     sandbox.run(&["fsck", "./d"]).failed(2, &["is in use by process", &pid]);
     sandbox.ok(&["umount", "m"]);
 }
 
-/// Harm done to a volume, each of which must be told and left as it is.
+/// Damage to a volume. Each kind must be reported and left untouched.
 type Harm = fn(&Path);
 
 #[test]
-fn damage_to_a_volume_at_rest() {
+fn damage_to_an_unmounted_volume_is_reported() {
     let cases: [(&str, Harm, &[&str]); 10] = [
         (
             "other version",
@@ -237,7 +237,7 @@ fn damage_to_a_volume_at_rest() {
 }
 
 #[test]
-fn damage_to_the_log_after_a_crash() {
+fn damage_to_the_wal_after_a_crash_is_reported() {
     let cases: [(&str, Harm, &[&str]); 3] = [
         ("record flipped", |d| flip(&largest(&d.join("log"), ".log"), 5000), &["log"]),
         ("log cut short", |d| cut(&largest(&d.join("log"), ".log"), 4), &["log"]),
@@ -245,7 +245,7 @@ fn damage_to_the_log_after_a_crash() {
     ];
     for (name, harm, message) in cases {
         let sandbox = volume();
-        // What is durable, and known to be, so that damage to it can be no torn write.
+        // Make the records durable and known to be durable, so that damage cannot pass for a torn write.
         for _ in 0..2 {
             let file = fs::File::create(sandbox.at("m/last")).unwrap();
             file.sync_all().unwrap();
@@ -258,12 +258,12 @@ fn damage_to_the_log_after_a_crash() {
 
 fn is_refused(sandbox: &Sandbox, name: &str, harm: Harm, message: &[&str]) {
     harm(&sandbox.at("d"));
-    let before = picture(&sandbox.at("d"));
+    let before = read_tree(&sandbox.at("d"));
     let ended = sandbox.run(&["mount", "m", "--data", "d"]);
     assert_eq!(ended.status, 1, "{name}: {ended:?}");
     ended.failed(1, message);
     assert!(!sandbox.is_mounted("m") && !sandbox.at("m").exists(), "{name}");
-    let mut changed = changes(&before, &picture(&sandbox.at("d")));
+    let mut changed = changes(&before, &read_tree(&sandbox.at("d")));
     changed.retain(|path| !is_bookkeeping(name, path));
     assert_eq!(changed, Vec::<PathBuf>::new(), "{name}");
     if name != "other version" {
@@ -273,8 +273,8 @@ fn is_refused(sandbox: &Sandbox, name: &str, harm: Harm, message: &[&str]) {
     }
 }
 
-/// What a refusal may touch in a volume: who locked it last, the log of the attempt, and,
-/// where the harm is found last, what redb and the log keep for themselves when they open.
+/// The files that a failed mount may change: the lock file, the daemon's log and, if the damage is found late, what
+/// redb and the WAL write when they open.
 fn is_bookkeeping(harm: &str, name: &Path) -> bool {
     let redb = !harm.starts_with("redb") && name.ends_with("root.redb");
     let log = harm.starts_with("segment") && name.parent().is_some_and(|folder| folder.ends_with("log"));
@@ -284,7 +284,7 @@ fn is_bookkeeping(harm: &str, name: &Path) -> bool {
 #[test]
 fn damaged_content_is_found_by_a_deep_check() {
     let sandbox = volume();
-    // Sealed content has checksums; the collector seals what it is told to look at.
+    // Only sealed content has checksums, and `gc` seals it.
     fs::write(sandbox.at("m/large"), vec![0x11; 20 << 20]).unwrap();
     sandbox.ok(&["gc", "m"]);
     sandbox.ok(&["umount", "m"]);
@@ -297,18 +297,18 @@ fn damaged_content_is_found_by_a_deep_check() {
 }
 
 #[test]
-fn other_drivers_than_the_volumes() {
+fn drivers_that_differ_from_the_volumes_are_rejected() {
     let sandbox = volume();
     sandbox.ok(&["umount", "m"]);
-    let before = picture(&sandbox.at("d"));
+    let before = read_tree(&sandbox.at("d"));
     sandbox
         .run(&["mount", "m", "--data", "d", "--metastore", "memory"])
         .failed(1, &["was made with metastore redb and object store local", "not metastore memory"]);
-    assert_eq!(changes(&before, &picture(&sandbox.at("d"))), Vec::<PathBuf>::new());
+    assert_eq!(changes(&before, &read_tree(&sandbox.at("d"))), Vec::<PathBuf>::new());
 }
 
 #[test]
-fn no_fuse_device() {
+fn a_missing_fuse_device_is_reported() {
     let sandbox = Sandbox::new();
     let ended = sandbox.script(
         r#"
@@ -335,7 +335,7 @@ fn edit(path: &Path, change: impl FnOnce(String) -> String) {
     fs::write(path, change(text)).unwrap();
 }
 
-/// Leaves one part of `parts` of a file.
+/// Truncates a file to 1/`parts` of its size.
 fn cut(path: &Path, parts: u64) {
     let len = fs::metadata(path).unwrap().size();
     fs::File::options().write(true).open(path).unwrap().set_len(len / parts).unwrap();
@@ -348,9 +348,9 @@ fn flip(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
 }
 
-/// The largest file with this suffix in a folder, or below it.
+/// The largest file with this suffix under a directory.
 fn largest(folder: &Path, suffix: &str) -> PathBuf {
     let files =
-        picture(folder).into_iter().filter(|(path, _)| path.is_file() && path.to_string_lossy().ends_with(suffix));
+        read_tree(folder).into_iter().filter(|(path, _)| path.is_file() && path.to_string_lossy().ends_with(suffix));
     files.max_by_key(|(path, _)| fs::metadata(path).unwrap().len()).expect("a file to harm").0
 }

@@ -1,4 +1,4 @@
-//! The mount helpers: as mount(8) calls them, and through mount(8) and umount(8) themselves.
+//! The mount helpers, called directly as mount(8) calls them, and through mount(8) and umount(8).
 
 use std::fs;
 use std::io::ErrorKind;
@@ -52,7 +52,7 @@ fn access_times_follow_a_remount() {
     fs::read(&file).unwrap();
     assert_eq!(fs::metadata(&file).unwrap().accessed().unwrap(), long_ago);
     assert_eq!(helper(&sandbox, &[data, "m", "-o", "remount,relatime"]).status, 0);
-    // The kernel keeps the page, so only a read that gets to the daemon is noted.
+    // Linux caches the page, and only a read that reaches the daemon updates atime.
     fs::File::options().write(true).open(&file).unwrap().set_len(0).unwrap();
     fs::write(&file, "y").unwrap();
     fs::File::options().write(true).open(&file).unwrap().set_times(times).unwrap();
@@ -77,7 +77,7 @@ fn wrong_calls_are_refused() {
 }
 
 #[test]
-fn options_can_name_folder_and_memory() {
+fn options_can_set_the_data_directory_and_memory_limit() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "-o", &format!("data={},memory=48M,cache_size=8M,subdir=/", sandbox.at("d").display())]);
     assert!(sandbox.ok(&["status", "m"]).contains("limit 48 MiB"));
@@ -91,9 +91,9 @@ fn options_can_name_folder_and_memory() {
     assert!(!sandbox.is_mounted("m"));
 }
 
-/// When a machine starts, /etc/fstab is mounted without HOME, below which a store's credentials may lie.
+/// At boot, /etc/fstab is mounted without HOME, but a store's credentials may be in the home directory.
 #[test]
-fn the_daemon_knows_its_home_where_nobody_says_it() {
+fn the_daemon_finds_its_home_when_the_variable_is_unset() {
     let sandbox = Sandbox::new();
     symlink(PROGRAM, sandbox.at("mount.fuse.nexus")).unwrap();
     let mounted = sandbox.command(sandbox.at("mount.fuse.nexus")).args(["./vol", "m"]).env_remove("HOME").output();
@@ -103,7 +103,7 @@ fn the_daemon_knows_its_home_where_nobody_says_it() {
     assert!(environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"HOME=/")));
 }
 
-/// In a mount namespace of its own, with the helpers laid over /usr/sbin and an fstab of its own.
+/// Runs in a private mount namespace, with its own fstab and the helpers overlaid on /usr/sbin.
 #[test]
 fn mount_8_and_fstab_find_the_helper() {
     let sandbox = Sandbox::new();
@@ -169,7 +169,7 @@ fn a_bind_mount_and_its_original_are_unmounted_separately() {
 }
 
 #[test]
-fn a_command_without_a_volume_takes_the_mount_around_it() {
+fn a_command_defaults_to_the_enclosing_mount() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.ok(&["du", "--cached", "m", "--mount", "d"]);
@@ -203,7 +203,7 @@ fn a_mount_can_be_made_in_another_namespace() {
 }
 
 #[test]
-fn errors_do_not_pass_control_characters_on() {
+fn errors_escape_control_characters() {
     let sandbox = Sandbox::new();
     sandbox.run(&["gc", "./a\nb\x1b"]).failed(1, &["a\\nb\\x1b"]);
     sandbox.run(&["mount", "m", "--memory", "a\nb"]).failed(2, &["'a\\nb'"]);

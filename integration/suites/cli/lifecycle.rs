@@ -1,4 +1,4 @@
-//! A daemon's life: started, used, ended in every way there is, started again.
+//! The daemon's lifecycle: starting, every way of stopping, and restarting.
 
 use std::fs;
 use std::io::Read;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal};
 use super::sandbox::{Ended, Sandbox, mounts, wait_for};
 
 #[test]
-fn a_volume_is_made_mounted_used_and_found_again() {
+fn a_volume_is_created_used_and_remounted() {
     let sandbox = Sandbox::new();
     let said = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
     let point = sandbox.at("a/new/m");
@@ -37,19 +37,19 @@ fn unmounting_and_mounting_again_works_at_once() {
         if round % 2 == 0 {
             sandbox.ok(&["umount", "m"]);
         } else {
-            // Without the program's own waiting, the next mount has to wait.
+            // umount(8) does not wait for the daemon, so the next mount has to.
             assert_eq!(sandbox.script("umount \"$BOX/m\"").status, 0);
         }
     }
 }
 
 #[test]
-fn in_front_it_tells_and_ends_with_a_signal() {
+fn a_foreground_daemon_reports_its_mount_and_exits_on_a_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let sandbox = Sandbox::new();
         let mut child = sandbox.start(&["mount", "-f", "m", "--data", "d"]);
         wait_for("the mount", || sandbox.is_mounted("m"));
-        // Once it has said so, it takes signals.
+        // The signal handlers are installed before this message is printed.
         let mut said = vec![0; 10];
         child.stdout.as_mut().unwrap().read_exact(&mut said).unwrap();
         assert_eq!(said, b"mounted at");
@@ -63,7 +63,7 @@ fn in_front_it_tells_and_ends_with_a_signal() {
 }
 
 #[test]
-fn a_signal_ends_it_even_while_files_are_open() {
+fn a_signal_stops_the_daemon_even_while_files_are_open() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     let pid = sandbox.pid("d").unwrap();
@@ -78,7 +78,7 @@ fn a_signal_ends_it_even_while_files_are_open() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_crash_and_the_dead_mount_is_cleared() {
+fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     for number in 0..200 {
@@ -114,7 +114,7 @@ fn a_busy_mount_stays_unless_it_is_detached() {
     assert!(sandbox.is_mounted("m"));
     sandbox.ok(&["umount", "--lazy", "m"]);
     assert!(!sandbox.is_mounted("m"));
-    assert_eq!(std::io::read_to_string(&open).unwrap(), "x", "who has it open reads on");
+    assert_eq!(std::io::read_to_string(&open).unwrap(), "x", "an open file stays readable");
     drop(open);
     wait_for("the daemon's end", || sandbox.pid("d").is_none());
 }
@@ -134,7 +134,7 @@ fn several_volumes_are_mounted_at_once() {
 }
 
 #[test]
-fn a_throwaway_volume_begins_empty_each_time() {
+fn a_volatile_volume_starts_empty_each_time() {
     for (variable, value) in [("NEXUS_METASTORE", "memory"), ("NEXUS_OBJECT_STORE", "memory")] {
         let sandbox = Sandbox::new();
         for _ in 0..2 {
@@ -165,7 +165,7 @@ fn the_log_is_reopened_on_request() {
 }
 
 #[test]
-fn a_data_folder_may_have_a_very_long_path() {
+fn a_data_directory_may_have_a_very_long_path() {
     let sandbox = Sandbox::new();
     let data = format!("{}/{}/d", "x".repeat(200), "y".repeat(200));
     sandbox.ok(&["mount", "m", "--data", &data]);
@@ -175,9 +175,9 @@ fn a_data_folder_may_have_a_very_long_path() {
 }
 
 #[test]
-fn the_daemon_lets_go_of_the_terminal_and_the_folder() {
+fn the_daemon_detaches_from_the_terminal_and_the_working_directory() {
     let sandbox = Sandbox::new();
-    // A pipe that the daemon kept open would keep the reader waiting.
+    // If the daemon kept the pipe open, `cat` would never exit.
     let ended = sandbox.script("\"$PROGRAM\" mount m --data d 2>&1 | cat");
     assert_eq!(ended.status, 0, "{ended:?}");
     let pid = sandbox.pid("d").unwrap().as_raw_nonzero();
@@ -185,12 +185,12 @@ fn the_daemon_lets_go_of_the_terminal_and_the_folder() {
     for fd in 0..3 {
         let leads_nowhere =
             || fs::read_link(format!("/proc/{pid}/fd/{fd}")).unwrap() == std::path::Path::new("/dev/null");
-        wait_for(&format!("descriptor {fd} to be let go"), leads_nowhere);
+        wait_for(&format!("descriptor {fd} to be closed"), leads_nowhere);
     }
     let locked = sandbox.script("exec 9>lock; flock 9; \"$PROGRAM\" mount m2 --data d2; exec 9>&-; flock -n lock true");
-    assert_eq!(locked.status, 0, "a lock of the caller's is not kept: {locked:?}");
+    assert_eq!(locked.status, 0, "the daemon must not inherit the caller's lock: {locked:?}");
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let session = stat.rsplit(") ").next().unwrap().split(' ').nth(3).unwrap().to_owned();
-    assert_eq!(session, pid.to_string(), "it leads a session of its own");
+    assert_eq!(session, pid.to_string(), "the daemon leads its own session");
     assert!(stat.contains("(nexus-fuse)"), "{stat}");
 }

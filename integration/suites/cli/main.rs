@@ -1,5 +1,6 @@
-//! The command line and the daemon as a user meets them: the real program on real mounts, as
-//! root. What a mount does with files is the business of the suites beside this folder.
+//! Tests of the command line and the daemon, with the real program on real mounts. They need root.
+//!
+//! This is a test target of the `nexus-fuse` package. The other suites cover what a mount does with files.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,5 +1,5 @@
-//! Ordinary users, through fusermount3. /dev/fuse may be root's alone on the machine that runs
-//! the tests, so they run in a mount namespace with a /dev of their own.
+//! Mounts by ordinary users, through fusermount3. /dev/fuse may be restricted to root on the test machine, so the tests
+//! run in a mount namespace with their own /dev.
 
 use super::sandbox::{Ended, Sandbox};
 
@@ -27,7 +27,7 @@ END
 }
 
 #[test]
-fn they_mount_use_and_unmount() {
+fn a_user_mounts_uses_and_unmounts() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
         &sandbox,
@@ -54,9 +54,9 @@ fn they_mount_use_and_unmount() {
     }
 }
 
-/// mount(8), which runs as root for whom /etc/fstab allows it, takes HOME out of the environment.
+/// mount(8) removes HOME from the environment when it mounts an /etc/fstab entry for a user.
 #[test]
-fn their_volumes_are_found_without_home() {
+fn a_users_volumes_are_found_without_home() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
         &sandbox,
@@ -72,7 +72,7 @@ fn their_volumes_are_found_without_home() {
 }
 
 #[test]
-fn without_fusermount3_they_are_told() {
+fn a_missing_fusermount3_is_reported() {
     let sandbox = Sandbox::new();
     let hide = "for f in fusermount3 fusermount; do ! test -e /usr/bin/$f || mount --bind /dev/null /usr/bin/$f; done";
     let ended = as_nobody(&sandbox, hide, "PATH=/nowhere; $BOX/nexus-fuse mount m --data d");
@@ -81,7 +81,7 @@ fn without_fusermount3_they_are_told() {
 }
 
 #[test]
-fn they_are_not_let_in_where_root_did_not_allow_it() {
+fn allow_other_needs_user_allow_other() {
     let sandbox = Sandbox::new();
     let ended = as_nobody(
         &sandbox,

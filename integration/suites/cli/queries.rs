@@ -1,4 +1,4 @@
-//! The commands that look and tell: status, fsck, gc, completions, man.
+//! The commands that inspect and report: status, fsck, gc, completions and man.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::sandbox::{PROGRAM, Sandbox};
 
 #[test]
-fn status_tells_sizes_as_text_and_json() {
+fn status_reports_sizes_as_text_and_json() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d", "--memory", "64M", "-o", "noatime"]);
     fs::write(sandbox.at("m/file"), vec![7; 1 << 20]).unwrap();
@@ -33,7 +33,7 @@ fn status_tells_sizes_as_text_and_json() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_error() {
+fn a_closed_pipe_prints_no_error() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     let (reader, writer) = std::io::pipe().unwrap();
@@ -44,7 +44,7 @@ fn a_reader_that_has_seen_enough_is_no_error() {
 }
 
 #[test]
-fn fsck_looks_at_volumes_in_use_and_not() {
+fn fsck_checks_mounted_and_unmounted_volumes() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     for number in 0..50 {
@@ -66,7 +66,7 @@ fn fsck_looks_at_volumes_in_use_and_not() {
 }
 
 #[test]
-fn gc_gives_space_back() {
+fn gc_frees_disk_space() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     for number in 0..20u8 {
@@ -85,7 +85,7 @@ fn gc_gives_space_back() {
     sandbox.run(&["gc", "./d"]).failed(1, &["not mounted"]);
 }
 
-/// Bytes that content takes on disk.
+/// The disk space that content uses, in bytes.
 fn content_bytes(sandbox: &Sandbox) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let mut folders: Vec<PathBuf> = vec![sandbox.at("d/segments"), sandbox.at("d/blobs")];
@@ -122,7 +122,7 @@ fn pages_and_completions_cover_every_command() {
 }
 
 #[test]
-fn help_and_version_are_there() {
+fn help_and_version_are_printed() {
     let sandbox = Sandbox::new();
     assert!(sandbox.ok(&["--version"]).starts_with("nexus-fuse "));
     assert!(sandbox.ok(&["mount", "--help"]).contains("fuse.nexus"));

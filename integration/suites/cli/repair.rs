@@ -1,5 +1,4 @@
-//! `fsck --repair`, as a person meets it: a volume that can't be mounted any more can be, and what
-//! is lost is named.
+//! `fsck --repair`: a volume that no longer mounts is made mountable, and lost data is named.
 
 use std::fs;
 
@@ -16,7 +15,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
     let said = sandbox.ok(&["fsck", "--repair", "d"]);
     assert!(said.contains("nothing needed a repair") && said.contains("no damage"), "{said}");
 
-    // All content of the one file, wherever it is.
+    // Delete all of the file's content, wherever it is stored.
     let find = "find \"$BOX/d/segments\" \"$BOX/d/blobs\" -type f ! -name counter";
     let removed = sandbox.script(&format!("{find} -print -delete"));
     assert_eq!((removed.status, removed.out.lines().count()), (0, 1), "{removed:?}");
@@ -53,7 +52,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
 }
 
 #[test]
-fn a_volume_whose_metadata_is_damaged_has_everything_again() {
+fn damaged_metadata_is_fully_restored() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     let tree = "mkdir -p \"$BOX/m/a/b\"; for i in $(seq 200); do echo $i >\"$BOX/m/a/b/$i\"; done; ln \"$BOX/m/a/b/7\" \"$BOX/m/seven\"";
@@ -62,7 +61,7 @@ fn a_volume_whose_metadata_is_damaged_has_everything_again() {
     sandbox.ok(&["mount", "m", "--data", "d"]);
     fs::rename(sandbox.at("m/a/b/8"), sandbox.at("m/eight")).unwrap();
     sandbox.ok(&["umount", "m"]);
-    // One sector after the other, as a dying disk loses them.
+    // Corrupt scattered sectors, as a failing disk does.
     let hurt = "f=\"$BOX/d/meta/root.redb\"; for at in $(seq 3 7 $(($(stat -c %s \"$f\") / 512 - 1))); do \
                 dd if=/dev/urandom of=\"$f\" bs=512 count=1 seek=$at conv=notrunc status=none; done";
     assert_eq!(sandbox.script(hurt).status, 0);
@@ -93,7 +92,7 @@ fn a_volume_whose_metadata_is_damaged_has_everything_again() {
 }
 
 #[test]
-fn damage_beyond_repair_is_called_so() {
+fn irreparable_damage_is_reported_as_such() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.ok(&["umount", "m"]);
@@ -103,12 +102,12 @@ fn damage_beyond_repair_is_called_so() {
     for words in [&["fsck", "--repair", "d"][..], &["fsck", "--repair", "--dry-run", "d"]] {
         let refused = sandbox.run(words);
         refused.failed(2, &["root.redb is damaged", "--repair can't put right"]);
-        assert!(!refused.err.contains("lists all damage"), "sent in a circle: {refused:?}");
+        assert!(!refused.err.contains("lists all damage"), "the advice is circular: {refused:?}");
     }
 }
 
 #[test]
-fn of_a_volume_in_memory_nothing_is_left_to_be_sent_or_checked() {
+fn an_in_memory_volume_leaves_nothing_to_upload_or_check() {
     let sandbox = Sandbox::new();
     for (data, how) in [("a", &["--volatile"][..]), ("b", &["--metastore", "memory"][..])] {
         sandbox.ok(&[&["mount", "m", "--data", data][..], how].concat());

@@ -1,11 +1,10 @@
-//! Mounts for root alone, where the kernel checks no permissions: what root is told there is what it would be
-//! told elsewhere.
+//! `-o root_only` mounts, where Linux checks no permissions. Root must get the same results as on any other mount.
 
 use super::ordinary_user::as_nobody;
 use super::sandbox::Sandbox;
 
 #[test]
-fn root_finds_what_it_would_find_anywhere_and_nobody_else_comes_in() {
+fn root_gets_the_usual_permissions_and_other_users_none() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d", "-o", "root_only"]);
     let script = r#"
@@ -35,7 +34,7 @@ fn root_finds_what_it_would_find_anywhere_and_nobody_else_comes_in() {
 }
 
 #[test]
-fn a_mount_for_others_does_not_become_one_and_only_root_makes_one() {
+fn root_only_needs_root_and_cannot_be_set_by_a_remount() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.run(&["mount", "m", "-o", "remount,root_only"]).failed(1, &["unmount ", "-o root_only"]);

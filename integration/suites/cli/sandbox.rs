@@ -1,5 +1,4 @@
-//! A folder for one test, in which mounts, daemons and files stand that end with it,
-//! however the test ends.
+//! A temporary directory for one test. Its mounts, daemons and files are removed however the test ends.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +11,15 @@ use rustix::process::{Pid, Signal};
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_nexus-fuse");
 
-/// Longest that anything is waited for.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The longest that anything is waited for.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the file's head.
+/// A temporary directory that cleans up its mounts and daemons on drop.
 pub struct Sandbox {
     dir: tempfile::TempDir,
 }
 
-/// How a command ended.
+/// The exit status and output of a command.
 #[derive(Debug)]
 pub struct Ended {
     /// Exit status; -1 if a signal ended it.
@@ -32,27 +31,27 @@ pub struct Ended {
 }
 
 impl Sandbox {
-    /// A new one. All tests here need root.
+    /// Creates a sandbox. Panics unless the user is root.
     pub fn new() -> Sandbox {
         assert!(rustix::process::geteuid().is_root(), "these tests mount, which needs root");
         let dir = tempfile::Builder::new().prefix("nexus-cli-").tempdir().unwrap();
-        // Ordinary users may pass.
+        // Let ordinary users enter.
         use std::os::unix::fs::PermissionsExt;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         Sandbox { dir }
     }
 
-    /// The folder.
+    /// The sandbox's directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// A path in it.
+    /// A path in the sandbox.
     pub fn at(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// A command that sees nothing of the settings of whoever runs the tests.
+    /// A command that inherits none of the user's Nexus settings.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         for name in ["DATA", "METASTORE", "OBJECT_STORE", "MEMORY", "CACHE", "LOG", "OPTIONS"] {
@@ -62,14 +61,14 @@ impl Sandbox {
         command
     }
 
-    /// Runs the program. Words are paths in the sandbox where they begin with `./`.
+    /// Runs the program, with the sandbox as its working directory.
     pub fn run(&self, words: &[&str]) -> Ended {
         let mut command = self.command(PROGRAM);
         command.args(words);
         Ended::of(command.output().unwrap())
     }
 
-    /// Runs the program, which must succeed; answers what it printed.
+    /// Runs the program, which must succeed, and returns its standard output.
     pub fn ok(&self, words: &[&str]) -> String {
         let ended = self.run(words);
         assert_eq!(ended.status, 0, "{words:?}: {ended:?}");
@@ -83,23 +82,23 @@ impl Sandbox {
         Ended::of(command.output().unwrap())
     }
 
-    /// Starts the program in front.
+    /// Starts the program without waiting for it.
     pub fn start(&self, words: &[&str]) -> Child {
         self.command(PROGRAM).args(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
-    /// Whether something of Nexus is mounted at `name`.
+    /// Whether a Nexus volume is mounted at `name`.
     pub fn is_mounted(&self, name: &str) -> bool {
         let target = self.at(name);
         mounts().iter().any(|(at, kind, _)| *at == target && kind == "fuse.nexus")
     }
 
-    /// The process that has the data folder `name` open.
+    /// The daemon that has the data directory `name` open.
     pub fn pid(&self, name: &str) -> Option<Pid> {
         daemon_of(&self.at(name))
     }
 
-    /// Kills the daemon of the data folder `name`, as a crash would.
+    /// Kills the daemon of the data directory `name` with SIGKILL.
     pub fn crash(&self, name: &str) {
         let pid = self.pid(name).expect("a daemon to kill");
         rustix::process::kill_process(pid, Signal::KILL).unwrap();
@@ -116,7 +115,7 @@ impl Ended {
         }
     }
 
-    /// Holds that it failed with `status`, with one message that has all `parts`.
+    /// Asserts that the command failed with `status`, and that its error contains all `parts`.
     pub fn failed(&self, status: i32, parts: &[&str]) {
         assert_eq!(self.status, status, "{self:?}");
         for part in parts {
@@ -145,9 +144,9 @@ impl Drop for Sandbox {
 
 /// Waits until `condition` holds.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -163,13 +162,13 @@ pub fn mounts() -> Vec<(PathBuf, String, String)> {
     text.lines().filter_map(fields).collect()
 }
 
-/// Whether a process runs; one that only waits to be collected does not.
+/// Whether a process is running. A zombie is not.
 pub fn is_alive(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
 }
 
-/// The daemon that has `folder` as its data folder, if it runs this program.
+/// The daemon whose data directory is `folder`, if it runs the program under test.
 fn daemon_of(folder: &Path) -> Option<Pid> {
     let text = fs::read_to_string(folder.join("LOCK")).ok()?;
     let pid = text.lines().find_map(|line| line.strip_prefix("pid ")?.parse().ok()).and_then(Pid::from_raw)?;

@@ -1,4 +1,4 @@
-//! What carries the kernel's requests: chosen, told, refused.
+//! Choosing, reporting and rejecting FUSE transports.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use super::ordinary_user::as_nobody;
 use super::sandbox::Sandbox;
 
-/// All that can be had on this machine. Nothing is switched on for these tests.
+/// The transports that this machine supports. These tests do not enable io_uring themselves.
 fn transports() -> Vec<&'static str> {
     let is_on = fs::read_to_string("/sys/module/fuse/parameters/enable_uring").is_ok_and(|state| state.trim() == "Y");
     if !is_on {
@@ -15,14 +15,14 @@ fn transports() -> Vec<&'static str> {
     if is_on { vec!["device", "io_uring"] } else { vec!["device"] }
 }
 
-/// What `status` says of the mount `m`.
+/// The text of `status` for the mount `m`, and the mount's JSON.
 fn told(sandbox: &Sandbox) -> (String, serde_json::Value) {
     let json: serde_json::Value = serde_json::from_str(&sandbox.ok(&["status", "--json", "m"])).unwrap();
     (sandbox.ok(&["status", "m"]), json[0]["running"]["mounts"][0].clone())
 }
 
 #[test]
-fn status_tells_what_was_chosen_by_flag_or_option() {
+fn status_reports_the_transport_chosen_by_flag_or_option() {
     for transport in transports() {
         let option = format!("transport={transport}");
         for words in [["--transport", transport], ["-o", &option]] {
@@ -40,7 +40,7 @@ fn status_tells_what_was_chosen_by_flag_or_option() {
 }
 
 #[test]
-fn unknown_ones_are_refused() {
+fn an_unknown_transport_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox
         .run(&["mount", "m", "--data", "d", "--transport", "pigeon"])
@@ -53,9 +53,9 @@ fn unknown_ones_are_refused() {
     assert!(!sandbox.at("d").exists() && !sandbox.at("m").exists(), "nothing may be made");
 }
 
-/// The kernel's switch is one for the whole machine, so here it only seems to be off, or missing.
+/// The module parameter is machine-wide, so the test only makes it appear off or missing.
 #[test]
-fn io_uring_where_the_kernel_does_not_offer_it_is_refused() {
+fn io_uring_is_rejected_where_linux_does_not_offer_it() {
     let seem = |disguise: &str, words: &str| {
         let sandbox = Sandbox::new();
         let ended = sandbox.script(&format!(
@@ -88,13 +88,13 @@ fn io_uring_where_the_kernel_does_not_offer_it_is_refused() {
 }
 
 #[test]
-fn both_are_remounted_and_neither_is_changed_by_it() {
+fn a_remount_works_on_each_transport_and_cannot_change_it() {
     for transport in transports() {
         let sandbox = Sandbox::new();
         sandbox.ok(&["mount", "m", "--data", "d", "--transport", transport]);
         let file = sandbox.at("m/file");
         fs::write(&file, "x").unwrap();
-        // What mount(8) hands on from fstab names the transport again.
+        // mount(8) repeats the transport option from fstab on a remount.
         sandbox.ok(&["mount", "m", "-o", &format!("remount,ro,transport={transport}")]);
         assert_eq!(fs::write(&file, "y").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
         assert_eq!(fs::read_to_string(&file).unwrap(), "x");
@@ -111,7 +111,7 @@ fn both_are_remounted_and_neither_is_changed_by_it() {
 }
 
 #[test]
-fn ordinary_users_have_both() {
+fn ordinary_users_can_use_each_transport() {
     for transport in transports() {
         let sandbox = Sandbox::new();
         let ended = as_nobody(

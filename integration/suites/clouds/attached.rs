@@ -1,4 +1,4 @@
-//! Buckets of each service attached as files: their listings, ETags and copies all differ a little.
+//! Attached buckets on each service, whose listings, ETags and copies all differ slightly.
 
 use std::fs;
 
@@ -8,11 +8,11 @@ use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-/// What is done in one attachment is as on a disk, and a second one that believes nothing sees all of it.
-pub fn like_a_folder(lab: &Lab, cloud: Cloud) -> Check {
+/// One attachment behaves like a local directory, and a second one with caching disabled sees all its changes.
+pub fn behaves_like_a_directory(lab: &Lab, cloud: Cloud) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let server = Emulator::start(lab, cloud, &scratch)?;
-    let mut mount = server.lend(lab.mount_on(&scratch.path().join("data"), &scratch)?);
+    let mut mount = server.with_credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?);
     mount.start()?;
     let (point, model) = (mount.point().to_owned(), scratch.folder("model")?);
     for (name, refresh) in [("one", "60"), ("two", "0")] {
@@ -28,11 +28,11 @@ pub fn like_a_folder(lab: &Lab, cloud: Cloud) -> Check {
         .args([&point.join("one"), &model])
         .args([&lab.seed.to_string(), "600"])
         .ok()?;
-    // Empty directories are not everywhere in the bucket.
+    // Not every service stores empty directories.
     shell("diff -r one $MODEL; find one $MODEL -mindepth 1 -type d -empty -delete; diff -r two $MODEL")?;
-    // The kernel believes that there is no such file.
+    // Linux has cached a negative dentry.
     shell("test ! -e one/f; echo longer > two/f; echo x > one/f; echo x | cmp - two/f")?;
-    // Who reads the old object gets nothing of the new one through the kernel's cache.
+    // A reader of the old object must not get the new one's data through the page cache.
     shell("echo aaa > one/g; exec 3< two/g; echo bbb > one/g; grep b two/g; ! grep b <&3")?;
     for key in ["files/odd/usual", "files/odd/Icon\r", "files/odd/a\nb/c"] {
         server.make_empty(key)?;

@@ -16,7 +16,7 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, needs_feature, wait_until};
 
 /// How long a server may take to start listening.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Azurite's built-in account and key, as published in its documentation.
 const ACCOUNT: &str = "devstoreaccount1";
 const KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
@@ -80,7 +80,7 @@ impl Emulator {
         let name = command.get_program().to_owned();
         let process = command.spawn().during(format!("cannot start {}", name.display()))?;
         let mut emulator = Emulator { cloud, port, process, folder };
-        wait_until("the server listens", PATIENCE, || {
+        wait_until("the server listens", TIMEOUT, || {
             let ended = emulator.process.try_wait()?;
             ensure!(ended.is_none(), "the server exited: {}", fs::read_to_string(&log)?);
             Ok(TcpStream::connect(("127.0.0.1", port)).is_ok())
@@ -90,7 +90,7 @@ impl Emulator {
             Cloud::Azure => drop(emulator.container("make", &[])?),
             // MinIO listens before its storage is ready.
             Cloud::Minio => {
-                wait_until("a bucket is created", PATIENCE, || Ok(emulator.bucket("make", &[]).is_ok()))?;
+                wait_until("a bucket is created", TIMEOUT, || Ok(emulator.bucket("make", &[]).is_ok()))?;
             }
         }
         Ok(emulator)
@@ -123,7 +123,7 @@ impl Emulator {
     }
 
     /// Environment variables with credentials that the server rejects.
-    pub fn false_credentials(&self) -> Check<Vec<(&'static str, String)>> {
+    pub fn wrong_credentials(&self) -> Check<Vec<(&'static str, String)>> {
         match self.cloud {
             Cloud::Gcs => {
                 let file = service_account(&self.folder, "stranger")?;
@@ -135,12 +135,12 @@ impl Emulator {
     }
 
     /// Adds the credentials to a mount.
-    pub fn lend(&self, mount: Mount) -> Mount {
+    pub fn with_credentials(&self, mount: Mount) -> Mount {
         self.credentials().iter().fold(mount, |mount, (name, value)| mount.with_variable(name, value))
     }
 
     /// Adds the credentials to a program.
-    pub fn lend_tool(&self, tool: Tool) -> Tool {
+    pub fn tool_with_credentials(&self, tool: Tool) -> Tool {
         self.credentials().iter().fold(tool, |tool, (name, value)| tool.env(name, value))
     }
 

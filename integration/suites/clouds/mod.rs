@@ -19,7 +19,7 @@ use nexus_harness::tree;
 use emulator::{Cloud, Emulator};
 
 /// How long GC may take to remove deleted content from the bucket.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
@@ -28,11 +28,11 @@ pub fn cases() -> Vec<Case> {
         let name = |what: &str| format!("{}: {what}", cloud.scheme());
         let all = [
             Case::new(name("the driver passes the conformance suite"), move |lab| conforms(lab, cloud)),
-            Case::new(name("a volume is read back from its bucket"), move |lab| comes_back(lab, cloud)),
+            Case::new(name("a volume is read back from its bucket"), move |lab| read_back(lab, cloud)),
             Case::new(name("a wrong bucket or key is reported"), move |lab| refusals(lab, cloud)),
             Case::new(name("an emptied bucket deletes nothing locally"), move |lab| emptied(lab, cloud)),
             Case::new(name("an attached bucket behaves like a directory"), move |lab| {
-                attached::like_a_folder(lab, cloud)
+                attached::behaves_like_a_directory(lab, cloud)
             }),
         ];
         cases.extend(all.map(|case| case.requires(move |lab| cloud.needs_server(lab))));
@@ -49,22 +49,22 @@ fn conforms(lab: &Lab, cloud: Cloud) -> Check {
     let server = Emulator::start(lab, cloud, &scratch)?;
     let program = lab.binary.with_file_name("examples").join("conform");
     ensure!(program.exists(), "{} is missing: cargo build --workspace --example conform", program.display());
-    let said = server.lend_tool(Tool::new(program)).args([server.url("suite"), server.endpoint()]).ok()?;
+    let said = server.tool_with_credentials(Tool::new(program)).args([server.url("suite"), server.endpoint()]).ok()?;
     ensure!(said.trim_end().ends_with("one daemon: passed"), "unexpected output: {said}");
     let left: Vec<_> = server.objects("suite")?.into_iter().map(|(name, _)| name).collect();
     ensure!(left == ["suite/NEXUS"], "left behind: {left:?}");
     // `store test` runs the same checks.
-    let test = server.lend_tool(Tool::new(&lab.binary)).args(["store", "test", &server.url("probe")]);
+    let test = server.tool_with_credentials(Tool::new(&lab.binary)).args(["store", "test", &server.url("probe")]);
     let said = test.args(["--endpoint", &server.endpoint()]).ok()?;
     ensure!(said.contains("store only what is not there") && said.contains("in parts"), "store test printed {said}");
     ensure!(server.objects("probe")?.is_empty(), "store test left objects behind");
     Ok(())
 }
 
-fn comes_back(lab: &Lab, cloud: Cloud) -> Check {
+fn read_back(lab: &Lab, cloud: Cloud) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let server = Emulator::start(lab, cloud, &scratch)?;
-    let mut mount = server.lend(lab.mount_on(&scratch.path().join("data"), &scratch)?).with_arguments(&[
+    let mut mount = server.with_credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?).with_arguments(&[
         "--store",
         &server.url("volume"),
         "--endpoint",
@@ -90,7 +90,7 @@ fn comes_back(lab: &Lab, cloud: Cloud) -> Check {
     mount.program().arg("scrub").arg(&point).ok()?;
 
     fs::remove_file(point.join("large"))?;
-    wait_until("the bucket holds little more than the live content", PATIENCE, || {
+    wait_until("the bucket holds little more than the live content", TIMEOUT, || {
         mount.program().arg("gc").arg(&point).ok()?;
         Ok(stored(&server, "volume")? < 8 << 20)
     })?;
@@ -127,7 +127,7 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
         Cloud::Azure | Cloud::Gcs => "the credentials are refused",
         Cloud::Minio => "the secret key does not fit the access key",
     };
-    refused(&url, &server.false_credentials()?, strange)?;
+    refused(&url, &server.wrong_credentials()?, strange)?;
     match cloud {
         Cloud::Gcs => {
             let nowhere = [("GOOGLE_APPLICATION_CREDENTIALS", "/nowhere".to_owned())];
@@ -150,7 +150,7 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
 fn emptied(lab: &Lab, cloud: Cloud) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let server = Emulator::start(lab, cloud, &scratch)?;
-    let mut mount = server.lend(lab.mount_on(&scratch.path().join("data"), &scratch)?).with_arguments(&[
+    let mut mount = server.with_credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?).with_arguments(&[
         "--store",
         &server.url("volume"),
         "--endpoint",
@@ -178,7 +178,7 @@ fn both(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "clouds")?;
     let servers = [Emulator::start(lab, Cloud::Gcs, &scratch)?, Emulator::start(lab, Cloud::Azure, &scratch)?];
     let mut mount = lab.mount_on(&scratch.path().join("data"), &scratch)?;
-    mount = servers.iter().fold(mount, |mount, server| server.lend(mount));
+    mount = servers.iter().fold(mount, |mount, server| server.with_credentials(mount));
     mount.start()?;
     let point = mount.point().to_owned();
     let nexus = |arguments: &[&str]| mount.program().args(arguments).arg("--mount").arg(&point).ok();
@@ -203,7 +203,7 @@ fn both(lab: &Lab) -> Check {
     mount.program().arg("place").arg(point.join("google")).arg("azure").ok()?;
     mount.program().arg("migrate").arg(point.join("google")).arg("azure").ok()?;
     mount.program().arg("flush").arg(&point).ok()?;
-    wait_until("the migrated content has left its old store", PATIENCE, || {
+    wait_until("the migrated content has left its old store", TIMEOUT, || {
         mount.program().arg("gc").arg(&point).ok()?;
         Ok(stored(&servers[0], "more")? == 0)
     })?;

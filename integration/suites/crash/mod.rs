@@ -25,12 +25,12 @@ use nexus_harness::tool::wait_until;
 use nexus_harness::transport::Transport;
 use nexus_harness::tree;
 use shadow::Shadow;
-use verdict::Promise;
+use verdict::Guarantee;
 use worker::{Shared, Step};
 
 const WORKERS: usize = 4;
 /// How long the members of a zone may take to converge.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One case for each kind of crash and seed. The transports alternate.
 pub fn cases(lab: &Lab) -> Vec<Case> {
@@ -47,14 +47,14 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
         let transport = lab.transport.unwrap_or(by_turns(0));
         let name = format!("sigkill seed={seed} {transport}");
         cases.push(
-            Case::new(name, move |lab| sigkill(&lab.or_over(transport), seed, rounds))
+            Case::new(name, move |lab| sigkill(&lab.or_transport(transport), seed, rounds))
                 .requires(move |_| transport.needed()),
         );
         for (index, kind) in (0..).zip([ImageKind::Ext4, ImageKind::Xfs]) {
             let transport = lab.transport.unwrap_or(by_turns(index));
             let name = format!("power-loss-{} seed={seed} {transport}", kind.name());
             cases.push(
-                Case::new(name, move |lab| power_loss(&lab.or_over(transport), kind, seed, rounds / 2))
+                Case::new(name, move |lab| power_loss(&lab.or_transport(transport), kind, seed, rounds / 2))
                     .requires(move |_| transport.needed()),
             );
         }
@@ -90,23 +90,24 @@ fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Che
     let has_disk = |number| crash == Crash::AllPower || crash == Crash::Power && number == worker;
     let zone = Cluster::on_disks(lab, members, options, |number| has_disk(number).then_some(2048))?;
     // A change is durable on a quorum before it is acknowledged, except under write delegation.
-    let promise = if crash == Crash::Kill || options.is_empty() { Promise::EveryAction } else { Promise::EverySync };
+    let guarantee =
+        if crash == Crash::Kill || options.is_empty() { Guarantee::EveryAction } else { Guarantee::EverySync };
     let mut load = Load::new(seed);
     for round in 0..rounds {
-        let trail = || format!("round {round}");
+        let context = || format!("round {round}");
         let result = load.crash_under_load(&zone.zone(worker), |moment| {
             moment()?;
             if crash == Crash::AllPower { zone.fail_all() } else { zone.fail(worker) }
         });
-        let work = result.during(trail())?;
+        let work = result.during(context())?;
         zone.recover(if crash == Crash::AllPower { 0..members } else { worker..worker + 1 })?;
         // Changes in flight may still commit, but not after a later change has.
-        fs::write(zone.zone(worker).join("later"), format!("{round}")).during(trail())?;
-        zone.agree(PATIENCE)?;
-        load.judge(&zone.zone(worker), work, promise).during(trail())?;
+        fs::write(zone.zone(worker).join("later"), format!("{round}")).during(context())?;
+        zone.agree(TIMEOUT)?;
+        load.verify(&zone.zone(worker), work, guarantee).during(context())?;
         for (here, there) in folders(&zone.zone(worker)).iter().zip(folders(&zone.zone(0))) {
             let differences = tree::differences(&tree::read(here)?, &tree::read(&there)?, |_, _| true);
-            ensure!(differences.is_empty(), "{}: another member differs: {differences:?}", trail());
+            ensure!(differences.is_empty(), "{}: another member differs: {differences:?}", context());
         }
     }
     zone.finish()
@@ -123,17 +124,17 @@ fn sigkill(lab: &Lab, seed: u64, rounds: u64) -> Check {
             moment()?;
             mount.kill()
         });
-        let trail = || format!("round {round}");
-        let work = result.during(trail())?;
+        let context = || format!("round {round}");
+        let work = result.during(context())?;
         if load.random.one_in(2) {
             start_and_kill(&mut mount, Duration::from_micros(load.random.below(60_000)))?;
         }
         if load.random.one_in(3) {
-            lose_metadata(&mount, &mut load.random).during(trail())?;
+            lose_metadata(&mount, &mut load.random).during(context())?;
         }
-        mount.fsck().during(trail())?;
+        mount.fsck().during(context())?;
         mount.start()?;
-        load.judge(mount.point(), work, Promise::EveryAction).during(trail())?;
+        load.verify(mount.point(), work, Guarantee::EveryAction).during(context())?;
         if load.random.one_in(2) { mount.kill()? } else { mount.stop()? }
     }
     Ok(())
@@ -148,20 +149,20 @@ fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
     let mut load = Load::new(seed);
     for round in 0..rounds {
         mount.start()?;
-        let trail = || format!("round {round}");
+        let context = || format!("round {round}");
         let result = load.crash_under_load(&point, |moment| {
             moment()?;
             image.cut_power()?;
             mount.kill()
         });
-        let work = result.during(trail())?;
+        let work = result.during(context())?;
         image.restore_power()?;
         if load.random.one_in(3) {
-            lose_metadata(&mount, &mut load.random).during(trail())?;
+            lose_metadata(&mount, &mut load.random).during(context())?;
         }
-        mount.fsck().during(trail())?;
+        mount.fsck().during(context())?;
         mount.start()?;
-        load.judge(mount.point(), work, Promise::EverySync).during(trail())?;
+        load.verify(mount.point(), work, Guarantee::EverySync).during(context())?;
         mount.stop()?;
     }
     drop(mount);
@@ -239,15 +240,15 @@ impl Load {
     }
 
     /// Verifies the recovered tree against the workers' histories, and makes it the base of the next round.
-    fn judge(&mut self, point: &Path, work: Work, promise: Promise) -> Check {
+    fn verify(&mut self, point: &Path, work: Work, guarantee: Guarantee) -> Check {
         let mut judged = Vec::new();
         for (index, ((folder, base), steps)) in folders(point).iter().zip(&mut self.folders).zip(work).enumerate() {
             let found = tree::read(folder)?;
-            let (survived, now) = verdict::judge(base, &steps, &found, promise).during(format!("worker {index}"))?;
+            let (survived, now) = verdict::verify(base, &steps, &found, guarantee).during(format!("worker {index}"))?;
             *base = now;
             judged.push((steps, survived));
         }
-        verdict::judge_order(&judged)
+        verdict::verify_order(&judged)
     }
 }
 

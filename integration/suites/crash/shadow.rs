@@ -1,13 +1,13 @@
-//! What a folder must look like: the same actions, done in memory.
+//! An in-memory model of a directory, which predicts its state after a sequence of actions.
 
 use std::collections::BTreeMap;
 
 use nexus_harness::tree::{self, Content, Entry, Tree};
 
-/// A change of a folder. Each is one request to the file system, so that a crash leaves it
-/// done or not done. Names are relative to the folder.
+/// A change to the directory. Each is a single request to the file system, so it is atomic in a crash. Names are
+/// relative to the directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "named as the system calls name them")]
+#[allow(missing_docs, reason = "the names are those of the system calls")]
 pub enum Action {
     Create {
         name: String,
@@ -26,7 +26,7 @@ pub enum Action {
         offset: usize,
         len: usize,
     },
-    /// Within what both files have.
+    /// The source range lies within the source file.
     Copy {
         from: String,
         from_offset: usize,
@@ -67,7 +67,7 @@ pub enum Action {
         name: String,
         value: Vec<u8>,
     },
-    /// fsync of a file or directory: makes all before it durable too.
+    /// fsync of a file or directory, which also makes all earlier actions durable.
     Sync {
         name: String,
     },
@@ -90,7 +90,7 @@ struct Node {
     xattr: Option<Vec<u8>>,
 }
 
-/// The folder.
+/// The model of one directory.
 #[derive(Clone, Debug)]
 pub struct Shadow {
     names: BTreeMap<String, u64>,
@@ -98,10 +98,10 @@ pub struct Shadow {
     next: u64,
 }
 
-/// A kind of file, to choose names by.
+/// The kind of file at a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Is {
-    /// Nothing there.
+pub enum FileKind {
+    /// The name does not exist.
     Free,
     /// Regular file.
     File,
@@ -112,19 +112,19 @@ pub enum Is {
 }
 
 impl Shadow {
-    /// An empty folder.
+    /// An empty directory.
     pub fn new() -> Shadow {
         let root = Node { kind: Kind::Dir, mode: 0o755, xattr: None };
         Shadow { names: BTreeMap::from([(String::new(), 0)]), nodes: BTreeMap::from([(0, root)]), next: 1 }
     }
 
-    /// What `name` is.
-    pub fn is(&self, name: &str) -> Is {
+    /// The kind of file at `name`.
+    pub fn is(&self, name: &str) -> FileKind {
         match self.node(name).map(|node| &node.kind) {
-            None => Is::Free,
-            Some(Kind::File { .. }) => Is::File,
-            Some(Kind::Dir) => Is::Dir,
-            Some(Kind::Symlink(_)) => Is::Symlink,
+            None => FileKind::Free,
+            Some(Kind::File { .. }) => FileKind::File,
+            Some(Kind::Dir) => FileKind::Dir,
+            Some(Kind::Symlink(_)) => FileKind::Symlink,
         }
     }
 
@@ -136,7 +136,7 @@ impl Shadow {
         }
     }
 
-    /// Whether two names are one inode.
+    /// Whether two names refer to the same inode.
     pub fn same(&self, a: &str, b: &str) -> bool {
         self.names.get(a) == self.names.get(b)
     }
@@ -147,7 +147,7 @@ impl Shadow {
         self.names.keys().any(|other| other.starts_with(&inside))
     }
 
-    /// Does `action`, which must be possible.
+    /// Applies `action`, which must be valid in the current state.
     pub fn apply(&mut self, action: &Action) {
         match action {
             Action::Create { name } => {
@@ -202,7 +202,7 @@ impl Shadow {
         }
     }
 
-    /// How the folder must look, to be compared with [`tree::read`].
+    /// The expected tree, for comparison with [`tree::read`].
     pub fn tree(&self) -> Tree {
         let mut tree = Tree::new();
         for (name, id) in &self.names {
@@ -270,7 +270,7 @@ impl Shadow {
         }
     }
 
-    /// Moves a name with all below it to a free name.
+    /// Moves a name and its subtree to a free name.
     fn shift(&mut self, from: &str, to: &str) {
         let inside = format!("{from}/");
         let moved: Vec<String> =
@@ -286,7 +286,7 @@ impl Shadow {
         let inside = if name.is_empty() { String::new() } else { format!("{name}/") };
         let direct =
             |other: &&String| other.strip_prefix(&inside).is_some_and(|rest| !rest.is_empty() && !rest.contains('/'));
-        self.names.keys().filter(direct).filter(|other| self.is(other) == Is::Dir).count() as u64
+        self.names.keys().filter(direct).filter(|other| self.is(other) == FileKind::Dir).count() as u64
     }
 }
 
@@ -307,9 +307,9 @@ mod tests {
     use nexus_harness::random::Random;
     use nexus_harness::scratch::Scratch;
 
-    /// The shadow is itself held against a real file system.
+    /// The model itself is checked against the host file system.
     #[test]
-    fn it_does_what_the_machine_does() {
+    fn the_model_matches_the_host_file_system() {
         let scratch = Scratch::new(&std::env::temp_dir(), "shadow").unwrap();
         let root = scratch.folder("w").unwrap();
         let (mut shadow, mut random) = (Shadow::new(), Random::new(11));

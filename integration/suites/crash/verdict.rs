@@ -1,40 +1,39 @@
-//! Decides from what was done and what is there whether a crash lost anything it must not.
+//! Decides whether the state after a crash is one that the durability guarantees allow.
 //!
-//! Each worker's folder must look as after some prefix of its actions (I3), one that holds
-//! at least all that was promised: every acknowledged action after SIGKILL (I1), every one
-//! up to the last acknowledged fsync after power loss (I2). The prefixes together must be a
-//! prefix of what all did: an action that began after another was acknowledged is not there
-//! without it.
+//! Each worker's directory must match some prefix of its actions (invariant I3). That prefix must include every
+//! acknowledged action after SIGKILL (I1), and everything up to the last acknowledged fsync after power loss (I2).
+//! Together the prefixes must form a prefix of the global order: an action that started after another was acknowledged
+//! cannot survive without it.
 
 use crate::crash::shadow::{Action, Shadow};
 use crate::crash::worker::Step;
 use nexus_harness::failure::{Check, Stop};
 use nexus_harness::tree::{self, Tree};
 
-/// What an acknowledgement promises.
+/// What an acknowledgement guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Promise {
+pub enum Guarantee {
     /// The action survives.
     EveryAction,
     /// The actions before an fsync survive.
     EverySync,
 }
 
-/// How many of a worker's actions survived: at least and at most, as some change nothing.
+/// Bounds on how many of a worker's actions survived. They can differ because some actions change nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Survived {
-    /// Certainly there.
+    /// At least this many survived.
     pub least: usize,
-    /// More are certainly not.
+    /// At most this many survived.
     pub most: usize,
 }
 
-/// Finds which prefix of `steps` from `base` on `found` shows. Answers the folder after it.
-pub fn judge(base: &Shadow, steps: &[Step], found: &Tree, promise: Promise) -> Check<(Survived, Shadow)> {
-    let promised = steps.iter().rposition(|step| {
-        step.acked.is_some() && (promise == Promise::EveryAction || matches!(step.action, Action::Sync { .. }))
+/// Finds the prefix of `steps` that turns `base` into `found`. Returns its bounds and the resulting model.
+pub fn verify(base: &Shadow, steps: &[Step], found: &Tree, guarantee: Guarantee) -> Check<(Survived, Shadow)> {
+    let guaranteed = steps.iter().rposition(|step| {
+        step.acked.is_some() && (guarantee == Guarantee::EveryAction || matches!(step.action, Action::Sync { .. }))
     });
-    let promised = promised.map_or(0, |index| index + 1);
+    let guaranteed = guaranteed.map_or(0, |index| index + 1);
     let mut shadow = base.clone();
     let mut survived: Option<(Survived, Shadow)> = None;
     let mut closest: Option<(usize, Vec<String>)> = None;
@@ -47,18 +46,18 @@ pub fn judge(base: &Shadow, steps: &[Step], found: &Tree, promise: Promise) -> C
             closest = Some((count, differences));
         }
     };
-    if promised == 0 {
+    if guaranteed == 0 {
         look(0, &shadow);
     }
     for (index, step) in steps.iter().enumerate() {
-        if index >= promised {
+        if index >= guaranteed {
             for part in parts(&step.action) {
                 shadow.apply(&part);
                 look(index, &shadow);
             }
         }
         shadow.apply(&step.action);
-        if index + 1 >= promised {
+        if index + 1 >= guaranteed {
             look(index + 1, &shadow);
         }
     }
@@ -66,7 +65,7 @@ pub fn judge(base: &Shadow, steps: &[Step], found: &Tree, promise: Promise) -> C
         let (count, lines) = closest.unwrap_or_default();
         let last: Vec<String> = steps.iter().take(count).rev().take(4).map(|step| brief(&step.action)).collect();
         Stop::Failed(format!(
-            "{} actions, {promised} promised: the folder looks like no prefix of them; closest is {count} \
+            "{} actions, {guaranteed} guaranteed: the directory matches no prefix of them; closest is {count} \
              (last of them, backwards: {}), found against expected: {}",
             steps.len(),
             last.join(", "),
@@ -75,8 +74,8 @@ pub fn judge(base: &Shadow, steps: &[Step], found: &Tree, promise: Promise) -> C
     })
 }
 
-/// The heads of an action that the kernel may ask for in several requests: of a write, all
-/// that end with a page of the file. Each contains the one before.
+/// The partial forms of an action that Linux may split into several requests: for a write, each prefix that ends at a
+/// page boundary, shortest first.
 fn parts(action: &Action) -> Vec<Action> {
     const PAGE: usize = 4096;
     let Action::Write { name, offset, bytes } = action else { return Vec::new() };
@@ -86,8 +85,8 @@ fn parts(action: &Action) -> Vec<Action> {
     heads.map(|bytes| Action::Write { name: name.clone(), offset: *offset, bytes }).collect()
 }
 
-/// Holds the workers' prefixes against each other.
-pub fn judge_order(workers: &[(Vec<Step>, Survived)]) -> Check {
+/// Checks that the workers' prefixes are consistent with the global order.
+pub fn verify_order(workers: &[(Vec<Step>, Survived)]) -> Check {
     let newest =
         workers.iter().flat_map(|(steps, survived)| steps.iter().take(survived.least)).max_by_key(|step| step.started);
     let Some(newest) = newest else { return Ok(()) };
@@ -95,7 +94,7 @@ pub fn judge_order(workers: &[(Vec<Step>, Survived)]) -> Check {
         let lost = steps.iter().skip(survived.most).find(|step| step.acked.is_some_and(|acked| acked < newest.started));
         if let Some(lost) = lost {
             return Err(Stop::Failed(format!(
-                "no prefix: {} of worker {index} was acknowledged before {} began, which is there without it",
+                "no prefix: {} of worker {index} was acknowledged before {} began, but only the latter survived",
                 brief(&lost.action),
                 brief(&newest.action)
             )));
@@ -139,20 +138,20 @@ mod tests {
 
     #[test]
     fn a_lost_acknowledged_action_is_found() {
-        assert!(judge(&Shadow::new(), &steps(4), &after(3), Promise::EveryAction).is_err());
-        assert!(judge(&Shadow::new(), &steps(4), &after(4), Promise::EveryAction).is_ok());
+        assert!(verify(&Shadow::new(), &steps(4), &after(3), Guarantee::EveryAction).is_err());
+        assert!(verify(&Shadow::new(), &steps(4), &after(4), Guarantee::EveryAction).is_ok());
     }
 
     #[test]
-    fn the_one_in_flight_may_be_there_or_not() {
+    fn an_action_in_flight_may_or_may_not_survive() {
         for count in [3, 4] {
-            let (survived, _) = judge(&Shadow::new(), &steps(3), &after(count), Promise::EveryAction).unwrap();
+            let (survived, _) = verify(&Shadow::new(), &steps(3), &after(count), Guarantee::EveryAction).unwrap();
             assert_eq!(survived.most, count);
         }
     }
 
     #[test]
-    fn a_write_in_flight_may_be_there_up_to_a_page() {
+    fn a_write_in_flight_may_survive_up_to_a_page_boundary() {
         let base = {
             let mut shadow = Shadow::new();
             shadow.apply(&Action::Create { name: "a".into() });
@@ -165,29 +164,29 @@ mod tests {
             shadow.apply(&write(len));
             let found = if len == 0 { base.tree() } else { shadow.tree() };
             let steps = std::slice::from_ref(&step);
-            assert_eq!(judge(&base, steps, &found, Promise::EveryAction).is_ok(), fine, "{len}");
+            assert_eq!(verify(&base, steps, &found, Guarantee::EveryAction).is_ok(), fine, "{len}");
         }
     }
 
     #[test]
-    fn power_loss_may_take_what_was_not_synced_but_no_more() {
+    fn power_loss_may_lose_only_unsynced_actions() {
         let base = Shadow::new();
-        assert!(judge(&base, &steps(4), &after(3), Promise::EverySync).is_ok());
-        assert!(judge(&base, &steps(4), &after(1), Promise::EverySync).is_err());
+        assert!(verify(&base, &steps(4), &after(3), Guarantee::EverySync).is_ok());
+        assert!(verify(&base, &steps(4), &after(1), Guarantee::EverySync).is_err());
     }
 
     #[test]
-    fn a_gap_is_no_prefix() {
+    fn a_state_with_a_gap_is_rejected() {
         let mut gap = Shadow::new();
         gap.apply(&Action::Create { name: "b".into() });
-        assert!(judge(&Shadow::new(), &steps(0), &gap.tree(), Promise::EveryAction).is_err());
+        assert!(verify(&Shadow::new(), &steps(0), &gap.tree(), Guarantee::EveryAction).is_err());
     }
 
     #[test]
     fn workers_must_agree_on_the_order() {
         let lost = (steps(4), Survived { least: 0, most: 0 });
         let kept = (steps(4), Survived { least: 4, most: 4 });
-        assert!(judge_order(&[lost, kept.clone()]).is_err());
-        assert!(judge_order(&[kept.clone(), kept]).is_ok());
+        assert!(verify_order(&[lost, kept.clone()]).is_err());
+        assert!(verify_order(&[kept.clone(), kept]).is_ok());
     }
 }

@@ -1,5 +1,5 @@
-//! A worker: makes random, always possible actions in a folder of its own, and notes the
-//! order in which they were started and acknowledged.
+//! A worker that performs random valid actions in its own directory, and records when each started and was
+//! acknowledged.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -9,36 +9,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 
-use crate::crash::shadow::{Action, Is, Shadow, XATTR};
+use crate::crash::shadow::{Action, FileKind, Shadow, XATTR};
 use nexus_harness::close::close;
 use nexus_harness::random::Random;
 
-/// An action with its place in the order of all workers' actions.
+/// An action, with its position in the global order of events.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// What was done.
+    /// The action.
     pub action: Action,
-    /// Number of the event of its start.
+    /// The sequence number of its start.
     pub started: u64,
-    /// Number of the event of its acknowledgement, if it came.
+    /// The sequence number of its acknowledgement, if there was one.
     pub acked: Option<u64>,
 }
 
 /// What all workers share.
 #[derive(Default)]
 pub struct Shared {
-    /// Numbers of events.
+    /// The source of sequence numbers.
     pub events: AtomicU64,
-    /// Actions acknowledged.
+    /// The number of acknowledged actions.
     pub acked: AtomicU64,
-    /// From now on the file system may fail.
+    /// Set just before the crash. Errors are expected from then on.
     pub cut: AtomicBool,
-    /// All are to end.
+    /// Set when the workers must stop.
     pub stop: AtomicBool,
 }
 
-/// Makes actions until one fails or `shared.stop` is set. Answers all, and the error of the
-/// last, if it came before the cut.
+/// Performs actions until one fails or `shared.stop` is set. Returns them all, and the last one's error if it came
+/// before the crash.
 pub fn run(
     root: &Path,
     mut shadow: Shadow,
@@ -63,7 +63,7 @@ pub fn run(
     (steps, None)
 }
 
-/// A random action that is possible in `shadow`.
+/// Picks a random action that is valid in `shadow`.
 pub fn choose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Action {
     loop {
         if let Some(action) = propose(shadow, random, max_bytes) {
@@ -83,16 +83,17 @@ fn a_name(random: &mut Random) -> String {
 fn propose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Option<Action> {
     let (name, other) = (a_name(random), a_name(random));
     let folder = format!("d{}", random.below(3));
-    let parent_is_there = |name: &str| name.split_once('/').is_none_or(|(parent, _)| shadow.is(parent) == Is::Dir);
-    let file = |name: &str| shadow.is(name) == Is::File;
+    let parent_is_there =
+        |name: &str| name.split_once('/').is_none_or(|(parent, _)| shadow.is(parent) == FileKind::Dir);
+    let file = |name: &str| shadow.is(name) == FileKind::File;
     let offset = random.below(max_bytes as u64 / 2) as usize;
     let len = 1 + random.below(max_bytes as u64 / 4) as usize;
     if !parent_is_there(&name) {
         let (folder, _) = name.split_once('/')?;
-        return (shadow.is(folder) == Is::Free).then(|| Action::MakeDir { name: folder.to_owned() });
+        return (shadow.is(folder) == FileKind::Free).then(|| Action::MakeDir { name: folder.to_owned() });
     }
     match random.weighted([12, 14, 4, 3, 3, 2, 5, 8, 2, 3, 2, 3, 3, 5]) {
-        0 => (shadow.is(&name) == Is::Free).then_some(Action::Create { name }),
+        0 => (shadow.is(&name) == FileKind::Free).then_some(Action::Create { name }),
         1 => file(&name).then(|| {
             let offset = if random.one_in(2) { shadow.size(&name).min(max_bytes) } else { offset };
             Action::Write { name, offset, bytes: random.bytes(len) }
@@ -110,37 +111,37 @@ fn propose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Option<Act
                 len,
             })
         }
-        5 => (shadow.is(&folder) == Is::Dir && !shadow.has_entries(&folder))
+        5 => (shadow.is(&folder) == FileKind::Dir && !shadow.has_entries(&folder))
             .then_some(Action::RemoveDir { name: folder }),
-        6 => matches!(shadow.is(&name), Is::File | Is::Symlink).then_some(Action::Unlink { name }),
-        7 => (shadow.is(&name) != Is::Free && parent_is_there(&other))
+        6 => matches!(shadow.is(&name), FileKind::File | FileKind::Symlink).then_some(Action::Unlink { name }),
+        7 => (shadow.is(&name) != FileKind::Free && parent_is_there(&other))
             .then_some(Action::Rename { from: name, to: other }),
-        8 => (shadow.is(&name) != Is::Free && shadow.is(&other) != Is::Free)
+        8 => (shadow.is(&name) != FileKind::Free && shadow.is(&other) != FileKind::Free)
             .then_some(Action::Exchange { from: name, to: other }),
-        9 => (file(&name) && parent_is_there(&other) && shadow.is(&other) == Is::Free)
+        9 => (file(&name) && parent_is_there(&other) && shadow.is(&other) == FileKind::Free)
             .then_some(Action::Link { from: name, to: other }),
-        10 => (shadow.is(&name) == Is::Free).then_some(Action::Symlink { target: other, name }),
+        10 => (shadow.is(&name) == FileKind::Free).then_some(Action::Symlink { target: other, name }),
         11 => file(&name).then(|| Action::Chmod { name, mode: 0o600 | random.below(0o200) as u32 }),
         12 => file(&name).then(|| {
             let len = random.below(300) as usize;
             Action::SetXattr { name, value: random.bytes(len) }
         }),
         _ if random.one_in(2) => file(&name).then_some(Action::Sync { name }),
-        _ => (shadow.is(&folder) == Is::Dir).then_some(Action::Sync { name: folder }),
+        _ => (shadow.is(&folder) == FileKind::Dir).then_some(Action::Sync { name: folder }),
     }
 }
 
-/// Does it for real.
+/// Performs the action on the real directory.
 pub fn perform(root: &Path, action: &Action) -> io::Result<()> {
     let at = |name: &str| root.join(name);
     let open = |name: &str| OpenOptions::new().read(true).write(true).open(at(name));
-    // A zone promises what is done to an open file only when that is closed.
+    // In a zone, changes through a descriptor are guaranteed only after close.
     let change = |name: &str, how: &dyn Fn(&File) -> io::Result<()>| {
         let file = open(name)?;
         how(&file)?;
         close(file)
     };
-    let whole = |done: usize, len: usize| if done == len { Ok(()) } else { Err(io::Error::other("cut short")) };
+    let whole = |done: usize, len: usize| if done == len { Ok(()) } else { Err(io::Error::other("short transfer")) };
     match action {
         Action::Create { name } => {
             let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(at(name))?;

@@ -1,4 +1,4 @@
-//! A client: a thread that makes calls in a node's mount, and writes down what it was told.
+//! A client thread that makes random calls on one node's mount and records their results.
 
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,50 +9,50 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use crate::history::record::{Call, Key, Line, Moved, NEVER};
+use crate::history::record::{Call, Key, Moved, NEVER, Operation};
 use nexus_harness::close::close;
 use nexus_harness::cluster::MARKER;
 use nexus_harness::random::Random;
 
-/// Times that a register's value is written, so that half a write would show.
+/// How many times a register's value is repeated in its file, so that a torn write would show.
 const COPIES: usize = 64;
-/// Things of each kind that are in use at once.
+/// The number of keys of each kind that are in use at once.
 const AT_ONCE: u64 = 2;
-/// How long they are.
+/// How long a key stays in use.
 const EPOCH: Duration = Duration::from_millis(1500);
-/// How long only one node's clients change things, where they take turns.
+/// How long each node's turn lasts in [`Order::Turns`].
 const TURN: Duration = Duration::from_millis(4100);
 
-/// How clients of several nodes go about their work.
+/// How the work is divided among the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// All do everything at the same time.
+    /// All clients work on all keys concurrently.
     Mixed,
-    /// The nodes take turns, and the others only look now and then.
+    /// The nodes take turns to write, and the others read occasionally.
     Turns,
-    /// Each node has a directory, in which the others work now and then.
+    /// Each node has its own directory, which the others use occasionally.
     Homes,
 }
 
 /// What all clients share.
-pub struct Common {
+pub struct Shared {
     began: Instant,
-    /// Values and names that were never used before.
+    /// The source of unique values and names.
     next: AtomicU64,
-    /// Told to end.
+    /// Set when the clients must stop.
     pub stop: AtomicBool,
     order: Order,
-    /// How many nodes there are.
+    /// The number of nodes.
     nodes: usize,
 }
 
-impl Common {
-    /// At the beginning of a record. Unless all is mixed, what anybody is told counts once it is synced.
-    pub fn new(order: Order, nodes: usize) -> Common {
-        Common { began: Instant::now(), next: AtomicU64::new(1), stop: AtomicBool::new(false), order, nodes }
+impl Shared {
+    /// Starts a history. Except in [`Order::Mixed`], a result counts only once it is synced.
+    pub fn new(order: Order, nodes: usize) -> Shared {
+        Shared { began: Instant::now(), next: AtomicU64::new(1), stop: AtomicBool::new(false), order, nodes }
     }
 
-    /// Which node's directory a thing is in.
+    /// The node whose directory holds the key.
     fn home(&self, key: Key) -> usize {
         let (Key::Register(number) | Key::Log(number) | Key::Names(number)) = key;
         if self.order == Order::Homes { number as usize % self.nodes } else { 0 }
@@ -71,52 +71,52 @@ impl Common {
 pub struct Client<'a> {
     number: usize,
     zone: PathBuf,
-    common: &'a Common,
+    shared: &'a Shared,
     random: Random,
-    /// The directory that it worked in last, and whose that is.
+    /// The directory that it last used, and the node that owns it.
     root: Option<(usize, OwnedFd)>,
-    /// What it did.
-    pub record: Vec<Line>,
-    /// What is wrong by itself, whatever the order.
+    /// Its history.
+    pub record: Vec<Operation>,
+    /// Violations that need no ordering to detect, such as torn reads.
     pub wrong: Vec<String>,
-    /// Calls that failed without having done anything.
+    /// The number of calls that failed without any effect.
     pub refused: usize,
 }
 
-/// What became of a call.
+/// The outcome of a call.
 enum Done {
-    /// This.
-    So(Call),
-    /// Nobody knows; this if it was done.
-    Perhaps(Call),
-    /// Nothing.
-    Not,
+    /// It completed with this result.
+    Completed(Call),
+    /// It is indeterminate, and had this effect if it had any.
+    Indeterminate(Call),
+    /// It had no effect.
+    NoEffect,
 }
 
 impl<'a> Client<'a> {
-    /// A client of the zone that is mounted there.
-    pub fn new(number: usize, zone: PathBuf, seed: u64, common: &'a Common) -> Client<'a> {
+    /// Creates a client of the zone that is mounted at `zone`.
+    pub fn new(number: usize, zone: PathBuf, seed: u64, shared: &'a Shared) -> Client<'a> {
         let random = Random::new(seed.wrapping_mul(1000).wrapping_add(number as u64));
         let (record, wrong) = (Vec::new(), Vec::new());
-        Client { number, zone, common, random, root: None, record, wrong, refused: 0 }
+        Client { number, zone, shared, random, root: None, record, wrong, refused: 0 }
     }
 
-    /// Which of so many nodes it is at.
+    /// The index of the client's node.
     pub fn node(&self, nodes: usize) -> usize {
         self.number.checked_rem(nodes).unwrap_or(0)
     }
 
-    /// Makes calls until told to stop, in a thread of its own.
+    /// Makes calls until `stop` is set. It must run in its own thread.
     pub fn run(&mut self) {
         if let Err(errno) = own_descriptors() {
-            self.wrong.push(format!("a thread cannot have descriptors of its own: {errno}"));
+            self.wrong.push(format!("cannot unshare the descriptor table: {errno}"));
         }
-        while !self.common.stop.load(Ordering::Relaxed) {
-            let epoch = self.common.began.elapsed().as_millis() / EPOCH.as_millis();
-            let number = match self.common.order {
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            let epoch = self.shared.began.elapsed().as_millis() / EPOCH.as_millis();
+            let number = match self.shared.order {
                 Order::Mixed | Order::Turns => epoch as u64 * AT_ONCE + self.random.below(AT_ONCE),
                 Order::Homes => {
-                    let nodes = self.common.nodes as u64;
+                    let nodes = self.shared.nodes as u64;
                     let home = if self.random.one_in(200) {
                         self.random.below(nodes)
                     } else {
@@ -131,17 +131,17 @@ impl<'a> Client<'a> {
                 1 => Key::Log(number),
                 _ => Key::Names(number),
             };
-            let turn = (self.common.began.elapsed().as_millis() / TURN.as_millis()) as usize;
-            if self.common.order == Order::Turns && turn % self.common.nodes != self.node(self.common.nodes) {
+            let turn = (self.shared.began.elapsed().as_millis() / TURN.as_millis()) as usize;
+            if self.shared.order == Order::Turns && turn % self.shared.nodes != self.node(self.shared.nodes) {
                 self.look_at(key);
                 std::thread::sleep(Duration::from_millis(300 + self.random.below(4000)));
                 continue;
             }
             self.call(key);
-            // So that there is no more of each thing than can be judged.
+            // Keep each key's history small enough to check.
             std::thread::sleep(Duration::from_micros(self.random.below(6000)));
         }
-        // It is one of this thread's.
+        // The descriptor is valid only in this thread.
         self.root = None;
     }
 
@@ -154,7 +154,7 @@ impl<'a> Client<'a> {
         });
     }
 
-    /// Reads everything that anybody was told of, or has to do with.
+    /// Reads the final state of every key.
     pub fn read_all(&mut self, keys: &[Key]) {
         for key in keys {
             match key {
@@ -169,10 +169,10 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Makes and removes a file; whether that works.
+    /// Whether creating, writing and removing a file works.
     pub fn is_served(&mut self) -> bool {
         let Some(root) = self.root(0) else { return false };
-        let name = format!("served-{}", self.common.fresh());
+        let name = format!("served-{}", self.shared.fresh());
         let made = open(&root, &name, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY);
         let done = made.and_then(|file| rustix::io::write(&file, b"x")).and_then(|_| unlink(&root, &name));
         self.root = done.is_ok().then_some((0, root));
@@ -196,49 +196,50 @@ impl<'a> Client<'a> {
         });
     }
 
-    /// Makes one call and writes it down.
+    /// Makes one call and records it.
     fn note(&mut self, key: Key, call: impl FnOnce(&mut Self, &OwnedFd) -> Done) {
-        let home = self.common.home(key);
+        let home = self.shared.home(key);
         let Some(root) = self.root(home) else {
             std::thread::sleep(Duration::from_millis(20));
             return;
         };
-        let start = self.common.now();
+        let start = self.shared.now();
         let done = call(self, &root);
         let done = self.settle(&root, done);
-        let end = self.common.now();
-        self.root = matches!(done, Done::So(_)).then_some((home, root));
+        let end = self.shared.now();
+        self.root = matches!(done, Done::Completed(_)).then_some((home, root));
         let (call, end) = match done {
-            Done::So(call) => (call, end),
-            Done::Perhaps(call) => (call, NEVER),
-            Done::Not => {
+            Done::Completed(call) => (call, end),
+            Done::Indeterminate(call) => (call, NEVER),
+            Done::NoEffect => {
                 self.refused += 1;
                 return;
             }
         };
-        self.record.push(Line { client: self.number, key, call, start, end });
+        self.record.push(Operation { client: self.number, key, call, start, end });
     }
 
-    /// Whether it is durable what was done to a file, or read of it, where that counts.
+    /// Syncs the file if the mode requires that, and returns whether its state is durable.
     fn is_synced(&self, file: &OwnedFd) -> bool {
-        self.common.order == Order::Mixed || rustix::fs::fsync(file).is_ok()
+        self.shared.order == Order::Mixed || rustix::fs::fsync(file).is_ok()
     }
 
-    /// What a call comes to whose names may not be durable.
+    /// Syncs the directory, and downgrades the outcome if that fails.
     fn settle(&self, root: &OwnedFd, done: Done) -> Done {
         match done {
-            Done::So(call) if !self.is_synced(root) => {
+            Done::Completed(call) if !self.is_synced(root) => {
                 if call.changes() {
-                    Done::Perhaps(call)
+                    Done::Indeterminate(call)
                 } else {
-                    Done::Not
+                    Done::NoEffect
                 }
             }
             done => done,
         }
     }
 
-    /// The zone's root, or a node's directory in it; looked up anew after anything went wrong, as its mount may be another.
+    /// Opens the zone's root, or a node's directory in it. It is reopened after any error, because the zone may have
+    /// been remounted.
     fn root(&mut self, home: usize) -> Option<OwnedFd> {
         if let Some((_, root)) = self.root.take_if(|(last, _)| *last == home) {
             return Some(root);
@@ -246,21 +247,21 @@ impl<'a> Client<'a> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(&self.zone, flags, Mode::empty()).ok()?;
         rustix::fs::accessat(&root, MARKER, rustix::fs::Access::EXISTS, AtFlags::empty()).ok()?;
-        match self.common.order {
+        match self.shared.order {
             Order::Mixed | Order::Turns => Some(root),
             Order::Homes => rustix::fs::openat(&root, format!("home-{home}"), flags, Mode::empty()).ok(),
         }
     }
 
     fn write_register(&mut self, root: &OwnedFd, key: Key) -> Done {
-        let value = self.common.fresh();
-        let Ok(file) = open(root, &name(key, 0), OFlags::CREATE | OFlags::WRONLY) else { return Done::Not };
+        let value = self.shared.fresh();
+        let Ok(file) = open(root, &name(key, 0), OFlags::CREATE | OFlags::WRONLY) else { return Done::NoEffect };
         let bytes = value.to_be_bytes().repeat(COPIES);
         match rustix::io::pwrite(&file, &bytes, 0) {
             Ok(written) if written == bytes.len() && self.is_synced(&file) && close(file).is_ok() => {
-                Done::So(Call::Write(value))
+                Done::Completed(Call::Write(value))
             }
-            _ => Done::Perhaps(Call::Write(value)),
+            _ => Done::Indeterminate(Call::Write(value)),
         }
     }
 
@@ -268,74 +269,74 @@ impl<'a> Client<'a> {
         let bytes = match self.read(root, &name(key, 0)) {
             Ok(bytes) => bytes,
             Err(Errno::NOENT) => Vec::new(),
-            Err(_) => return Done::Not,
+            Err(_) => return Done::NoEffect,
         };
         let values = numbers(&bytes);
         let value = values.first().copied().unwrap_or(0);
         if bytes.len() % (8 * COPIES) != 0 || values.iter().any(|other| *other != value) {
-            self.wrong.push(format!("{key:?} was read half-way: {} bytes, {values:?}", bytes.len()));
+            self.wrong.push(format!("{key:?} had a torn read: {} bytes, {values:?}", bytes.len()));
         }
-        Done::So(Call::Read(value))
+        Done::Completed(Call::Read(value))
     }
 
     fn append(&mut self, root: &OwnedFd, key: Key) -> Done {
-        let value = self.common.fresh();
+        let value = self.shared.fresh();
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::APPEND;
-        let Ok(file) = open(root, &name(key, 0), flags) else { return Done::Not };
+        let Ok(file) = open(root, &name(key, 0), flags) else { return Done::NoEffect };
         match rustix::io::write(&file, &value.to_be_bytes()) {
-            Ok(8) if self.is_synced(&file) && close(file).is_ok() => Done::So(Call::Append(value)),
-            _ => Done::Perhaps(Call::Append(value)),
+            Ok(8) if self.is_synced(&file) && close(file).is_ok() => Done::Completed(Call::Append(value)),
+            _ => Done::Indeterminate(Call::Append(value)),
         }
     }
 
     fn read_log(&mut self, root: &OwnedFd, key: Key) -> Done {
         match self.read(root, &name(key, 0)) {
-            Ok(bytes) if bytes.len().is_multiple_of(8) => Done::So(Call::ReadLog(numbers(&bytes))),
+            Ok(bytes) if bytes.len().is_multiple_of(8) => Done::Completed(Call::ReadLog(numbers(&bytes))),
             Ok(bytes) => {
-                self.wrong.push(format!("{key:?} has {} bytes, of appends of 8", bytes.len()));
-                Done::Not
+                self.wrong.push(format!("{key:?} has {} bytes, which is not a multiple of 8", bytes.len()));
+                Done::NoEffect
             }
-            Err(Errno::NOENT) => Done::So(Call::ReadLog(Vec::new())),
-            Err(_) => Done::Not,
+            Err(Errno::NOENT) => Done::Completed(Call::ReadLog(Vec::new())),
+            Err(_) => Done::NoEffect,
         }
     }
 
     fn make(&mut self, root: &OwnedFd, key: Key, slot: usize) -> Done {
         match open(root, &name(key, slot), OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY) {
-            Ok(file) => Done::So(Call::Make { slot, file: ino(&file), won: true }),
-            Err(Errno::EXIST) => Done::So(Call::Make { slot, file: None, won: false }),
-            Err(_) => Done::Perhaps(Call::Make { slot, file: None, won: true }),
+            Ok(file) => Done::Completed(Call::Make { slot, file: ino(&file), won: true }),
+            Err(Errno::EXIST) => Done::Completed(Call::Make { slot, file: None, won: false }),
+            Err(_) => Done::Indeterminate(Call::Make { slot, file: None, won: true }),
         }
     }
 
     fn put(&mut self, root: &OwnedFd, key: Key, slot: usize) -> Done {
-        let own = format!("new-{}", self.common.fresh());
+        let own = format!("new-{}", self.shared.fresh());
         let made = open(root, &own, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY);
-        let Some(file) = made.ok().and_then(|file| ino(&file)) else { return Done::Not };
+        let Some(file) = made.ok().and_then(|file| ino(&file)) else { return Done::NoEffect };
         let call = Call::Put { slot, file };
         match rustix::fs::renameat(root, &own, root, name(key, slot)) {
-            Ok(()) => Done::So(call),
-            Err(_) => Done::Perhaps(call),
+            Ok(()) => Done::Completed(call),
+            Err(_) => Done::Indeterminate(call),
         }
     }
 
     fn take(&mut self, root: &OwnedFd, key: Key, slot: usize) -> Done {
-        let own = format!("taken-{}", self.common.fresh());
+        let own = format!("taken-{}", self.shared.fresh());
         match rustix::fs::renameat(root, name(key, slot), root, &own) {
             Ok(()) => {
                 let taken = open(root, &own, OFlags::PATH).ok();
-                Done::So(Call::Take { slot, file: taken.and_then(|file| ino(&file)), won: true })
+                Done::Completed(Call::Take { slot, file: taken.and_then(|file| ino(&file)), won: true })
             }
-            Err(Errno::NOENT) => Done::So(Call::Take { slot, file: None, won: false }),
-            Err(_) => Done::Perhaps(Call::Take { slot, file: None, won: true }),
+            Err(Errno::NOENT) => Done::Completed(Call::Take { slot, file: None, won: false }),
+            Err(_) => Done::Indeterminate(Call::Take { slot, file: None, won: true }),
         }
     }
 
     fn remove(&mut self, root: &OwnedFd, key: Key, slot: usize) -> Done {
         match unlink(root, &name(key, slot)) {
-            Ok(()) => Done::So(Call::Unlink { slot, won: true }),
-            Err(Errno::NOENT) => Done::So(Call::Unlink { slot, won: false }),
-            Err(_) => Done::Perhaps(Call::Unlink { slot, won: true }),
+            Ok(()) => Done::Completed(Call::Unlink { slot, won: true }),
+            Err(Errno::NOENT) => Done::Completed(Call::Unlink { slot, won: false }),
+            Err(_) => Done::Indeterminate(Call::Unlink { slot, won: true }),
         }
     }
 
@@ -345,12 +346,12 @@ impl<'a> Client<'a> {
             Ok(()) => Moved::Done,
             Err(Errno::NOENT) => Moved::NoSource,
             Err(Errno::EXIST) => Moved::TargetThere,
-            Err(_) => return Done::Perhaps(Call::Move { from, answer: Moved::Done }),
+            Err(_) => return Done::Indeterminate(Call::Move { from, answer: Moved::Done }),
         };
-        Done::So(Call::Move { from, answer })
+        Done::Completed(Call::Move { from, answer })
     }
 
-    /// Reads a file by one call as long as it has less than a page: two could see two states.
+    /// Reads a file of less than a page with a single call, because two calls could see two states.
     fn read(&self, root: &OwnedFd, name: &str) -> Result<Vec<u8>, Errno> {
         let file = open(root, name, OFlags::RDONLY)?;
         let (mut bytes, mut page) = (Vec::new(), [0; 4096]);
@@ -363,16 +364,16 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// By opening the file, or only its name.
+    /// Looks a name up, with a real open or with `O_PATH`.
     fn look(&mut self, root: &OwnedFd, key: Key, slot: usize, open_it: bool) -> Done {
         let how = if open_it { OFlags::RDONLY } else { OFlags::PATH };
         match open(root, &name(key, slot), how) {
             Ok(file) => match ino(&file) {
-                Some(number) => Done::So(Call::Look { slot, file: Some(number) }),
-                None => Done::Not,
+                Some(number) => Done::Completed(Call::Look { slot, file: Some(number) }),
+                None => Done::NoEffect,
             },
-            Err(Errno::NOENT) => Done::So(Call::Look { slot, file: None }),
-            Err(_) => Done::Not,
+            Err(Errno::NOENT) => Done::Completed(Call::Look { slot, file: None }),
+            Err(_) => Done::NoEffect,
         }
     }
 }
@@ -393,11 +394,12 @@ fn unlink(root: &OwnedFd, name: &str) -> Result<(), Errno> {
     rustix::fs::unlinkat(root, name, AtFlags::empty())
 }
 
-/// Has descriptors of this thread be its own. Else a program that the suite starts would get a copy of each that is
-/// open, and close it as it begins: which waits for ever where the daemon is suspended that the program is to go on.
-#[expect(unsafe_code, reason = "descriptors of other threads mean nothing afterwards, or something else")]
+/// Gives this thread its own descriptor table. Otherwise a program that the suite starts would inherit the client's
+/// descriptors and close them at exec, which blocks forever if their daemon is suspended and that program is meant to
+/// resume it.
+#[expect(unsafe_code, reason = "other threads' descriptors are invalid in this thread afterwards")]
 fn own_descriptors() -> Result<(), Errno> {
-    // SAFETY: a client has no descriptor at this point, and gives none away.
+    // SAFETY: a client holds no descriptor at this point, and never passes one to another thread.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::FILES) }
 }
 
@@ -405,7 +407,7 @@ fn numbers(bytes: &[u8]) -> Vec<u64> {
     bytes.as_chunks::<8>().0.iter().map(|chunk| u64::from_be_bytes(*chunk)).collect()
 }
 
-/// A file's number as the kernel has it, without asking the file system.
+/// A file's inode number as Linux has cached it, without a request to the file system.
 fn ino(file: &OwnedFd) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd())).ok()?;
     text.lines().find_map(|line| line.strip_prefix("ino:"))?.trim().parse().ok()

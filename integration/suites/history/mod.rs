@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use client::{Client, Common, Order};
+use client::{Client, Order, Shared};
 use nexus_harness::case::{Case, Tally};
 use nexus_harness::cluster::Cluster;
 use nexus_harness::failure::{Check, Stop, ensure};
 use nexus_harness::lab::{ASYNC, Lab};
-use record::{Key, Line};
+use record::{Key, Operation};
 
 /// How long faults are injected in each run.
 const RUN: Duration = Duration::from_secs(20);
@@ -96,34 +96,34 @@ fn one_seed(lab: &Lab, seed: u64, members: (usize, usize), order: Order) -> Chec
         Order::Turns | Order::Homes => format!("consistency=strict,{ASYNC}"),
     };
     let cluster = Cluster::on_hosts(lab, members, &options)?;
-    let outcome = trouble(&cluster, seed, order);
+    let outcome = run_with_faults(&cluster, seed, order);
     if outcome.is_err() {
-        println!("    the end of each daemon's log:\n{}", cluster.last_words());
+        println!("    the end of each daemon's log:\n{}", cluster.log_tail());
     }
     outcome?;
     cluster.finish()
 }
 
-fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
+fn run_with_faults(cluster: &Cluster, seed: u64, order: Order) -> Check {
     let nodes = cluster.with_files();
-    let common = Common::new(order, nodes);
+    let shared = Shared::new(order, nodes);
     if order == Order::Homes {
         (0..nodes).try_for_each(|node| std::fs::create_dir(cluster.zone(0).join(format!("home-{node}"))))?;
     }
     let events = schedule::schedule(seed, cluster.node_count(), RUN);
     let mut clients: Vec<Client<'_>> =
-        (0..nodes * CLIENTS).map(|number| Client::new(number, cluster.zone(number % nodes), seed, &common)).collect();
+        (0..nodes * CLIENTS).map(|number| Client::new(number, cluster.zone(number % nodes), seed, &shared)).collect();
     let healed = std::thread::scope(|scope| {
         for client in &mut clients {
             scope.spawn(|| client.run());
         }
         let done = cluster.play(&events, RUN);
-        common.stop.store(true, Ordering::Relaxed);
+        shared.stop.store(true, Ordering::Relaxed);
         // Heal even after an error, or blocked clients would never return.
         let healed = cluster.heal();
         done.and(healed).map(|()| Instant::now())
     })?;
-    let record: Vec<Line> = clients.iter().flat_map(|client| client.record.iter().cloned()).collect();
+    let record: Vec<Operation> = clients.iter().flat_map(|client| client.record.iter().cloned()).collect();
     let keys: Vec<Key> = record.iter().map(|line| line.key).collect::<BTreeSet<_>>().into_iter().collect();
     for client in clients.iter_mut().take(nodes) {
         while !client.is_served() {
@@ -141,12 +141,12 @@ fn trouble(cluster: &Cluster, seed: u64, order: Order) -> Check {
             scope.spawn(|| client.read_all(&keys));
         }
     });
-    let record: Vec<Line> = clients.iter().flat_map(|client| client.record.iter().cloned()).collect();
-    let unclear = record.iter().filter(|line| line.end == record::NEVER).count();
+    let record: Vec<Operation> = clients.iter().flat_map(|client| client.record.iter().cloned()).collect();
+    let indeterminate = record.iter().filter(|line| line.end == record::NEVER).count();
     let refused: usize = clients.iter().map(|client| client.refused).sum();
-    let (things, wrong) = check::check(&record);
+    let (key_count, wrong) = check::check(&record);
     println!(
-        "    seed {seed}: {} faults, {} calls on {things} keys, {unclear} indeterminate, {refused} refused; \
+        "    seed {seed}: {} faults, {} calls on {key_count} keys, {indeterminate} indeterminate, {refused} refused; \
          all served {alive:.1?} after healing",
         events.len() / 2,
         record.len(),

@@ -1,35 +1,36 @@
-//! What the file system promises of each kind of thing, one call after the other.
+//! The sequential specification of each kind of key.
 
-use crate::history::record::{Call, Line, Moved, NEVER};
+use crate::history::record::{Call, Moved, NEVER, Operation};
 
-/// A file whose making nobody answered has no number that is known: this bit, and its line's number.
+/// A file from an indeterminate create has no known inode number. It is identified by this bit and the index of its
+/// call.
 const UNSEEN: u64 = 1 << 63;
 
-/// What a thing is between two calls.
+/// The state of a key between two calls.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum State {
     /// A register's value.
     Value(u64),
     /// The files at two names.
     Slots([Option<u64>; 2]),
-    /// How many of the numbers in the longest read were appended, and what else, in order.
+    /// The appended values, in order.
     Log(Vec<u64>),
 }
 
-/// What a call makes of a state.
+/// The effect of a call on a state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// It can't have had that answer there.
+    /// The call cannot have had its result in this state.
     No,
-    /// It changes nothing.
+    /// The call fits and changes nothing.
     Same,
-    /// It changes it to this.
+    /// The call fits and leads to this state.
     Changed(State),
 }
 
 impl State {
-    /// What it is before the first call.
-    pub fn first(line: &Line) -> State {
+    /// The initial state of the key that `line` refers to.
+    pub fn first(line: &Operation) -> State {
         match line.call {
             Call::Write(_) | Call::Read(_) => State::Value(0),
             Call::Append(_) | Call::ReadLog(_) => State::Log(Vec::new()),
@@ -37,8 +38,8 @@ impl State {
         }
     }
 
-    /// What the call in this line makes of it; `number` is the line's.
-    pub fn after(&self, line: &Line, number: usize) -> Next {
+    /// Applies the call in `line`, whose index is `number`.
+    pub fn after(&self, line: &Operation, number: usize) -> Next {
         match self {
             State::Value(value) => match line.call {
                 Call::Write(new) => Next::Changed(State::Value(new)),
@@ -74,9 +75,9 @@ fn put(mut slots: [Option<u64>; 2], slot: usize, file: Option<u64>) -> Next {
     }
 }
 
-fn after_names(slots: [Option<u64>; 2], line: &Line, unseen: u64) -> Next {
+fn after_names(slots: [Option<u64>; 2], line: &Operation, unseen: u64) -> Next {
     let at = |slot: usize| slots.get(slot).copied().flatten();
-    // What a call that nobody answered did not do, it need not have done.
+    // An indeterminate call is only ever linearized as a success. Otherwise it is left out.
     let is_known = line.end != NEVER;
     match line.call {
         Call::Make { slot, won: false, .. } if is_known => same_if(at(slot).is_some()),
@@ -100,7 +101,7 @@ fn after_names(slots: [Option<u64>; 2], line: &Line, unseen: u64) -> Next {
         Call::Look { slot, file } => match (at(slot), file) {
             (None, None) => Next::Same,
             (Some(there), Some(seen)) if there == seen => Next::Same,
-            // Now its number is known.
+            // The file's inode number is now known.
             (Some(there), Some(seen)) if is_same(there, seen) => put(slots, slot, Some(seen)),
             _ => Next::No,
         },

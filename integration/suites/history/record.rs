@@ -1,14 +1,14 @@
-//! What clients did, and what they were told: the record that the checker judges.
+//! The history of calls and results that the checker verifies.
 
 use std::fmt;
 
-/// The end of a call of which nobody knows what came of it.
+/// The end time of an indeterminate call, whose outcome is unknown.
 pub const NEVER: u64 = u64::MAX;
 
-/// A thing that calls are about. Each is judged by itself.
+/// An object that calls operate on. Each key is checked separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key {
-    /// A file that is read and written as a whole; number.
+    /// A file that is read and written as a whole.
     Register(u32),
     /// Two names, between which files move.
     Names(u32),
@@ -16,33 +16,33 @@ pub enum Key {
     Log(u32),
 }
 
-/// A call and its answer. Numbers of files are their inodes'; `None` where it was not seen.
+/// A call and its result. Files are identified by inode number, which is `None` if it was not observed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Call {
     /// Wrote a register.
     Write(u64),
-    /// Read it.
+    /// Read a register.
     Read(u64),
-    /// Made a file that must not be there; whether it was made.
+    /// Created a file exclusively. `won` is `false` for EEXIST.
     Make { slot: usize, file: Option<u64>, won: bool },
-    /// Put a file in the place of whatever is there.
+    /// Renamed a new file over the name.
     Put { slot: usize, file: u64 },
-    /// Took what is there; whether there was anything.
+    /// Renamed the file away. `won` is `false` for ENOENT.
     Take { slot: usize, file: Option<u64>, won: bool },
-    /// Removed what is there; whether there was anything.
+    /// Unlinked the name. `won` is `false` for ENOENT.
     Unlink { slot: usize, won: bool },
-    /// Looked what is there.
+    /// Looked the name up.
     Look { slot: usize, file: Option<u64> },
-    /// Moved what is at the first name to the other, where nothing must be.
+    /// Renamed one name to the other with `RENAME_NOREPLACE`.
     Move { from: usize, answer: Moved },
     /// Appended a number.
     Append(u64),
-    /// Read all that was appended.
+    /// Read all appended numbers.
     ReadLog(Vec<u64>),
 }
 
 impl Call {
-    /// Whether it has changed anything.
+    /// Whether the call changed the state.
     pub fn changes(&self) -> bool {
         match self {
             Call::Write(_) | Call::Append(_) | Call::Put { .. } => true,
@@ -53,33 +53,33 @@ impl Call {
     }
 }
 
-/// What came of a move.
+/// The result of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Moved {
-    /// It was done.
+    /// Success.
     Done,
-    /// Nothing to move.
+    /// ENOENT.
     NoSource,
-    /// Something was there.
+    /// EEXIST.
     TargetThere,
 }
 
-/// One line of the record. Times are nanoseconds from the beginning.
+/// One call in the history. Times are nanoseconds since the start of the run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Line {
-    /// Who.
+pub struct Operation {
+    /// The client that made the call.
     pub client: usize,
-    /// On what.
+    /// The key that it operated on.
     pub key: Key,
-    /// What; of one that ended [`NEVER`], what it would have done.
+    /// The call. If it is indeterminate ([`NEVER`]), this is its effect had it succeeded.
     pub call: Call,
-    /// When it began.
+    /// When it was invoked.
     pub start: u64,
-    /// When it was answered.
+    /// When it returned.
     pub end: u64,
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |ns: u64| ns as f64 / 1e6;
         write!(f, "client {:2}  {:10.3} .. ", self.client, ms(self.start))?;

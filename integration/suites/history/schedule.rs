@@ -1,22 +1,22 @@
-//! What goes wrong when: a function of the seed alone.
+//! Generates the schedule of faults from a seed.
 
 use std::time::Duration;
 
 use nexus_harness::cluster::{Event, Fault};
 use nexus_harness::random::Random;
 
-/// Whether a fault keeps a node's daemon from being meddled with otherwise meanwhile.
+/// Whether a fault suspends or kills the node's daemon. Such faults must not overlap on one node.
 fn holds(fault: Fault, node: usize) -> bool {
     matches!(fault, Fault::Suspended(held) | Fault::Killed(held) if held == node)
 }
 
-/// What happens to so many nodes in that time, in order. All has ended by then.
+/// Returns the sorted fault events for `nodes` nodes. All faults end within `length`.
 pub fn schedule(seed: u64, nodes: usize, length: Duration) -> Vec<Event> {
     let mut random = Random::new(seed ^ 0x5eed_fa17);
     let length = length.as_millis() as u64;
     let mut events = Vec::new();
     let mut taken: Vec<(u64, u64, Fault)> = Vec::new();
-    // Two lines of trouble, the second of which is often quiet: so that faults overlap now and then.
+    // Two independent streams of faults, the second one sparse, so that faults sometimes overlap.
     for line in 0..2u64 {
         let mut at = 1000 + line * 1500;
         loop {
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_is_the_same_trouble_and_all_of_it_ends() {
+    fn a_schedule_is_deterministic_and_all_its_faults_end() {
         let length = Duration::from_secs(60);
         assert_eq!(schedule(7, 3, length), schedule(7, 3, length));
         assert_ne!(schedule(7, 3, length), schedule(8, 3, length));

@@ -1,4 +1,4 @@
-//! Directories: many entries, listings that go on while entries come and go, odd names.
+//! Large directories, listings that race with changes, and unusual names.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -15,7 +15,7 @@ use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
 
-/// One directory with very many files: listed, looked up, emptied.
+/// Fills one directory with very many files, then lists, looks up and deletes them.
 pub fn many_files(lab: &Lab) -> Check {
     let count = lab.scale(100_000, 1_000_000);
     let mut place = lab.place_with("many-files", Some(&memory_option()))?;
@@ -49,8 +49,7 @@ pub fn many_files(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// What stays in a directory is listed exactly once, whatever comes and goes meanwhile; and
-/// a place in a listing stays what it was.
+/// An entry that stays is listed exactly once, whatever is created and deleted meanwhile, and cookies remain valid.
 pub fn listing_while_changing(lab: &Lab) -> Check {
     let count = lab.scale(20_000, 200_000);
     let place = lab.place("listing")?;
@@ -68,7 +67,7 @@ pub fn listing_while_changing(lab: &Lab) -> Check {
     list(&listing, |entry, cookie| {
         ensure!(seen.insert(entry.to_vec()), "{:?} is listed twice", String::from_utf8_lossy(entry));
         listed.push((entry.to_vec(), cookie));
-        // Even numbers stay; odd ones go, and others come.
+        // Even numbers stay. Odd ones are deleted, and new ones are created.
         if listed.len() % 3 == 0 && gone < count / 2 {
             match unlinkat(&changing, name(2 * gone + 1), AtFlags::empty()) {
                 Ok(()) | Err(rustix::io::Errno::NOENT) => gone += 1,
@@ -83,7 +82,7 @@ pub fn listing_while_changing(lab: &Lab) -> Check {
         ensure!(seen.contains(name(number).as_bytes()), "{} was not listed", name(number));
     }
 
-    // From a remembered place on, what is still there follows in the same order.
+    // Resuming from a cookie lists the remaining entries in the same order.
     let order: Vec<Vec<u8>> = in_order(&path)?;
     for _ in 0..20 {
         let at = random.below(listed.len() as u64 / 2) as usize;
@@ -96,13 +95,13 @@ pub fn listing_while_changing(lab: &Lab) -> Check {
             Ok(rest.len() < 500)
         })?;
         if let Some(old) = rest.iter().find(|name| before.contains(name.as_slice())) {
-            fail!("going on from a remembered place lists {:?} again", String::from_utf8_lossy(old));
+            fail!("resuming from a cookie lists {:?} again", String::from_utf8_lossy(old));
         }
         let start = rest.first().and_then(|first| order.iter().position(|name| name == first));
         let same = start.and_then(|start| order.get(start..start + rest.len()));
-        ensure!(same == Some(rest.as_slice()), "going on from a remembered place gives another order");
+        ensure!(same == Some(rest.as_slice()), "resuming from a cookie gives a different order");
     }
-    // From the start, everything is there again.
+    // A rewind lists everything again.
     seek(&listing, SeekFrom::Start(0))?;
     let mut again = 0;
     list(&listing, |_, _| {
@@ -114,7 +113,7 @@ pub fn listing_while_changing(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// Names of every length up to the longest, and of every byte that a name can hold.
+/// Names of every length up to 255 bytes, with every byte that a name can contain.
 pub fn names(lab: &Lab) -> Check {
     let mut place = lab.place("names")?;
     let path = place.root().join("folder");
@@ -131,7 +130,7 @@ pub fn names(lab: &Lab) -> Check {
     {
         names.insert(odd.to_vec());
     }
-    // As one is composed and the other not, they are two names.
+    // The composed and decomposed forms are distinct names.
     names.insert("\u{e9}".as_bytes().to_vec());
     names.insert("e\u{301}".as_bytes().to_vec());
     for name in &names {
@@ -142,13 +141,13 @@ pub fn names(lab: &Lab) -> Check {
     for entry in fs::read_dir(&path)? {
         found.insert(entry?.file_name().into_vec());
     }
-    ensure!(found == names, "the names listed are not those made");
+    ensure!(found == names, "the names listed are not those created");
     for name in &names {
-        ensure!(fs::read(path.join(OsStr::from_bytes(name)))? == *name, "{name:02x?} holds another's content");
+        ensure!(fs::read(path.join(OsStr::from_bytes(name)))? == *name, "{name:02x?} has wrong content");
     }
     match fs::write(path.join("n".repeat(256)), "") {
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NAMETOOLONG.raw_os_error()) => {}
-        other => fail!("a name of 256 bytes answers {other:?}"),
+        other => fail!("a name of 256 bytes gives {other:?}"),
     }
     place.finish()
 }
@@ -161,7 +160,7 @@ fn open_folder(path: &Path) -> Check<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// Calls `each` for every entry but "." and "..", with the place after it, until it says no.
+/// Calls `each` with the name and cookie of every entry except "." and "..", until it returns `false`.
 fn list(folder: impl AsFd, mut each: impl FnMut(&[u8], u64) -> Check<bool>) -> Check {
     let mut buffer = [MaybeUninit::<u8>::uninit(); 4096];
     let mut entries = RawDir::new(folder, &mut buffer);

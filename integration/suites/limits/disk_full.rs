@@ -1,5 +1,5 @@
-//! A full disk under the data folder: the writer is told, nothing is lost, deleting works,
-//! and then writing works again.
+//! A full disk under the data directory: writes fail with ENOSPC, nothing is lost, deleting works, and then writing
+//! works again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use nexus_harness::tool::wait_until;
 const FILE_BYTES: usize = 300_000;
 const IMAGE_MIB: u64 = 512;
 
-/// Fills the disk, twice, with a restart and a SIGKILL while it is full.
+/// Fills the disk twice, with a restart and a SIGKILL while it is full.
 pub fn run(lab: &Lab) -> Check {
     lab.needs_mount()?;
     let scratch = Scratch::new(&lab.scratch, "disk-full")?;
@@ -30,7 +30,7 @@ pub fn run(lab: &Lab) -> Check {
     let point = mount.point().to_owned();
     for round in 0..2 {
         fill(&point, &mut random, &mut files).during(format!("filling, round {round}"))?;
-        ensure!(mount.is_running()?, "the daemon ended: {}", mount.last_words());
+        ensure!(mount.is_running()?, "the daemon exited: {}", mount.log_tail());
         check(&point, &files).during("while the disk is full")?;
         if round == 0 {
             mount.stop()?
@@ -41,7 +41,7 @@ pub fn run(lab: &Lab) -> Check {
         mount.start().during("on a full disk")?;
         check(&point, &files).during("restarted while the disk is full")?;
 
-        // Half of the files go, and their space comes back.
+        // Deleting half of the files frees their space.
         let names: Vec<String> = files.keys().step_by(2).cloned().collect();
         for name in names {
             fs::remove_file(point.join(&name)).during("deleting on a full disk")?;
@@ -71,8 +71,7 @@ pub fn run(lab: &Lab) -> Check {
     mount.stop()
 }
 
-/// Copies of what a store has make room for what has to be here; and what is here can be moved to the store when
-/// nothing else fits.
+/// Cached copies of a store's content are evicted for local content, and content can be migrated off a full disk.
 pub fn beside_a_store(lab: &Lab) -> Check {
     const FAR: usize = 200 << 20;
     lab.needs_mount()?;
@@ -87,23 +86,23 @@ pub fn beside_a_store(lab: &Lab) -> Check {
     mount.program().arg("place").arg(&far).arg("store").ok()?;
     let mut random = Random::new(lab.seed);
     let sent = random.bytes(FAR);
-    write(&far.join("file"), &sent).during("what goes to the store")?;
+    write(&far.join("file"), &sent).during("writing to the store")?;
 
     let mut files = BTreeMap::new();
     fill(&near, &mut random, &mut files)?;
     let bytes = files.len() * FILE_BYTES;
-    ensure!(bytes > (IMAGE_MIB as usize - 150) << 20, "{bytes} bytes fit beside copies of what is in the store");
+    ensure!(bytes > (IMAGE_MIB as usize - 150) << 20, "only {bytes} bytes fit next to the store's cache");
     mount.program().arg("migrate").arg(&near).arg("store").ok().during("moving content off a full disk")?;
     let content = random.bytes(100 << 20);
-    write(&near.join("late"), &content).during("once there is room")?;
+    write(&near.join("late"), &content).during("after the migration")?;
     files.insert("late".to_owned(), content);
     check(&near, &files)?;
-    ensure!(fs::read(far.join("file"))? == sent, "what went to the store has changed");
+    ensure!(fs::read(far.join("file"))? == sent, "the file in the store has changed");
     mount.stop()?;
     mount.fsck()
 }
 
-/// Writes files until one fails; notes those that were written and synced.
+/// Writes files until one fails, and records those that were written and synced.
 fn fill(point: &Path, random: &mut Random, files: &mut BTreeMap<String, Vec<u8>>) -> Check {
     for _ in 0..((2 * IMAGE_MIB) << 20) / FILE_BYTES as u64 {
         let name = format!("file{:016x}", random.next_u64());
@@ -111,13 +110,13 @@ fn fill(point: &Path, random: &mut Random, files: &mut BTreeMap<String, Vec<u8>>
         match write(&point.join(&name), &content) {
             Ok(()) => files.insert(name, content),
             Err(error) if is_full(&error) => {
-                // What came of this one is undefined; that it can be removed is not.
+                // This file's content is undefined, but it must be removable.
                 return match fs::remove_file(point.join(&name)) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).during("removing"),
                     _ => Ok(()),
                 };
             }
-            Err(error) => fail!("a full disk answers {error}"),
+            Err(error) => fail!("expected ENOSPC, got {error}"),
         };
     }
     fail!("the disk is never full")
@@ -136,7 +135,7 @@ fn is_full(error: &std::io::Error) -> bool {
 fn check(point: &Path, files: &BTreeMap<String, Vec<u8>>) -> Check {
     for (name, content) in files {
         let found = fs::read(point.join(name)).during(name)?;
-        ensure!(found == *content, "{name} holds other content, {} bytes", found.len());
+        ensure!(found == *content, "{name} has wrong content, {} bytes", found.len());
     }
     let count = fs::read_dir(point)?.count();
     ensure!(count == files.len(), "{count} names, not {}", files.len());

@@ -1,5 +1,4 @@
-//! Threads that make calls as one user each. Linux keeps a user per thread, and calls on the
-//! other threads keep theirs.
+//! One thread per test user. Linux keeps credentials per thread, so the threads do not affect each other.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -15,7 +14,7 @@ type Job = Box<dyn FnOnce() + Send>;
 pub struct Actors(Vec<Sender<Job>>);
 
 impl Actors {
-    /// Starts the threads. They end with this value.
+    /// Starts the threads. They exit on drop.
     pub fn new() -> Check<Actors> {
         let mut senders = Vec::new();
         for user in User::ALL {
@@ -34,7 +33,7 @@ impl Actors {
         Ok(Actors(senders))
     }
 
-    /// Runs `job` as `user`, and waits for its answer.
+    /// Runs `job` as `user` and returns its result.
     pub fn run<T: Send + 'static>(&self, user: User, job: impl FnOnce() -> T + Send + 'static) -> Check<T> {
         let index = User::ALL.iter().position(|one| *one == user).unwrap_or(0);
         let (answer, answered) = channel();

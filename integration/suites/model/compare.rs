@@ -1,4 +1,4 @@
-//! Runs a sequence on both sides and finds the first difference.
+//! Runs a sequence on the target and on the oracle, and finds the first difference.
 
 use std::cell::Cell;
 use std::fs;
@@ -12,43 +12,44 @@ use crate::model::side::{Reply, Side, Times, coarse_now, set_umask};
 use nexus_harness::failure::{Check, During};
 use nexus_harness::tree;
 
-/// Folders between the top and the root of the calls: so far can symlinks with ".." go.
+/// The depth of the test's root below its top directory, which bounds how far symlinks with ".." can escape.
 const DEPTH: usize = 7;
-/// Calls between two comparisons of everything.
+/// The number of calls between comparisons of the whole trees.
 const WHOLE_EVERY: usize = 60;
-/// Times before this were set by a call, and must be the same on both sides.
-const SET_BY_HAND_BEFORE_S: i64 = 1_500_000_000;
+/// Timestamps before this were set explicitly, and must be equal on both sides.
+const EXPLICIT_TIME_BEFORE_S: i64 = 1_500_000_000;
 
 /// A difference.
 #[derive(Clone, Debug)]
 pub struct Difference {
-    /// Calls made until it showed.
+    /// The number of calls made before it appeared.
     pub after: usize,
     /// What differs.
     pub what: String,
 }
 
-/// Two folders that go through the same calls.
+/// Two directories that receive the same calls.
 pub struct Pair {
     ours: Arc<Side>,
     oracle: Arc<Side>,
-    /// Calls that did not fail.
+    /// The number of calls that succeeded.
     succeeded: Cell<usize>,
 }
 
 impl Pair {
-    /// Fresh folders below `ours` and `oracle`, which must be empty or missing. Other nodes have `ours` at `elsewhere`.
+    /// Creates fresh directories under `ours` and `oracle`, which must be empty or missing. `elsewhere` lists the paths
+    /// of `ours` on other nodes.
     pub fn new(ours: &Path, elsewhere: &[PathBuf], oracle: &Path) -> Check<Pair> {
         let (ours, oracle) = (side(ours, elsewhere)?, side(oracle, &[])?);
         Ok(Pair { ours: Arc::new(ours), oracle: Arc::new(oracle), succeeded: Cell::new(0) })
     }
 
-    /// How many calls did not fail.
+    /// The number of calls that succeeded.
     pub fn succeeded(&self) -> usize {
         self.succeeded.get()
     }
 
-    /// Makes the calls of `ops` on both sides, until there is a difference.
+    /// Runs `ops` on both sides until the first difference.
     pub fn run(&self, actors: &Actors, ops: &[Op]) -> Check<Option<Difference>> {
         for (index, op) in ops.iter().enumerate() {
             let mut what = self.step(actors, op)?;
@@ -62,7 +63,7 @@ impl Pair {
         Ok(self.compare_trees()?.map(|what| Difference { after: ops.len(), what }))
     }
 
-    /// Compares everything that both sides show.
+    /// Compares the whole trees.
     pub fn compare_trees(&self) -> Check<Option<String>> {
         compare_trees(self.ours.path(), self.oracle.path())
     }
@@ -76,11 +77,11 @@ impl Pair {
         };
         let (ours, oracle) = (answer(&self.ours)?, answer(&self.oracle)?);
         set_umask(0);
-        if !matches!(ours, Reply::Error(_) | Reply::NotMade) {
+        if !matches!(ours, Reply::Error(_) | Reply::Skipped) {
             self.succeeded.set(self.succeeded.get() + 1);
         }
-        if ours != oracle || matches!(ours, Reply::Absurd(_)) {
-            return Ok(Some(format!("{ours:?}, but the machine's own answers {oracle:?}")));
+        if ours != oracle || matches!(ours, Reply::Inconsistent(_)) {
+            return Ok(Some(format!("{ours:?}, but the oracle returns {oracle:?}")));
         }
         for path in op.call.paths() {
             let look = |side: &Arc<Side>| {
@@ -89,14 +90,14 @@ impl Pair {
             };
             let (ours, oracle) = (look(&self.ours)?, look(&self.oracle)?);
             if ours != oracle {
-                return Ok(Some(format!("then lstat {path:?}: {ours:?}, but the machine's own {oracle:?}")));
+                return Ok(Some(format!("then lstat {path:?}: {ours:?}, but the oracle has {oracle:?}")));
             }
         }
         Ok(before.and_then(|before| self.compare_times(op, &before)))
     }
 
-    /// Times of all that the call touches, on both sides. Returns once the clock has moved on
-    /// from the youngest, so that a change made now shows.
+    /// The timestamps of everything that the call touches, on both sides. Returns once the clock has passed the newest,
+    /// so that an update is detectable.
     fn times_before(&self, op: &Op) -> Vec<(Option<Times>, Option<Times>)> {
         let before = self.times(op);
         let real = coarse_now();
@@ -105,7 +106,7 @@ impl Pair {
             .flat_map(|(ours, oracle)| [*ours, *oracle])
             .flatten()
             .flat_map(|times| [times.mtime, times.ctime])
-            // A time in the future was set by a call.
+            // A timestamp in the future was set explicitly.
             .filter(|time| time.0 <= real.0 + 1)
             .max();
         while youngest.is_some_and(|youngest| coarse_now() <= youngest) {
@@ -146,7 +147,7 @@ impl Pair {
     }
 }
 
-/// The paths of a call, and the folders that they stand in.
+/// The paths that a call names, and their parent directories.
 fn watched_paths(op: &Op) -> Vec<&str> {
     let mut all = Vec::new();
     for path in op.call.paths() {
@@ -162,7 +163,7 @@ fn watched_paths(op: &Op) -> Vec<&str> {
     all
 }
 
-/// Compares two trees; `None` if they show the same.
+/// Compares two trees. Returns `None` if they are equal.
 pub fn compare_trees(ours: &Path, oracle: &Path) -> Check<Option<String>> {
     let ours = tree::read(ours)?;
     let oracle = tree::read(oracle).during("the machine's own")?;
@@ -171,17 +172,16 @@ pub fn compare_trees(ours: &Path, oracle: &Path) -> Check<Option<String>> {
         const S_IFIFO: u32 = 0o010_000;
         a.mode & S_IFMT == S_IFIFO
             || a.mtime == b.mtime
-            || (a.mtime.0 >= SET_BY_HAND_BEFORE_S && b.mtime.0 >= SET_BY_HAND_BEFORE_S)
+            || (a.mtime.0 >= EXPLICIT_TIME_BEFORE_S && b.mtime.0 >= EXPLICIT_TIME_BEFORE_S)
     });
-    Ok((!differences.is_empty())
-        .then(|| format!("trees differ (ours against the machine's own): {}", differences.join("; "))))
+    Ok((!differences.is_empty()).then(|| format!("trees differ (ours against the oracle): {}", differences.join("; "))))
 }
 
 fn side(top: &Path, elsewhere: &[PathBuf]) -> Check<Side> {
     set_umask(0);
     let inside = |top: &PathBuf| (0..DEPTH).fold(top.clone(), |path, level| path.join(format!("{level}")));
     let (root, elsewhere) = (inside(&top.to_owned()), elsewhere.iter().map(inside).collect::<Vec<_>>());
-    fs::create_dir_all(&root).during(format!("cannot make {}", root.display()))?;
+    fs::create_dir_all(&root).during(format!("cannot create {}", root.display()))?;
     for folder in root.ancestors().take(DEPTH + 1) {
         fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
     }

@@ -1,4 +1,4 @@
-//! Random calls. Names come from a pool so small that calls meet each other's files.
+//! Generates random calls. Names come from a small pool, so that calls often collide.
 
 use crate::model::op::{Allocate, Bits, Call, Node, Op, OpenFlags, RenameFlag, SHARED_GROUP, SLOTS, Slot, User, When};
 use nexus_harness::random::Random;
@@ -11,10 +11,10 @@ const MODES: [u32; 16] = [
     0o1666,
 ];
 
-/// Calls between two that make files anew.
+/// The number of calls between two refills of the tree.
 const REFILL_EVERY: usize = 80;
 
-/// The sequence that belongs to `seed`.
+/// Generates the sequence of `seed`.
 pub fn sequence(seed: u64, len: usize) -> Vec<Op> {
     let mut generate = Generate(Random::new(seed));
     let mut ops = Vec::with_capacity(len + 16);
@@ -30,7 +30,7 @@ pub fn sequence(seed: u64, len: usize) -> Vec<Op> {
 struct Generate(Random);
 
 impl Generate {
-    /// Folders, and an open file for every descriptor: else most calls would find nothing.
+    /// Creates directories and opens a file in every slot. Otherwise most calls would fail with ENOENT.
     fn refill(&mut self, ops: &mut Vec<Op>) {
         let mut push = |user: User, call| ops.push(Op { user, umask: 0, watch_times: false, call });
         let folders = [self.name(), self.name()];
@@ -59,7 +59,7 @@ impl Generate {
         let umask = self.0.pick(&[0o022, 0o022, 0o000, 0o077, 0o002]);
         let (watch_times, call) = (self.0.one_in(4), self.call());
         let user = match call {
-            // Making the call includes a chown.
+            // This call includes a chown.
             Call::Rename { flag: RenameFlag::Whiteout, .. } => User::Root,
             _ => user,
         };
@@ -124,7 +124,7 @@ impl Generate {
             20 => {
                 let (uid, mut gid) = (self.owner(), self.owner());
                 if uid.is_none() {
-                    // With neither, FUSE is asked for nothing, and can't take setuid away.
+                    // A chown of neither owner nor group sends no FUSE request, so the file system cannot clear setuid.
                     gid = gid.or(Some(SHARED_GROUP));
                 }
                 Call::Chown { path: self.path(), uid, gid, follow: self.0.one_in(2) }
@@ -156,7 +156,7 @@ impl Generate {
         }
     }
 
-    /// One to three names, seldom with something odd about it. Never more than one "..".
+    /// A path of one to three components, occasionally malformed, with at most one "..".
     fn path(&mut self) -> String {
         let depth = self.0.pick(&[1, 1, 1, 2, 2, 2, 3]);
         let mut path = (0..depth).map(|_| self.name()).collect::<Vec<_>>().join("/");
@@ -209,7 +209,7 @@ impl Generate {
         }
     }
 
-    /// Mostly near the start, at and around the edges of pages and of larger units.
+    /// An offset, mostly small, and often at or near the boundary of a page or a larger unit.
     fn offset(&mut self) -> u64 {
         match self.0.below(36) {
             0..=9 => self.0.below(300),
@@ -253,7 +253,7 @@ impl Generate {
         let value = match name.as_str() {
             "system.posix_acl_access" | "system.posix_acl_default" => self.acl(),
             _ => {
-                // Long enough never to be the old value: ext4 does nothing then, not even to ctime.
+                // Long enough to differ from the old value. ext4 ignores an unchanged value and does not update ctime.
                 let len = self.0.pick(&[6, 20, 200]);
                 self.0.bytes(len)
             }
@@ -262,8 +262,8 @@ impl Generate {
         Call::SetXattr { path: self.path(), name, value, create, replace, follow: self.0.one_in(2) }
     }
 
-    /// An ACL as setxattr(2) takes it: version 2, then tag, permissions and id of each entry,
-    /// in little endian. Sometimes broken.
+    /// An ACL in the format of setxattr(2): version 2, then each entry's tag, permissions and id, little-endian. Some
+    /// are invalid.
     fn acl(&mut self) -> Vec<u8> {
         const NONE: u32 = u32::MAX;
         let mut entries: Vec<(u16, u32)> = vec![(0x01, NONE)];

@@ -1,5 +1,5 @@
-//! Where a file says it has data and holes. Two file systems may rightly differ, so each is
-//! held against its own content: a hole reads as zeros, and the walk covers the file.
+//! Checks SEEK_DATA and SEEK_HOLE. File systems may legitimately differ, so each is checked against its own content:
+//! holes read as zeros, and the walk covers the file.
 
 use std::os::fd::AsFd;
 
@@ -8,12 +8,12 @@ use rustix::io::{Errno, pread};
 
 use crate::model::side::Reply;
 
-/// Most steps of one walk: more would be a loop.
+/// A walk with more steps than this is considered a loop.
 const MAX_STEPS: u64 = 100_000;
-/// Longest hole that is read through whole.
+/// The longest hole that is read in full.
 const MAX_READ: u64 = 8 << 20;
 
-/// Walks an open regular file. Leaves the descriptor's offset where it was.
+/// Walks the data and holes of an open regular file, and restores its offset.
 pub fn check(fd: impl AsFd) -> Result<Reply, Errno> {
     let fd = fd.as_fd();
     let old = seek(fd, SeekFrom::Current(0))?;
@@ -32,31 +32,31 @@ fn walk(fd: impl AsFd) -> Result<Reply, Errno> {
         }
         let data = match seek(fd, SeekFrom::Data(at)) {
             Ok(data) if data < at || data >= size => {
-                return Ok(Reply::Absurd(format!("data after {at} is at {data}, size {size}")));
+                return Ok(Reply::Inconsistent(format!("data after {at} is at {data}, size {size}")));
             }
             Ok(data) => data,
             Err(Errno::NXIO) => size,
             Err(errno) => return Err(errno),
         };
         if let Some(wrong) = first_nonzero(fd, at, data)? {
-            return Ok(Reply::Absurd(format!("there is data at {wrong}, in the hole from {at} to {data}")));
+            return Ok(Reply::Inconsistent(format!("there is data at {wrong}, in the hole from {at} to {data}")));
         }
         if data == size {
             return Ok(Reply::Done);
         }
         let hole = seek(fd, SeekFrom::Hole(data))?;
         if hole <= data || hole > size {
-            return Ok(Reply::Absurd(format!("the hole after data at {data} is at {hole}, size {size}")));
+            return Ok(Reply::Inconsistent(format!("the hole after data at {data} is at {hole}, size {size}")));
         }
         at = hole;
     }
-    Ok(Reply::Absurd(format!("more than {MAX_STEPS} pieces")))
+    Ok(Reply::Inconsistent(format!("more than {MAX_STEPS} pieces")))
 }
 
 fn at_end(data: Result<u64, Errno>, hole: Result<u64, Errno>) -> Reply {
     match (data, hole) {
         (Err(Errno::NXIO), Err(Errno::NXIO)) => Reply::Done,
-        other => Reply::Absurd(format!("seeking from the end answers {other:?}")),
+        other => Reply::Inconsistent(format!("seeking from the end returns {other:?}")),
     }
 }
 

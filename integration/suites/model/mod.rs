@@ -42,24 +42,24 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let wanted: Vec<u64> = filter.iter().filter_map(|word| word.parse().ok()).collect();
     let seeds: Box<dyn Iterator<Item = u64>> =
         if wanted.is_empty() { Box::new(lab.seed..) } else { Box::new(wanted.into_iter()) };
-    let mut benches = [None, None];
+    let mut fixtures = [None, None];
     for (round, seed) in seeds.enumerate() {
         if round > 0 && filter.is_empty() && Instant::now() > end {
             break;
         }
         let for_root = lab.is_plain() && seed % ROOT_ONLY_EVERY == ROOT_ONLY_EVERY - 1;
-        let [usual, root_only] = &mut benches;
-        let bench = if for_root { root_only } else { usual };
-        let result = one_seed(lab, bench, seed, for_root);
+        let [usual, root_only] = &mut fixtures;
+        let fixture = if for_root { root_only } else { usual };
+        let result = one_seed(lab, fixture, seed, for_root);
         match &result {
             Ok(()) if round % 20 == 0 => {
-                let succeeded = bench.as_ref().map_or(0, |bench| bench.succeeded);
+                let succeeded = fixture.as_ref().map_or(0, |fixture| fixture.succeeded);
                 println!("ok      seeds from {seed}, {LENGTH} calls each ({succeeded} of this seed's succeeded)");
             }
             Ok(()) => {}
             Err(Stop::Failed(reason)) => {
                 println!("FAILED  seed {seed}: {reason}");
-                *bench = None;
+                *fixture = None;
             }
             Err(Stop::Skipped(reason)) => println!("skipped {reason}"),
         }
@@ -68,8 +68,8 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
             break;
         }
     }
-    for bench in benches.into_iter().flatten() {
-        if let Err(stop) = bench.place.finish() {
+    for fixture in fixtures.into_iter().flatten() {
+        if let Err(stop) = fixture.place.finish() {
             println!("FAILED  final check: {stop:?}");
             tally.failed += 1;
         }
@@ -78,7 +78,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
 }
 
 /// The target, oracle and threads, reused between sequences.
-struct Bench {
+struct Fixture {
     place: Place,
     oracle: Scratch,
     actors: Actors,
@@ -87,10 +87,10 @@ struct Bench {
     succeeded: usize,
 }
 
-impl Bench {
-    fn new(lab: &Lab, for_root: bool) -> Check<Bench> {
+impl Fixture {
+    fn new(lab: &Lab, for_root: bool) -> Check<Fixture> {
         let place = lab.place_with("model", for_root.then_some("root_only"))?;
-        Ok(Bench {
+        Ok(Fixture {
             place,
             oracle: Scratch::new(&lab.scratch, "oracle")?,
             actors: Actors::new()?,
@@ -131,10 +131,10 @@ fn restart(seed: u64, place: &mut Place) -> Check<bool> {
     }
 }
 
-fn one_seed(lab: &Lab, bench: &mut Option<Bench>, seed: u64, for_root: bool) -> Check {
-    let current = match bench {
-        Some(bench) => bench,
-        None => bench.insert(Bench::new(lab, for_root)?),
+fn one_seed(lab: &Lab, fixture: &mut Option<Fixture>, seed: u64, for_root: bool) -> Check {
+    let current = match fixture {
+        Some(fixture) => fixture,
+        None => fixture.insert(Fixture::new(lab, for_root)?),
     };
     let mut ops = generate::sequence(seed, LENGTH);
     if for_root {
@@ -160,7 +160,7 @@ fn one_seed(lab: &Lab, bench: &mut Option<Bench>, seed: u64, for_root: bool) -> 
             Ok(None) => Ok(false),
             Err(stop) => {
                 // The sequence may have killed the daemon.
-                *current = Bench::new(lab, for_root)?;
+                *current = Fixture::new(lab, for_root)?;
                 last = Difference { after: ops.len(), what: format!("{stop:?}") };
                 Ok(true)
             }
@@ -177,8 +177,8 @@ fn one_seed(lab: &Lab, bench: &mut Option<Bench>, seed: u64, for_root: bool) -> 
     Err(Stop::Failed(format!("{}\n        at the end of{}", last.what, lines.concat())))
 }
 
-fn attempt(bench: &mut Bench, seed: u64, ops: &[Op]) -> Check<Option<Difference>> {
-    bench.run(ops, |place, ours, oracle| {
+fn attempt(fixture: &mut Fixture, seed: u64, ops: &[Op]) -> Check<Option<Difference>> {
+    fixture.run(ops, |place, ours, oracle| {
         if restart(seed, place)? {
             return Ok(compare::compare_trees(ours, oracle)?.map(|what| format!("after a restart: {what}")));
         }

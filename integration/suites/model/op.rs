@@ -1,24 +1,24 @@
-//! The alphabet of the model test: system calls with all their arguments, such that any
-//! sequence of them can be run, and any part of a sequence too.
+//! The operations of the model test: system calls with all their arguments. Any sequence or subsequence of them can be
+//! run.
 
 use std::fmt;
 
-/// Who makes the call.
+/// The user that makes a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum User {
     /// The superuser.
     Root,
     /// An ordinary user.
     Alice,
-    /// Another, with one group in common with Alice.
+    /// Another ordinary user, who shares one group with Alice.
     Bob,
 }
 
-/// A group that Alice and Bob are both in, beside their own.
+/// A supplementary group of both Alice and Bob.
 pub const SHARED_GROUP: u32 = 62_003;
 
 impl User {
-    /// All of them.
+    /// All users.
     pub const ALL: [User; 3] = [User::Root, User::Alice, User::Bob];
 
     /// User id; also the id of the user's own group.
@@ -34,17 +34,17 @@ impl User {
 /// One call, by one user, under a umask.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Op {
-    /// Who.
+    /// The caller.
     pub user: User,
     /// File mode creation mask.
     pub umask: u32,
-    /// Hold the times of what the call touches against each other too. Costs a clock tick.
+    /// Whether to also compare the timestamps of the affected files. This costs one clock tick.
     pub watch_times: bool,
-    /// What.
+    /// The system call.
     pub call: Call,
 }
 
-/// Which of the kinds of file `mknod` makes.
+/// The kind of file that `mknod` creates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Node {
     /// Regular file.
@@ -72,7 +72,7 @@ pub enum RenameFlag {
     Whiteout,
 }
 
-/// Modes of `fallocate` that a FUSE file system can be asked for.
+/// The modes of `fallocate` that FUSE forwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allocate {
     /// Plain.
@@ -131,9 +131,9 @@ impl fmt::Debug for Bits {
     }
 }
 
-/// An open file of the run.
+/// The index of an open file.
 pub type Slot = u8;
-/// How many can be open at once.
+/// The number of files that can be open at once.
 pub const SLOTS: Slot = 6;
 
 /// A system call. Paths are relative to the root of the test.
@@ -183,7 +183,7 @@ pub enum Call {
         to_offset: u64,
         len: usize,
     },
-    /// Walks data and holes; checked against the content on each side by itself.
+    /// Walks data and holes. Each side is checked against its own content.
     SeekHoles {
         slot: Slot,
     },
@@ -319,7 +319,7 @@ impl Call {
         }
     }
 
-    /// The open files that the call changes.
+    /// The open file that the call changes.
     pub fn changed_slot(&self) -> Option<Slot> {
         match self {
             Call::Write { slot, .. }

@@ -1,14 +1,14 @@
-//! Makes a failing sequence short: drops what it fails without.
+//! Shrinks a failing sequence by dropping the calls that the failure does not need.
 
 use std::time::{Duration, Instant};
 
 use nexus_harness::failure::Check;
 
-/// Most tries of one search.
+/// The most attempts in one search.
 const MAX_TRIES: usize = 1500;
 
-/// A subsequence of `items` on which `fails` still answers `true`, from which no single item
-/// can be dropped, unless the search ran out of tries or time.
+/// Returns a subsequence of `items` for which `fails` still returns `true`. No single item can be dropped from it,
+/// unless the search ran out of attempts or time.
 pub fn shrink<T: Clone>(items: &[T], limit: Duration, mut fails: impl FnMut(&[T]) -> Check<bool>) -> Check<Vec<T>> {
     let start = Instant::now();
     let mut tries = 0;
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_matter_goes() {
+    fn irrelevant_items_are_dropped() {
         let items: Vec<u32> = (0..300).collect();
         let short = shrink(&items, Duration::from_secs(60), |some| {
             Ok(some.contains(&17)

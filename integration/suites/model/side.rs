@@ -1,5 +1,4 @@
-//! One of the two sides of a comparison: a folder, the files open in it, and how a call is
-//! made on it.
+//! One side of a comparison: a directory and its open files, on which calls are executed.
 
 use std::fmt;
 use std::mem::MaybeUninit;
@@ -18,30 +17,30 @@ use crate::model::holes;
 use crate::model::op::{Allocate, Bits, Call, Node, OpenFlags, RenameFlag, SLOTS, Slot, When};
 use nexus_harness::failure::{Check, During};
 
-/// Times before this are not "now" but set by a call, and must be kept exactly.
-const SET_BY_HAND_BEFORE_S: i64 = 1_500_000_000;
+/// Timestamps before this were set explicitly, and must be preserved exactly.
+const EXPLICIT_TIME_BEFORE_S: i64 = 1_500_000_000;
 
-/// What a call answered, with what may differ between file systems taken out.
+/// The result of a call, without the details that may differ between file systems.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// Nothing but success.
+    /// Success, with no value.
     Done,
     /// A count.
     Number(u64),
     /// Bytes read.
     Bytes(Vec<u8>),
-    /// A listing, sorted, with the kinds that it told.
+    /// A sorted listing, with each entry's reported type.
     Names(Vec<(Vec<u8>, &'static str)>),
     /// Attributes.
-    Stat(View),
-    /// Access and change time, where a call has set them.
+    Stat(Attributes),
+    /// Access and modification time, if they were set explicitly.
     Times(Option<(i64, i64)>, Option<(i64, i64)>),
-    /// It failed.
+    /// The call failed.
     Error(Errno),
-    /// The call makes no sense here and was not made.
-    NotMade,
-    /// The answer contradicts itself.
-    Absurd(String),
+    /// The call does not apply in this state, and was skipped.
+    Skipped,
+    /// The result is inconsistent with itself.
+    Inconsistent(String),
 }
 
 impl fmt::Debug for Reply {
@@ -64,15 +63,15 @@ impl fmt::Debug for Reply {
             Reply::Stat(view) => write!(f, "{view:?}"),
             Reply::Times(atime, mtime) => write!(f, "atime {atime:?} mtime {mtime:?}"),
             Reply::Error(errno) => write!(f, "{errno:?}"),
-            Reply::NotMade => f.write_str("not made"),
-            Reply::Absurd(what) => write!(f, "ABSURD: {what}"),
+            Reply::Skipped => f.write_str("not made"),
+            Reply::Inconsistent(what) => write!(f, "ABSURD: {what}"),
         }
     }
 }
 
 /// Attributes that must be the same on both sides.
 #[derive(Clone, PartialEq, Eq)]
-pub struct View {
+pub struct Attributes {
     mode: u32,
     uid: u32,
     gid: u32,
@@ -82,18 +81,18 @@ pub struct View {
     mtime: Option<(i64, i64)>,
 }
 
-impl fmt::Debug for View {
+impl fmt::Debug for Attributes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let View { mode, uid, gid, nlink, size, rdev, mtime } = self;
+        let Attributes { mode, uid, gid, nlink, size, rdev, mtime } = self;
         write!(f, "mode {mode:o} owner {uid}:{gid} nlink {nlink} size {size} rdev {rdev:x} mtime {mtime:?}")
     }
 }
 
-impl View {
-    fn new(stat: &Stat) -> View {
+impl Attributes {
+    fn new(stat: &Stat) -> Attributes {
         let kind = FileType::from_raw_mode(stat.st_mode);
         let device = matches!(kind, FileType::CharacterDevice | FileType::BlockDevice);
-        View {
+        Attributes {
             mode: stat.st_mode,
             uid: stat.st_uid,
             gid: stat.st_gid,
@@ -106,31 +105,31 @@ impl View {
 }
 
 fn by_hand(sec: i64, nsec: u64) -> Option<(i64, i64)> {
-    (sec < SET_BY_HAND_BEFORE_S).then_some((sec, nsec as i64))
+    (sec < EXPLICIT_TIME_BEFORE_S).then_some((sec, nsec as i64))
 }
 
-/// An inode, and its times of change: of content, of anything.
+/// An inode number with its mtime and ctime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Times {
-    /// Inode number: the name may mean another inode after a call.
+    /// The inode number. A name may refer to another inode after a call.
     pub ino: u64,
-    /// Last change of content.
+    /// The time of the last content change.
     pub mtime: (i64, u64),
-    /// Last change of anything.
+    /// The time of the last change of any kind.
     pub ctime: (i64, u64),
 }
 
-/// One side.
+/// The target or the oracle.
 pub struct Side {
     path: PathBuf,
-    /// The folder, and the same as other nodes have it: each call goes to the next one.
+    /// The directory on each node. Calls go to each in turn.
     roots: Vec<OwnedFd>,
     turn: AtomicUsize,
     slots: Mutex<Vec<Option<Arc<OwnedFd>>>>,
 }
 
 impl Side {
-    /// The folder at `path`, and at `elsewhere` on other nodes, with nothing open.
+    /// Opens the directory at `path`, and at its paths `elsewhere` on other nodes.
     pub fn new(path: &Path, elsewhere: &[PathBuf]) -> Check<Side> {
         let open = |path: &Path| {
             rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
@@ -142,18 +141,18 @@ impl Side {
         Ok(Side { path: path.to_owned(), roots, turn: AtomicUsize::new(0), slots })
     }
 
-    /// Where the call that runs goes.
+    /// The directory for the current call.
     fn root(&self) -> BorrowedFd<'_> {
         let turn = self.turn.load(Ordering::Relaxed) % self.roots.len();
         self.roots.get(turn).map_or(rustix::fs::CWD, AsFd::as_fd)
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes `call` as the calling thread.
+    /// Executes `call` with the calling thread's credentials.
     pub fn call(&self, call: &Call) -> Reply {
         self.turn.fetch_add(1, Ordering::Relaxed);
         let reply = self.reply(call);
@@ -163,8 +162,8 @@ impl Side {
         reply
     }
 
-    /// Has all nodes know what the call has done: what is read through a descriptor may be some milliseconds old, other
-    /// than what is looked up.
+    /// Makes the call's effect visible on all nodes. Unlike a lookup, a read through a descriptor may be a few
+    /// milliseconds stale.
     fn publish(&self, call: &Call) {
         if let Some(Ok(file)) = call.changed_slot().map(|slot| self.slot(slot)) {
             let _ = rustix::fs::fsync(&*file);
@@ -181,13 +180,13 @@ impl Side {
         }
     }
 
-    /// What `lstat` says of a path.
-    pub fn view(&self, path: &str) -> Result<View, Errno> {
+    /// The attributes of a path, from `lstat`.
+    pub fn view(&self, path: &str) -> Result<Attributes, Errno> {
         self.turn.fetch_add(1, Ordering::Relaxed);
-        rustix::fs::statat(self.root(), path, AtFlags::SYMLINK_NOFOLLOW).map(|stat| View::new(&stat))
+        rustix::fs::statat(self.root(), path, AtFlags::SYMLINK_NOFOLLOW).map(|stat| Attributes::new(&stat))
     }
 
-    /// Times of a path, not following a last symlink.
+    /// The timestamps of a path, without following a final symlink.
     pub fn times(&self, path: &str) -> Option<Times> {
         rustix::fs::statat(self.root(), path, AtFlags::SYMLINK_NOFOLLOW).ok().map(|stat| times(&stat))
     }
@@ -195,7 +194,7 @@ impl Side {
     /// Times of an open file.
     pub fn times_open(&self, slot: Slot) -> Option<Times> {
         let stat = rustix::fs::fstat(self.slot(slot).ok()?).ok()?;
-        // What goes through a pipe never comes to a FUSE file system's knowledge.
+        // A FUSE file system never sees the I/O on a FIFO.
         (FileType::from_raw_mode(stat.st_mode) != FileType::Fifo).then(|| times(&stat))
     }
 
@@ -212,7 +211,7 @@ impl Side {
         }
     }
 
-    /// A path that calls without a directory descriptor can take.
+    /// An absolute form of `path`, for calls that take no directory descriptor.
     fn through_proc(&self, path: &str) -> String {
         format!("/proc/self/fd/{}/{path}", self.root().as_raw_fd())
     }
@@ -259,7 +258,7 @@ impl Side {
                 let fd = self.slot(*slot)?;
                 let is_file = FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode) == FileType::RegularFile;
                 let is_readable = !rustix::fs::fcntl_getfl(&fd)?.contains(OFlags::WRONLY);
-                if is_file && is_readable { holes::check(&fd) } else { Ok(Reply::NotMade) }
+                if is_file && is_readable { holes::check(&fd) } else { Ok(Reply::Skipped) }
             }
             Call::Sync { slot, data_only: true } => rustix::fs::fdatasync(self.slot(*slot)?).map(|()| Reply::Done),
             Call::Sync { slot, data_only: false } => rustix::fs::fsync(self.slot(*slot)?).map(|()| Reply::Done),
@@ -290,12 +289,12 @@ impl Side {
                     RenameFlag::None => RenameFlags::empty(),
                     RenameFlag::NoReplace => RenameFlags::NOREPLACE,
                     RenameFlag::Exchange => RenameFlags::EXCHANGE,
-                    // Where it fails on a target that can't be replaced, ext4 touches the directory.
+                    // When this fails on an irreplaceable target, ext4 still updates the directory's timestamps.
                     RenameFlag::Whiteout => RenameFlags::WHITEOUT | RenameFlags::NOREPLACE,
                 };
                 rustix::fs::renameat_with(root, from, root, to, flags)?;
                 if *flag == RenameFlag::Whiteout {
-                    // File systems differ in whose the whiteout is.
+                    // File systems differ in who owns the whiteout.
                     let from = from.trim_end_matches('/');
                     rustix::fs::chownat(root, from, Some(Uid::ROOT), Some(Gid::ROOT), AtFlags::SYMLINK_NOFOLLOW)?;
                 }
@@ -324,9 +323,11 @@ impl Side {
                 rustix::fs::accessat(root, path, access, AtFlags::empty()).map(|()| Reply::Done)
             }
             Call::Stat { path, follow } => {
-                rustix::fs::statat(root, path, at_flags(*follow)).map(|stat| Reply::Stat(View::new(&stat)))
+                rustix::fs::statat(root, path, at_flags(*follow)).map(|stat| Reply::Stat(Attributes::new(&stat)))
             }
-            Call::StatOpen { slot } => rustix::fs::fstat(self.slot(*slot)?).map(|stat| Reply::Stat(View::new(&stat))),
+            Call::StatOpen { slot } => {
+                rustix::fs::fstat(self.slot(*slot)?).map(|stat| Reply::Stat(Attributes::new(&stat)))
+            }
             Call::ReadLink { path } => {
                 rustix::fs::readlinkat(root, path, Vec::new()).map(|target| Reply::Bytes(target.into_bytes()))
             }
@@ -381,7 +382,7 @@ impl Side {
         if let Ok(stat) = rustix::fs::statat(self.root(), path, AtFlags::empty()) {
             let kind = FileType::from_raw_mode(stat.st_mode);
             if matches!(kind, FileType::CharacterDevice | FileType::BlockDevice) {
-                return Ok(Reply::NotMade);
+                return Ok(Reply::Skipped);
             }
         }
         let mut oflags = OFlags::CLOEXEC | OFlags::NONBLOCK;
@@ -402,7 +403,7 @@ impl Side {
         Ok(Reply::Done)
     }
 
-    /// Lists a directory. What it says of inode numbers and kinds must agree with lstat.
+    /// Lists a directory. The inode numbers and types must agree with lstat.
     fn read_dir(&self, path: &str) -> Result<Reply, Errno> {
         let fd = rustix::fs::openat(self.root(), path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let mut buffer = [MaybeUninit::<u8>::uninit(); 8192];
@@ -415,14 +416,22 @@ impl Side {
             if name != b"." && name != b".." {
                 match rustix::fs::statat(&fd, name.as_slice(), AtFlags::SYMLINK_NOFOLLOW) {
                     Ok(stat) if stat.st_ino != ino => {
-                        return Ok(Reply::Absurd(format!("{name:?}: listed inode {ino}, lstat says {}", stat.st_ino)));
+                        return Ok(Reply::Inconsistent(format!(
+                            "{name:?}: listed inode {ino}, lstat says {}",
+                            stat.st_ino
+                        )));
                     }
                     Ok(stat) if kind != FileType::Unknown && kind != FileType::from_raw_mode(stat.st_mode) => {
-                        return Ok(Reply::Absurd(format!("{name:?}: listed as {kind:?}, mode {:o}", stat.st_mode)));
+                        return Ok(Reply::Inconsistent(format!(
+                            "{name:?}: listed as {kind:?}, mode {:o}",
+                            stat.st_mode
+                        )));
                     }
-                    // May list, but not look up.
+                    // The user may list the directory, but not search it.
                     Ok(_) | Err(Errno::ACCESS) => {}
-                    Err(errno) => return Ok(Reply::Absurd(format!("{name:?} is listed, but lstat says {errno}"))),
+                    Err(errno) => {
+                        return Ok(Reply::Inconsistent(format!("{name:?} is listed, but lstat says {errno}")));
+                    }
                 }
             }
             names.push((name, kind_name(kind)));
@@ -443,7 +452,7 @@ impl Side {
         }
         let (all, free, available) = (stat.f_blocks, stat.f_bfree, stat.f_bavail);
         let (files, free_files, unit) = (stat.f_files, stat.f_ffree, stat.f_bsize);
-        Ok(Reply::Absurd(format!(
+        Ok(Reply::Inconsistent(format!(
             "statfs: {all} blocks of {unit}, {free} free, {available} available; {files} files, {free_files} free"
         )))
     }
@@ -479,17 +488,17 @@ fn kind_name(kind: FileType) -> &'static str {
     }
 }
 
-/// Bytes that tell which write they came from, and from where in it.
+/// Bytes that identify their write and their offset in it.
 fn pattern(len: usize, fill: u8) -> Vec<u8> {
     (0..len).map(|at| fill.wrapping_add((at / 512) as u8).max(1)).collect()
 }
 
-/// Sets the umask of the process; the caller sees to it that no other call is under way.
+/// Sets the process's umask. The caller must ensure that no other call is in flight.
 pub fn set_umask(umask: u32) {
     rustix::process::umask(Mode::from_raw_mode(umask));
 }
 
-/// The kernel's clock, as coarse as it stamps files.
+/// The coarse clock that Linux uses for file timestamps.
 pub fn coarse_now() -> (i64, u64) {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     (now.tv_sec, now.tv_nsec as u64)

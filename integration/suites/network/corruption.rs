@@ -1,55 +1,55 @@
-//! A network that changes bytes, or cuts answers short.
+//! A network that corrupts or truncates responses.
 
 use std::fs;
 use std::time::Duration;
 
-use super::fixture::{Bench, drop_pages, expect, write};
-use super::proxy::Weather;
+use super::fixture::{Fixture, drop_pages, expect, write};
+use super::proxy::Condition;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
-/// Within this a read works again.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long reads may take to work again.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Wrong bytes give EIO and a word in the log, and are not kept.
+/// Corrupt data gives EIO and a log message, and is not cached.
 pub fn wrong_bytes(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
-    let file = write(&bench.path("file"), lab.seed, 6 << 20)?;
-    bench.flush()?;
-    bench.stop_and_forget()?;
-    bench.mount.start()?;
-    bench.proxy.set(Weather::Wrong);
-    match fs::read(bench.path("file")) {
-        Ok(bytes) => ensure!(false, "wrong bytes were read as if nothing were ({})", bytes == file),
+    let mut fixture = Fixture::new(lab)?;
+    let file = write(&fixture.path("file"), lab.seed, 6 << 20)?;
+    fixture.flush()?;
+    fixture.stop_and_clear_cache()?;
+    fixture.mount.start()?;
+    fixture.proxy.set(Condition::Corrupting);
+    match fs::read(fixture.path("file")) {
+        Ok(bytes) => ensure!(false, "the read succeeded despite the corruption (content intact: {})", bytes == file),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
     }
-    let said = fs::read_to_string(bench.scratch.path().join("daemon.log"))?;
+    let said = fs::read_to_string(fixture.scratch.path().join("daemon.log"))?;
     ensure!(said.contains("blob"), "the log names no blob: {said}");
-    bench.proxy.set(Weather::Fair);
-    wait_until("it can be read again", PATIENCE, || {
-        Ok(drop_pages(&bench.path("file")).is_ok() && fs::read(bench.path("file")).is_ok())
+    fixture.proxy.set(Condition::Normal);
+    wait_until("it can be read again", TIMEOUT, || {
+        Ok(drop_pages(&fixture.path("file")).is_ok() && fs::read(fixture.path("file")).is_ok())
     })?;
-    expect(&bench.path("file"), &file)?;
-    bench.finish(&["checksum", "blob"])
+    expect(&fixture.path("file"), &file)?;
+    fixture.finish(&["checksum", "blob"])
 }
 
-/// Answers that end too early are asked for again, or give EIO.
-pub fn cut_short(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
-    let file = write(&bench.path("file"), lab.seed, 6 << 20)?;
-    bench.flush()?;
-    bench.stop_and_forget()?;
-    bench.mount.start()?;
-    bench.proxy.set(Weather::Short(200_000));
-    match fs::read(bench.path("file")) {
+/// A truncated response is retried, or gives EIO.
+pub fn truncated(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let file = write(&fixture.path("file"), lab.seed, 6 << 20)?;
+    fixture.flush()?;
+    fixture.stop_and_clear_cache()?;
+    fixture.mount.start()?;
+    fixture.proxy.set(Condition::Truncating(200_000));
+    match fs::read(fixture.path("file")) {
         Ok(bytes) => ensure!(bytes == file, "wrong bytes were read"),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
     }
-    bench.proxy.set(Weather::Fair);
-    wait_until("it can be read again", PATIENCE, || {
-        Ok(drop_pages(&bench.path("file")).is_ok() && fs::read(bench.path("file")).is_ok())
+    fixture.proxy.set(Condition::Normal);
+    wait_until("it can be read again", TIMEOUT, || {
+        Ok(drop_pages(&fixture.path("file")).is_ok() && fs::read(fixture.path("file")).is_ok())
     })?;
-    expect(&bench.path("file"), &file)?;
-    bench.finish(&[])
+    expect(&fixture.path("file"), &file)?;
+    fixture.finish(&[])
 }

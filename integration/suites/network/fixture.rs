@@ -20,7 +20,7 @@ const PREFIX: &str = "volume";
 const LARGE_CACHE: &str = "1G";
 
 /// A server, its proxy and a mount.
-pub struct Bench {
+pub struct Fixture {
     // Fields are dropped in this order.
     pub mount: Mount,
     pub proxy: Proxy,
@@ -28,14 +28,14 @@ pub struct Bench {
     pub scratch: Scratch,
 }
 
-impl Bench {
+impl Fixture {
     /// Creates and mounts a new volume.
-    pub fn new(lab: &Lab) -> Check<Bench> {
-        Bench::with_arguments(lab, &[])
+    pub fn new(lab: &Lab) -> Check<Fixture> {
+        Fixture::with_arguments(lab, &[])
     }
 
     /// Creates and mounts a new volume, with additional arguments for the daemon.
-    pub fn with_arguments(lab: &Lab, more: &[&str]) -> Check<Bench> {
+    pub fn with_arguments(lab: &Lab, more: &[&str]) -> Check<Fixture> {
         let scratch = Scratch::new(&lab.scratch, "store")?;
         let server = Server::start(lab, &scratch)?;
         let proxy = Proxy::start(server.endpoint().trim_start_matches("http://").parse()?)?;
@@ -44,7 +44,7 @@ impl Bench {
         let flags = ["--store", &url, "--endpoint", &endpoint, "--store-cache", LARGE_CACHE, "--store-fsync", "local"];
         let mut mount = server.credentials(mount.with_arguments(&flags).with_arguments(more));
         mount.start()?;
-        Ok(Bench { mount, proxy, server, scratch })
+        Ok(Fixture { mount, proxy, server, scratch })
     }
 
     /// A path on the mount.
@@ -65,13 +65,13 @@ impl Bench {
     }
 
     /// Unmounts and deletes the local cache.
-    pub fn stop_and_forget(&mut self) -> Check {
+    pub fn stop_and_clear_cache(&mut self) -> Check {
         self.mount.stop()?;
-        self.forget_cache()
+        self.clear_cache()
     }
 
     /// Deletes the local cache. The daemon must be stopped.
-    pub fn forget_cache(&self) -> Check {
+    pub fn clear_cache(&self) -> Check {
         let cache = self.mount.data().join("cache");
         ensure!(cache.is_dir(), "{} is not a directory", cache.display());
         fs::remove_dir_all(&cache)?;

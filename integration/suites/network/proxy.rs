@@ -1,5 +1,4 @@
-//! A TCP proxy before the S3 server, which is the network between: it can be away, silent, slow, cut
-//! answers short and change them; and it counts requests.
+//! A TCP proxy in front of the S3 server that injects network faults and counts requests.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,31 +10,31 @@ use std::time::Duration;
 use super::requests::{Counter, Requests};
 use nexus_harness::failure::Check;
 
-/// Bytes passed on at a time.
+/// The most bytes that are forwarded at a time.
 const STEP: usize = 16 << 10;
-/// How often a connection that passes nothing on looks at the weather.
-const LOOK: Duration = Duration::from_millis(20);
-/// Smallest piece of an answer that is changed: what is smaller tells of objects, and is not one.
+/// How often a stalled connection checks whether the fault has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The smallest piece of a response that is corrupted. Smaller ones are metadata, not object content.
 const MIN_CHANGED: usize = 1024;
 
-/// What the network is like.
+/// The state of the network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Weather {
-    /// Everything passes.
-    Fair,
-    /// Nobody is there: connections are cut and refused.
-    Away,
-    /// Connections are taken, and nothing passes any more.
-    Silent,
-    /// So many bytes a second pass, in each direction of each connection.
+pub enum Condition {
+    /// All traffic passes.
+    Normal,
+    /// Connections are closed and refused.
+    Unreachable,
+    /// Connections are accepted, but no traffic passes.
+    Stalled,
+    /// Each direction of each connection is limited to this many bytes per second.
     Slow(u64),
-    /// A bit in each larger piece of an answer is not what it was.
-    Wrong,
-    /// Each connection is cut once so many bytes of answers have passed.
-    Short(u64),
+    /// One bit is flipped in each large piece of a response.
+    Corrupting,
+    /// Each connection is closed after this many bytes of responses.
+    Truncating(u64),
 }
 
-/// The proxy. Dropping it ends all connections.
+/// The proxy. Dropping it closes all connections.
 pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -44,20 +43,20 @@ pub struct Proxy {
 
 struct Shared {
     server: SocketAddr,
-    weather: Mutex<Weather>,
+    condition: Mutex<Condition>,
     requests: Mutex<Requests>,
     connections: Mutex<Vec<TcpStream>>,
     over: AtomicBool,
 }
 
 impl Proxy {
-    /// A proxy before `server`, on a port of its own.
+    /// Starts a proxy for `server` on a free port.
     pub fn start(server: SocketAddr) -> Check<Proxy> {
         let listener = TcpListener::bind(("127.0.0.1", 0))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
             server,
-            weather: Mutex::new(Weather::Fair),
+            condition: Mutex::new(Condition::Normal),
             requests: Mutex::default(),
             connections: Mutex::default(),
             over: AtomicBool::new(false),
@@ -67,20 +66,20 @@ impl Proxy {
         Ok(Proxy { address, shared, thread: Some(thread) })
     }
 
-    /// Where it listens, as an endpoint.
+    /// The URL for `--endpoint`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Changes the weather for all connections, also those that are there.
-    pub fn set(&self, weather: Weather) {
-        *lock(&self.shared.weather) = weather;
-        if weather == Weather::Away {
+    /// Changes the state of the network, for existing connections too.
+    pub fn set(&self, condition: Condition) {
+        *lock(&self.shared.condition) = condition;
+        if condition == Condition::Unreachable {
             self.shared.cut_all();
         }
     }
 
-    /// What came through so far.
+    /// The requests that have passed so far.
     pub fn requests(&self) -> Requests {
         *lock(&self.shared.requests)
     }
@@ -105,13 +104,13 @@ impl Shared {
                 return;
             }
             let Ok(client) = client else { continue };
-            if self.weather() == Weather::Away {
+            if self.condition() == Condition::Unreachable {
                 let _ = client.shutdown(Shutdown::Both);
                 continue;
             }
             let shared = self.clone();
             std::thread::spawn(move || {
-                // A connection that fails is what the daemon has to live with.
+                // The daemon has to cope with a failed connection.
                 let _ = shared.connect(client);
             });
         }
@@ -138,14 +137,14 @@ impl Shared {
         let mut answered = 0u64;
         let _ = self.pump(server, client, &mut |shared, bytes| {
             answered += bytes.len() as u64;
-            match shared.weather() {
-                Weather::Wrong if bytes.len() >= MIN_CHANGED => {
+            match shared.condition() {
+                Condition::Corrupting if bytes.len() >= MIN_CHANGED => {
                     if let Some(byte) = bytes.last_mut() {
                         *byte ^= 0x10;
                     }
                     true
                 }
-                Weather::Short(most) => answered <= most,
+                Condition::Truncating(most) => answered <= most,
                 _ => true,
             }
         });
@@ -153,7 +152,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Passes bytes on until one side ends, or `see` says so; then cuts both.
+    /// Forwards bytes until one side closes or `see` returns `false`, then closes both sides.
     fn pump(
         &self,
         mut from: TcpStream,
@@ -167,10 +166,10 @@ impl Shared {
                 Err(error) => break Err(error),
                 Ok(count) => {
                     let bytes = buffer.get_mut(..count).unwrap_or_default();
-                    while self.weather() == Weather::Silent && !self.over.load(Ordering::SeqCst) {
-                        std::thread::sleep(LOOK);
+                    while self.condition() == Condition::Stalled && !self.over.load(Ordering::SeqCst) {
+                        std::thread::sleep(POLL_INTERVAL);
                     }
-                    if let Weather::Slow(rate) = self.weather() {
+                    if let Condition::Slow(rate) = self.condition() {
                         std::thread::sleep(Duration::from_micros(count as u64 * 1_000_000 / rate.max(1)));
                     }
                     if !see(self, bytes) {
@@ -187,8 +186,8 @@ impl Shared {
         result
     }
 
-    fn weather(&self) -> Weather {
-        *lock(&self.weather)
+    fn condition(&self) -> Condition {
+        *lock(&self.condition)
     }
 
     fn cut_all(&self) {
@@ -206,7 +205,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    /// A server that answers every line with itself.
+    /// Starts an echo server.
     fn echo() -> SocketAddr {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
@@ -234,18 +233,18 @@ mod tests {
     }
 
     #[test]
-    fn the_weather_is_what_it_is_called() {
+    fn each_condition_has_its_effect() {
         let proxy = Proxy::start(echo()).unwrap();
         let bytes = vec![b'x'; 2000];
         assert_eq!(ask(&proxy, &bytes).unwrap(), bytes);
-        proxy.set(Weather::Wrong);
+        proxy.set(Condition::Corrupting);
         assert_ne!(ask(&proxy, &bytes).unwrap(), bytes);
         assert_eq!(ask(&proxy, b"short").unwrap(), b"short");
-        proxy.set(Weather::Short(1000));
+        proxy.set(Condition::Truncating(1000));
         assert!(ask(&proxy, &bytes).is_err());
-        proxy.set(Weather::Away);
+        proxy.set(Condition::Unreachable);
         assert!(ask(&proxy, b"x").is_err());
-        proxy.set(Weather::Fair);
+        proxy.set(Condition::Normal);
         assert_eq!(ask(&proxy, b"GET /b/k HTTP/1.1\r\n\r\n").unwrap().len(), 21);
         assert_eq!(proxy.requests().gets, 1);
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::fixture::{Bench, expect, write};
+use super::fixture::{Fixture, expect, write};
 use super::requests::Requests;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
@@ -12,71 +12,71 @@ use nexus_harness::status;
 /// The number and size of the small files, and the most requests allowed to store them and to read them in order.
 const FILES: usize = 10_000;
 const FILE_BYTES: usize = 4096;
-const MOST_PUTS: u64 = 20;
-const MOST_GETS: u64 = 40;
+const MAX_PUTS: u64 = 20;
+const MAX_GETS: u64 = 40;
 
 /// Small files share requests, every request is counted, and cached reads cost none.
 pub fn bill(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
-    let folder = bench.path("small");
+    let mut fixture = Fixture::new(lab)?;
+    let folder = fixture.path("small");
     fs::create_dir(&folder)?;
     let name = |number: usize| folder.join(format!("{number:05}"));
     let content = |number: usize| Random::new(lab.seed + number as u64).bytes(FILE_BYTES);
-    let began = Told::of(&bench)?;
-    let before = bench.proxy.requests();
+    let began = Counts::of(&fixture)?;
+    let before = fixture.proxy.requests();
     for number in 0..FILES {
         fs::write(name(number), content(number))?;
     }
-    bench.flush()?;
-    let stored = bench.proxy.requests().since(before);
-    ensure!(stored.puts <= MOST_PUTS, "{stored:?} for {FILES} small files, at most {MOST_PUTS} puts expected");
-    let large = write(&bench.path("large"), lab.seed, 40 << 20)?;
-    bench.flush()?;
-    began.check(&bench)?;
-    bench.stop_and_forget()?;
-    bench.mount.start()?;
-    let start = bench.proxy.requests();
+    fixture.flush()?;
+    let stored = fixture.proxy.requests().since(before);
+    ensure!(stored.puts <= MAX_PUTS, "{stored:?} for {FILES} small files, at most {MAX_PUTS} puts expected");
+    let large = write(&fixture.path("large"), lab.seed, 40 << 20)?;
+    fixture.flush()?;
+    began.check(&fixture)?;
+    fixture.stop_and_clear_cache()?;
+    fixture.mount.start()?;
+    let start = fixture.proxy.requests();
     for number in 0..FILES {
         ensure!(fs::read(name(number))? == content(number), "file {number} has wrong content");
     }
-    let read = bench.proxy.requests().since(start);
+    let read = fixture.proxy.requests().since(start);
     println!("        {FILES} files of {FILE_BYTES} bytes: stored with {stored:?}, read in order with {read:?}");
-    ensure!(read.gets <= MOST_GETS, "{read:?} for {FILES} small files, at most {MOST_GETS} gets expected");
-    expect(&bench.path("large"), &large)?;
+    ensure!(read.gets <= MAX_GETS, "{read:?} for {FILES} small files, at most {MAX_GETS} gets expected");
+    expect(&fixture.path("large"), &large)?;
     // Content stays cached, also across a restart.
     for _ in 0..2 {
-        let gets = bench.proxy.requests().gets;
-        expect(&bench.path("large"), &large)?;
-        ensure!(bench.proxy.requests().gets == gets, "cached content was fetched again");
-        bench.mount.stop()?;
-        bench.mount.start()?;
+        let gets = fixture.proxy.requests().gets;
+        expect(&fixture.path("large"), &large)?;
+        ensure!(fixture.proxy.requests().gets == gets, "cached content was fetched again");
+        fixture.mount.stop()?;
+        fixture.mount.start()?;
     }
-    bench.finish(&[])
+    fixture.finish(&[])
 }
 
 /// The counts of the proxy and of `status` at one moment. Only differences are comparable, because creating the volume
 /// makes a request before `status` counts.
-struct Told {
+struct Counts {
     passed: Requests,
-    told: Requests,
+    reported: Requests,
 }
 
-impl Told {
-    fn of(bench: &Bench) -> Check<Told> {
-        let told = Requests {
-            puts: status::store_counter(&bench.mount, "puts")?,
-            gets: status::store_counter(&bench.mount, "gets")?,
-            lists: status::store_counter(&bench.mount, "lists")?,
-            others: status::store_counter(&bench.mount, "heads")? + status::store_counter(&bench.mount, "deletes")?,
+impl Counts {
+    fn of(fixture: &Fixture) -> Check<Counts> {
+        let reported = Requests {
+            puts: status::store_counter(&fixture.mount, "puts")?,
+            gets: status::store_counter(&fixture.mount, "gets")?,
+            lists: status::store_counter(&fixture.mount, "lists")?,
+            others: status::store_counter(&fixture.mount, "heads")? + status::store_counter(&fixture.mount, "deletes")?,
         };
-        Ok(Told { passed: bench.proxy.requests(), told })
+        Ok(Counts { passed: fixture.proxy.requests(), reported })
     }
 
     /// Fails unless `status` has counted every request that the proxy saw since `self`.
-    fn check(&self, bench: &Bench) -> Check {
-        let now = Told::of(bench)?;
-        let (passed, told) = (now.passed.since(self.passed), now.told.since(self.told));
-        ensure!(passed == told, "status reports {told:?}, but the proxy saw {passed:?}");
+    fn check(&self, fixture: &Fixture) -> Check {
+        let now = Counts::of(fixture)?;
+        let (passed, reported) = (now.passed.since(self.passed), now.reported.since(self.reported));
+        ensure!(passed == reported, "status reports {reported:?}, but the proxy saw {passed:?}");
         Ok(())
     }
 }

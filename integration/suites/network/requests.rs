@@ -1,24 +1,24 @@
-//! Requests of S3's protocol, counted by who only sees the bytes of a connection: what a cloud would
-//! bill, whatever the daemon says of itself.
+//! Counts S3 requests from the bytes of a connection, as a provider would bill them and independently of the daemon's
+//! own counters.
 
-/// Longest head of a request that is looked at.
+/// The longest request head that is parsed.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// Requests by what they are billed as.
+/// Request counts by billing class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Requests {
-    /// Requests that store: whole objects, parts, and what begins and ends an upload.
+    /// Uploads of objects and parts, and the start and completion of multipart uploads.
     pub puts: u64,
-    /// Requests that read an object.
+    /// Reads of an object.
     pub gets: u64,
-    /// Requests that list.
+    /// Listings.
     pub lists: u64,
-    /// All others.
+    /// All other requests.
     pub others: u64,
 }
 
 impl Requests {
-    /// What came since `before`.
+    /// The requests made since `before`.
     pub fn since(self, before: Requests) -> Requests {
         Requests {
             puts: self.puts - before.puts,
@@ -41,17 +41,17 @@ impl Requests {
     }
 }
 
-/// Finds the requests in the bytes that a client sends.
+/// An incremental parser for the bytes that a client sends.
 #[derive(Default)]
 pub struct Counter {
     head: Vec<u8>,
     body_left: u64,
-    /// It is no HTTP that is understood here: nothing more is counted.
+    /// Set when the stream cannot be parsed. Nothing more is counted then.
     lost: bool,
 }
 
 impl Counter {
-    /// Takes the next bytes.
+    /// Parses the next bytes, and adds their requests to `requests`.
     pub fn feed(&mut self, mut bytes: &[u8], requests: &mut Requests) {
         while !bytes.is_empty() && !self.lost {
             if self.body_left > 0 {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_found_however_they_are_cut() {
+    fn requests_are_counted_however_the_stream_is_split() {
         let text = "PUT /b/p/blobs/1 HTTP/1.1\r\nContent-Length: 10\r\n\r\nGET / HTTP\
                     GET /b/p/blobs/1 HTTP/1.1\r\nrange: bytes=0-9\r\n\r\n\
                     GET /b?list-type=2&prefix=p HTTP/1.1\r\n\r\n\
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_http_is_left_alone() {
+    fn other_protocols_are_ignored() {
         let (mut counter, mut requests) = (Counter::default(), Requests::default());
         for _ in 0..40 {
             counter.feed(&[b'x'; 4096], &mut requests);

@@ -1,23 +1,24 @@
-//! A line over which a request takes longer than a store may be silent.
+//! A link so slow that one request takes longer than the store's inactivity timeout.
 
-use super::fixture::{Bench, write};
-use super::proxy::Weather;
+use super::fixture::{Fixture, write};
+use super::proxy::Condition;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
 
-/// An object of 8 MiB takes 40 seconds. It goes up at the first try, and a write that needs its room waits for that.
-pub fn slow_line(lab: &Lab) -> Check {
-    let bench = Bench::with_arguments(lab, &["-o", "backlog=8M"])?;
-    bench.proxy.set(Weather::Slow(205_000));
-    // Small files, which fill one object.
+/// An 8 MiB object takes 40 seconds. It is uploaded at the first attempt, and a write that exceeds the backlog waits
+/// for it.
+pub fn slow_link(lab: &Lab) -> Check {
+    let fixture = Fixture::with_arguments(lab, &["-o", "backlog=8M"])?;
+    fixture.proxy.set(Condition::Slow(205_000));
+    // These small files fill one object.
     for number in 0..32 {
-        std::fs::write(bench.path(&number.to_string()), vec![number; 250 << 10])?;
+        std::fs::write(fixture.path(&number.to_string()), vec![number; 250 << 10])?;
     }
-    write(&bench.path("last"), lab.seed, 256 << 10)?;
-    bench.flush()?;
-    let (stored, failed) = (bench.stored_bytes()?, status::store_counter(&bench.mount, "failed_tries")?);
-    ensure!(stored >= 8000 << 10 && failed == 0, "{stored} bytes are stored, after {failed} tries that failed");
-    bench.proxy.set(Weather::Fair);
-    bench.finish(&[])
+    write(&fixture.path("last"), lab.seed, 256 << 10)?;
+    fixture.flush()?;
+    let (stored, failed) = (fixture.stored_bytes()?, status::store_counter(&fixture.mount, "failed_tries")?);
+    ensure!(stored >= 8000 << 10 && failed == 0, "{stored} bytes are stored, after {failed} failed attempts");
+    fixture.proxy.set(Condition::Normal);
+    fixture.finish(&[])
 }

@@ -3,56 +3,56 @@
 use std::fs;
 use std::time::Duration;
 
-use super::fixture::{Bench, drop_pages, expect, write};
-use super::proxy::Weather;
+use super::fixture::{Fixture, drop_pages, expect, write};
+use super::proxy::Condition;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
 /// The log message for a read that could not reach the store.
-const AWAY: &str = "does not answer";
+const UNREACHABLE_MESSAGE: &str = "does not answer";
 /// How long a read of uncached content may take to fail, or to work again.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An unreachable store does not prevent mounting, and is used again once it is back.
-pub fn away_at_mount(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
-    let far = write(&bench.path("far"), lab.seed, 3 << 20)?;
-    bench.flush()?;
-    bench.stop_and_forget()?;
-    bench.proxy.set(Weather::Away);
-    bench.mount.start()?;
-    ensure!(fs::metadata(bench.path("far"))?.len() == far.len() as u64, "a size is wrong");
-    let new = write(&bench.path("new"), lab.seed + 1, 1 << 20)?;
-    match fs::read(bench.path("far")) {
+pub fn at_mount(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    let far = write(&fixture.path("far"), lab.seed, 3 << 20)?;
+    fixture.flush()?;
+    fixture.stop_and_clear_cache()?;
+    fixture.proxy.set(Condition::Unreachable);
+    fixture.mount.start()?;
+    ensure!(fs::metadata(fixture.path("far"))?.len() == far.len() as u64, "a size is wrong");
+    let new = write(&fixture.path("new"), lab.seed + 1, 1 << 20)?;
+    match fs::read(fixture.path("far")) {
         Ok(_) => ensure!(false, "uncached content was read without the store"),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
     }
-    bench.proxy.set(Weather::Fair);
-    wait_until("the store is reachable", PATIENCE, || {
-        Ok(drop_pages(&bench.path("far")).is_ok() && fs::read(bench.path("far")).is_ok())
+    fixture.proxy.set(Condition::Normal);
+    wait_until("the store is reachable", TIMEOUT, || {
+        Ok(drop_pages(&fixture.path("far")).is_ok() && fs::read(fixture.path("far")).is_ok())
     })?;
-    expect(&bench.path("far"), &far)?;
-    expect(&bench.path("new"), &new)?;
-    bench.flush()?;
-    bench.finish(&[AWAY])
+    expect(&fixture.path("far"), &far)?;
+    expect(&fixture.path("new"), &new)?;
+    fixture.flush()?;
+    fixture.finish(&[UNREACHABLE_MESSAGE])
 }
 
 /// `umount` reports content that is not yet uploaded. It is uploaded after the next mount.
-pub fn unmounted_away(lab: &Lab) -> Check {
-    let mut bench = Bench::new(lab)?;
-    bench.proxy.set(Weather::Away);
-    let bytes = write(&bench.path("file"), lab.seed, 5 << 20)?;
-    let ended = bench.mount.program().arg("umount").arg(bench.mount.point()).run()?;
+pub fn at_unmount(lab: &Lab) -> Check {
+    let mut fixture = Fixture::new(lab)?;
+    fixture.proxy.set(Condition::Unreachable);
+    let bytes = write(&fixture.path("file"), lab.seed, 5 << 20)?;
+    let ended = fixture.mount.program().arg("umount").arg(fixture.mount.point()).run()?;
     ended.check()?;
     ensure!(ended.err.contains("only on this disk"), "umount does not report the pending content: {:?}", ended.err);
-    let mut daemon = bench.mount.let_go()?;
+    let mut daemon = fixture.mount.take_daemon()?;
     ensure!(daemon.wait()?.success(), "the daemon exited with an error");
-    bench.proxy.set(Weather::Fair);
-    bench.mount.start()?;
-    bench.flush()?;
-    bench.stop_and_forget()?;
-    bench.mount.start()?;
-    expect(&bench.path("file"), &bytes)?;
-    bench.finish(&[])
+    fixture.proxy.set(Condition::Normal);
+    fixture.mount.start()?;
+    fixture.flush()?;
+    fixture.stop_and_clear_cache()?;
+    fixture.mount.start()?;
+    expect(&fixture.path("file"), &bytes)?;
+    fixture.finish(&[])
 }

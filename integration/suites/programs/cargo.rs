@@ -1,4 +1,4 @@
-//! cargo: a crate is built and tested on the mount, and what is fresh stays fresh.
+//! cargo builds and tests a crate on the mount, and detects correctly what is up to date.
 
 use std::fs;
 
@@ -37,7 +37,10 @@ pub fn run(lab: &Lab) -> Check {
     tested.check()?;
     ensure!(tested.out.contains(&format!("{MODULES} passed")), "not all tests ran: {}", tested.tail());
     let said = Tool::new(root.join("target/debug/sums")).ok()?;
-    ensure!(said.trim() == (0..MODULES).map(|module| 36 * module).sum::<u32>().to_string(), "it answers {said}");
+    ensure!(
+        said.trim() == (0..MODULES).map(|module| 36 * module).sum::<u32>().to_string(),
+        "the program printed {said}"
+    );
 
     ensure!(cargo(&["build", "-v"])?.err.contains("Fresh sums"), "a second build is not fresh");
     let old = fs::read_to_string(root.join("src/m7.rs"))?;

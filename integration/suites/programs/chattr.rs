@@ -68,7 +68,7 @@ fn script(body: &str) -> Tool {
     Tool::shell(&format!("{HELPERS}{body}"))
 }
 
-/// The attributes are enforced, survive a crash, and go with a directory that becomes a zone.
+/// The attributes are enforced, survive a crash, and are kept when their directory becomes a zone.
 pub fn plain(lab: &Lab) -> Check {
     let mut place = lab.place("chattr")?;
     script(&format!("{PROTECT}{ENFORCED}")).within(place.root()).ok()?;
@@ -78,7 +78,7 @@ pub fn plain(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// What one member protects is protected on all, where opening for writing fails, too.
+/// A file that one member protects is protected on all, where opening it for writing fails too.
 pub fn zone(lab: &Lab) -> Check {
     let place = Lab { zone: true, zone_spread: true, ..lab.clone() }.place("chattr-zone")?;
     script(PROTECT).within(place.root()).ok()?;

@@ -1,5 +1,4 @@
-//! rsync, tar and cp: a tree with every kind of file and attribute goes to the mount and
-//! back, and nothing about it changes.
+//! rsync, tar and cp copy a tree with every kind of file and attribute to the mount and back, unchanged.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,15 +16,15 @@ use nexus_harness::random::Random;
 use nexus_harness::tool::Tool;
 use nexus_harness::tree;
 
-/// Shell lines that copy `$FROM/.` to `$TO/`.
+/// Copies `$FROM/.` to `$TO/` with rsync.
 pub const RSYNC: &str = "rsync -aHAX --sparse --devices --specials \"$FROM/\" \"$TO/\"";
-/// With tar, through a pipe.
+/// Copies `$FROM/.` to `$TO/` with tar, through a pipe.
 pub const TAR: &str = "tar -C \"$FROM\" --format=posix --sparse --acls --xattrs --xattrs-include='user.*' \
     --xattrs-include='trusted.*' -cf - . | tar -C \"$TO\" --acls --xattrs --xattrs-include='*' --numeric-owner -xpf -";
-/// With cp.
+/// Copies `$FROM/.` to `$TO/` with cp.
 pub const CP: &str = "cp -a --sparse=always \"$FROM/.\" \"$TO/\"";
 
-/// Copies a sample there and back with `line`, comparing each time.
+/// Copies a sample tree to the mount and back with the script `line`, and compares each copy.
 pub fn run(lab: &Lab, line: &str) -> Check {
     let mut place = lab.place("copies")?;
     let source = place.outside().join("source");
@@ -38,7 +37,7 @@ pub fn run(lab: &Lab, line: &str) -> Check {
     same(&source, &there).during("after a remount")?;
     let back = place.outside().join("back");
     copy(line, &there, &back).during("back")?;
-    // rsync itself must find nothing left to do, by times and sizes or by content.
+    // rsync itself must find no differences, by size or by checksum.
     for compare in ["--size-only", "--checksum"] {
         let left = Tool::new("rsync")
             .args(["-aHAXn", "--itemize-changes", "--delete", compare])
@@ -62,7 +61,7 @@ fn same(left: &Path, right: &Path) -> Check {
     Ok(())
 }
 
-/// Makes a tree of everything.
+/// Creates a tree with every kind of file and attribute.
 fn make_sample(root: &Path, seed: u64) -> Check {
     let mut random = Random::new(seed);
     fs::create_dir(root)?;
@@ -125,7 +124,7 @@ fn attributes(root: &Path, random: &mut Random) -> Check {
     Ok(())
 }
 
-/// Gives everything a time of its own, nanoseconds and all, folders last.
+/// Gives every file a distinct timestamp with nanoseconds. Directories come last.
 fn times(root: &Path, random: &mut Random) -> Check {
     let names: Vec<Vec<u8>> = tree::read(root)?.into_keys().rev().collect();
     for name in names {

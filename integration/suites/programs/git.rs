@@ -1,4 +1,4 @@
-//! git: a repository of a few thousand commits is cloned, worked in, packed and checked.
+//! git clones, changes, packs and verifies a repository of a few thousand commits.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,7 +9,7 @@ use nexus_harness::lab::{Lab, Place};
 use nexus_harness::random::Random;
 use nexus_harness::tool::Tool;
 
-/// Clones, commits, branches, collects garbage, checks; then again after a restart.
+/// Clones, commits, branches, collects garbage and verifies, then verifies again after a remount.
 pub fn run(lab: &Lab) -> Check {
     let place = lab.place("git")?;
     let origin = place.outside().join("origin.git");
@@ -45,7 +45,7 @@ pub fn run(lab: &Lab) -> Check {
     })
 }
 
-/// The files of the work tree are those of the commit, byte for byte.
+/// Verifies that the work tree matches the commit byte for byte.
 fn check_tree(git: &Git) -> Check {
     git.run(&["update-index", "-q", "--really-refresh"])?;
     git.run(&["diff-index", "--quiet", "HEAD", "--"])?;
@@ -83,7 +83,7 @@ impl Git {
     }
 }
 
-/// A made-up history, as `git fast-import` reads it.
+/// Generates a random history in the format of `git fast-import`.
 fn history(seed: u64, commits: u64) -> Vec<u8> {
     let mut random = Random::new(seed);
     let mut stream = String::new();

@@ -1,4 +1,4 @@
-//! PostgreSQL: a bank under load is stopped hard, recovers, and its books balance.
+//! PostgreSQL crashes under pgbench load, recovers, and is consistent afterwards.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use nexus_harness::mount::signal;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// Load, immediate stop of the server, recovery.
+/// Stops the server in immediate mode after a load, and verifies its recovery.
 pub fn run(lab: &Lab) -> Check {
     let mut place = lab.place("postgres")?;
     let server = Server::new(lab, place.root())?;
@@ -32,7 +32,7 @@ pub fn run(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// Load, SIGKILL of the file system's daemon, recovery.
+/// Kills the file system's daemon under load, and verifies the server's recovery.
 pub fn run_with_daemon_killed(lab: &Lab) -> Check {
     lab.needs_mount()?;
     let mut place = lab.place("postgres")?;
@@ -59,13 +59,13 @@ pub fn run_with_daemon_killed(lab: &Lab) -> Check {
     server.start()?;
     server.check()?;
     let now: u64 = server.query("select count(*) from pgbench_history")?.trim().parse()?;
-    ensure!(now >= committed, "{committed} transactions were committed, {now} are there");
+    ensure!(now >= committed, "{committed} transactions were committed, {now} survived");
     server.control(&["stop", "-m", "fast"])?;
     drop(server);
     place.finish()
 }
 
-/// A server with its data on the mount; the socket lies beside it, on the machine's own.
+/// A server with its data on the mount, and its socket on the host file system.
 struct Server {
     programs: PathBuf,
     folder: PathBuf,
@@ -99,10 +99,10 @@ impl Server {
             .within(self.sockets.path()))
     }
 
-    /// A client program.
+    /// A PostgreSQL client program that connects to this server.
     fn tool(&self, program: &str, args: &[&str]) -> Check<Tool> {
         let tool = self.as_postgres(program)?.args(args).arg("-h").arg(self.sockets.path());
-        Ok(tool.arg("postgres").limit_s(600))
+        Ok(tool.arg("postgres").timeout_s(600))
     }
 
     fn control(&self, args: &[&str]) -> Check {
@@ -125,7 +125,7 @@ impl Server {
         self.tool("psql", &["-X", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-c", query])?.ok()
     }
 
-    /// The books balance and the indexes agree with the tables.
+    /// Verifies that the balances add up and the indexes agree with the tables.
     fn check(&self) -> Check {
         let sums = "select (select sum(abalance) from pgbench_accounts) = (select coalesce(sum(delta), 0) from \
                     pgbench_history) and (select sum(bbalance) from pgbench_branches) = (select coalesce(sum(delta), 0) \
@@ -152,17 +152,17 @@ impl Drop for Server {
     }
 }
 
-/// Ends a server at once, without its help.
+/// Stops a server immediately, with SIGQUIT.
 fn end(pid: u32) -> Check {
     let process = rustix::process::Pid::from_raw(pid as i32);
     let lives = || process.is_some_and(|process| test_kill_process(process).is_ok());
     if lives() {
         signal(pid, Signal::QUIT)?;
     }
-    wait_until("the server ends", Duration::from_secs(60), || Ok(!lives()))
+    wait_until("the server exits", Duration::from_secs(60), || Ok(!lives()))
 }
 
-/// Where Debian keeps the programs of the newest server.
+/// Debian's directory for the programs of the newest installed server.
 fn programs() -> Check<PathBuf> {
     let mut versions: Vec<PathBuf> = Vec::new();
     if let Ok(listing) = fs::read_dir("/usr/lib/postgresql") {

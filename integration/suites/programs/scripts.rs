@@ -1,11 +1,10 @@
-//! Mapped files and locks: what only a program with raw memory and raw system calls can
-//! ask, and so is asked in Python. And programs that run with their owner's rights, by the shell.
+//! Tests of mmap and locks, written in Python for its raw memory access and system calls, and a shell test of setuid.
 
 use nexus_harness::failure::Check;
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::Tool;
 
-/// Shared and private mappings, against each other and against read and write.
+/// Shared and private mappings are coherent with each other, and with read and write.
 pub fn mmap(lab: &Lab) -> Check {
     let mut place = lab.place("mmap")?;
     Tool::python(include_str!("mmap.py")).arg("write").arg(place.root()).ok()?;
@@ -28,7 +27,7 @@ pub fn locks(lab: &Lab) -> Check {
     place.finish()
 }
 
-/// Who changes a program takes its owner's rights from it, for whoever runs it next.
+/// Changing an executable clears its setuid bit before the next exec.
 pub fn setuid(lab: &Lab) -> Check {
     let place = lab.place("setuid")?;
     let line = r#"

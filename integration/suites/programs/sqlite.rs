@@ -4,14 +4,14 @@ use nexus_harness::failure::Check;
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::Tool;
 
-/// With one of SQLite's journal modes.
+/// Runs the workload in one of SQLite's journal modes.
 pub fn run(lab: &Lab, journal: &str) -> Check {
     let mut place = lab.place("sqlite")?;
     let python = |what: &str| {
         Tool::python(include_str!("sqlite.py"))
             .args([what, journal, lab.scale("150", "3000")])
             .arg(place.root().join("database"))
-            .limit_s(600)
+            .timeout_s(600)
             .ok()
     };
     python("write")?;

@@ -1,4 +1,4 @@
-//! inotify: a watcher on the same mount sees what others do there.
+//! An inotify watcher sees the changes made on the same mount.
 
 use std::fs;
 use std::mem::MaybeUninit;
@@ -8,7 +8,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 
-/// Makes, changes, moves and removes files, and reads what the watcher was told.
+/// Creates, changes, renames and removes files, and checks the watcher's events.
 pub fn run(lab: &Lab) -> Check {
     let place = lab.place("inotify")?;
     let folder = place.root().join("watched");
@@ -64,7 +64,7 @@ pub fn run(lab: &Lab) -> Check {
     for (flag, name) in expected {
         ensure!(
             at.any(|(told, told_name)| told.contains(flag) && told_name == name),
-            "the watcher was not told, or not in this order, of {flag:?} {name:?}; it was told {told:?}"
+            "the event {flag:?} {name:?} is missing or out of order in {told:?}"
         );
     }
     place.finish()

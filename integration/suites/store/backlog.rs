@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{Far, PATIENCE};
+use super::{RemoteVolume, TIMEOUT};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -24,14 +24,14 @@ pub fn cases() -> Vec<Case> {
     vec![Case::new("a write beyond the backlog fails or blocks, as configured", bounded)]
 }
 
-fn dd(far: &Far, name: &str) -> Check<Child> {
+fn dd(far: &RemoteVolume, name: &str) -> Check<Child> {
     let mut command = Command::new("head");
     let command = command.args(["-c", "64M", "/dev/zero"]).current_dir(far.mount.point());
     Ok(command.stdout(fs::File::create(far.mount.point().join(name))?).stderr(Stdio::null()).spawn()?)
 }
 
 fn bounded(lab: &Lab) -> Check {
-    let far = Far::with(lab, "store", &["--store-fsync", "local", "-o", "backlog=24M"])?;
+    let far = RemoteVolume::with(lab, "store", &["--store-fsync", "local", "-o", "backlog=24M"])?;
     let point = far.mount.point().to_owned();
     // With a responsive store, a write of any size succeeds.
     let large = far.file("large", 150 << 20).during("writing more than the backlog")?;
@@ -80,7 +80,7 @@ fn bounded(lab: &Lab) -> Check {
     println!("        a write that waited ended {:?} after Ctrl-C", began.elapsed());
     let mut waits = dd(&far, "waited")?;
     far.server.signal(Signal::CONT)?;
-    wait_until("the blocked write completes", PATIENCE, || Ok(waits.try_wait()?.is_some()))?;
+    wait_until("the blocked write completes", TIMEOUT, || Ok(waits.try_wait()?.is_some()))?;
     ensure!(seen("waited")? == 64 << 20, "{} bytes were accepted", seen("waited")?);
     far.flush(lab)?;
     far.expect("refused", &written)?;

@@ -1,9 +1,9 @@
-//! The daemon dies at each named step of sending, moving and deleting content.
+//! Crashes at each failpoint of uploading, compacting and deleting content.
 
 use std::fs;
 use std::io::Write;
 
-use super::{PATIENCE, drop_caches};
+use super::{TIMEOUT, drop_caches};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -16,12 +16,12 @@ use nexus_harness::tool::{Tool, wait_until};
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("the daemon dies at every step of content's life", every_step),
-        Case::new("what was sent stays there while blobs are emptied and merged", stays_there),
+        Case::new("the daemon crashes at every content failpoint", every_step),
+        Case::new("uploaded content stays in the bucket across a crash during compaction", stays_uploaded),
     ]
 }
 
-/// The steps that `src/kernel/util/failpoint.rs` names.
+/// The content store's failpoints.
 const STEPS: [&str; 11] = [
     "seal.summed",
     "seal.stored",
@@ -36,18 +36,18 @@ const STEPS: [&str; 11] = [
     "cache.evicted",
 ];
 
-/// Content of file `i`: little enough that all of them share a blob.
+/// The content of file `i`. The files are small enough to share one blob.
 fn content(seed: u64, i: u64) -> Vec<u8> {
     Random::new(seed ^ (i + 1)).bytes((300 << 10) + i as usize * 1000)
 }
 
 const FILES: u64 = 12;
-/// Files that are deleted again, so that what they share with the others is sparse.
+/// The files that are deleted again, which leaves their shared blob mostly dead.
 const GONE: std::ops::Range<u64> = 3..FILES;
 
 fn every_step(lab: &Lab) -> Check {
     for (number, step) in STEPS.iter().enumerate() {
-        // The second time as well as the first, where one run comes there as often.
+        // Crash at the first or second hit, for failpoints that one run reaches twice.
         let times = if step.starts_with("relocate") { 1 } else { 1 + (lab.seed + number as u64) % 2 };
         one_step(lab, step, times).during(format!("at {step}:{times}"))?;
     }
@@ -60,7 +60,7 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
     let mut doomed = server.mount(lab, &scratch, "volume")?.with_arguments(&["--store-cache", "2M"]);
     doomed = doomed.with_variable("NEXUS_FAILPOINT", &format!("{step}:{times}"));
     doomed.start()?;
-    // What the daemon answers once it is dead is nothing to go by.
+    // Calls may fail once the daemon has crashed.
     let written = |i: &u64| fs::write(doomed.point().join(i.to_string()), content(lab.seed, *i)).is_ok();
     let kept: Vec<u64> = (0..FILES).filter(written).filter(|i| !GONE.contains(i)).collect();
     let command = |name: &str| Tool::new(&lab.binary).arg(name).arg(doomed.point()).run().map(drop);
@@ -76,7 +76,7 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
         }
         command("gc")?;
     }
-    wait_until("the daemon has died", PATIENCE, || Ok(!doomed.is_running()?))?;
+    wait_until("the daemon has died", TIMEOUT, || Ok(!doomed.is_running()?))?;
     doomed.kill()?;
     doomed.fsck()?;
     let mut mount = doomed.without_variable("NEXUS_FAILPOINT");
@@ -85,10 +85,10 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
         for i in 0..FILES {
             match fs::read(mount.point().join(i.to_string())) {
                 Ok(bytes) if kept.contains(&i) => {
-                    ensure!(bytes == content(lab.seed, i), "file {i} is not what was written");
+                    ensure!(bytes == content(lab.seed, i), "file {i} has wrong content");
                 }
-                // One that was being written when the daemon died may have any part of its bytes.
-                Ok(bytes) => ensure!(content(lab.seed, i).starts_with(&bytes), "file {i} is not what was written"),
+                // A file that was being written at the crash may hold any prefix of its content.
+                Ok(bytes) => ensure!(content(lab.seed, i).starts_with(&bytes), "file {i} has wrong content"),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && !kept.contains(&i) => {}
                 Err(error) => fail!("file {i}: {error}"),
             }
@@ -100,11 +100,11 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
     Tool::new(&lab.binary).arg("flush").arg(mount.point()).ok()?;
     drop_caches()?;
     check(&mount)?;
-    // Nothing is left behind: once all is deleted, the bucket is empty.
+    // Nothing leaks: once all files are deleted, the bucket is empty.
     for entry in fs::read_dir(mount.point())? {
         fs::remove_file(entry?.path())?;
     }
-    wait_until("the bucket is empty", PATIENCE, || {
+    wait_until("the bucket is empty", TIMEOUT, || {
         Tool::new(&lab.binary).arg("gc").arg(mount.point()).ok()?;
         Ok(server.blobs("volume")?.is_empty())
     })?;
@@ -112,21 +112,21 @@ fn one_step(lab: &Lab, step: &str, times: u64) -> Check {
     mount.fsck()
 }
 
-/// Files that are synced one by one: each makes an object, and so many are merged.
+/// The number of files that are synced one by one. Each becomes an object, and this many trigger a merge.
 const SYNCED: u64 = 16;
 
-/// fsync has promised that content is in the bucket. Whatever step of copying it into another object the
-/// daemon dies at, it is there, though this disk's segments are lost as well.
-fn stays_there(lab: &Lab) -> Check {
+/// fsync guarantees that content is in the bucket. It must stay there through a crash at any step of a merge, even if
+/// the local segments are lost too.
+fn stays_uploaded(lab: &Lab) -> Check {
     for step in ["relocate.loaded", "seal.stored", "seal.moved", "relocate.copied", "relocate.told", "delete.stored"] {
         // Each file's own object is sealed first.
         let times = if step.starts_with("seal") { SYNCED + 1 } else { 1 };
-        one_promise(lab, &format!("{step}:{times}")).during(format!("at {step}"))?;
+        crash_after_fsync(lab, &format!("{step}:{times}")).during(format!("at {step}"))?;
     }
     Ok(())
 }
 
-fn one_promise(lab: &Lab, failpoint: &str) -> Check {
+fn crash_after_fsync(lab: &Lab, failpoint: &str) -> Check {
     let scratch = Scratch::new(&lab.scratch, "store")?;
     let server = Server::start(lab, &scratch)?;
     let mut doomed = server.mount(lab, &scratch, "volume")?.with_variable("NEXUS_FAILPOINT", failpoint);
@@ -136,10 +136,10 @@ fn one_promise(lab: &Lab, failpoint: &str) -> Check {
         file.write_all(&content(lab.seed, *i))?;
         file.sync_all()
     };
-    // They are merged as soon as the last one is there, so that one may not be told of any more.
+    // The merge starts as soon as the last object exists, so the last fsync may not return.
     let promised: Vec<u64> = (0..SYNCED).filter(|i| sync(i).is_ok()).collect();
     ensure!(promised.len() as u64 + 1 >= SYNCED, "only {promised:?} could be synced");
-    wait_until("the daemon has died", PATIENCE, || {
+    wait_until("the daemon has died", TIMEOUT, || {
         Tool::new(&lab.binary).arg("gc").arg(doomed.point()).run()?;
         Ok(!doomed.is_running()?)
     })?;
@@ -155,9 +155,9 @@ fn one_promise(lab: &Lab, failpoint: &str) -> Check {
     mount.start()?;
     for i in &promised {
         let read = fs::read(mount.point().join(i.to_string())).during(format!("reading file {i}"))?;
-        ensure!(read == content(lab.seed, *i), "file {i} is not what was written");
+        ensure!(read == content(lab.seed, *i), "file {i} has wrong content");
     }
-    wait_until("they are merged, and nothing else is left", PATIENCE, || {
+    wait_until("the objects are merged, and nothing else is left", TIMEOUT, || {
         Tool::new(&lab.binary).arg("gc").arg(mount.point()).ok()?;
         Ok(server.blobs("volume")?.len() == 1 || (promised.len() as u64) < SYNCED)
     })?;

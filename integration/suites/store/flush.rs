@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use super::Far;
+use super::RemoteVolume;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
@@ -25,19 +25,19 @@ const FDATASYNC: &str = "75";
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a flush of a directory waits only for its subtree", below),
-        Case::new("a flush can be interrupted, and the upload continues", cut_short),
+        Case::new("a flush can be interrupted, and the upload continues", interrupted),
         Case::new("a process that waits for an unresponsive server can be killed", killed),
         Case::new("a process killed before the daemon reads its request does not wait for the server", killed_early),
         Case::new("a program's timer does not interrupt its fsync", timer),
-        Case::new("many blocked readers do not stall other requests", |lab| crowd(lab, None)),
+        Case::new("many blocked readers do not stall other requests", |lab| many_blocked_readers(lab, None)),
         Case::new("many blocked readers do not stall other requests over /dev/fuse", |lab| {
-            crowd(lab, Some(Transport::Device))
+            many_blocked_readers(lab, Some(Transport::Device))
         }),
     ]
 }
 
 /// The bytes of a file that are pending upload.
-fn only_here(far: &Far, name: &str) -> Check<u64> {
+fn pending_bytes(far: &RemoteVolume, name: &str) -> Check<u64> {
     let path = far.mount.point().join(name);
     let said = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(path).ok()?;
     Ok(said.trim().parse()?)
@@ -57,7 +57,7 @@ fn is_in(pid: u32, calls: &[&str]) -> Check<bool> {
 }
 
 fn below(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let point = far.mount.point().to_owned();
     fs::create_dir_all(point.join("dir/sub"))?;
     // Keep the background upload from finishing before `flush` has counted the bytes.
@@ -78,17 +78,17 @@ fn below(lab: &Lab) -> Check {
         first == "0 B of 40 MiB sent\n" && rest.ends_with("40 MiB of 40 MiB sent\n"),
         "unexpected output: {first}{rest}"
     );
-    ensure!(only_here(&far, "dir/sub/wanted")? == 0, "part of the file is still pending upload");
+    ensure!(pending_bytes(&far, "dir/sub/wanted")? == 0, "part of the file is still pending upload");
     // Content outside the directory is not waited for. It could not be uploaded now.
     far.server.signal(Signal::STOP)?;
     let other = far.file("other", 3 << 20)?;
     let flush = |path: &str| Tool::new(&lab.binary).arg("flush").arg(point.join(path)).run();
     let done = flush("dir")?;
     ensure!(done.code == 0 && done.out.contains("nothing of"), "flush printed {:?} {:?}", done.out, done.err);
-    ensure!(only_here(&far, "other")? == 3 << 20, "the other file was uploaded, although the server is suspended");
+    ensure!(pending_bytes(&far, "other")? == 3 << 20, "the other file was uploaded, although the server is suspended");
     far.server.signal(Signal::CONT)?;
     let done = flush("other")?;
-    ensure!(done.code == 0 && only_here(&far, "other")? == 0, "flush printed {:?}", done.err);
+    ensure!(done.code == 0 && pending_bytes(&far, "other")? == 0, "flush printed {:?}", done.err);
     let nothing = flush("nobody")?;
     ensure!(nothing.code == 1 && nothing.err.contains("there is no /"), "flush printed {:?}", nothing.err);
     // Flushing the mount point flushes everything.
@@ -101,8 +101,8 @@ fn below(lab: &Lab) -> Check {
     far.finish()
 }
 
-fn cut_short(lab: &Lab) -> Check {
-    let far = Far::new(lab, "store")?;
+fn interrupted(lab: &Lab) -> Check {
+    let far = RemoteVolume::new(lab, "store")?;
     far.file("large", 20 << 20)?;
     far.server.signal(Signal::STOP)?;
     for path in ["large", ""] {
@@ -120,14 +120,14 @@ fn cut_short(lab: &Lab) -> Check {
         );
     }
     far.server.signal(Signal::CONT)?;
-    wait_until("the upload completes in the background", super::PATIENCE, || Ok(far.counter("waiting_bytes")? == 0))?;
+    wait_until("the upload completes in the background", super::TIMEOUT, || Ok(far.counter("waiting_bytes")? == 0))?;
     far.finish()
 }
 
 /// SIGINT and SIGKILL end a program at once while it reads from, or syncs to, an unresponsive server. It does not wait
 /// for the request to time out, and its upload continues.
 fn killed(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let sent = far.file("sent", 4 << 20)?;
     far.flush(lab)?;
     far.remount_empty()?;
@@ -164,7 +164,7 @@ fn killed(lab: &Lab) -> Check {
 fn killed_early(lab: &Lab) -> Check {
     const PROGRAM: &str = "import os; f = os.open('new', os.O_CREAT | os.O_WRONLY); os.write(f, b'new')\n\
                            os.write(1, b'.'); os.read(0, 1); os.fsync(f)";
-    let far = Far::new(lab, "store")?;
+    let far = RemoteVolume::new(lab, "store")?;
     let daemon = far.mount.pid()?;
     far.server.signal(Signal::STOP)?;
     let mut python = Command::new("python3");
@@ -172,11 +172,11 @@ fn killed_early(lab: &Lab) -> Check {
     let mut waits = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     waits.stdout.as_mut().ok_or_else(|| Stop::Failed("no stdout".to_owned()))?.read_exact(&mut [0])?;
     signal(daemon, Signal::STOP)?;
-    wait_until("the daemon is suspended", super::PATIENCE, || is_all(daemon, &['T']))?;
+    wait_until("the daemon is suspended", super::TIMEOUT, || is_all(daemon, &['T']))?;
     drop(waits.stdin.take());
-    wait_until("the program waits", super::PATIENCE, || is_in(waits.id(), &[FSYNC]))?;
+    wait_until("the program waits", super::TIMEOUT, || is_in(waits.id(), &[FSYNC]))?;
     waits.kill()?;
-    wait_until("the program has noticed", super::PATIENCE, || is_all(waits.id(), &['D', 'Z']))?;
+    wait_until("the program has noticed", super::TIMEOUT, || is_all(waits.id(), &['D', 'Z']))?;
     signal(daemon, Signal::CONT)?;
     wait_until("the program has ended", super::PROMPT, || Ok(waits.try_wait()?.is_some()))?;
     far.server.signal(Signal::CONT)?;
@@ -191,7 +191,7 @@ fn timer(lab: &Lab) -> Check {
     const PROGRAM: &str = "import ctypes, os, signal; f = os.open('new', os.O_CREAT | os.O_WRONLY)\n\
         os.write(f, bytes(3 << 20)); signal.signal(signal.SIGALRM, lambda *_: None)\n\
         signal.setitimer(signal.ITIMER_REAL, 0.05); assert ctypes.CDLL(None).fsync(f) == 0";
-    let far = Far::new(lab, "store")?;
+    let far = RemoteVolume::new(lab, "store")?;
     far.mount
         .program()
         .args(["store", "set", "default", "--upload-limit", "1M", "--mount"])
@@ -202,12 +202,12 @@ fn timer(lab: &Lab) -> Check {
 }
 
 /// More readers block than there are request threads by default, and than Linux allows background requests.
-fn crowd(lab: &Lab, transport: Option<Transport>) -> Check {
+fn many_blocked_readers(lab: &Lab, transport: Option<Transport>) -> Check {
     const READERS: usize = 200;
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let files = (0..READERS).map(|number| far.file(&number.to_string(), 100_000)).collect::<Check<Vec<_>>>()?;
     far.flush(lab)?;
-    far.mount = far.mount.over(transport);
+    far.mount = far.mount.with_transport(transport);
     far.remount_empty()?;
     far.server.signal(Signal::STOP)?;
     let opened = (0..READERS).map(|number| fs::File::open(far.mount.point().join(number.to_string())));
@@ -222,7 +222,7 @@ fn crowd(lab: &Lab, transport: Option<Transport>) -> Check {
         let readers: Vec<_> = opened.iter().map(|file| scope.spawn(move || read(file))).collect();
         begun.wait();
         let work = Tool::shell("for i in $(seq 30); do echo $i > new$i; grep $i new$i; done").within(far.mount.point());
-        let worked = work.limit_s(3 * super::PROMPT.as_secs()).ok();
+        let worked = work.timeout_s(3 * super::PROMPT.as_secs()).ok();
         far.server.signal(Signal::CONT)?;
         for (reader, content) in readers.into_iter().zip(files) {
             ensure!(matches!(reader.join(), Ok(Ok(read)) if read == content), "a blocked reader did not get its file");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Far;
+use super::RemoteVolume;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
@@ -20,7 +20,7 @@ pub fn cases() -> Vec<Case> {
     vec![Case::new("rate limits are enforced, changed while mounted, and persisted", rates).alone()]
 }
 
-fn set(lab: &Lab, far: &Far, arguments: &[&str]) -> Check<String> {
+fn set(lab: &Lab, far: &RemoteVolume, arguments: &[&str]) -> Check<String> {
     let tool = Tool::new(&lab.binary).args(["store", "set", "default", "--mount"]).arg(far.mount.point());
     tool.args(arguments).ok()
 }
@@ -37,7 +37,7 @@ fn hold(what: &str, bytes: u64, took: Duration) -> Check {
 
 fn rates(lab: &Lab) -> Check {
     let flags = ["--store-upload-limit", "4M", "--store-max-requests", "3"];
-    let mut far = Far::with(lab, "store", &flags)?;
+    let mut far = RemoteVolume::with(lab, "store", &flags)?;
     let said = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(far.mount.point()).ok()?;
     ensure!(said.contains("at most 3 requests at once, 4 MiB a second up"), "store ls printed {said:?}");
     let began = Instant::now();
@@ -45,7 +45,7 @@ fn rates(lab: &Lab) -> Check {
     far.flush(lab)?;
     hold("upload", BYTES, began.elapsed())?;
     // The limits persist without the flags, and can be changed while mounted.
-    far.mount.forget_arguments(&flags);
+    far.mount.remove_arguments(&flags);
     far.remount_empty()?;
     ensure!(far.counter("upload_limit")? == RATE, "the limit was not persisted");
     let said = set(lab, &far, &["--download-limit", "4M/s", "--upload-limit", "none"])?;

@@ -1,9 +1,9 @@
-//! Stores that are no buckets: a folder of this machine, and memory.
+//! Stores that are not buckets: a local directory (`file://`) and memory (`memory://`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
@@ -15,27 +15,27 @@ use nexus_harness::tool::{Ended, Tool, wait_until};
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("a folder is a store: added, away, back, taken away", added),
-        Case::new("a volume has its content in a folder, compressed and encrypted", first),
-        Case::new("folders that can be no store are refused", refusals),
-        Case::new("memory is a store only for whom that is said", memory),
+        Case::new("a directory store is added, goes missing, returns and is removed", added),
+        Case::new("a directory store is compressed and encrypted", first),
+        Case::new("unsuitable directories are rejected as stores", refusals),
+        Case::new("a memory store needs --volatile, and its loss is reported", memory),
     ]
 }
 
-/// A volume beside a disk, which is a folder.
-struct Beside {
-    // In the order in which they have to go.
+/// A volume, and a directory that stands in for a second disk.
+struct LocalVolume {
+    // Fields are dropped in this order.
     mount: Mount,
     scratch: Scratch,
     seed: u64,
 }
 
-impl Beside {
-    fn new(lab: &Lab, arguments: &[&str]) -> Check<Beside> {
+impl LocalVolume {
+    fn new(lab: &Lab, arguments: &[&str]) -> Check<LocalVolume> {
         let scratch = Scratch::new(&lab.scratch, "folders")?;
         scratch.folder("disk")?;
         let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(arguments);
-        let mut beside = Beside { mount, scratch, seed: lab.seed };
+        let mut beside = LocalVolume { mount, scratch, seed: lab.seed };
         beside.mount.start()?;
         Ok(beside)
     }
@@ -60,16 +60,16 @@ impl Beside {
 
     fn expect(&self, name: &str, content: &[u8]) -> Check {
         let read = fs::read(self.mount.point().join(name)).during(format!("reading {name}"))?;
-        ensure!(read == content, "{name} is not what was written, with seed {}", self.seed);
+        ensure!(read == content, "{name} has wrong content, with seed {}", self.seed);
         Ok(())
     }
 
-    /// Mounts anew, with nothing cached of store `number`.
+    /// Remounts with an empty cache for the store whose cache directory has the suffix `number`.
     fn remount_empty(&mut self, number: &str) -> Check {
         self.mount.stop()?;
         self.mount.fsck()?;
         let cache = self.mount.data().join(format!("cache{number}"));
-        fs::remove_dir_all(&cache).during("forgetting the cache")?;
+        fs::remove_dir_all(&cache).during("deleting the cache")?;
         self.mount.start()
     }
 
@@ -80,36 +80,36 @@ impl Beside {
     }
 }
 
-/// Bytes of the blobs in a folder.
+/// The total size of the blobs in a directory store.
 fn stored(folder: &Path) -> Check<u64> {
     let blobs = folder.join("blobs");
     if !blobs.exists() {
         return Ok(0);
     }
-    // One may go meanwhile.
+    // A blob may be deleted meanwhile.
     Ok(fs::read_dir(blobs)?.flatten().filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum())
 }
 
 fn added(lab: &Lab) -> Check {
-    let mut beside = Beside::new(lab, &[])?;
+    let mut beside = LocalVolume::new(lab, &[])?;
     let store = beside.disk().join("store");
     let url = format!("file://{}", store.display());
     let said = beside.add(lab, "disk", &url)?;
     ensure!(said.code == 0 && !said.out.contains("credentials"), "{said:?}");
     fs::create_dir(beside.mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(beside.mount.point().join("dir")).arg("disk").ok()?;
-    // One goes up whole, one in parts.
+    // One file is uploaded whole, and one in parts.
     let small = beside.file("dir/small", 100_000)?;
     let large = beside.file("dir/large", 40 << 20)?;
     let here = beside.file("here", 1 << 20)?;
     beside.ask(lab, &["flush"])?;
     let bytes = stored(&store)?;
-    ensure!((40 << 20..42 << 20).contains(&bytes), "{bytes} bytes are in the folder");
+    ensure!((40 << 20..42 << 20).contains(&bytes), "{bytes} bytes are in the store");
     beside.remount_empty(".1")?;
     for (name, content) in [("dir/small", &small), ("dir/large", &large), ("here", &here)] {
         beside.expect(name, content)?;
     }
-    // The disk is gone: what is cached is read, a mount says so, and nothing counts as deleted.
+    // While the disk is missing, cached content is readable, `mount` warns, and nothing counts as deleted.
     let elsewhere = beside.disk().join("elsewhere");
     fs::rename(&store, &elsewhere)?;
     beside.file("dir/late", 300_000)?;
@@ -117,28 +117,28 @@ fn added(lab: &Lab) -> Check {
     ensure!(refused.code != 0 && refused.err.contains("there is no such folder"), "{refused:?}");
     beside.mount.stop()?;
     beside.mount.start()?;
-    let words = beside.mount.last_words();
-    ensure!(words.contains("note:") && words.contains("going on with what is here"), "the mount said {words}");
+    let words = beside.mount.log_tail();
+    ensure!(words.contains("note:") && words.contains("going on with what is here"), "the mount printed {words}");
     beside.expect("dir/small", &small)?;
-    ensure!(!store.exists(), "the folder was made anew");
+    ensure!(!store.exists(), "the missing directory was recreated");
     fs::rename(&elsewhere, &store)?;
     beside.ask(lab, &["flush"])?;
-    // Killed while it stores: nothing stays behind once it has been mounted again.
+    // A partial upload from a crash is removed at the next mount.
     fs::write(store.join("blobs/00000000000000ff#1"), "half")?;
     beside.mount.kill()?;
     beside.mount.fsck()?;
     beside.mount.start()?;
-    ensure!(!store.join("blobs/00000000000000ff#1").exists(), "what was cut short stays");
+    ensure!(!store.join("blobs/00000000000000ff#1").exists(), "the partial upload remains");
     beside.expect("dir/large", &large)?;
-    // Deleted content leaves the folder, and the store goes with all that it made.
+    // GC removes deleted content, and `store rm` removes everything else that the store created.
     fs::remove_dir_all(beside.mount.point().join("dir"))?;
-    wait_until("the folder is empty", PATIENCE, || {
+    wait_until("the store is empty", TIMEOUT, || {
         beside.ask(lab, &["gc"])?;
         Ok(stored(&store)? == 0)
     })?;
     let said = Tool::new(&lab.binary).args(["store", "rm", "disk", "--mount"]).arg(beside.mount.point()).ok()?;
-    ensure!(said.contains("free for another volume"), "store rm said {said:?}");
-    ensure!(fs::read_dir(&store)?.count() == 0, "something is left in the folder");
+    ensure!(said.contains("free for another volume"), "store rm printed {said:?}");
+    ensure!(fs::read_dir(&store)?.count() == 0, "something is left in the directory");
     beside.expect("here", &here)?;
     beside.mount.stop()?;
     beside.mount.fsck()
@@ -157,22 +157,22 @@ fn first(lab: &Lab) -> Check {
         "--store-key",
         &format!("file:{}", key.display()),
     ]);
-    let mut beside = Beside { mount, scratch, seed: lab.seed };
+    let mut beside = LocalVolume { mount, scratch, seed: lab.seed };
     beside.mount.start()?;
     let random = beside.file("random", 5 << 20)?;
     let zeros = vec![b'z'; 30 << 20];
     fs::write(beside.mount.point().join("zeros"), &zeros)?;
     fs::File::open(beside.mount.point().join("random"))?.sync_all().during("fsync")?;
-    ensure!(stored(&store)? >= 5 << 20, "fsync returned before it was in the folder");
+    ensure!(stored(&store)? >= 5 << 20, "fsync returned before it was in the store");
     beside.ask(lab, &["flush"])?;
     let bytes = stored(&store)?;
-    ensure!(bytes < 8 << 20, "{bytes} bytes of 35 MiB are in the folder: nothing was compressed");
+    ensure!(bytes < 8 << 20, "{bytes} bytes of 35 MiB are in the store: nothing was compressed");
     beside.remount_empty("")?;
     beside.expect("random", &random)?;
     beside.expect("zeros", &zeros)?;
     let scrubbed = beside.ask(lab, &["scrub"])?;
     ensure!(scrubbed.contains("all is as it was written"), "{scrubbed:?}");
-    // A copy of the data folder takes it over.
+    // Mounting a copy of the data directory takes the store over.
     beside.mount.stop()?;
     let second = Scratch::new(&lab.scratch, "folders")?;
     let copy = second.path().join("data");
@@ -181,13 +181,13 @@ fn first(lab: &Lab) -> Check {
     other.start()?;
     other.stop()?;
     ensure!(beside.mount.start().is_err(), "the older copy was mounted");
-    let words = beside.mount.last_words();
+    let words = beside.mount.log_tail();
     ensure!(words.contains("after this copy of its data folder was made"), "{words}");
     Ok(())
 }
 
 fn refusals(lab: &Lab) -> Check {
-    let beside = Beside::new(lab, &[])?;
+    let beside = LocalVolume::new(lab, &[])?;
     let (mount, data, disk) = (beside.mount.point(), beside.mount.data(), beside.disk());
     fs::create_dir(mount.join("inside"))?;
     std::os::unix::fs::symlink(mount, disk.join("link"))?;
@@ -207,10 +207,10 @@ fn refusals(lab: &Lab) -> Check {
         let refused = beside.add(lab, "x", &format!("file://{}", path.display()))?;
         ensure!(refused.code != 0 && refused.err.contains(says), "{}: {refused:?}", path.display());
     }
-    ensure!(!disk.join("not").exists() && !taken.join("below").exists(), "a folder was made for nothing");
+    ensure!(!disk.join("not").exists() && !taken.join("below").exists(), "a rejected store left a directory behind");
     let refused = beside.add(lab, "x", "file://relative")?;
     ensure!(refused.code != 0 && refused.err.contains("absolute path"), "{refused:?}");
-    // Mounted over its own store, it would wait for itself.
+    // A volume mounted over its own store would deadlock.
     let second = Scratch::new(&lab.scratch, "folders")?;
     let over = second.folder("over")?;
     let ended = Tool::new(&lab.binary)
@@ -221,7 +221,7 @@ fn refusals(lab: &Lab) -> Check {
         .args(["--store", &format!("file://{}/store", over.display())])
         .run()?;
     ensure!(ended.code != 0 && ended.err.contains("outside of all of them"), "{ended:?}");
-    ensure!(!second.path().join("data").exists(), "a data folder was made");
+    ensure!(!second.path().join("data").exists(), "a data directory was created");
     beside.finish()
 }
 
@@ -235,34 +235,34 @@ fn memory(lab: &Lab) -> Check {
         .args(["--store", "memory://"])
         .run()?;
     ensure!(refused.code != 0 && refused.err.contains("--volatile"), "{refused:?}");
-    ensure!(!second.path().join("data").exists(), "a data folder was made");
-    // A volume of which all goes.
-    let mut gone = Beside::new(lab, &["--store", "memory://", "--volatile"])?;
+    ensure!(!second.path().join("data").exists(), "a data directory was created");
+    // A volume that is entirely volatile.
+    let mut gone = LocalVolume::new(lab, &["--store", "memory://", "--volatile"])?;
     let content = gone.file("file", 10 << 20)?;
     gone.ask(lab, &["flush"])?;
     gone.expect("file", &content)?;
     ensure!(gone.ask(lab, &["status"])?.contains("GONE when the daemon ends"), "status does not mark it");
     gone.mount.stop()?;
-    let words = gone.mount.last_words();
-    ensure!(words.contains("all of it is gone once it is unmounted"), "the mount said {words}");
+    let words = gone.mount.log_tail();
+    ensure!(words.contains("all of it is gone once it is unmounted"), "the mount printed {words}");
     gone.mount.start()?;
-    ensure!(fs::read_dir(gone.mount.point())?.count() == 0, "a throwaway volume began with something in it");
+    ensure!(fs::read_dir(gone.mount.point())?.count() == 0, "a volatile volume did not start empty");
     gone.file("again", 1 << 20)?;
     gone.ask(lab, &["flush"])?;
     gone.mount.stop()?;
-    // A store beside one that lasts: only what was there is lost, and that is said.
-    let mut beside = Beside::new(lab, &[])?;
+    // A memory store next to a durable one: only its own content is lost, and the loss is reported.
+    let mut beside = LocalVolume::new(lab, &[])?;
     let said = beside.add(lab, "mem", "memory://")?;
     ensure!(said.code == 0 && said.out.contains("GONE when the daemon ends"), "{said:?}");
     let listed = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(beside.mount.point()).ok()?;
-    ensure!(listed.contains("memory:// (in memory: GONE"), "store ls said {listed:?}");
+    ensure!(listed.contains("memory:// (in memory: GONE"), "store ls printed {listed:?}");
     fs::create_dir(beside.mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(beside.mount.point().join("dir")).arg("mem").ok()?;
     let lost = beside.file("dir/lost", 2 << 20)?;
     let kept = beside.file("kept", 1 << 20)?;
     beside.ask(lab, &["flush"])?;
     beside.expect("dir/lost", &lost)?;
-    // A crash loses it as well, and nothing that was synced after it.
+    // A crash loses it too, but not files that were synced later.
     let synced = beside.file("synced", 100_000)?;
     fs::File::open(beside.mount.point().join("synced"))?.sync_all().during("fsync")?;
     beside.mount.kill()?;
@@ -274,8 +274,8 @@ fn memory(lab: &Lab) -> Check {
     fs::create_dir_all(beside.mount.data().join("cache.1"))?;
     fs::remove_dir_all(beside.mount.data().join("cache.1"))?;
     beside.mount.start()?;
-    let words = beside.mount.last_words();
-    ensure!(words.contains("store mem was in memory"), "the mount said {words}");
+    let words = beside.mount.log_tail();
+    ensure!(words.contains("store mem was in memory"), "the mount printed {words}");
     beside.expect("kept", &kept)?;
     let read = fs::read(beside.mount.point().join("dir/lost"));
     let errno = read.err().and_then(|error| error.raw_os_error());
@@ -284,7 +284,7 @@ fn memory(lab: &Lab) -> Check {
     beside.ask(lab, &["flush"])?;
     beside.expect("dir/lost", &anew)?;
     fs::remove_dir_all(beside.mount.point().join("dir"))?;
-    wait_until("the store can be taken away", PATIENCE, || {
+    wait_until("the store can be removed", TIMEOUT, || {
         let tool = Tool::new(&lab.binary).args(["store", "rm", "mem", "--mount"]).arg(beside.mount.point());
         Ok(tool.run()?.code == 0)
     })?;

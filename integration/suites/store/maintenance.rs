@@ -1,11 +1,11 @@
-//! What is looked after in a bucket: sparse objects are emptied, what is lost is repaired, and a prefix is
-//! free once its store is taken away.
+//! Bucket maintenance: compaction of sparse objects, repair after objects are lost, and releasing a prefix when its
+//! store is removed.
 
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Far, PATIENCE};
+use super::{RemoteVolume, TIMEOUT};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
@@ -14,26 +14,26 @@ use nexus_harness::s3::Server;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// How long the collector may take by itself: graces, waiting until a copy is idle, sending it.
+/// How long background compaction may take, including grace periods, the wait for an idle copy, and its upload.
 const COLLECTED: Duration = Duration::from_secs(180);
 
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("objects of which little is live are emptied", emptied),
-        Case::new("what is lost in a bucket is repaired", repaired),
-        Case::new("a prefix is free again once its store is taken away", freed),
+        Case::new("mostly dead objects are compacted", emptied),
+        Case::new("fsck repairs a volume whose objects are lost", repaired),
+        Case::new("a prefix is free again once its store is removed", freed),
     ]
 }
 
 fn bytes(blobs: &[PathBuf]) -> u64 {
-    // One may go meanwhile.
+    // A blob may be deleted meanwhile.
     blobs.iter().filter_map(|blob| blob.metadata().ok()).map(|meta| meta.len()).sum()
 }
 
 fn emptied(lab: &Lab) -> Check {
     const FILES: usize = 2000;
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let mut random = Random::new(far.seed);
     let point = far.mount.point().to_owned();
     let of = |i: usize| Random::new(lab.seed ^ ((i as u64 + 1) << 20));
@@ -53,7 +53,7 @@ fn emptied(lab: &Lab) -> Check {
         fs::remove_file(point.join(format!("d/{gone}")))?;
     }
     let live: u64 = kept.iter().map(|i| len(*i)).sum();
-    // Nobody asks for it.
+    // No `gc` command is run: compaction must start by itself.
     wait_until("the bucket has shrunk", COLLECTED, || Ok(bytes(&far.server.blobs("volume")?) < 2 * live))?;
     let after = far.server.blobs("volume")?;
     println!(
@@ -74,20 +74,21 @@ fn emptied(lab: &Lab) -> Check {
 }
 
 fn repaired(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let kept = far.file("kept", 3 << 20)?;
     far.flush(lab)?;
     let before = far.server.blobs("volume")?;
     far.file("lost", 2 << 20)?;
     far.flush(lab)?;
     let lost: Vec<PathBuf> = far.server.blobs("volume")?.into_iter().filter(|blob| !before.contains(blob)).collect();
-    ensure!(!lost.is_empty(), "the second file made no object");
+    ensure!(!lost.is_empty(), "the second file created no object");
     far.mount.stop()?;
     far.mount.fsck()?;
-    let fsck = |far: &Far, more: &[&str]| far.mount.program().arg("fsck").args(more).arg(far.mount.data()).run();
+    let fsck =
+        |far: &RemoteVolume, more: &[&str]| far.mount.program().arg("fsck").args(more).arg(far.mount.data()).run();
     let clean = fsck(&far, &["--repair"])?;
     ensure!(clean.code == 0 && clean.out.contains("nothing needed a repair"), "{clean:?}");
-    // The bucket is away, or another one: nothing counts as lost.
+    // If the bucket is unreachable or is the wrong one, nothing counts as lost.
     far.server.stop()?;
     let away = fsck(&far, &["--repair"])?;
     ensure!(away.code > 1 && away.err.contains("s3://"), "without the server: {away:?}");
@@ -98,18 +99,18 @@ fn repaired(lab: &Lab) -> Check {
     fs::rename(&volume, &elsewhere)?;
     let other = fsck(&far, &["--repair"])?;
     ensure!(other.code > 1 && other.err.contains("lost what says whose it is"), "in another bucket: {other:?}");
-    // It may have left folders there.
+    // fsck may have left directories there.
     let _ = fs::remove_dir_all(&volume);
     fs::rename(&elsewhere, &volume)?;
-    // An object is gone, and its copy on this disk, too.
+    // Lose an object and its cached copy.
     for blob in &lost {
         fs::remove_file(blob)?;
     }
     fs::remove_dir_all(far.mount.data().join("cache"))?;
-    ensure!(far.mount.start().is_err(), "a volume that has lost content was mounted without a word");
+    ensure!(far.mount.start().is_err(), "a volume that has lost content was mounted without an error");
     far.mount.clear().or_else(|_| far.mount.kill())?;
-    let words = far.mount.last_words();
-    ensure!(words.contains("is missing, though files refer to"), "the mount said {words}");
+    let words = far.mount.log_tail();
+    ensure!(words.contains("is missing, though files refer to"), "the mount printed {words}");
     ensure!(fsck(&far, &[])?.code == 1, "fsck finds nothing");
     let dry = fsck(&far, &["--repair", "--dry-run"])?;
     ensure!(dry.code == 1 && dry.out.contains("/lost would be gone"), "{dry:?}");
@@ -144,28 +145,28 @@ fn freed(lab: &Lab) -> Check {
     fs::write(dir.join("file"), vec![1; 1 << 20])?;
     Tool::new(&lab.binary).arg("flush").arg(mount.point()).ok()?;
     fs::remove_dir_all(&dir)?;
-    ensure!(server.claim("shared").exists(), "nothing says whose the prefix is");
-    // Somebody's object among the volume's: the claim stays, and that is said.
+    ensure!(server.claim("shared").exists(), "the claim object is missing");
+    // With a foreign object under the prefix, the claim stays, and the command says so.
     let foreign = server.claim("shared").with_file_name("blobs").join("00000000000000aa");
     fs::create_dir_all(server.claim("shared").with_file_name("blobs"))?;
     fs::write(&foreign, "foreign")?;
     let mut told = String::new();
-    wait_until("nothing is placed there", PATIENCE, || {
+    wait_until("nothing is placed there", TIMEOUT, || {
         let ended = volume(&["store", "rm", "far"]).run()?;
         told = ended.out;
         Ok(ended.code == 0)
     })?;
-    ensure!(told.contains("still has objects that no file refers to"), "store rm said {told:?}");
-    ensure!(server.claim("shared").exists(), "the claim went though objects are left");
+    ensure!(told.contains("still has objects that no file refers to"), "store rm printed {told:?}");
+    ensure!(server.claim("shared").exists(), "the claim was deleted although objects are left");
     fs::remove_file(&foreign)?;
-    // Deleted by hand, as it was told.
+    // Delete the claim by hand, as the message advises.
     fs::remove_file(server.claim("shared"))?;
     let said = volume(&["store", "add", "new", &url, "--endpoint", &endpoint]).ok()?;
     ensure!(said.contains("is store new"), "{said:?}");
     let said = volume(&["store", "rm", "new"]).ok()?;
-    ensure!(said.contains("free for another volume"), "store rm said {said:?}");
+    ensure!(said.contains("free for another volume"), "store rm printed {said:?}");
     ensure!(!server.claim("shared").exists(), "the claim is left");
-    // Another volume has it now.
+    // Another volume can now use the prefix.
     let second = Scratch::new(&lab.scratch, "store")?;
     let mut other = server.mount(lab, &second, "shared")?;
     other.start()?;

@@ -34,7 +34,7 @@ use nexus_harness::tree;
 use nexus_harness::s3::Server;
 
 /// Longer than a request is retried before it fails.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a local change may take while the server does not respond.
 const PROMPT: Duration = Duration::from_secs(5);
 
@@ -52,7 +52,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(upload::cases());
     cases.extend(flush::cases());
     cases.extend([
-        Case::new("a volume is read back from its bucket", comes_back),
+        Case::new("a volume is read back from its bucket", read_back),
         Case::new("small files share requests", requests),
         Case::new("the server is down for a while", away),
         Case::new("the server does not respond", silent),
@@ -67,7 +67,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// A server, and a volume whose default store is there.
-struct Far {
+struct RemoteVolume {
     // Fields are dropped in this order.
     mount: Mount,
     server: Server,
@@ -75,18 +75,18 @@ struct Far {
     seed: u64,
 }
 
-impl Far {
-    fn new(lab: &Lab, name: &str) -> Check<Far> {
-        Far::with(lab, name, &[])
+impl RemoteVolume {
+    fn new(lab: &Lab, name: &str) -> Check<RemoteVolume> {
+        RemoteVolume::with(lab, name, &[])
     }
 
     /// Creates the fixture with additional arguments for `mount`.
-    fn with(lab: &Lab, name: &str, arguments: &[&str]) -> Check<Far> {
+    fn with(lab: &Lab, name: &str, arguments: &[&str]) -> Check<RemoteVolume> {
         let scratch = Scratch::new(&lab.scratch, name)?;
         let server = Server::start(lab, &scratch)?;
         let mut mount = server.mount(lab, &scratch, "volume")?.with_arguments(arguments);
         mount.start()?;
-        Ok(Far { mount, server, _scratch: scratch, seed: lab.seed })
+        Ok(RemoteVolume { mount, server, _scratch: scratch, seed: lab.seed })
     }
 
     /// Uploads all pending content.
@@ -132,8 +132,8 @@ fn drop_caches() -> Check {
     fs::write("/proc/sys/vm/drop_caches", "3").during("dropping caches")
 }
 
-fn comes_back(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+fn read_back(lab: &Lab) -> Check {
+    let mut far = RemoteVolume::new(lab, "store")?;
     let point = far.mount.point().to_owned();
     Tool::shell("mkdir -p a/b; for i in $(seq 300); do head -c $((i * 97)) /dev/zero | tr '\\0' \"$((i % 10))\" > a/b/$i; done; ln -s b a/l; ln a/b/7 a/hard; mkfifo a/fifo; truncate -s 5M a/sparse; setfattr -n user.x -v y a/b/1")
         .within(&point)
@@ -155,7 +155,7 @@ fn comes_back(lab: &Lab) -> Check {
 
 fn requests(lab: &Lab) -> Check {
     const FILES: usize = 10_000;
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let point = far.mount.point().to_owned();
     let common = Random::new(far.seed).bytes(4088);
     let content = |i: usize| [&i.to_le_bytes(), common.as_slice()].concat();
@@ -178,7 +178,7 @@ fn requests(lab: &Lab) -> Check {
 }
 
 fn away(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local"])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local"])?;
     let sent = far.file("sent", 20 << 20)?;
     far.flush(lab)?;
     let waiting = far.file("waiting", 5 << 20)?;
@@ -208,7 +208,7 @@ fn away(lab: &Lab) -> Check {
 }
 
 fn silent(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local"])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local"])?;
     let sent = far.file("sent", 4 << 20)?;
     far.flush(lab)?;
     far.remount_empty()?;
@@ -235,7 +235,7 @@ fn silent(lab: &Lab) -> Check {
 }
 
 fn killed(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let contents: Vec<Vec<u8>> = (0..6).map(|i| far.file(&format!("f{i}"), (30 << 20) + i)).collect::<Check<_>>()?;
     let mut seen = 0;
     for round in 0..3 {
@@ -243,7 +243,7 @@ fn killed(lab: &Lab) -> Check {
         flush.arg("flush").arg(far.mount.point()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut flush = flush.spawn()?;
         let blobs = || far.server.blobs("volume").map(|blobs| blobs.len());
-        let come = wait_until("an upload completes", PATIENCE, || Ok(blobs()? > seen || flush.try_wait()?.is_some()));
+        let come = wait_until("an upload completes", TIMEOUT, || Ok(blobs()? > seen || flush.try_wait()?.is_some()));
         far.mount.kill()?;
         flush.wait()?;
         come?;
@@ -263,7 +263,7 @@ fn killed(lab: &Lab) -> Check {
 }
 
 fn damaged(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let content = far.file("file", 1 << 20)?;
     far.flush(lab)?;
     let blob = match far.server.blobs("volume")?.pop() {
@@ -281,7 +281,7 @@ fn damaged(lab: &Lab) -> Check {
     ensure!(errno == Some(rustix::io::Errno::IO.raw_os_error()), "reading damaged content gave {errno:?}");
     ensure!(content.starts_with(&read), "wrong bytes were returned before the error");
     let name = blob.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let said = far.mount.last_words();
+    let said = far.mount.log_tail();
     ensure!(said.contains(&name), "the log does not name blob {name}: {said}");
     // Once the object is repaired, it is readable without a remount.
     object.write_all_at(&byte, 700_000)?;
@@ -292,7 +292,7 @@ fn damaged(lab: &Lab) -> Check {
 }
 
 fn deleted(lab: &Lab) -> Check {
-    let far = Far::new(lab, "store")?;
+    let far = RemoteVolume::new(lab, "store")?;
     far.file("gone", 40 << 20)?;
     // Content that is deleted before its upload is never uploaded, and does not block a flush.
     far.file("never", 8 << 20)?;
@@ -307,7 +307,7 @@ fn deleted(lab: &Lab) -> Check {
     // Nothing is compacted at once, although part of the uploaded content is dead.
     ensure!(stored()? > 40 << 20, "it is not in the bucket: {} bytes are", stored()?);
     fs::remove_file(far.mount.point().join("gone"))?;
-    wait_until("the bucket holds little more than the live content", PATIENCE, || {
+    wait_until("the bucket holds little more than the live content", TIMEOUT, || {
         Tool::new(&lab.binary).arg("gc").arg(far.mount.point()).ok()?;
         Ok(stored()? < 4 << 20)
     })?;
@@ -316,7 +316,7 @@ fn deleted(lab: &Lab) -> Check {
 }
 
 fn refusals(lab: &Lab) -> Check {
-    let far = Far::new(lab, "store")?;
+    let far = RemoteVolume::new(lab, "store")?;
     let second = Scratch::new(&lab.scratch, "store")?;
     let refused = |url: &str, key: &str, says: &str| -> Check {
         let data = second.path().join("data");
@@ -398,7 +398,7 @@ fn refused_by_service(lab: &Lab, server: &Server) -> Check {
 
 /// A copy of the data directory holds content that the original uploaded later. fsck of the copy must keep it.
 fn backed_up(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     far.file("late", 9000)?;
     far.mount.stop()?;
     let second = Scratch::new(&lab.scratch, "store")?;
@@ -415,7 +415,7 @@ fn backed_up(lab: &Lab) -> Check {
 }
 
 fn copied(lab: &Lab) -> Check {
-    let mut far = Far::new(lab, "store")?;
+    let mut far = RemoteVolume::new(lab, "store")?;
     let content = far.file("file", 1 << 20)?;
     far.flush(lab)?;
     far.mount.stop()?;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use super::{PATIENCE, drop_caches};
+use super::{TIMEOUT, drop_caches};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -20,18 +20,18 @@ use nexus_harness::tool::{Ended, Tool, wait_until};
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("stores are added and removed while the volume is mounted", come_and_go),
+        Case::new("stores are added and removed while the volume is mounted", add_and_remove),
         Case::new("a prefix that is in use is rejected", taken),
         Case::new("a read-only mount does not move content", read_only),
         Case::new("fsync waits for the store as the placement says", fsync),
         Case::new("the daemon is killed during a migration", killed),
         Case::new("content is warmed up and evicted on request", resident),
-        Case::new("scrub bypasses the cache, and a gc dry run changes nothing", looked_after),
+        Case::new("scrub bypasses the cache, and a gc dry run changes nothing", scrub_and_dry_run),
     ]
 }
 
 /// A server, and a local volume with an additional store `far` on it.
-struct Near {
+struct TieredVolume {
     // Fields are dropped in this order.
     mount: Mount,
     server: Server,
@@ -39,13 +39,13 @@ struct Near {
     seed: u64,
 }
 
-impl Near {
-    fn new(lab: &Lab) -> Check<Near> {
+impl TieredVolume {
+    fn new(lab: &Lab) -> Check<TieredVolume> {
         let scratch = Scratch::new(&lab.scratch, "store")?;
         let server = Server::start(lab, &scratch)?;
         let mut mount = server.credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?);
         mount.start()?;
-        let near = Near { mount, server, _scratch: scratch, seed: lab.seed };
+        let near = TieredVolume { mount, server, _scratch: scratch, seed: lab.seed };
         near.add(lab, "far")?.ok()?;
         Ok(near)
     }
@@ -122,8 +122,8 @@ impl Near {
     }
 }
 
-fn come_and_go(lab: &Lab) -> Check {
-    let mut near = Near::new(lab)?;
+fn add_and_remove(lab: &Lab) -> Check {
+    let mut near = TieredVolume::new(lab)?;
     let again = near.add(lab, "far")?.run()?;
     ensure!(again.code != 0 && again.err.contains("there is a store far already"), "{:?}", again.err);
     fs::create_dir_all(near.path("dir/old"))?;
@@ -186,7 +186,7 @@ fn come_and_go(lab: &Lab) -> Check {
 }
 
 fn taken(lab: &Lab) -> Check {
-    let near = Near::new(lab)?;
+    let near = TieredVolume::new(lab)?;
     let refused = |prefix: &str, says: &str| -> Check {
         let said = near.add_at(lab, "other", prefix)?.run()?;
         ensure!(said.code != 0 && said.err.contains(says), "{prefix}: {said:?}");
@@ -206,7 +206,7 @@ fn taken(lab: &Lab) -> Check {
 }
 
 fn read_only(lab: &Lab) -> Check {
-    let near = Near::new(lab)?;
+    let near = TieredVolume::new(lab)?;
     let content = near.file("file", 1 << 20)?;
     fs::create_dir(near.path("dir"))?;
     let remount =
@@ -245,7 +245,7 @@ fn write_synced(path: &Path, content: &[u8]) -> Check {
 }
 
 fn fsync(lab: &Lab) -> Check {
-    let mut near = Near::new(lab)?;
+    let mut near = TieredVolume::new(lab)?;
     for dir in ["remote", "local", "here"] {
         fs::create_dir(near.path(dir))?;
     }
@@ -299,7 +299,7 @@ fn fsync(lab: &Lab) -> Check {
     write_synced(&near.path("here/b"), b"here")?;
     let path = near.path("remote/b");
     let waiting = std::thread::spawn(move || write_synced(&path, &[8; 50_000]));
-    wait_until("the file is written", PATIENCE, || {
+    wait_until("the file is written", TIMEOUT, || {
         Ok(near.path("remote/b").metadata().is_ok_and(|meta| meta.len() == 50_000))
     })?;
     ensure!(!waiting.is_finished(), "fsync returned without the store");
@@ -317,7 +317,7 @@ fn fsync(lab: &Lab) -> Check {
 }
 
 fn killed(lab: &Lab) -> Check {
-    let mut near = Near::new(lab)?;
+    let mut near = TieredVolume::new(lab)?;
     fs::create_dir(near.path("dir"))?;
     let contents: Vec<Vec<u8>> =
         (0..8).map(|i| near.file(&format!("dir/f{i}"), (20 << 20) + i)).collect::<Check<_>>()?;
@@ -327,7 +327,7 @@ fn killed(lab: &Lab) -> Check {
         migrate.arg("migrate").arg(near.path("dir")).arg("far");
         let mut migrate = migrate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let come =
-            wait_until("something has moved", PATIENCE, || Ok(near.stored()? > seen || migrate.try_wait()?.is_some()));
+            wait_until("something has moved", TIMEOUT, || Ok(near.stored()? > seen || migrate.try_wait()?.is_some()));
         near.mount.kill()?;
         migrate.wait()?;
         come?;
@@ -348,8 +348,8 @@ fn killed(lab: &Lab) -> Check {
     near.finish()
 }
 
-fn looked_after(lab: &Lab) -> Check {
-    let near = Near::new(lab)?;
+fn scrub_and_dry_run(lab: &Lab) -> Check {
+    let near = TieredVolume::new(lab)?;
     fs::create_dir(near.path("dir"))?;
     near.place(lab, "dir", "far")?;
     let content = near.file("dir/kept", 6 << 20)?;
@@ -382,7 +382,7 @@ fn looked_after(lab: &Lab) -> Check {
 }
 
 fn resident(lab: &Lab) -> Check {
-    let mut near = Near::new(lab)?;
+    let mut near = TieredVolume::new(lab)?;
     fs::create_dir(near.path("dir"))?;
     near.place(lab, "dir", "far")?;
     let small: Vec<Vec<u8>> = (0..50).map(|i| near.file(&format!("dir/{i}"), 5_000 + i)).collect::<Check<_>>()?;

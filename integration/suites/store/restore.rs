@@ -1,11 +1,11 @@
-//! Machines that are lost with their data folder, and volumes that come back from the bucket alone.
+//! Restoring a volume from its bucket alone, after its data directory is lost.
 
 use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{Far, PATIENCE};
+use super::{RemoteVolume, TIMEOUT};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -19,19 +19,19 @@ use nexus_harness::tree;
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a lost volume is restored from its bucket", restored),
-        Case::new("volumes that are lost while they are written come back sound", lost_at_work),
-        Case::new("what fsync returned for is not lost with the machine", synced),
+        Case::new("a volume that is lost under load restores to a consistent state", lost_under_load),
+        Case::new("synced files survive the loss of the machine", synced),
     ]
 }
 
-impl Far {
-    /// Ends the daemon and removes all that the machine has of the volume.
+impl RemoteVolume {
+    /// Kills the daemon and deletes the data directory.
     fn lose(&mut self) -> Check {
         self.mount.kill()?;
-        fs::remove_dir_all(self.mount.data()).during("losing the data folder")
+        fs::remove_dir_all(self.mount.data()).during("deleting the data directory")
     }
 
-    /// Has the volume restored; answers what was said.
+    /// Runs `restore` and returns its output.
     fn restore(&self, more: &[&str]) -> Check<String> {
         let tool = self.mount.program().arg("restore").arg(self.server.url("volume")).arg("--data");
         tool.arg(self.mount.data()).args(["--endpoint", &self.server.endpoint()]).args(more).ok()
@@ -47,7 +47,7 @@ fn restored(lab: &Lab) -> Check {
         (vec!["--store-backup", "1h"], vec![]),
         (vec!["--store-backup", "1h", "--store-key", &source], vec!["--store-key", &source]),
     ] {
-        let mut far = Far::with(lab, "store", &arguments)?;
+        let mut far = RemoteVolume::with(lab, "store", &arguments)?;
         let point = far.mount.point().to_owned();
         Tool::shell(
             "mkdir -p a/b; for i in $(seq 300); do head -c $((i * 97)) /dev/zero | tr '\\0' x > a/b/$i; done; \
@@ -69,7 +69,7 @@ fn restored(lab: &Lab) -> Check {
             ensure!(after.get(name) == Some(entry), "{} has changed", String::from_utf8_lossy(name));
         }
         ensure!(after.len() == before.len(), "there are {} names, not {}", after.len(), before.len());
-        // It goes on like any other.
+        // The restored volume is fully usable.
         let new = far.file("new", 3 << 20)?;
         far.flush(lab)?;
         far.remount_empty()?;
@@ -79,9 +79,9 @@ fn restored(lab: &Lab) -> Check {
     Ok(())
 }
 
-/// Files come in order and go in order, each one whole under its name, while backups are made all the time.
-fn lost_at_work(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local", "--store-backup", "1s"])?;
+/// A writer atomically creates and deletes files in sequence, while backups run continuously.
+fn lost_under_load(lab: &Lab) -> Check {
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local", "--store-backup", "1s"])?;
     let content = |i: u64| Random::new(i).bytes(10_000 + (i as usize * 7919) % 60_000);
     let mut next = 0;
     for round in 0..4 {
@@ -97,7 +97,7 @@ fn lost_at_work(lab: &Lab) -> Check {
                 i
             });
             let come =
-                wait_until("some backups are made", PATIENCE, || Ok(far.server.backups("volume")?.len() > 2 + round));
+                wait_until("some backups are made", TIMEOUT, || Ok(far.server.backups("volume")?.len() > 2 + round));
             let lost = come.and_then(|()| far.lose());
             stop.store(true, Ordering::Relaxed);
             (worker.join(), lost)
@@ -114,10 +114,10 @@ fn lost_at_work(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// Writers sync files and names, while another one never does.
+/// Several writers sync files and directories, while one never syncs.
 fn synced(lab: &Lab) -> Check {
     const WRITERS: u64 = 6;
-    let mut far = Far::with(lab, "store", &["--store-backup", "fsync"])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-backup", "fsync"])?;
     let content = |i: u64| Random::new(i).bytes(1000 + (i as usize * 7919) % 90_000);
     for round in 0..2 {
         let point = far.mount.point().to_owned();
@@ -146,7 +146,7 @@ fn synced(lab: &Lab) -> Check {
             let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
             let made = far.server.backups("volume").map(|backups| backups.len());
             let come = made.and_then(|made| {
-                wait_until("some backups are made", PATIENCE, || Ok(far.server.backups("volume")?.len() > made + 12))
+                wait_until("some backups are made", TIMEOUT, || Ok(far.server.backups("volume")?.len() > made + 12))
             });
             let lost = come.and_then(|()| far.lose());
             stop.store(true, Ordering::Relaxed);
@@ -161,7 +161,7 @@ fn synced(lab: &Lab) -> Check {
             let Ok((dir, done)) = writer else { fail!("a writer panicked") };
             for i in &done {
                 let read = fs::read(dir.join(i.to_string())).during(format!("{i} after loss {round}"))?;
-                ensure!(read == content(*i), "{i} is not what was synced, after loss {round}");
+                ensure!(read == content(*i), "{i} has wrong content after loss {round}");
             }
             count += done.len();
         }
@@ -171,7 +171,7 @@ fn synced(lab: &Lab) -> Check {
     far.finish()
 }
 
-/// Files that are there at the same time.
+/// The number of files that exist at the same time.
 const KEPT: u64 = 40;
 
 fn replace(point: &Path, i: u64, content: &[u8]) -> std::io::Result<()> {
@@ -186,26 +186,23 @@ fn replace(point: &Path, i: u64, content: &[u8]) -> std::io::Result<()> {
     }
 }
 
-/// Sees that there are files without a gap, each with its content; answers the number after them.
+/// Verifies that the files form an unbroken sequence with the right content. Returns the next number.
 fn sound(mount: &Mount, content: impl Fn(u64) -> Vec<u8>) -> Check<u64> {
     let mut found = Vec::new();
     for entry in fs::read_dir(mount.point())? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if let Ok(i) = name.parse::<u64>() {
-            ensure!(
-                fs::read(mount.point().join(&name)).during(name.clone())? == content(i),
-                "{i} is not what was written"
-            );
+            ensure!(fs::read(mount.point().join(&name)).during(name.clone())? == content(i), "{i} has wrong content");
             found.push(i);
         } else {
-            ensure!(name == "new", "there is {name}");
+            ensure!(name == "new", "unexpected file {name}");
         }
     }
     found.sort_unstable();
     let (first, last) = (found.first().copied().unwrap_or(0), found.last().copied().unwrap_or(0));
     ensure!(found.len() as u64 == last - first + 1 && found.len() as u64 <= KEPT + 1, "there are {found:?}");
     if found.len() as u64 > KEPT {
-        // The state is from after a file came and before the oldest one went, which nobody else removes now.
+        // The backup was taken between creating a file and deleting the oldest one, which nothing else will delete now.
         fs::remove_file(mount.point().join(first.to_string()))?;
     }
     Ok(last + 1)

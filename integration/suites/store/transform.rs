@@ -1,9 +1,9 @@
-//! Volumes whose content is compressed and encrypted on its way to the bucket.
+//! Compression and encryption of the content in a store.
 
 use std::fs;
 use std::path::Path;
 
-use super::{Far, drop_caches};
+use super::{RemoteVolume, drop_caches};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
@@ -15,7 +15,7 @@ use nexus_harness::tool::Tool;
 /// The cases.
 pub fn cases() -> Vec<Case> {
     vec![
-        Case::new("content is compressed and encrypted, and its key is needed", coded),
+        Case::new("content is compressed and encrypted, and its key is needed", transformed),
         Case::new("keys are rotated", rotated),
         Case::new("a key that would encrypt nothing is refused", useless),
     ]
@@ -29,8 +29,8 @@ fn write_key(path: &Path, lines: &[(&str, u8)]) -> Check {
     fs::write(path, text).during("writing the key")
 }
 
-/// Bytes of all objects, and whether any of them holds `text`.
-fn in_bucket(far: &Far, text: &str) -> Check<(u64, bool)> {
+/// The total size of all objects, and whether any contains `text`.
+fn in_bucket(far: &RemoteVolume, text: &str) -> Check<(u64, bool)> {
     let (mut bytes, mut seen) = (0, false);
     for blob in far.server.blobs("volume")? {
         let content = fs::read(&blob)?;
@@ -40,18 +40,18 @@ fn in_bucket(far: &Far, text: &str) -> Check<(u64, bool)> {
     Ok((bytes, seen))
 }
 
-fn coded(lab: &Lab) -> Check {
+fn transformed(lab: &Lab) -> Check {
     let keys = Scratch::new(&lab.scratch, "key")?;
     let key = keys.path().join("key");
     write_key(&key, &[("first", 0x5a)])?;
     let source = format!("file:{}", key.display());
-    let mut far = Far::with(lab, "store", &["--store-compression", "zstd", "--store-key", &source])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-compression", "zstd", "--store-key", &source])?;
     let text = SENTENCE.repeat(200_000);
     fs::write(far.mount.point().join("text"), &text)?;
     let noise = far.file("noise", 3 << 20)?;
     far.flush(lab)?;
     let (bytes, seen) = in_bucket(&far, "nobody")?;
-    ensure!(!seen, "the bucket holds what was to be encrypted");
+    ensure!(!seen, "the bucket holds plaintext");
     ensure!((3 << 20..4 << 20).contains(&bytes), "{bytes} bytes are in the bucket, of 3 MiB noise and much text");
     far.remount_empty()?;
     far.expect("text", text.as_bytes())?;
@@ -64,21 +64,16 @@ fn coded(lab: &Lab) -> Check {
         let len = (random.below(200_000) as usize).min(noise.len() - at);
         let mut read = vec![0; len];
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut read, at as u64)?;
-        ensure!(
-            noise.get(at..at + len) == Some(&read),
-            "{at}..{} is not what was written, with seed {}",
-            at + len,
-            far.seed
-        );
+        ensure!(noise.get(at..at + len) == Some(&read), "{at}..{} has wrong content, with seed {}", at + len, far.seed);
     }
     drop(file);
-    // Damage in the bucket is never content.
+    // A scrub verifies the transformed objects.
     let scrubbed = Tool::new(&lab.binary).arg("scrub").arg(far.mount.point()).run()?;
     ensure!(scrubbed.code == 0, "{:?} {:?}", scrubbed.out, scrubbed.err);
     far.mount.stop()?;
-    // With another key, or none, it is not mounted, and nothing is changed: not whose the bucket is either.
+    // With a wrong or missing key the mount fails and changes nothing, not even the bucket's claim.
     let whose = far.server.claim("volume");
-    let before = fs::read(&whose).during("reading whose the bucket is")?;
+    let before = fs::read(&whose).during("reading the claim object")?;
     for (change, says) in [(Some(0x11), "is not the one that this store was first used with"), (None, "can't be read")]
     {
         match change {
@@ -89,14 +84,14 @@ fn coded(lab: &Lab) -> Check {
             Ok(()) => fail!("it was mounted without its key"),
             Err(stop) => ensure!(stop.reason().contains(says), "{stop:?}"),
         }
-        ensure!(fs::read(&whose)? == before, "who was refused for the key took the bucket over");
+        ensure!(fs::read(&whose)? == before, "a mount without the key changed the claim");
     }
     write_key(&key, &[("first", 0x5a)])?;
     far.mount.start()?;
     far.expect("text", text.as_bytes())?;
     let log = fs::read_to_string(far.mount.data().join("daemon.log")).unwrap_or_default();
     let format = fs::read_to_string(far.mount.data().join("FORMAT"))?;
-    ensure!(!log.contains("5a5a5a") && !format.contains("5a5a5a"), "the key was written down");
+    ensure!(!log.contains("5a5a5a") && !format.contains("5a5a5a"), "the key was written to disk");
     far.mount.stop()?;
     far.mount.fsck()
 }
@@ -106,7 +101,7 @@ fn rotated(lab: &Lab) -> Check {
     let key = keys.path().join("key");
     write_key(&key, &[("first", 1)])?;
     let source = format!("command:cat {}", key.display());
-    let mut far = Far::with(lab, "store", &["--store-compression", "lz4", "--store-key", &source])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-compression", "lz4", "--store-key", &source])?;
     let before = far.file("before", 2 << 20)?;
     far.flush(lab)?;
     far.mount.stop()?;
@@ -117,7 +112,7 @@ fn rotated(lab: &Lab) -> Check {
     far.remount_empty()?;
     far.expect("before", &before)?;
     far.expect("after", &after)?;
-    // All is found again by a deep check without a mount, too.
+    // An offline deep check can read everything too.
     far.mount.stop()?;
     Tool::new(&lab.binary)
         .args(["fsck", "--deep"])
@@ -126,12 +121,12 @@ fn rotated(lab: &Lab) -> Check {
         .env("AWS_SECRET_ACCESS_KEY", "nexus-test")
         .env("AWS_REGION", "us-east-1")
         .ok()?;
-    // Nobody's command runs but one's own.
+    // A key command is never run for a data directory that belongs to another user.
     let data = far.mount.data().to_owned();
     let check = || Tool::new(&lab.binary).args(["fsck"]).arg(&data).run();
-    std::os::unix::fs::chown(&data, Some(12_345), None).during("giving the data folder away")?;
+    std::os::unix::fs::chown(&data, Some(12_345), None).during("changing the data directory's owner")?;
     let refused = check();
-    std::os::unix::fs::chown(&data, Some(0), None).during("taking the data folder back")?;
+    std::os::unix::fs::chown(&data, Some(0), None).during("restoring the data directory's owner")?;
     let refused = refused?;
     ensure!(refused.code != 0 && refused.err.contains("belongs to another user"), "{:?}", refused.err);
     far.mount.start()?;
@@ -147,14 +142,14 @@ fn useless(lab: &Lab) -> Check {
     let mount = || Mount::new(&lab.binary, &data, &point, &scratch.path().join("log"));
     let source = format!("file:{}", key.display());
     let refused = || match mount().with_arguments(&["--store-key", &source]).start() {
-        Ok(()) => fail!("a volume on this disk was mounted with a key"),
+        Ok(()) => fail!("a local volume was mounted with a key"),
         Err(stop) => {
             ensure!(stop.reason().contains("stays on this disk"), "{stop:?}");
             Ok(())
         }
     };
     refused()?;
-    ensure!(!data.join("FORMAT").exists(), "a volume was made");
+    ensure!(!data.join("FORMAT").exists(), "a volume was created");
     let mut plain = mount();
     plain.start()?;
     plain.stop()?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{Far, PATIENCE, drop_caches};
+use super::{RemoteVolume, TIMEOUT, drop_caches};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
@@ -28,12 +28,12 @@ pub fn cases() -> Vec<Case> {
         Case::new("an added store has its own credentials, and missing ones are reported", credentials),
         Case::new("expired credentials are refreshed without a remount", renewed),
         Case::new("umount --wait waits for all uploads", unmounting),
-        Case::new("store counters appear in status and metrics", figures),
+        Case::new("store counters appear in status and metrics", counters),
     ]
 }
 
 fn mounting(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local"])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local"])?;
     let content = far.file("file", 1 << 20)?;
     far.flush(lab)?;
     far.mount.stop()?;
@@ -50,8 +50,8 @@ fn mounting(lab: &Lab) -> Check {
         // The note is printed after the mount is up.
         let notes =
             |words: &str| words.split(" | ").filter(|line| line.starts_with("note:") && line.contains("s3://")).count();
-        wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.last_words()) > 0))?;
-        let words = far.mount.last_words();
+        wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.log_tail()) > 0))?;
+        let words = far.mount.log_tail();
         let told = notes(&words);
         ensure!(told == 1 && words.contains("going on with what is here"), "the server {how}; output: {words}");
         far.expect("file", &content)?;
@@ -176,23 +176,23 @@ fn renewed(lab: &Lab) -> Check {
     let printed = r#"credential_process = echo '{"AccessKeyId": "nexus-test", "SecretAccessKey": "nexus-test"}'"#;
     for good in [&given("nexus-test"), printed] {
         set(&given("nexus-expired"))?;
-        wait_until("the keys have expired", PATIENCE, || is_stored().map(|is_stored| !is_stored))?;
+        wait_until("the keys have expired", TIMEOUT, || is_stored().map(|is_stored| !is_stored))?;
         set(good)?;
-        wait_until("the new keys are used", PATIENCE, is_stored)?;
+        wait_until("the new keys are used", TIMEOUT, is_stored)?;
     }
     mount.stop()?;
     mount.fsck()
 }
 
 fn unmounting(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local", "--store-upload-limit", "4M"])?;
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local", "--store-upload-limit", "4M"])?;
     let content = far.file("file", 24 << 20)?;
     let mut waiting = Command::new(&lab.binary);
     waiting.args(["umount", "--wait"]).arg(far.mount.point());
     let mut waiting = waiting.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let puts = || far.counter("puts");
     let before = puts()?;
-    let begun = wait_until("an upload completes", PATIENCE, || Ok(puts()? > before || waiting.try_wait()?.is_some()));
+    let begun = wait_until("an upload completes", TIMEOUT, || Ok(puts()? > before || waiting.try_wait()?.is_some()));
     signal(waiting.id(), Signal::INT)?;
     let ended = waiting.wait()?;
     begun?;
@@ -221,8 +221,8 @@ fn unmounting(lab: &Lab) -> Check {
     far.mount.fsck()
 }
 
-fn figures(lab: &Lab) -> Check {
-    let mut far = Far::with(lab, "store", &["--store-fsync", "local", "--store-upload-limit", "16M"])?;
+fn counters(lab: &Lab) -> Check {
+    let mut far = RemoteVolume::with(lab, "store", &["--store-fsync", "local", "--store-upload-limit", "16M"])?;
     let content = far.file("file", 20 << 20)?;
     far.flush(lab)?;
     ensure!(far.counter("throttled")? > 0 && far.counter("throttled_ms")? > 100, "nothing waited for the limit");

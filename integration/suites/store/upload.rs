@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use super::{Far, PATIENCE};
+use super::{RemoteVolume, TIMEOUT};
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
@@ -19,11 +19,11 @@ pub fn cases() -> Vec<Case> {
 
 fn closed(lab: &Lab) -> Check {
     const FILES: usize = 10_000;
-    let mut far = Far::new(lab, "store")?;
-    let all_sent = |far: &Far| Ok(far.counter("waiting_bytes")? == 0);
+    let mut far = RemoteVolume::new(lab, "store")?;
+    let all_sent = |far: &RemoteVolume| Ok(far.counter("waiting_bytes")? == 0);
     let one = far.file("one", 100_000)?;
     let closed = Instant::now();
-    wait_until("a file is in the bucket", PATIENCE, || all_sent(&far))?;
+    wait_until("a file is in the bucket", TIMEOUT, || all_sent(&far))?;
     let took = closed.elapsed();
     ensure!(took < SOON, "it took {took:?}");
     ensure!(far.server.blobs("volume")?.len() == 1, "the bucket does not hold exactly one blob");
@@ -32,7 +32,7 @@ fn closed(lab: &Lab) -> Check {
     for i in 0..FILES {
         fs::write(point.join(i.to_string()), content(i))?;
     }
-    wait_until("small files are in the bucket", PATIENCE, || all_sent(&far))?;
+    wait_until("small files are in the bucket", TIMEOUT, || all_sent(&far))?;
     let puts = far.counter("puts")?;
     println!("  {FILES} files of 4 KiB that were closed: {puts} puts");
     ensure!(puts <= 20, "{puts} puts for {FILES} files");

@@ -1,6 +1,7 @@
-//! One client: a process that works in a folder of its own on the mount until it is told to
-//! stop or a call fails, and keeps a journal of it on the machine's own file system. All its
-//! calls go by descriptors, so that it goes on where the mount is detached.
+//! A client process that works in its own directory until it is stopped or a call fails, and keeps a journal on the
+//! host file system.
+//!
+//! All calls are relative to descriptors, so the client keeps working on a detached mount.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,53 +12,53 @@ use std::path::PathBuf;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
 
-use crate::storm::journal::{Action, Content, Files, Journal, Last};
+use crate::storm::journal::{Action, Content, ExitReason, Files, Journal};
 use nexus_harness::failure::{Check, Stop, fail};
 use nexus_harness::random::Random;
 
-/// Descriptors that a client of [`Habit::Holds`] keeps open.
+/// The number of descriptors that a [`Workload::Holds`] client keeps open.
 const HELD: usize = 300;
-/// Files that a client has at once.
+/// The most files that a client has at once.
 const MOST_FILES: usize = 12;
 
-/// What a client is like.
+/// A client's workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Habit {
-    /// Small files, some large ones.
+pub enum Workload {
+    /// Mostly small files, and some large ones.
     Plain,
-    /// One of very many: small files only.
+    /// Only small files, for crowded rounds.
     Small,
-    /// Holds many files open, those that it removes, too.
+    /// Keeps many files open, including those that it unlinks.
     Holds,
 }
 
-/// Everything that a client is told.
+/// A client's arguments.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Orders {
+pub struct ClientArgs {
     /// The mount point.
     pub point: PathBuf,
-    /// Device number of the mount, so that nobody works in the folder below it.
+    /// The mount's device number, so that the client never works in the directory underneath.
     pub device: u64,
-    /// The client's folder in it.
+    /// The name of the client's directory.
     pub folder: String,
-    /// Its journal.
+    /// The path of its journal.
     pub journal: PathBuf,
-    /// It stops once this file is there.
+    /// The client stops once this file exists.
     pub stop: PathBuf,
-    /// Decides all it does.
+    /// The seed of all its choices.
     pub seed: u64,
-    /// What it is like.
-    pub habit: Habit,
+    /// Its workload.
+    pub workload: Workload,
 }
 
-impl Orders {
-    /// As words of a command line.
-    pub fn words(&self) -> Vec<String> {
+impl ClientArgs {
+    /// Formats the arguments for a command line.
+    pub fn to_strings(&self) -> Vec<String> {
         let path = |path: &PathBuf| path.to_string_lossy().into_owned();
-        let habit = match self.habit {
-            Habit::Plain => "plain",
-            Habit::Small => "small",
-            Habit::Holds => "holds",
+        let workload = match self.workload {
+            Workload::Plain => "plain",
+            Workload::Small => "small",
+            Workload::Holds => "holds",
         };
         vec![
             path(&self.point),
@@ -66,35 +67,37 @@ impl Orders {
             path(&self.journal),
             path(&self.stop),
             self.seed.to_string(),
-            habit.to_owned(),
+            workload.to_owned(),
         ]
     }
 
-    /// Reads them.
-    pub fn parse(words: &[String]) -> Check<Orders> {
-        let [point, device, folder, journal, stop, seed, habit] = words else { fail!("not the words of a client") };
-        Ok(Orders {
+    /// Parses the arguments from a command line.
+    pub fn parse(to_strings: &[String]) -> Check<ClientArgs> {
+        let [point, device, folder, journal, stop, seed, workload] = to_strings else {
+            fail!("a storm client takes seven arguments")
+        };
+        Ok(ClientArgs {
             point: point.into(),
             device: device.parse()?,
             folder: folder.clone(),
             journal: journal.into(),
             stop: stop.into(),
             seed: seed.parse()?,
-            habit: match habit.as_str() {
-                "plain" => Habit::Plain,
-                "small" => Habit::Small,
-                "holds" => Habit::Holds,
-                _ => fail!("{habit} is no habit"),
+            workload: match workload.as_str() {
+                "plain" => Workload::Plain,
+                "small" => Workload::Small,
+                "holds" => Workload::Holds,
+                _ => fail!("unknown workload {workload}"),
             },
         })
     }
 }
 
-/// Why a client ends.
+/// Why a client exits.
 enum End {
     Failed(io::Error),
     Wrong(String),
-    /// The mount was gone before it began.
+    /// The mount was gone before the client started.
     Late,
 }
 
@@ -118,50 +121,50 @@ struct Client {
     random: Random,
     files: Files,
     held: Vec<(File, Content)>,
-    habit: Habit,
+    workload: Workload,
     next: u64,
     doing: String,
 }
 
-/// Works until the end, which it writes into the journal.
-pub fn run(orders: &Orders) -> Check {
-    let mut journal = OpenOptions::new().create(true).append(true).open(&orders.journal)?;
-    let last = match begin(orders, journal.try_clone()?) {
+/// Works until it has to stop, and writes the reason to the journal.
+pub fn run(args: &ClientArgs) -> Check {
+    let mut journal = OpenOptions::new().create(true).append(true).open(&args.journal)?;
+    let last = match begin(args, journal.try_clone()?) {
         Ok(mut client) => loop {
-            if orders.stop.exists() {
-                break Last::Stopped;
+            if args.stop.exists() {
+                break ExitReason::Stopped;
             }
             match client.step() {
                 Ok(()) => {}
-                Err(End::Failed(error)) => break Last::Error(error.raw_os_error().unwrap_or(0), client.doing),
-                Err(End::Wrong(what)) => break Last::Wrong(format!("{}: {what}", client.doing)),
-                Err(End::Late) => break Last::Stopped,
+                Err(End::Failed(error)) => break ExitReason::Error(error.raw_os_error().unwrap_or(0), client.doing),
+                Err(End::Wrong(what)) => break ExitReason::Wrong(format!("{}: {what}", client.doing)),
+                Err(End::Late) => break ExitReason::Stopped,
             }
         },
-        Err(End::Failed(error)) => Last::Error(error.raw_os_error().unwrap_or(0), "begin".to_owned()),
-        Err(End::Wrong(what)) => Last::Wrong(what),
-        Err(End::Late) => Last::Stopped,
+        Err(End::Failed(error)) => ExitReason::Error(error.raw_os_error().unwrap_or(0), "begin".to_owned()),
+        Err(End::Wrong(what)) => ExitReason::Wrong(what),
+        Err(End::Late) => ExitReason::Stopped,
     };
     journal.write_all(Journal::ends(&last).as_bytes())?;
     Ok(())
 }
 
-fn begin(orders: &Orders, mut journal: File) -> Step<Client> {
-    let point = rustix::fs::open(&orders.point, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    if rustix::fs::fstat(&point)?.st_dev != orders.device {
+fn begin(args: &ClientArgs, mut journal: File) -> Step<Client> {
+    let point = rustix::fs::open(&args.point, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    if rustix::fs::fstat(&point)?.st_dev != args.device {
         return Err(End::Late);
     }
     journal.write_all(Journal::begins(&Action::Begin).as_bytes())?;
-    rustix::fs::mkdirat(&point, &*orders.folder, Mode::from_raw_mode(0o755))?;
+    rustix::fs::mkdirat(&point, &*args.folder, Mode::from_raw_mode(0o755))?;
     journal.write_all(Journal::DONE.as_bytes())?;
-    let root = rustix::fs::openat(&point, &*orders.folder, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let root = rustix::fs::openat(&point, &*args.folder, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     Ok(Client {
         root,
         journal,
-        random: Random::new(orders.seed),
+        random: Random::new(args.seed),
         files: Files::new(),
         held: Vec::new(),
-        habit: orders.habit,
+        workload: args.workload,
         next: 0,
         doing: String::new(),
     })
@@ -184,7 +187,7 @@ impl Client {
         }
     }
 
-    /// Does `action`, with both notes of it.
+    /// Performs `action`, with a journal entry before and after.
     fn act(&mut self, action: Action, how: impl FnOnce(&mut Client) -> Step) -> Step {
         self.doing = action.to_string();
         self.journal.write_all(Journal::begins(&action).as_bytes())?;
@@ -206,9 +209,9 @@ impl Client {
     }
 
     fn some_bytes(&mut self) -> usize {
-        match (self.habit, self.random.below(20)) {
-            (Habit::Plain, 0) => self.random.below(2 << 20) as usize,
-            (Habit::Plain, 1..4) => self.random.below(200_000) as usize,
+        match (self.workload, self.random.below(20)) {
+            (Workload::Plain, 0) => self.random.below(2 << 20) as usize,
+            (Workload::Plain, 1..4) => self.random.below(200_000) as usize,
             _ => self.random.below(9000) as usize,
         }
     }
@@ -230,7 +233,7 @@ impl Client {
             if synced {
                 file.sync_all()?;
             }
-            if client.habit == Habit::Holds {
+            if client.workload == Workload::Holds {
                 client.hold(file, content);
             }
             Ok(())
@@ -285,7 +288,7 @@ impl Client {
         })
     }
 
-    /// Files that are about to change are not held to what they were.
+    /// Stops verifying open files whose content is about to change.
     fn forget_held(&mut self, content: Content) {
         self.held.retain(|(_, held)| held.seed != content.seed);
     }
@@ -303,8 +306,8 @@ impl Client {
 
     fn unlink(&mut self) -> Step {
         let Some((name, content)) = self.a_file() else { return Ok(()) };
-        if self.habit == Habit::Holds {
-            self.doing = format!("open {name} before its end");
+        if self.workload == Workload::Holds {
+            self.doing = format!("open {name} before unlinking it");
             let file = self.open(&name, OFlags::RDONLY)?;
             self.hold(file, content);
         }
@@ -332,7 +335,7 @@ impl Client {
         names.sort();
         let expected: Vec<String> = self.files.keys().cloned().collect();
         if names != expected {
-            return Err(End::Wrong(format!("{names:?}, but there are {expected:?}")));
+            return Err(End::Wrong(format!("{names:?}, expected {expected:?}")));
         }
         Ok(())
     }
@@ -340,7 +343,7 @@ impl Client {
     fn sync(&mut self) -> Step {
         let Some((name, _)) = self.a_file() else { return Ok(()) };
         if self.random.one_in(4) {
-            self.doing = "fsync the folder".to_owned();
+            self.doing = "fsync the directory".to_owned();
             return Ok(rustix::fs::fsync(&self.root)?);
         }
         self.doing = format!("fsync {name}");
@@ -354,18 +357,18 @@ impl Client {
         if size != content.len as i64 {
             return Err(End::Wrong(format!("{size} bytes, but {} were written", content.len)));
         }
-        self.doing = "look for what is not there".to_owned();
+        self.doing = "stat a missing name".to_owned();
         match rustix::fs::statat(&self.root, "nobody", AtFlags::SYMLINK_NOFOLLOW) {
             Err(rustix::io::Errno::NOENT) => Ok(()),
             Err(errno) => Err(errno.into()),
-            Ok(_) => Err(End::Wrong("it is there".to_owned())),
+            Ok(_) => Err(End::Wrong("it exists".to_owned())),
         }
     }
 
     fn use_held(&mut self) -> Step {
         let count = self.held.len() as u64;
         let at = self.random.below(count) as usize;
-        self.doing = "read a file that is held".to_owned();
+        self.doing = "read a file that was kept open".to_owned();
         match self.held.get(at) {
             Some((file, content)) => compare(file, *content),
             None => Ok(()),
@@ -384,32 +387,32 @@ fn compare(file: &File, content: Content) -> Step {
         }
     }
     if bytes.get(..len) != Some(&wanted) {
-        return Err(End::Wrong(format!("{len} bytes read, {} expected, or others than these", wanted.len())));
+        return Err(End::Wrong(format!("{len} bytes read, {} expected, or the content differs", wanted.len())));
     }
     Ok(())
 }
 
-/// A failure of the mount comes as SIGBUS here, which ends the process.
-#[allow(unsafe_code, reason = "memory that is mapped from a file has no safe wrapper")]
+/// If the mount fails, this raises SIGBUS, which ends the process.
+#[allow(unsafe_code, reason = "a file mapping has no safe wrapper")]
 fn write_through_map(file: &File, bytes: &[u8]) -> Step {
     let flags = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: a new mapping at an address of the kernel's choice touches nothing.
+    // SAFETY: a new mapping at an address that Linux chooses overlaps no existing memory.
     let start = unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes.len(), flags, MapFlags::SHARED, file, 0)? };
-    // SAFETY: the mapping is as long, and nobody else writes to this client's files.
+    // SAFETY: the mapping is `bytes.len()` long, and no other process writes to this client's files.
     unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), start.cast(), bytes.len()) };
-    // SAFETY: mapped above, and still.
+    // SAFETY: the range is still mapped.
     let synced = unsafe { rustix::mm::msync(start, bytes.len(), MsyncFlags::SYNC) };
-    // SAFETY: mapped above, unmapped once.
+    // SAFETY: the range was mapped above, and is not used afterwards.
     unsafe { rustix::mm::munmap(start, bytes.len())? };
     Ok(synced?)
 }
 
-/// A client as the suite starts it: by words.
-pub fn from_words(words: &[String]) -> Check {
-    let orders = Orders::parse(words)?;
-    match fs::metadata(&orders.journal) {
-        Ok(_) => Err(Stop::Failed("the journal is there already".to_owned())),
-        Err(_) => run(&orders),
+/// The entry point of a client process, given its command-line arguments.
+pub fn main(to_strings: &[String]) -> Check {
+    let args = ClientArgs::parse(to_strings)?;
+    match fs::metadata(&args.journal) {
+        Ok(_) => Err(Stop::Failed("the journal already exists".to_owned())),
+        Err(_) => run(&args),
     }
 }
 
@@ -418,19 +421,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_travel_as_words() {
-        for habit in [Habit::Plain, Habit::Small, Habit::Holds] {
-            let orders = Orders {
+    fn arguments_round_trip_through_a_command_line() {
+        for workload in [Workload::Plain, Workload::Small, Workload::Holds] {
+            let args = ClientArgs {
                 point: "/mnt/x".into(),
                 device: 42,
                 folder: "c1".into(),
                 journal: "/tmp/j".into(),
                 stop: "/tmp/s".into(),
                 seed: 7,
-                habit,
+                workload,
             };
-            assert_eq!(Orders::parse(&orders.words()), Ok(orders));
+            assert_eq!(ClientArgs::parse(&args.to_strings()), Ok(args));
         }
-        assert!(Orders::parse(&[]).is_err());
+        assert!(ClientArgs::parse(&[]).is_err());
     }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::storm::client::Orders;
-use crate::storm::journal::{Journal, Last};
+use crate::storm::client::ClientArgs;
+use crate::storm::journal::{ExitReason, Journal};
 use crate::storm::linux;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::mount::signal;
@@ -18,7 +18,7 @@ use nexus_harness::tool::wait_until;
 /// The errors that a call may return once the mount is gone: ENOTCONN, ECONNABORTED, EIO, EINTR (the process is being
 /// killed), EROFS (the daemon is closing its volume), ECANCELED (a ring held the request when its thread died), and
 /// EAGAIN (Linux was copying the request into that thread's memory; it logs "Copy to ring failed: -11").
-const OF_A_LOST_MOUNT: [i32; 7] = [107, 103, 5, 4, 30, 125, 11];
+const LOST_MOUNT_ERRNOS: [i32; 7] = [107, 103, 5, 4, 30, 125, 11];
 
 /// A client process.
 struct Client {
@@ -31,24 +31,24 @@ struct Client {
 }
 
 /// All clients of a round. They are killed on drop.
-pub struct Crowd {
+pub struct Clients {
     clients: Vec<Client>,
     stop: PathBuf,
 }
 
 /// Each client's directory name and journal.
-pub type Legacy = Vec<(String, Journal)>;
+pub type Journals = Vec<(String, Journal)>;
 
-impl Crowd {
-    /// Starts a client for each of `orders`, all with the same stop file.
-    pub fn start(program: &Path, orders: &[Orders], stop: &Path) -> Check<Crowd> {
-        let mut crowd = Crowd { clients: Vec::new(), stop: stop.to_owned() };
+impl Clients {
+    /// Starts a client for each of `args`, all with the same stop file.
+    pub fn start(program: &Path, args: &[ClientArgs], stop: &Path) -> Check<Clients> {
+        let mut pool = Clients { clients: Vec::new(), stop: stop.to_owned() };
 
-        for one in orders {
+        for one in args {
             let mut command = Command::new(program);
-            command.arg("storm-client").args(one.words());
+            command.arg("storm-client").args(one.to_strings());
             command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-            crowd.clients.push(Client {
+            pool.clients.push(Client {
                 child: command.spawn()?,
                 folder: one.folder.clone(),
                 journal: one.journal.clone(),
@@ -57,7 +57,7 @@ impl Crowd {
                 ended: None,
             });
         }
-        Ok(crowd)
+        Ok(pool)
     }
 
     /// The number of clients.
@@ -99,7 +99,7 @@ impl Crowd {
     }
 
     /// Fails if a client has exited without being killed.
-    pub fn check_all_work(&mut self) -> Check {
+    pub fn check_all_running(&mut self) -> Check {
         for client in &mut self.clients {
             if !client.was_killed && !client.is_running()? {
                 fail!("client {} exited with {:?} before any fault: {:?}", client.folder, client.ended, client.last()?);
@@ -109,7 +109,7 @@ impl Crowd {
     }
 
     /// Resumes all clients and asks them to stop.
-    pub fn tell_to_stop(&mut self) -> Check {
+    pub fn request_stop(&mut self) -> Check {
         fs::write(&self.stop, "")?;
         for client in &mut self.clients {
             if client.is_stopped && client.is_running()? {
@@ -120,11 +120,11 @@ impl Crowd {
         Ok(())
     }
 
-    /// Stops all clients and waits for them. If `losing` is set, the mount is gone and their last calls may have
+    /// Stops all clients and waits for them. If `is_mount_lost` is set, the mount is gone and their last calls may have
     /// failed.
-    pub fn finish(mut self, losing: bool, patience: Duration) -> Check<Legacy> {
-        self.tell_to_stop()?;
-        let all_ended = wait_until("all clients exit", patience, || {
+    pub fn finish(mut self, is_mount_lost: bool, timeout: Duration) -> Check<Journals> {
+        self.request_stop()?;
+        let all_ended = wait_until("all clients exit", timeout, || {
             let mut running = false;
             for client in &mut self.clients {
                 running |= client.is_running()?;
@@ -135,19 +135,19 @@ impl Crowd {
             let mut stuck = Vec::new();
             for client in &mut self.clients {
                 if client.is_running()? {
-                    stuck.push(format!("{}: {}", client.folder, linux::where_is(client.child.id())));
+                    stuck.push(format!("{}: {}", client.folder, linux::describe_threads(client.child.id())));
                 }
             }
             return Err(stop.during(stuck.join("; ")));
         }
-        let mut legacy = Legacy::new();
+        let mut journals = Journals::new();
         for client in &self.clients {
             let journal = client.read()?;
-            client.judge_end(&journal, losing).during(format!("client {}", client.folder))?;
-            legacy.push((client.folder.clone(), journal));
+            client.verify_exit(&journal, is_mount_lost).during(format!("client {}", client.folder))?;
+            journals.push((client.folder.clone(), journal));
         }
         fs::remove_file(&self.stop)?;
-        Ok(legacy)
+        Ok(journals)
     }
 }
 
@@ -164,29 +164,29 @@ impl Client {
         Journal::parse(&fs::read_to_string(&self.journal).unwrap_or_default())
     }
 
-    fn last(&self) -> Check<Last> {
+    fn last(&self) -> Check<ExitReason> {
         self.read().map(|journal| journal.last)
     }
 
-    fn judge_end(&self, journal: &Journal, losing: bool) -> Check {
+    fn verify_exit(&self, journal: &Journal, is_mount_lost: bool) -> Check {
         let signal = self.ended.and_then(|status| status.signal()).map(Signal::from_named_raw);
         match &journal.last {
-            Last::Wrong(what) => fail!("observed an impossible state: {what}"),
-            Last::Error(errno, doing) => {
+            ExitReason::Wrong(what) => fail!("observed an impossible state: {what}"),
+            ExitReason::Error(errno, doing) => {
                 let error = std::io::Error::from_raw_os_error(*errno);
-                ensure!(losing && OF_A_LOST_MOUNT.contains(errno), "{doing}: {error}");
+                ensure!(is_mount_lost && LOST_MOUNT_ERRNOS.contains(errno), "{doing}: {error}");
             }
-            Last::Stopped => {}
-            Last::Silence if self.was_killed => {}
+            ExitReason::Stopped => {}
+            ExitReason::Unknown if self.was_killed => {}
             // Touching a mapping of a file whose mount is gone raises SIGBUS.
-            Last::Silence if losing && signal == Some(Some(Signal::BUS)) => {}
-            Last::Silence => fail!("exited with {:?} and no final journal entry", self.ended),
+            ExitReason::Unknown if is_mount_lost && signal == Some(Some(Signal::BUS)) => {}
+            ExitReason::Unknown => fail!("exited with {:?} and no final journal entry", self.ended),
         }
         Ok(())
     }
 }
 
-impl Drop for Crowd {
+impl Drop for Clients {
     fn drop(&mut self) {
         for client in &mut self.clients {
             if client.ended.is_none() {

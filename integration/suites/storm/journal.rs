@@ -1,5 +1,4 @@
-//! What a client did in its folder, written down before and after each call, and held against
-//! what is there afterwards.
+//! A client's journal, written before and after each call, and its comparison with the directory afterwards.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,12 +6,12 @@ use std::fmt;
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::random::Random;
 
-/// What a file holds: the first bytes of a stream that its seed gives.
+/// A file's content: a prefix of the random stream of a seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Content {
-    /// Which stream.
+    /// The stream's seed.
     pub seed: u64,
-    /// How much of it, in bytes.
+    /// The prefix's length in bytes.
     pub len: usize,
 }
 
@@ -23,30 +22,30 @@ impl Content {
     }
 }
 
-/// The files of a folder.
+/// The files of a directory.
 pub type Files = BTreeMap<String, Content>;
 
-/// A call that changes the folder.
+/// A call that changes the directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Makes the folder itself.
+    /// Creates the directory itself.
     Begin,
-    /// Makes a file and writes it.
+    /// Creates and writes a file.
     Create(String, Content),
-    /// Writes more of its stream to a file, up to this length.
+    /// Extends a file with more of its stream, to this length.
     Append(String, usize),
-    /// Cuts a file.
+    /// Truncates a file.
     Cut(String, usize),
-    /// Writes another stream over a whole file, through a map.
+    /// Overwrites a whole file with another stream, through mmap.
     Map(String, u64),
-    /// Renames, replacing what is there.
+    /// Renames a file, replacing any target.
     Rename(String, String),
-    /// Removes.
+    /// Unlinks a file.
     Unlink(String),
 }
 
 impl Action {
-    /// Does it to `files`.
+    /// Applies the action to `files`.
     pub fn apply(&self, files: &mut Files) {
         match self {
             Action::Begin => {}
@@ -70,7 +69,7 @@ impl Action {
         }
     }
 
-    /// The file whose content it changes bit by bit, so that half of it may have been done.
+    /// The file that this action writes non-atomically, if any.
     fn in_parts(&self) -> Option<&str> {
         match self {
             Action::Create(name, _) | Action::Append(name, _) | Action::Map(name, _) => Some(name),
@@ -79,16 +78,16 @@ impl Action {
     }
 
     fn parse(line: &str) -> Option<Action> {
-        let mut words = line.split(' ');
-        let (verb, name) = (words.next()?, words.next().map(str::to_owned));
-        let mut number = || words.next()?.parse::<u64>().ok();
+        let mut to_strings = line.split(' ');
+        let (verb, name) = (to_strings.next()?, to_strings.next().map(str::to_owned));
+        let mut number = || to_strings.next()?.parse::<u64>().ok();
         Some(match verb {
             "begin" => Action::Begin,
             "create" => Action::Create(name?, Content { seed: number()?, len: number()? as usize }),
             "append" => Action::Append(name?, number()? as usize),
             "cut" => Action::Cut(name?, number()? as usize),
             "map" => Action::Map(name?, number()?),
-            "rename" => Action::Rename(name?, words.next()?.to_owned()),
+            "rename" => Action::Rename(name?, to_strings.next()?.to_owned()),
             "unlink" => Action::Unlink(name?),
             _ => return None,
         })
@@ -109,55 +108,55 @@ impl fmt::Display for Action {
     }
 }
 
-/// How a client came to its end, as far as it could say.
+/// Why a client exited, as far as its journal shows.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Last {
-    /// It did not say.
-    Silence,
-    /// It was told to stop.
+pub enum ExitReason {
+    /// The journal gives no reason.
+    Unknown,
+    /// It was asked to stop.
     Stopped,
-    /// A call failed, with this number.
+    /// A call failed with this errno.
     Error(i32, String),
-    /// It saw what can't be.
+    /// It observed an impossible state.
     Wrong(String),
 }
 
-/// A journal, read.
+/// A parsed journal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Journal {
-    /// Whether the folder was made.
+    /// Whether the directory was created.
     pub begun: bool,
-    /// The files after all that was acknowledged.
+    /// The files after all acknowledged actions.
     pub files: Files,
-    /// What was begun and not acknowledged.
+    /// The action that was in flight.
     pub pending: Option<Action>,
-    /// How it ended.
-    pub last: Last,
+    /// Why the client exited.
+    pub last: ExitReason,
 }
 
 impl Journal {
-    /// A line that tells of a call's beginning.
+    /// The line that records the start of a call.
     pub fn begins(action: &Action) -> String {
         format!("> {action}\n")
     }
 
-    /// The line that tells that it was acknowledged.
+    /// The line that records a call's acknowledgement.
     pub const DONE: &str = "<\n";
 
-    /// The line that tells of the client's end.
-    pub fn ends(last: &Last) -> String {
+    /// The line that records the client's exit.
+    pub fn ends(last: &ExitReason) -> String {
         let one_line = |text: &str| text.replace('\n', " ");
         match last {
-            Last::Silence => String::new(),
-            Last::Stopped => "stopped\n".to_owned(),
-            Last::Error(errno, what) => format!("error {errno} {}\n", one_line(what)),
-            Last::Wrong(what) => format!("wrong {}\n", one_line(what)),
+            ExitReason::Unknown => String::new(),
+            ExitReason::Stopped => "stopped\n".to_owned(),
+            ExitReason::Error(errno, what) => format!("error {errno} {}\n", one_line(what)),
+            ExitReason::Wrong(what) => format!("wrong {}\n", one_line(what)),
         }
     }
 
-    /// Reads one. A last line without its end was never written, as far as the client knew.
+    /// Parses a journal. An unterminated last line is ignored, because the client never got past writing it.
     pub fn parse(text: &str) -> Check<Journal> {
-        let mut journal = Journal { begun: false, files: Files::new(), pending: None, last: Last::Silence };
+        let mut journal = Journal { begun: false, files: Files::new(), pending: None, last: ExitReason::Unknown };
         let whole = text.rfind('\n').and_then(|end| text.get(..end)).unwrap_or_default();
         for line in whole.lines() {
             let (kind, rest) = line.split_once(' ').unwrap_or((line, ""));
@@ -168,24 +167,24 @@ impl Journal {
                         journal.begun = true;
                         action.apply(&mut journal.files);
                     }
-                    None => fail!("a journal acknowledges what did not begin"),
+                    None => fail!("a journal acknowledges a call that never started"),
                 },
-                "stopped" => journal.last = Last::Stopped,
+                "stopped" => journal.last = ExitReason::Stopped,
                 "error" => {
                     let (number, what) = rest.split_once(' ').unwrap_or((rest, ""));
-                    journal.last = Last::Error(number.parse()?, what.to_owned());
+                    journal.last = ExitReason::Error(number.parse()?, what.to_owned());
                 }
-                "wrong" => journal.last = Last::Wrong(rest.to_owned()),
+                "wrong" => journal.last = ExitReason::Wrong(rest.to_owned()),
                 _ => fail!("{line:?} in a journal"),
             }
         }
         Ok(journal)
     }
 
-    /// Holds what was found in the folder (`None`: there is none) against it.
-    pub fn judge(&self, found: Option<&BTreeMap<String, Vec<u8>>>) -> Check {
+    /// Verifies the directory's files against the journal. `None` means that the directory does not exist.
+    pub fn verify(&self, found: Option<&BTreeMap<String, Vec<u8>>>) -> Check {
         let Some(found) = found else {
-            ensure!(!self.begun, "the folder is gone");
+            ensure!(!self.begun, "the directory is gone");
             return Ok(());
         };
         let mut after = self.files.clone();
@@ -202,23 +201,23 @@ impl Journal {
         {
             return partly(self.files.get(name), after.get(name), bytes);
         }
-        fail!("{before_differs}; under way was {:?}", self.pending)
+        fail!("{before_differs}; in flight was {:?}", self.pending)
     }
 }
 
-/// The first difference between what should be there and what is, other than in `but`.
+/// The first difference between the expected and the actual files, ignoring `but`.
 fn difference(expected: &Files, found: &BTreeMap<String, Vec<u8>>, but: Option<&str>) -> Option<String> {
     for name in expected.keys().chain(found.keys()).filter(|name| Some(name.as_str()) != but) {
         match (expected.get(name), found.get(name)) {
             (Some(_), None) => return Some(format!("{name} is gone")),
-            (None, Some(_)) => return Some(format!("{name} is there, and should not")),
+            (None, Some(_)) => return Some(format!("{name} should not exist")),
             (Some(content), Some(bytes)) => {
                 let wanted = content.bytes();
                 if wanted != *bytes {
                     let at =
                         wanted.iter().zip(bytes).position(|(a, b)| a != b).unwrap_or(wanted.len().min(bytes.len()));
                     return Some(format!(
-                        "{name} has {} bytes where {} belong, and differs at {at}",
+                        "{name} has {} bytes instead of {}, and differs at {at}",
                         bytes.len(),
                         wanted.len()
                     ));
@@ -230,7 +229,7 @@ fn difference(expected: &Files, found: &BTreeMap<String, Vec<u8>>, but: Option<&
     None
 }
 
-/// Each byte must be what it was or what it was to become.
+/// Each byte of a partly written file must have its old or its new value.
 fn partly(before: Option<&Content>, after: Option<&Content>, bytes: &[u8]) -> Check {
     let (before, after) = (before.map(|c| c.bytes()).unwrap_or_default(), after.map(|c| c.bytes()).unwrap_or_default());
     ensure!(
@@ -245,7 +244,7 @@ fn partly(before: Option<&Content>, after: Option<&Content>, bytes: &[u8]) -> Ch
     Ok(())
 }
 
-/// A plain sentence as a failure.
+/// Turns a message into a failure.
 trait OrFail<T> {
     fn or_fail(self) -> Check<T>;
 }
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn journal_lines_round_trip() {
         let all = [
             Action::Begin,
             Action::Create("a".into(), A),
@@ -285,25 +284,25 @@ mod tests {
         for action in all {
             assert_eq!(journal(&Journal::begins(&action)).pending, Some(action));
         }
-        for last in [Last::Stopped, Last::Error(107, "read a".into()), Last::Wrong("x y".into())] {
+        for last in [ExitReason::Stopped, ExitReason::Error(107, "read a".into()), ExitReason::Wrong("x y".into())] {
             assert_eq!(journal(&Journal::ends(&last)).last, last);
         }
-        assert_eq!(journal("> begin\n<\n> create a 1 1").pending, None, "a line without its end");
+        assert_eq!(journal("> begin\n<\n> create a 1 1").pending, None, "an unterminated line");
     }
 
     #[test]
-    fn what_was_acknowledged_must_be_there() {
+    fn acknowledged_actions_must_survive() {
         let done = journal("> begin\n<\n> create a 1 100\n<\n> create b 2 100\n<\n> unlink b\n<\n");
-        assert_eq!(done.judge(Some(&found(&[("a", A)]))), Ok(()));
+        assert_eq!(done.verify(Some(&found(&[("a", A)]))), Ok(()));
         for bad in [vec![], vec![("a", B)], vec![("a", A), ("b", B)], vec![("a", Content { len: 99, ..A })]] {
-            assert!(done.judge(Some(&found(&bad))).is_err(), "{bad:?}");
+            assert!(done.verify(Some(&found(&bad))).is_err(), "{bad:?}");
         }
-        assert!(done.judge(None).is_err());
-        assert_eq!(journal("> begin\n").judge(None), Ok(()));
+        assert!(done.verify(None).is_err());
+        assert_eq!(journal("> begin\n").verify(None), Ok(()));
     }
 
     #[test]
-    fn what_was_under_way_may_be_there() {
+    fn an_action_in_flight_may_be_partly_applied() {
         let half = journal("> begin\n<\n> create a 1 100\n");
         for (fine, files) in [
             (true, vec![]),
@@ -312,17 +311,17 @@ mod tests {
             (false, vec![("a", Content { len: 30, ..B })]),
             (false, vec![("b", A)]),
         ] {
-            assert_eq!(half.judge(Some(&found(&files))).is_ok(), fine, "{files:?}");
+            assert_eq!(half.verify(Some(&found(&files))).is_ok(), fine, "{files:?}");
         }
         let moving = journal("> begin\n<\n> create a 1 100\n<\n> create b 2 100\n<\n> rename a b\n");
-        assert_eq!(moving.judge(Some(&found(&[("b", A)]))), Ok(()));
-        assert_eq!(moving.judge(Some(&found(&[("a", A), ("b", B)]))), Ok(()));
-        assert!(moving.judge(Some(&found(&[("a", A), ("b", A)]))).is_err());
+        assert_eq!(moving.verify(Some(&found(&[("b", A)]))), Ok(()));
+        assert_eq!(moving.verify(Some(&found(&[("a", A), ("b", B)]))), Ok(()));
+        assert!(moving.verify(Some(&found(&[("a", A), ("b", A)]))).is_err());
         let mapping = journal("> begin\n<\n> create a 1 100\n<\n> map a 2\n");
         let mut mixed = found(&[("a", A)]);
         mixed.get_mut("a").unwrap()[..50].copy_from_slice(&B.bytes()[..50]);
-        assert_eq!(mapping.judge(Some(&mixed)), Ok(()));
+        assert_eq!(mapping.verify(Some(&mixed)), Ok(()));
         mixed.get_mut("a").unwrap()[7] ^= 1;
-        assert!(mapping.judge(Some(&mixed)).is_err());
+        assert!(mapping.verify(Some(&mixed)).is_err());
     }
 }

@@ -43,7 +43,7 @@ pub fn drop_caches() -> Check {
 }
 
 /// Describes the state and in-kernel stack of each thread of a process.
-pub fn where_is(pid: u32) -> String {
+pub fn describe_threads(pid: u32) -> String {
     let tasks: Vec<PathBuf> = fs::read_dir(format!("/proc/{pid}/task"))
         .map(|tasks| tasks.flatten().map(|task| task.path()).collect())
         .unwrap_or_default();
@@ -60,12 +60,12 @@ pub fn where_is(pid: u32) -> String {
 }
 
 /// A position in dmesg.
-pub struct Messages(Option<String>);
+pub struct Dmesg(Option<String>);
 
-impl Messages {
+impl Dmesg {
     /// Marks the current end of dmesg.
-    pub fn from_now() -> Messages {
-        Messages(read_messages().map(|text| text.lines().last().unwrap_or_default().to_owned()))
+    pub fn from_now() -> Dmesg {
+        Dmesg(read_messages().map(|text| text.lines().last().unwrap_or_default().to_owned()))
     }
 
     /// Returns the warnings and oopses logged since the mark, or `None` if dmesg is not readable.

@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 
-use client::{Habit, Orders};
-use clients::{Crowd, Legacy};
-use linux::{Connections, Messages};
+use client::{ClientArgs, Workload};
+use clients::{Clients, Journals};
+use linux::{Connections, Dmesg};
 use nexus_harness::case::{Case, Tally};
 use nexus_harness::failure::{Check, During, Stop, ensure};
 use nexus_harness::lab::Lab;
@@ -34,7 +34,7 @@ use nexus_harness::tool::{needs_feature, wait_until};
 const CI_SECONDS: u64 = 75;
 const SOAK_SECONDS: u64 = 1800;
 /// How long a process may take to exit.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The daemon's memory limit, in MiB.
 const MEMORY_MIB: u64 = 128;
 /// The number of clients in a crowded round, and the upper bound in other rounds.
@@ -43,11 +43,11 @@ const MANY: u64 = 24;
 /// The number of the crowded round within each hundred rounds.
 const ROUND_OF_MANY: u64 = 2;
 
-pub use client::from_words as client;
+pub use client::main as client;
 
 /// How a round's mount is torn down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Disaster {
+enum Teardown {
     /// A lazy unmount. The clients keep working.
     Detach,
     /// A forced unmount, which also aborts the connection.
@@ -59,40 +59,40 @@ enum Disaster {
     /// The daemon receives SIGTERM.
     Terminate,
     /// The daemon is suspended first.
-    Suspended(Blow),
+    Suspended(WhileSuspended),
 }
 
 /// How the mount of a suspended daemon is torn down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Blow {
+enum WhileSuspended {
     Detach,
     Abort,
     Kill,
 }
 
-const DISASTERS: [Disaster; 11] = [
-    Disaster::Detach,
-    Disaster::Force,
-    Disaster::Abort,
-    Disaster::Abort,
-    Disaster::Kill,
-    Disaster::Kill,
-    Disaster::Terminate,
-    Disaster::Suspended(Blow::Detach),
-    Disaster::Suspended(Blow::Abort),
-    Disaster::Suspended(Blow::Abort),
-    Disaster::Suspended(Blow::Kill),
+const TEARDOWNS: [Teardown; 11] = [
+    Teardown::Detach,
+    Teardown::Force,
+    Teardown::Abort,
+    Teardown::Abort,
+    Teardown::Kill,
+    Teardown::Kill,
+    Teardown::Terminate,
+    Teardown::Suspended(WhileSuspended::Detach),
+    Teardown::Suspended(WhileSuspended::Abort),
+    Teardown::Suspended(WhileSuspended::Abort),
+    Teardown::Suspended(WhileSuspended::Kill),
 ];
 
-impl Disaster {
+impl Teardown {
     /// Whether the clients' calls fail afterwards.
     fn loses_the_mount(self) -> bool {
-        !matches!(self, Disaster::Detach | Disaster::Suspended(Blow::Detach))
+        !matches!(self, Teardown::Detach | Teardown::Suspended(WhileSuspended::Detach))
     }
 
     /// Whether the daemon is killed, as opposed to exiting by itself.
     fn kills(self) -> bool {
-        matches!(self, Disaster::Kill | Disaster::Suspended(Blow::Kill))
+        matches!(self, Teardown::Kill | Teardown::Suspended(WhileSuspended::Kill))
     }
 }
 
@@ -105,7 +105,7 @@ pub fn cases() -> Vec<Case> {
 /// Runs rounds until the time is up, and counts each. A non-empty `filter` lists the rounds to run.
 pub fn run(lab: &Lab, filter: &[String]) -> Tally {
     let mut tally = Tally::default();
-    let messages = Messages::from_now();
+    let messages = Dmesg::from_now();
     let end = Instant::now() + Duration::from_secs(lab.seconds.unwrap_or(lab.scale(CI_SECONDS, SOAK_SECONDS)));
     let wanted: Vec<u64> = filter.iter().filter_map(|word| word.parse().ok()).collect();
     let mut storm = match Storm::new(lab) {
@@ -120,12 +120,12 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
         if wanted.is_empty() { Box::new(0..) } else { Box::new(wanted.into_iter()) };
     while let Some(number) = numbers.next().filter(|_| Instant::now() < end || !filter.is_empty()) {
         let start = Instant::now();
-        let mut told = String::new();
-        let result = storm.round(number, &mut told);
+        let mut summary = String::new();
+        let result = storm.round(number, &mut summary);
         let seconds = start.elapsed().as_secs_f32();
         match &result {
-            Ok(()) => println!("ok      round {number}: {told} ({seconds:.1} s)"),
-            Err(stop) => println!("FAILED  seed {} round {number}: {told} ({seconds:.1} s): {stop:?}", lab.seed),
+            Ok(()) => println!("ok      round {number}: {summary} ({seconds:.1} s)"),
+            Err(stop) => println!("FAILED  seed {} round {number}: {summary} ({seconds:.1} s): {stop:?}", lab.seed),
         }
         tally.count(&result);
         if tally.failed > 0 {
@@ -159,41 +159,41 @@ impl<'a> Storm<'a> {
     }
 
     /// Mounts, applies load, tears the mount down, and verifies the result. Writes a short description of the round to
-    /// `told`.
-    fn round(&mut self, number: u64, told: &mut String) -> Check {
+    /// `summary`.
+    fn round(&mut self, number: u64, summary: &mut String) -> Check {
         let mut random = Random::new(self.lab.seed.wrapping_mul(1000).wrapping_add(number));
         let very_many = number % 100 == ROUND_OF_MANY;
-        let disaster = random.pick(&DISASTERS);
+        let teardown = random.pick(&TEARDOWNS);
         let at_once = random.one_in(2);
         let count = if very_many { VERY_MANY } else { 2 + random.below(MANY) };
         let again = if at_once { ", mounted again at once" } else { "" };
-        *told = format!("{count} clients, {disaster:?}{again}");
+        *summary = format!("{count} clients, {teardown:?}{again}");
 
         self.mount.start()?;
         let device = fs::metadata(self.mount.point())?.dev();
         let stop = self.scratch.path().join("stop");
-        let orders: Vec<Orders> =
-            (0..count).map(|client| self.orders(number, client, device, &stop, very_many, &mut random)).collect();
-        let mut crowd = Crowd::start(&self.lab.runner, &orders, &stop)?;
-        self.load(&mut crowd, very_many, &mut random)?;
-        crowd.check_all_work()?;
-        let old = self.strike(disaster, device, &mut random)?;
+        let args: Vec<ClientArgs> =
+            (0..count).map(|client| self.args(number, client, device, &stop, very_many, &mut random)).collect();
+        let mut pool = Clients::start(&self.lab.runner, &args, &stop)?;
+        self.load(&mut pool, very_many, &mut random)?;
+        pool.check_all_running()?;
+        let old = self.tear_down(teardown, device, &mut random)?;
         if at_once {
-            if !disaster.loses_the_mount() {
+            if !teardown.loses_the_mount() {
                 // The old daemon keeps serving as long as anyone uses the detached mount.
-                crowd.tell_to_stop()?;
+                pool.request_stop()?;
             }
             self.mount.start().during("mounting again at once")?;
         }
-        let legacy = crowd.finish(disaster.loses_the_mount(), PATIENCE)?;
-        old.retire(disaster)?;
+        let journals = pool.finish(teardown.loses_the_mount(), TIMEOUT)?;
+        old.wait_for_exit(teardown)?;
         if !at_once {
             self.mount.clear()?;
             self.mount.fsck()?;
             self.mount.start()?;
         }
-        self.judge(&legacy)?;
-        for one in &orders {
+        self.verify(&journals)?;
+        for one in &args {
             let _ = fs::remove_file(&one.journal);
         }
         self.mount.stop()?;
@@ -202,37 +202,37 @@ impl<'a> Storm<'a> {
         self.mount.fsck()
     }
 
-    fn orders(&self, round: u64, client: u64, device: u64, stop: &Path, small: bool, random: &mut Random) -> Orders {
+    fn args(&self, round: u64, client: u64, device: u64, stop: &Path, small: bool, random: &mut Random) -> ClientArgs {
         let folder = format!("r{round}c{client}");
-        Orders {
+        ClientArgs {
             point: self.mount.point().to_owned(),
             device,
             journal: self.scratch.path().join(format!("{folder}.journal")),
             folder,
             stop: stop.to_owned(),
             seed: random.next_u64(),
-            habit: match (client, small) {
-                (0, _) => Habit::Holds,
-                (_, true) => Habit::Small,
-                (_, false) => Habit::Plain,
+            workload: match (client, small) {
+                (0, _) => Workload::Holds,
+                (_, true) => Workload::Small,
+                (_, false) => Workload::Plain,
             },
         }
     }
 
     /// Lets the clients work, with random disturbances, until they have made enough progress.
-    fn load(&mut self, crowd: &mut Crowd, very_many: bool, random: &mut Random) -> Check {
+    fn load(&mut self, pool: &mut Clients, very_many: bool, random: &mut Random) -> Check {
         let goal = if very_many { 100_000 } else { random.below(20_000) };
         let daemon = self.mount.pid()?;
         let mut most_kib = 0;
         let start = Instant::now();
         // Suspended or killed clients may never start.
-        let enough = |crowd: &Crowd| crowd.progress() >= goal && (!very_many || crowd.begun() * 2 > crowd.len());
-        while !enough(crowd) && start.elapsed() < PATIENCE {
+        let enough = |pool: &Clients| pool.progress() >= goal && (!very_many || pool.begun() * 2 > pool.len());
+        while !enough(pool) && start.elapsed() < TIMEOUT {
             std::thread::sleep(Duration::from_millis(random.below(40)));
             match random.below(14) {
                 0 => linux::drop_caches()?,
-                1..=4 => crowd.stop_or_continue(random.next_u64())?,
-                5 if random.one_in(3) => crowd.kill(random.next_u64())?,
+                1..=4 => pool.stop_or_continue(random.next_u64())?,
+                5 if random.one_in(3) => pool.kill(random.next_u64())?,
                 6 => {
                     signal(daemon, Signal::STOP)?;
                     std::thread::sleep(Duration::from_millis(random.below(120)));
@@ -246,35 +246,35 @@ impl<'a> Storm<'a> {
         let mib = most_kib >> 10;
         ensure!(mib <= MEMORY_MIB, "the daemon took {mib} MiB of memory, its limit is {MEMORY_MIB}");
         if very_many {
-            println!("        {} clients of {} at work, {mib} MiB at most", crowd.begun(), crowd.len());
+            println!("        {} clients of {} at work, {mib} MiB at most", pool.begun(), pool.len());
         }
         Ok(())
     }
 
-    /// Tears the mount down as `disaster` says, and returns its daemon.
-    fn strike(&mut self, disaster: Disaster, device: u64, random: &mut Random) -> Check<OldDaemon> {
-        let mut old = OldDaemon(self.mount.let_go()?);
+    /// Tears the mount down as `teardown` says, and returns its daemon.
+    fn tear_down(&mut self, teardown: Teardown, device: u64, random: &mut Random) -> Check<OldDaemon> {
+        let mut old = OldDaemon(self.mount.take_daemon()?);
         let point = self.mount.point().to_owned();
         let detach = || rustix::mount::unmount(&point, UnmountFlags::DETACH);
-        match disaster {
-            Disaster::Detach => detach()?,
-            Disaster::Force => rustix::mount::unmount(&point, UnmountFlags::FORCE | UnmountFlags::DETACH)?,
-            Disaster::Abort => self.connections.abort(device)?,
-            Disaster::Kill => old.0.kill()?,
-            Disaster::Terminate => {
+        match teardown {
+            Teardown::Detach => detach()?,
+            Teardown::Force => rustix::mount::unmount(&point, UnmountFlags::FORCE | UnmountFlags::DETACH)?,
+            Teardown::Abort => self.connections.abort(device)?,
+            Teardown::Kill => old.0.kill()?,
+            Teardown::Terminate => {
                 signal(old.0.id(), Signal::TERM)?;
-                wait_until("the daemon unmounts", PATIENCE, || Ok(!is_mount_point(&point)?))?;
+                wait_until("the daemon unmounts", TIMEOUT, || Ok(!is_mount_point(&point)?))?;
             }
-            Disaster::Suspended(blow) => {
+            Teardown::Suspended(then) => {
                 signal(old.0.id(), Signal::STOP)?;
                 std::thread::sleep(Duration::from_millis(random.below(400)));
-                match blow {
-                    Blow::Detach => detach()?,
-                    Blow::Abort => self.connections.abort(device)?,
-                    Blow::Kill => old.0.kill()?,
+                match then {
+                    WhileSuspended::Detach => detach()?,
+                    WhileSuspended::Abort => self.connections.abort(device)?,
+                    WhileSuspended::Kill => old.0.kill()?,
                 }
                 std::thread::sleep(Duration::from_millis(random.below(100)));
-                if blow != Blow::Kill {
+                if then != WhileSuspended::Kill {
                     signal(old.0.id(), Signal::CONT)?;
                 }
             }
@@ -283,11 +283,11 @@ impl<'a> Storm<'a> {
     }
 
     /// Verifies each client's directory against its journal, then removes it.
-    fn judge(&self, legacy: &Legacy) -> Check {
-        for (name, journal) in legacy {
+    fn verify(&self, journals: &Journals) -> Check {
+        for (name, journal) in journals {
             let folder = self.mount.point().join(name);
             let found = read_folder(&folder)?;
-            journal.judge(found.as_ref()).during(format!("after the storm, client {name}"))?;
+            journal.verify(found.as_ref()).during(format!("after the storm, client {name}"))?;
             if found.is_some() {
                 fs::remove_dir_all(&folder)?;
             }
@@ -318,15 +318,15 @@ struct OldDaemon(Child);
 
 impl OldDaemon {
     /// Waits for the daemon to exit.
-    fn retire(mut self, disaster: Disaster) -> Check {
+    fn wait_for_exit(mut self, teardown: Teardown) -> Check {
         let mut ended = None;
-        let gone = wait_until("the daemon exits", PATIENCE, || {
+        let gone = wait_until("the daemon exits", TIMEOUT, || {
             ended = self.0.try_wait()?;
             Ok(ended.is_some())
         });
-        gone.map_err(|stop| stop.during(linux::where_is(self.0.id())))?;
+        gone.map_err(|stop| stop.during(linux::describe_threads(self.0.id())))?;
         match ended {
-            Some(status) if status.success() || disaster.kills() => Ok(()),
+            Some(status) if status.success() || teardown.kills() => Ok(()),
             _ => Err(Stop::Failed(format!("the daemon exited with {ended:?}"))),
         }
     }

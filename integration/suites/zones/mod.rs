@@ -29,7 +29,7 @@ use nexus_harness::tool::{Tool, wait_until};
 use nodes::{Node, Nodes};
 
 /// How long a restarted node may take to catch up, and a zone to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a change may take during a failover on a busy machine.
 const FAILOVER: Duration = Duration::from_secs(10);
 /// How long an operation may take that needs no other node.
@@ -51,23 +51,23 @@ pub fn cases() -> Vec<Case> {
         }),
         Case::new("a lock on one file protects another", |lab| contention::together(lab, "counter")),
         Case::new("a process that waits for a quorum can be killed", contention::killed),
-        Case::new("a zone that is left or destroyed frees its objects", buckets::given_back),
+        Case::new("a zone that is left or destroyed frees its objects", buckets::objects_are_freed),
         Case::new("cached content is readable without its writer", buckets::warmed).alone(),
         Case::new("writes during a share are not lost", contention::shared_meanwhile),
         Case::new("programs work across nodes", programs),
         Case::new("the leader is killed or unmounted under load", leader_gone).alone(),
-        Case::new("a quiescent zone uses no CPU, and wakes", quiescence::at_rest).alone(),
-        Case::new("without a quorum changes fail and nothing hangs", no_majority),
-        Case::new("the quorum timeout and errno are mount options", options::majority_lost),
+        Case::new("a quiescent zone uses no CPU, and wakes", quiescence::quiescent).alone(),
+        Case::new("without a quorum changes fail and nothing hangs", no_quorum),
+        Case::new("the quorum timeout and errno are mount options", options::without_quorum),
         Case::new("mount options apply to zones", options::within),
         Case::new("members leave, and are removed", leaving),
         Case::new("a lost disk loses nothing that was synced", replication::disk_lost),
-        Case::new("the number of replicas follows the zone's setting", replication::made_up),
+        Case::new("the number of replicas follows the zone's setting", replication::restored),
         Case::new("members receive no content from outside their zone", isolation::stays),
         Case::new("members with the same bucket read from it", buckets::shared),
-        Case::new("members with the same bucket and key read from it", buckets::shared_coded),
+        Case::new("members with the same bucket and key read from it", buckets::shared_transformed),
         Case::new("another member's large file is prefetched", buckets::ahead),
-        Case::new("a member whose bucket is down reads other members' content", buckets::own_store_away),
+        Case::new("a member whose bucket is down reads other members' content", buckets::own_store_down),
         Case::new("content in an added store is readable by other members", buckets::added_store),
         Case::new("a write is visible locally at once, and soon everywhere", write_behind::seen),
         Case::new("writes and other changes of a file keep their order", write_behind::in_order),
@@ -75,7 +75,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("delegated changes are visible to all members", delegation::seen),
         Case::new("a delegation holder that is killed loses nothing", delegation::killed),
         Case::new("an unresponsive holder's delegation is revoked", delegation::replaced).alone(),
-        Case::new("a delegation holder without a quorum gets errors", delegation::without_majority),
+        Case::new("a delegation holder without a quorum gets errors", delegation::without_quorum),
         Case::new("the only writer becomes the leader", delegation::leads),
         Case::new("a file closed on another node is complete at open", close_to_open::closed),
         Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
@@ -85,34 +85,34 @@ pub fn cases() -> Vec<Case> {
         Case::new("cached attributes are never older than a change already seen", invalidation::in_order),
         Case::new("locks apply on all nodes", locks::everywhere),
         Case::new("a failed node's locks are released after its lease", locks::lost).alone(),
-        Case::new("a forced unmount releases its locks", locks::forced_away),
+        Case::new("a forced unmount releases its locks", locks::forced_unmount),
         Case::new("a file unlinked on another node stays usable while open", unlinked::removed),
         Case::new("a failed node's unlinked files are freed after its lease", unlinked::lost).alone(),
         Case::new("two nodes write one SQLite database", locks::sqlite),
         Case::new("two members and a witness survive any one failure", witness::of_two).alone(),
-        Case::new("a witness forwards entries that only it has", witness::hands_on).alone(),
+        Case::new("a witness forwards entries that only it has", witness::forwards_entries).alone(),
         Case::new("a witness's log is bounded", witness::within_bounds),
         Case::new("zone watch reports changes", watch::told),
         Case::new("invalid shares and joins are rejected", refusals),
         Case::new("a zone that fails to open does not affect the volume", failed::closed),
-        Case::new("missing content files are restored from replicas", missing::made_up),
+        Case::new("missing content files are restored from replicas", missing::restored),
         Case::new("content lost in a power failure is restored from replicas", missing::lost_with_power),
         Case::new("wiped and cloned nodes are not members", cloned::wiped_and_copied),
         Case::new("a rolling upgrade works under load", upgrade::rolling),
         Case::new("a released build joins until the zone uses chattr", upgrade::released_build_joins),
-        Case::new("an interrupted share is atomic", failed::cut_short),
+        Case::new("an interrupted share is atomic", failed::interrupted),
         Case::new("a directory of a zone becomes a nested zone", nested::within),
-        Case::new("an interrupted nested share is atomic", nested::cut_short),
+        Case::new("an interrupted nested share is atomic", nested::interrupted),
         Case::new("a nested zone moves with its parent directory", nested::moved),
         Case::new("a witness of a nested zone sees none of its files", nested::witnessed),
         Case::new("an open nested zone is joined by path", open_join::by_path),
         Case::new("an open nested zone is joined by address and path", open_join::by_address),
         Case::new("a zone is created, mounted, trashed and destroyed", lifecycle::alone),
-        Case::new("a zone that fails to open can be discarded", lifecycle::given_up),
-        Case::new("a zone is recovered after losing its quorum for good", recover::majority_lost),
+        Case::new("a zone that fails to open can be discarded", lifecycle::discarded),
+        Case::new("a zone is recovered after losing its quorum for good", recover::without_quorum),
         Case::new("reports name paths, and listings are current", reports::paths),
         Case::new("reports show a lost quorum", reports::quorum_lost),
-        Case::new("fsck checks zones", fsck::proven),
+        Case::new("fsck checks zones", fsck::checks_zones),
     ];
     cases.extend(stress::cases());
     cases
@@ -182,7 +182,7 @@ fn shared(lab: &Lab) -> Check {
         node.mount.start()?;
     }
     for node in &nodes.0 {
-        wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+        wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         expect(&node.path("of b").join("large"), &large)?;
     }
     fs::write(nodes.at(2)?.path("in the morning"), "well")?;
@@ -243,7 +243,7 @@ fn programs(lab: &Lab) -> Check {
         .ok()?;
     Tool::shell("mkdir copy && tar xf t.tar -C copy && diff -r tree copy/tree && rm -r tree").within(&b.zone).ok()?;
     // A directory's name may stay cached a moment longer.
-    wait_until("the removed tree disappears on the other node", PATIENCE, || Ok(!a.zone.join("tree").exists()))?;
+    wait_until("the removed tree disappears on the other node", TIMEOUT, || Ok(!a.zone.join("tree").exists()))?;
     Tool::shell("find copy -type f | wc -l | grep -qx 200 && cp -a copy again && diff -r copy again")
         .within(&a.zone)
         .ok()?;
@@ -252,7 +252,7 @@ fn programs(lab: &Lab) -> Check {
 }
 
 /// Creates and syncs files until `stop` is set. Returns the acknowledged names and the longest latency.
-fn make_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
+fn create_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
     let (mut made, mut longest, mut number) = (Vec::new(), Duration::ZERO, 0u64);
     while !stop.load(Ordering::Relaxed) {
         let name = format!("{who} {number}");
@@ -272,13 +272,13 @@ fn make_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Dura
 
 /// Creates files in all `folders` concurrently, runs `happens` after half a second, and stops six seconds later.
 /// Returns the acknowledged names and the longest latency.
-fn files_beside(folders: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
+fn write_during(folders: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
     let stop = AtomicBool::new(false);
     let (mut acknowledged, mut slowest) = (Vec::new(), Duration::ZERO);
     std::thread::scope(|scope| {
         let made = |(place, folder): (usize, &PathBuf)| {
             let (folder, stop, who) = (folder.clone(), &stop, format!("{who} maker {place}"));
-            scope.spawn(move || make_files(&folder, &who, stop))
+            scope.spawn(move || create_files(&folder, &who, stop))
         };
         let makers: Vec<_> = folders.iter().enumerate().map(made).collect();
         std::thread::sleep(Duration::from_millis(500));
@@ -305,14 +305,14 @@ fn leader_gone(lab: &Lab) -> Check {
         let gone = gone.into_iter().next().map(|(_, node)| node);
         let go = |node: &mut Node| if round < 2 { node.mount.kill() } else { node.stop() };
         let folders: Vec<PathBuf> = others.iter().map(|(_, node)| node.zone.clone()).collect();
-        let (acknowledged, slowest) = files_beside(&folders, &format!("round {round}"), || gone.map_or(Ok(()), go))?;
+        let (acknowledged, slowest) = write_during(&folders, &format!("round {round}"), || gone.map_or(Ok(()), go))?;
         println!("    {} files, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} when the leader was gone");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
         {
             let node = nodes.at_mut(leader)?;
             node.mount.start()?;
-            wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+            wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         }
         nodes.agree()?;
         for node in &nodes.0 {
@@ -327,7 +327,7 @@ fn leader_gone(lab: &Lab) -> Check {
     nodes.finish()
 }
 
-fn no_majority(lab: &Lab) -> Check {
+fn no_quorum(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let names = ["kept 1", "kept 2"];
     for name in names {
@@ -351,13 +351,13 @@ fn no_majority(lab: &Lab) -> Check {
     ensure!(began.elapsed() < PROMPT, "it took {:?}", began.elapsed());
     let Ok((refused, took)) = writing.join() else { fail!("the writer panicked") };
     ensure!(refused.is_err(), "a change succeeded without a quorum");
-    ensure!(took < PATIENCE, "it took {took:?} until a change was refused");
+    ensure!(took < TIMEOUT, "it took {took:?} until a change was refused");
     println!("    refused after {took:?}: {refused:?}");
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
     nodes.at_mut(2)?.mount.start()?;
     for node in &nodes.0 {
-        wait_until("the zone is mounted", PATIENCE, || Ok(node.path("with two").exists()))?;
+        wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("with two").exists()))?;
         for name in names {
             expect(&node.path(name), name.as_bytes())?;
         }
@@ -391,7 +391,7 @@ fn leaving(lab: &Lab) -> Check {
     ensure!(zone.members.len() == 2, "{zone:?}");
     ensure!(!gone.path("after the removal").exists(), "a removed member receives changes");
     // It learns that it was removed, and rejects changes.
-    wait_until("it knows that it was removed", PATIENCE, || {
+    wait_until("it knows that it was removed", TIMEOUT, || {
         Ok(gone.zone(&["status", "zone"]).ok()?.contains("REMOVED"))
     })?;
     let began = Instant::now();

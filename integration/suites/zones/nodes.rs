@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::Mount;
@@ -128,7 +128,7 @@ impl Nodes {
     /// Waits until all members have the same state digest.
     pub fn agree(&self) -> Check {
         let mut last = Vec::new();
-        wait_until("all nodes have the same state", PATIENCE, || {
+        wait_until("all nodes have the same state", TIMEOUT, || {
             last = self.0.iter().map(Node::digest).collect::<Check<Vec<_>>>()?;
             Ok(last.iter().all(|digest| Some(digest) == last.first()))
         })
@@ -154,7 +154,7 @@ impl Nodes {
 
     pub fn leader(&self) -> Check<usize> {
         let mut found = None;
-        wait_until("there is a leader", PATIENCE, || {
+        wait_until("there is a leader", TIMEOUT, || {
             for (place, node) in self.0.iter().enumerate() {
                 if node.leads()? {
                     found = Some(place);

@@ -1,45 +1,46 @@
-//! Whether a record is linearizable: whether there is an order of the calls that keeps to their
-//! times and in which each has the answer that it got. Things are judged one by one, as a record is
-//! linearizable if that of each thing is (Herlihy, Wing: "Linearizability", 1990). The search is
-//! that of Wing and Gong ("Testing and verifying concurrent objects", 1993) with Lowe's memory of
-//! what was tried; calls that change nothing are taken as soon as they fit, which loses no order.
+//! A linearizability checker: searches for an order of the calls that respects their real-time order and explains every
+//! result.
+//!
+//! Each key is checked separately, because linearizability is a local property (Herlihy and Wing, "Linearizability",
+//! 1990). The search is that of Wing and Gong ("Testing and verifying concurrent objects", 1993) with Lowe's
+//! memoisation. Read-only calls are linearized as soon as they fit, which excludes no valid order.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use crate::history::model::{Next, State};
-use crate::history::record::{Call, Key, Line, NEVER};
+use crate::history::record::{Call, Key, NEVER, Operation};
 
-/// Steps after which a search is given up.
-const MOST_STEPS: usize = 3_000_000;
+/// The search gives up after this many steps.
+const MAX_STEPS: usize = 3_000_000;
 
-/// What is wrong with a record.
+/// A key whose history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wrong {
-    /// With what.
+pub struct Violation {
+    /// The key.
     pub key: Key,
-    /// What is wrong, with the calls around it.
+    /// A description, with the surrounding calls.
     pub why: String,
 }
 
-/// Judges a record; answers how many things it was about, and what is wrong with some.
-pub fn check(record: &[Line]) -> (usize, Vec<Wrong>) {
-    let mut by_key: BTreeMap<Key, Vec<Line>> = BTreeMap::new();
+/// Checks a history. Returns the number of keys and the violations.
+pub fn check(record: &[Operation]) -> (usize, Vec<Violation>) {
+    let mut by_key: BTreeMap<Key, Vec<Operation>> = BTreeMap::new();
     for line in record {
         by_key.entry(line.key).or_default().push(line.clone());
     }
     let count = by_key.len();
-    let wrong = by_key.into_iter().filter_map(|(key, lines)| check_key(lines).map(|why| Wrong { key, why }));
+    let wrong = by_key.into_iter().filter_map(|(key, lines)| check_key(lines).map(|why| Violation { key, why }));
     (count, wrong.collect())
 }
 
-fn check_key(lines: Vec<Line>) -> Option<String> {
-    let mut lines = without_the_unseen(lines);
+fn check_key(lines: Vec<Operation>) -> Option<String> {
+    let mut lines = drop_unobserved_writes(lines);
     lines.sort_by_key(|line| (line.start, line.end));
     Search::new(&lines).run()
 }
 
-/// Without writes that nobody answered and nobody saw: they may have come last, or not at all.
-fn without_the_unseen(lines: Vec<Line>) -> Vec<Line> {
+/// Drops indeterminate writes that no read observed. They could have happened last, or not at all.
+fn drop_unobserved_writes(lines: Vec<Operation>) -> Vec<Operation> {
     let mut seen = BTreeSet::new();
     for line in &lines {
         match &line.call {
@@ -48,14 +49,14 @@ fn without_the_unseen(lines: Vec<Line>) -> Vec<Line> {
             _ => {}
         }
     }
-    let keep = |line: &Line| match line.call {
+    let keep = |line: &Operation| match line.call {
         Call::Write(value) | Call::Append(value) => line.end != NEVER || seen.contains(&value),
         _ => true,
     };
     lines.into_iter().filter(keep).collect()
 }
 
-/// Which lines are placed.
+/// The set of calls that are linearized so far.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Placed(Vec<u64>);
 
@@ -72,26 +73,26 @@ impl Placed {
 }
 
 struct Search<'a> {
-    lines: &'a [Line],
+    lines: &'a [Operation],
     tried: HashSet<(Placed, State)>,
-    /// The most that was placed, and where that was.
+    /// The longest linearized prefix so far, with its length.
     furthest: (usize, Option<(Placed, State)>),
     steps: usize,
 }
 
 impl<'a> Search<'a> {
-    fn new(lines: &'a [Line]) -> Search<'a> {
+    fn new(lines: &'a [Operation]) -> Search<'a> {
         Search { lines, tried: HashSet::new(), furthest: (0, None), steps: 0 }
     }
 
-    /// Why there is no such order, if there is none.
+    /// Returns why no valid order exists, or `None` if one does.
     fn run(mut self) -> Option<String> {
         let first = State::first(self.lines.first()?);
         let mut open = vec![(Placed(vec![0; self.lines.len().div_ceil(64)]), first, 0usize)];
         while let Some((mut placed, mut state, mut from)) = open.pop() {
             self.steps += 1;
-            if self.steps > MOST_STEPS {
-                return Some(format!("it can't be told within {MOST_STEPS} steps: {}", self.around()));
+            if self.steps > MAX_STEPS {
+                return Some(format!("undecided after {MAX_STEPS} steps: {}", self.around()));
             }
             self.settle(&mut placed, &mut state, &mut from);
             if self.is_done(&placed) {
@@ -104,7 +105,7 @@ impl<'a> Search<'a> {
             if count >= self.furthest.0 {
                 self.furthest = (count, Some((placed.clone(), state.clone())));
             }
-            // The latest begun is tried first by the stack, so the earliest are pushed last.
+            // Push in reverse, so that the earliest call is tried first.
             for number in self.possible(&placed, from).into_iter().rev() {
                 let Some(line) = self.lines.get(number) else { continue };
                 if let Next::Changed(next) = state.after(line, number) {
@@ -114,14 +115,14 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        Some(format!("no order of the calls explains the answers: {}", self.around()))
+        Some(format!("no order of the calls explains the results: {}", self.around()))
     }
 
     fn is_done(&self, placed: &Placed) -> bool {
         self.lines.iter().enumerate().all(|(number, line)| line.end == NEVER || placed.has(number))
     }
 
-    /// Lines that may come next: those that began before any other that is left has ended.
+    /// The calls that may come next: those that started before any remaining call ended.
     fn possible(&self, placed: &Placed, from: usize) -> Vec<usize> {
         let mut until = NEVER;
         let mut found = Vec::new();
@@ -138,7 +139,7 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// Places all that fits and changes nothing, until there is no more of it.
+    /// Linearizes every read-only call that fits the current state.
     fn settle(&self, placed: &mut Placed, state: &mut State, from: &mut usize) {
         loop {
             while *from < self.lines.len() && placed.has(*from) {
@@ -155,14 +156,14 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Where the search got to at the furthest.
+    /// Describes the calls around the furthest point that the search reached.
     fn around(&self) -> String {
         let Some((placed, state)) = &self.furthest.1 else { return "at the very start".to_owned() };
         let stuck = self.possible(placed, 0);
         let centre = stuck.iter().copied().find(|number| self.lines.get(*number).is_some_and(|line| line.end != NEVER));
         let centre = centre.unwrap_or(0);
         let mut text =
-            format!("after {} of {} calls it is {state:?}, and none fits", self.furthest.0, self.lines.len());
+            format!("after {} of {} calls the state is {state:?}, and none fits", self.furthest.0, self.lines.len());
         for (number, line) in self.lines.iter().enumerate() {
             let near = number + 14 > centre && number < centre + 10;
             if near || (line.end == NEVER && number < centre) {

@@ -1,11 +1,11 @@
-//! Records that are linearizable, and such that are not.
+//! Tests of the checker on linearizable and non-linearizable histories.
 
 use super::*;
 use crate::history::record::Moved;
 use nexus_harness::random::Random;
 
-fn lines(key: Key, calls: &[(u64, u64, Call)]) -> Vec<Line> {
-    let line = |(client, (start, end, call)): (usize, &(u64, u64, Call))| Line {
+fn lines(key: Key, calls: &[(u64, u64, Call)]) -> Vec<Operation> {
+    let line = |(client, (start, end, call)): (usize, &(u64, u64, Call))| Operation {
         client,
         key,
         call: call.clone(),
@@ -28,33 +28,33 @@ fn a_register_is_never_stale() {
     assert!(!holds(key, &[(0, 20, w(1)), (1, 2, r(1)), (3, 4, r(0))]), "seen, and gone again");
     assert!(!holds(key, &[(0, 1, w(1)), (2, 3, r(7))]), "a value from nowhere");
     let late = [(0, NEVER, w(1)), (2, 3, w(2)), (4, 5, r(2)), (6, 7, r(1)), (8, 9, r(1))];
-    assert!(holds(key, &late), "what nobody answered may come late");
+    assert!(holds(key, &late), "an indeterminate write may take effect late");
     assert!(!holds(key, &[late.as_slice(), &[(10, 11, r(2))]].concat()), "but only once");
 }
 
 #[test]
-fn one_of_those_who_make_a_name_wins() {
+fn exactly_one_exclusive_create_wins() {
     let key = Key::Names(1);
     let make = |file, won| Call::Make { slot: 0, file, won };
     let unlink = |won| Call::Unlink { slot: 0, won };
     assert!(holds(key, &[(0, 9, make(Some(5), true)), (1, 8, make(None, false)), (10, 11, unlink(true))]));
-    assert!(!holds(key, &[(0, 9, make(Some(5), true)), (1, 8, make(Some(6), true))]), "two made it");
-    assert!(!holds(key, &[(0, 1, make(Some(5), true)), (2, 4, unlink(true)), (3, 5, unlink(true))]), "two removed it");
-    assert!(!holds(key, &[(0, 1, make(None, false))]), "refused, for nothing");
-    let unclear =
+    assert!(!holds(key, &[(0, 9, make(Some(5), true)), (1, 8, make(Some(6), true))]), "two creates won");
+    assert!(!holds(key, &[(0, 1, make(Some(5), true)), (2, 4, unlink(true)), (3, 5, unlink(true))]), "two unlinks won");
+    assert!(!holds(key, &[(0, 1, make(None, false))]), "EEXIST without a file");
+    let indeterminate =
         [(0, NEVER, make(None, true)), (1, 2, make(Some(5), true)), (3, 4, unlink(true)), (5, 6, unlink(true))];
-    assert!(holds(key, &unclear), "the one that nobody answered was made between the two");
+    assert!(holds(key, &indeterminate), "the indeterminate create fits between the unlinks");
     let look = |file| Call::Look { slot: 0, file };
     assert!(holds(key, &[(0, NEVER, make(None, true)), (1, 2, look(Some(8))), (3, 4, look(Some(8)))]));
     assert!(
         !holds(key, &[(0, NEVER, make(None, true)), (1, 2, look(Some(8))), (3, 4, look(Some(9)))]),
-        "one has one number"
+        "a file has only one inode number"
     );
     assert!(!holds(key, &[(0, 1, make(Some(5), true)), (2, 3, look(None))]));
 }
 
 #[test]
-fn what_moves_is_at_one_name() {
+fn a_renamed_file_has_exactly_one_name() {
     let key = Key::Names(1);
     let put = |file| Call::Put { slot: 0, file };
     let look = |slot, file| Call::Look { slot, file };
@@ -66,11 +66,14 @@ fn what_moves_is_at_one_name() {
     assert!(!holds(key, &[(0, 1, put(5)), (2, 3, step(Moved::TargetThere))]));
     let take = |file, won| Call::Take { slot: 0, file, won };
     assert!(holds(key, &[(0, 1, put(5)), (2, 9, take(Some(5), true)), (3, 8, take(None, false))]));
-    assert!(!holds(key, &[(0, 1, put(5)), (2, 3, put(6)), (4, 5, take(Some(5), true))]), "took what was replaced");
+    assert!(
+        !holds(key, &[(0, 1, put(5)), (2, 3, put(6)), (4, 5, take(Some(5), true))]),
+        "took a file that was replaced"
+    );
 }
 
 #[test]
-fn what_is_appended_stays_in_its_place() {
+fn appends_keep_their_order() {
     let key = Key::Log(1);
     let read = |seen: &[u64]| Call::ReadLog(seen.to_vec());
     let a = Call::Append;
@@ -81,9 +84,9 @@ fn what_is_appended_stays_in_its_place() {
     assert!(!holds(key, &[(0, NEVER, a(1)), (2, 3, a(2)), (4, 5, read(&[2, 1])), (6, 7, read(&[2, 1, 1]))]));
 }
 
-/// Records made from an order are accepted, also large ones with much at once.
+/// Histories that are generated from a valid order are accepted, even large and highly concurrent ones.
 #[test]
-fn what_has_an_order_is_accepted() {
+fn linearizable_histories_are_accepted() {
     for seed in 0..30 {
         let mut random = Random::new(seed);
         let (mut state, mut record) = (State::Slots([None, None]), Vec::new());
@@ -111,8 +114,8 @@ fn what_has_an_order_is_accepted() {
             let at = number * 100;
             let (start, end) = (at.saturating_sub(random.below(700)), at + 1 + random.below(700));
             let end = if random.one_in(40) { NEVER } else { end };
-            let line = Line { client: 0, key: Key::Names(0), call, start, end };
-            if let Next::Changed(next) = state.after(&Line { end: at + 1, ..line.clone() }, number as usize) {
+            let line = Operation { client: 0, key: Key::Names(0), call, start, end };
+            if let Next::Changed(next) = state.after(&Operation { end: at + 1, ..line.clone() }, number as usize) {
                 state = next;
             }
             record.push(line);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -29,8 +29,8 @@ fn needed(data: &Path) -> Check<Vec<PathBuf>> {
     Ok(found)
 }
 
-fn all_is_well(node: &Node, large: &[u8]) -> Check {
-    wait_until("the zone is mounted", PATIENCE, || Ok(node.path("before").exists()))?;
+fn expect_intact(node: &Node, large: &[u8]) -> Check {
+    wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("before").exists()))?;
     expect(&node.path("before"), b"from before")?;
     expect(&node.path("large"), large)
 }
@@ -61,7 +61,7 @@ pub fn closed(lab: &Lab) -> Check {
             expect(&node.mount.point().join("outside"), b"outside")?;
             if missing && file.starts_with(node.mount.data().join("meta")) {
                 // The log is not truncated yet, so it can rebuild the whole state.
-                all_is_well(node, &large).during(&context)?;
+                expect_intact(node, &large).during(&context)?;
                 node.stop()?;
                 continue;
             }
@@ -88,26 +88,26 @@ pub fn closed(lab: &Lab) -> Check {
         }
     }
     node.mount.start()?;
-    all_is_well(node, &large)?;
+    expect_intact(node, &large)?;
     let said = node.mount.program().arg("status").arg(node.mount.point()).ok()?;
     ensure!(said.contains("healthy"), "{said}");
     nodes.finish()
 }
 
 /// An interrupted share leaves either a directory or a zone, nothing in between.
-pub fn cut_short(lab: &Lab) -> Check {
+pub fn interrupted(lab: &Lab) -> Check {
     for (step, is_zone) in [("share.filled", false), ("share.mounted", true)] {
         let mut node = Node::with_variable(lab, step, ("NEXUS_FAILPOINT", step))?;
         fs::create_dir_all(node.path("sub"))?;
         fs::write(node.path("sub").join("file"), "text")?;
         let shared = node.mount.program().arg("share").arg(&node.zone).run()?;
         ensure!(shared.code != 0, "{step} was not reached");
-        wait_until("the daemon is gone", PATIENCE, || Ok(!node.mount.is_running()?))?;
+        wait_until("the daemon is gone", TIMEOUT, || Ok(!node.mount.is_running()?))?;
         node.mount = node.mount.without_variable("NEXUS_FAILPOINT");
         node.mount.kill()?;
         node.mount.start().during(step)?;
         let file = node.path("sub").join("file");
-        wait_until("the files are visible", PATIENCE, || Ok(file.exists()))?;
+        wait_until("the files are visible", TIMEOUT, || Ok(file.exists()))?;
         expect(&file, b"text")?;
         let listed = node.zones()?;
         if is_zone {

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{self, Zone};
@@ -75,7 +75,7 @@ pub fn alone(lab: &Lab) -> Check {
     ensure!(unmount(&node, "one").is_err(), "it was unmounted while a file of it is open");
     drop(inside);
     expect(&at(&node, "one").join("file"), b"text")?;
-    wait_until("it can be unmounted", PATIENCE, || Ok(unmount(&node, "one").is_ok()))?;
+    wait_until("it can be unmounted", TIMEOUT, || Ok(unmount(&node, "one").is_ok()))?;
     ensure!(fs::read_dir(at(&node, "one"))?.next().is_none(), "its files are still seen");
     let listed = node.zone(&["ls"]).ok()?;
     ensure!(!listed.contains("notes"), "{listed}");
@@ -122,7 +122,7 @@ pub fn destroyed(lab: &Lab) -> Check {
     ensure!(said.contains("not reached"), "{said}");
     for place in [0, 1] {
         let node = nodes.at(place)?;
-        wait_until("it is gone everywhere", PATIENCE, || Ok(node.zones()?.is_empty()))?;
+        wait_until("it is gone everywhere", TIMEOUT, || Ok(node.zones()?.is_empty()))?;
         ensure!(fs::read_dir(&node.zone)?.next().is_none(), "files of a destroyed zone are there");
         ensure!(!node.path("before").exists(), "a file from before the share reappeared");
         ensure!(node.zone(&["audit"]).ok()?.contains("destroyed"), "it is not in the audit log");
@@ -130,12 +130,12 @@ pub fn destroyed(lab: &Lab) -> Check {
     }
     nodes.at_mut(2)?.mount.start()?;
     let c = nodes.at(2)?;
-    wait_until("the stale replica is mounted", PATIENCE, || Ok(c.path("before").exists()))?;
+    wait_until("the stale replica is mounted", TIMEOUT, || Ok(c.path("before").exists()))?;
     let refused_for = errno(fs::write(c.path("new"), "x"));
     ensure!(refused_for.is_some(), "a write succeeded without a quorum");
     refused(c.zone(&["destroy", "zone", "--yes"]), "majority")?;
     let mut said = String::new();
-    wait_until("the node notices that it has no quorum", PATIENCE, || {
+    wait_until("the node notices that it has no quorum", TIMEOUT, || {
         let done = c.zone(&["destroy", "zone", "--here", "--yes"]).run()?;
         said = done.err;
         Ok(done.code == 0)
@@ -146,7 +146,7 @@ pub fn destroyed(lab: &Lab) -> Check {
 }
 
 /// A zone that fails to open can be discarded without affecting the rest of the volume.
-pub fn given_up(lab: &Lab) -> Check {
+pub fn discarded(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 1)?;
     let node = nodes.at_mut(0)?;
     fs::write(node.mount.point().join("outside"), "outside")?;

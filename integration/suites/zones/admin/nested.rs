@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -122,7 +122,7 @@ pub fn within(lab: &Lab) -> Check {
     fs::write(inner.join("after"), "x")?;
     // A non-member sees the mount point, and advice on joining.
     let place = b.path("inner");
-    wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
+    wait_until("non-members get EREMOTE", TIMEOUT, || Ok(list(&place) == remote()))?;
     ensure!(fs::metadata(&place)?.is_dir(), "the mount point is gone");
     ensure!(errno(fs::metadata(place.join("of a")).map(drop)) == remote(), "a file of it is seen");
     ensure!(errno(fs::write(place.join("new"), "x")) == remote(), "a file was created in its place");
@@ -170,7 +170,7 @@ pub fn within(lab: &Lab) -> Check {
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
     for node in [a, b] {
         let deep = node.path("inner/sub/deep/file");
-        wait_until("the zones are mounted again", PATIENCE, || Ok(deep.exists()))?;
+        wait_until("the zones are mounted again", TIMEOUT, || Ok(deep.exists()))?;
         expect(&deep, b"deep down")?;
         whole(node)?;
     }
@@ -178,7 +178,7 @@ pub fn within(lab: &Lab) -> Check {
 }
 
 /// An interrupted share inside a zone leaves either a directory or a zone, and the other members continue.
-pub fn cut_short(lab: &Lab) -> Check {
+pub fn interrupted(lab: &Lab) -> Check {
     for (step, is_zone) in [("share.filled:2", false), ("share.mounted:2", true)] {
         let outer = |name: &str, key: &str| Node::with_variable(lab, name, (key, step));
         let (mut a, b, c) = (outer("a", "NEXUS_FAILPOINT")?, outer("b", "NEXUS_NONE")?, outer("c", "NEXUS_NONE")?);
@@ -191,7 +191,7 @@ pub fn cut_short(lab: &Lab) -> Check {
         }
         let shared = a.mount.program().arg("share").arg(a.path("sub")).run()?;
         ensure!(shared.code != 0, "{step} was not reached");
-        wait_until("the daemon is gone", PATIENCE, || Ok(!a.mount.is_running()?))?;
+        wait_until("the daemon is gone", TIMEOUT, || Ok(!a.mount.is_running()?))?;
         // The write pause expires if the node that requested it is gone.
         let began = Instant::now();
         fs::write(b.path("meanwhile"), "x").during("a change while the sharer is gone")?;
@@ -201,9 +201,9 @@ pub fn cut_short(lab: &Lab) -> Check {
         a.mount.kill()?;
         a.mount.start()?;
         let file = a.path("sub/deeper/file");
-        wait_until("the files are visible", PATIENCE, || Ok(file.exists()))?;
+        wait_until("the files are visible", TIMEOUT, || Ok(file.exists()))?;
         expect(&file, b"text")?;
-        wait_until("the share is completed or rolled back", PATIENCE, || {
+        wait_until("the share is completed or rolled back", TIMEOUT, || {
             Ok(a.zones()?.get("sub").is_some_and(|zone| zone.members.len() == 1) == is_zone)
         })?;
         let at_b = b.path("sub/deeper/file");
@@ -212,14 +212,14 @@ pub fn cut_short(lab: &Lab) -> Check {
             invite = a.zone(&["invite", "sub"]).ok()?.trim().to_owned();
         } else {
             expect(&at_b, b"text")?;
-            wait_until("it can be shared again", PATIENCE, || {
+            wait_until("it can be shared again", TIMEOUT, || {
                 let again = a.mount.program().arg("share").arg(a.path("sub")).run()?;
                 invite = again.out.trim().to_owned();
                 Ok(again.code == 0)
             })?;
         }
         let place = b.path("sub");
-        wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
+        wait_until("non-members get EREMOTE", TIMEOUT, || Ok(list(&place) == remote()))?;
         join(&b, &invite, &place)?;
         expect(&at_b, b"text")?;
         fs::write(a.path("sub/deeper/more"), "more")?;
@@ -240,7 +240,7 @@ pub fn moved(lab: &Lab) -> Check {
     let mut invite = share(a, &a.path("above/inner"))?;
     for node in [b, c] {
         let place = node.path("above/inner");
-        wait_until("non-members get EREMOTE", PATIENCE, || Ok(list(&place) == remote()))?;
+        wait_until("non-members get EREMOTE", TIMEOUT, || Ok(list(&place) == remote()))?;
         join(node, &invite, &place)?;
         invite = a.zone(&["invite", "inner"]).ok()?.trim().to_owned();
     }
@@ -250,7 +250,7 @@ pub fn moved(lab: &Lab) -> Check {
         Ok(node.zones()?.zones.iter().any(|zone| zone.mounts.contains(&node.path(name))))
     };
     for node in [a, b, c] {
-        wait_until("the zone is mounted at its new path", PATIENCE, || lists(node, "below/inner"))?;
+        wait_until("the zone is mounted at its new path", TIMEOUT, || lists(node, "below/inner"))?;
         expect(&node.path("below/inner/file"), b"text")?;
     }
     ensure!(std::io::read_to_string(&open)? == "text", "an open file became unreadable");
@@ -258,10 +258,10 @@ pub fn moved(lab: &Lab) -> Check {
     // The node that unmounts the zone leaves it. The other members move it to the trash.
     a.mount.program().args(["zone", "unmount"]).arg(a.path("below/inner")).ok()?;
     for node in [b, c] {
-        wait_until("it is in the trash", PATIENCE, || node.has_in_trash("inner"))?;
+        wait_until("it is in the trash", TIMEOUT, || node.has_in_trash("inner"))?;
     }
     b.mount.program().args(["zone", "restore", "inner"]).arg(b.path("again")).ok()?;
-    wait_until("the zone is mounted where another member restored it", PATIENCE, || lists(c, "again"))?;
+    wait_until("the zone is mounted where another member restored it", TIMEOUT, || lists(c, "again"))?;
     expect(&c.path("again/file"), b"text")?;
     ensure!(!c.has_in_trash("inner")?, "it is in the trash, and mounted");
     nodes.finish()
@@ -278,7 +278,7 @@ pub fn witnessed(lab: &Lab) -> Check {
     let invite = a.zone(&["invite", "inner", "--witness"]).ok()?;
     let point = b.mount.point();
     b.mount.program().args(["join", "--witness", invite.trim(), "--mount"]).arg(point).ok()?;
-    wait_until("the witness gets EREMOTE", PATIENCE, || Ok(list(&b.path("inner")) == remote()))?;
+    wait_until("the witness gets EREMOTE", TIMEOUT, || Ok(list(&b.path("inner")) == remote()))?;
     let listed = b.zones()?;
     ensure!(listed.get("inner").is_some_and(|zone| zone.witness) && listed.elsewhere.is_empty(), "{listed:?}");
     b.mount.program().args(["zone", "mount", "zone"]).arg(point.join("also")).ok()?;

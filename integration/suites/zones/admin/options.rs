@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -44,7 +44,7 @@ pub fn within(lab: &Lab) -> Check {
 
 /// Without a quorum, changes fail with the configured timeout and errno, also after a remount. Reads still work unless
 /// the mount is strict.
-pub fn majority_lost(lab: &Lab) -> Check {
+pub fn without_quorum(lab: &Lab) -> Check {
     use rustix::io::Errno;
     let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
     fs::write(nodes.at(0)?.path("kept"), "kept")?;
@@ -67,8 +67,8 @@ pub fn majority_lost(lab: &Lab) -> Check {
     expect(&alone.path("kept"), b"kept")?;
     nodes.at_mut(1)?.mount.start()?;
     let (alone, back) = (nodes.at(0)?, nodes.at(1)?);
-    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(back.path("with both").exists()))?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(alone.path("with both"), "x").is_ok()))?;
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(back.path("with both").exists()))?;
     nodes.agree()?;
     // A zone that cannot be left is still unmounted, and kept in the trash.
     nodes.at_mut(1)?.mount.kill()?;

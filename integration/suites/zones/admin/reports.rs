@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::zones::write_behind::entries;
-use crate::zones::{Nodes, PATIENCE};
+use crate::zones::{Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status::{Zone, parse};
@@ -45,7 +45,7 @@ pub fn quorum_lost(lab: &Lab) -> Check {
         let mount = &nodes.at(0)?.mount;
         mount.program().args(words).arg(mount.point()).run()
     };
-    wait_until("the zone is healthy", PATIENCE, || Ok(status(&nodes, &["status"])?.code == 0))?;
+    wait_until("the zone is healthy", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
     nodes.at_mut(1)?.mount.kill()?;
     let text = status(&nodes, &["status"])?;
     ensure!(text.code == 1 && text.out.contains("has no quorum") && text.out.contains("is unreachable"), "{text:?}");
@@ -67,6 +67,6 @@ pub fn quorum_lost(lab: &Lab) -> Check {
     fs::read(alone.path("before"))?;
     ensure!(began.elapsed() < Duration::from_millis(2900), "a later read took {:?}", began.elapsed());
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("the zone is healthy again", PATIENCE, || Ok(status(&nodes, &["status"])?.code == 0))?;
+    wait_until("the zone is healthy again", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
     nodes.finish()
 }

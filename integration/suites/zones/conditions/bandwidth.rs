@@ -22,14 +22,14 @@ pub fn lines(lab: &Lab) -> Check {
     let hosts = Hosts::new(2)?;
     let on_host = |name, host| {
         let address = format!("{}:7420", Hosts::address(host));
-        Node::at_address(lab, name, &address, |mount| mount.within_network(&hosts.namespace(host)))
+        Node::at_address(lab, name, &address, |mount| mount.in_network(&hosts.namespace(host)))
     };
     let (alice, bob) = (on_host("alice", 0)?, on_host("bob", 1)?);
     hosts.slow_down("2mbit")?;
     fs::create_dir(&alice.zone)?;
     (0..FILES).try_for_each(|number| fs::write(alice.path(&format!("{number:0200}")), ""))?;
     let invite = alice.mount.program().arg("share").arg(&alice.zone).ok()?;
-    bob.mount.program().arg("join").arg(invite.trim()).arg(&bob.zone).limit_s(90).ok()?;
+    bob.mount.program().arg("join").arg(invite.trim()).arg(&bob.zone).timeout_s(90).ok()?;
     ensure!(fs::read_dir(&bob.zone)?.count() == FILES, "files are missing");
 
     let bytes = Random::new(lab.seed).bytes(3 << 20);

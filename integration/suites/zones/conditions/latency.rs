@@ -16,14 +16,14 @@ use nexus_harness::ports;
 const ONE_WAY: Duration = Duration::from_millis(125);
 
 /// A TCP proxy that delays the traffic to a node. Its connections close when the daemons exit.
-struct Way {
+struct DelayProxy {
     address: String,
     /// The proxy accepts connections while this exists.
     open: Option<Arc<()>>,
 }
 
-impl Way {
-    fn to(target: String) -> Check<Way> {
+impl DelayProxy {
+    fn to(target: String) -> Check<DelayProxy> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let (address, open) = (listener.local_addr()?.to_string(), Arc::new(()));
         let watched = Arc::downgrade(&open);
@@ -33,11 +33,11 @@ impl Way {
                 let _ = TcpStream::connect(&target).and_then(|far| carry(&near, &far).and(carry(&far, &near)));
             }
         });
-        Ok(Way { address, open: Some(open) })
+        Ok(DelayProxy { address, open: Some(open) })
     }
 }
 
-impl Drop for Way {
+impl Drop for DelayProxy {
     fn drop(&mut self) {
         drop(self.open.take());
         // Wakes the thread that accepts.
@@ -71,7 +71,7 @@ pub fn apart(lab: &Lab) -> Check {
     let (mut ways, mut nodes) = (Vec::new(), Vec::new());
     for name in ["alice", "bob", "carol"] {
         let address = ports::address()?;
-        let way = Way::to(address.clone())?;
+        let way = DelayProxy::to(address.clone())?;
         nodes
             .push(Node::at_address(lab, name, &address, |mount| mount.with_arguments(&["--advertise", &way.address]))?);
         ways.push(way);

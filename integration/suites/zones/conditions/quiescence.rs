@@ -3,25 +3,30 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, PATIENCE, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
 /// How long CPU use is measured, and the most that each daemon may use in that time (3 %).
 const WATCHED: Duration = Duration::from_secs(5);
-const MOST: Duration = Duration::from_millis(150);
+const MAX_CPU_TIME: Duration = Duration::from_millis(150);
 /// How long a change may take after the leader of a quiescent zone has died.
 const REPLACED: Duration = Duration::from_secs(3);
 
-fn rests(node: &Node) -> Check<bool> {
+fn is_quiescent(node: &Node) -> Check<bool> {
     Ok(node.status()?.resting)
 }
 
-fn await_rest<'a>(nodes: impl Iterator<Item = &'a Node>) -> Check {
+fn await_quiescence<'a>(nodes: impl Iterator<Item = &'a Node>) -> Check {
     let nodes: Vec<&Node> = nodes.collect();
-    wait_until("the zone is quiescent", PATIENCE, || {
-        Ok(nodes.iter().map(|node| rests(node)).collect::<Check<Vec<_>>>()?.iter().all(|rests| *rests))
+    wait_until("the zone is quiescent", TIMEOUT, || {
+        Ok(nodes
+            .iter()
+            .map(|node| is_quiescent(node))
+            .collect::<Check<Vec<_>>>()?
+            .iter()
+            .all(|is_quiescent| *is_quiescent))
     })
 }
 
@@ -35,24 +40,24 @@ fn cpu_time(node: &Node) -> Check<Duration> {
 }
 
 /// A zone becomes quiescent, wakes for a change, and fails over if its leader dies while it is quiescent.
-pub fn at_rest(lab: &Lab) -> Check {
+pub fn quiescent(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
-    await_rest(nodes.0.iter())?;
+    await_quiescence(nodes.0.iter())?;
     let before: Vec<Duration> = nodes.0.iter().map(cpu_time).collect::<Check<_>>()?;
     std::thread::sleep(WATCHED);
     for (node, before) in nodes.0.iter().zip(before) {
         let spent = cpu_time(node)?.saturating_sub(before);
         println!("    a quiescent daemon uses {spent:?} in {WATCHED:?}");
-        ensure!(spent <= MOST, "a quiescent daemon uses {spent:?} in {WATCHED:?}");
+        ensure!(spent <= MAX_CPU_TIME, "a quiescent daemon uses {spent:?} in {WATCHED:?}");
     }
-    await_rest(nodes.0.iter())?;
+    await_quiescence(nodes.0.iter())?;
     let leader = nodes.leader()?;
     for (place, node) in nodes.0.iter().enumerate() {
         let began = Instant::now();
         fs::write(node.path(&format!("of {place}")), "awake")?;
         println!("    a change took {:?} to wake it", began.elapsed());
         expect(&nodes.at((place + 1) % 3)?.path(&format!("of {place}")), b"awake")?;
-        await_rest(nodes.0.iter())?;
+        await_quiescence(nodes.0.iter())?;
     }
     nodes.at_mut(leader)?.mount.kill()?;
     let began = Instant::now();
@@ -62,11 +67,11 @@ pub fn at_rest(lab: &Lab) -> Check {
     ensure!(took < REPLACED, "it took {took:?}");
     nodes.at_mut(leader)?.mount.start()?;
     let back = nodes.at(leader)?;
-    wait_until("the old leader has caught up", PATIENCE, || Ok(back.path("replaced").exists()))?;
+    wait_until("the old leader has caught up", TIMEOUT, || Ok(back.path("replaced").exists()))?;
     if !back.path("of 0").exists() {
         fail!("a file is missing");
     }
-    await_rest(nodes.0.iter())?;
+    await_quiescence(nodes.0.iter())?;
     nodes.agree()?;
     nodes.finish()
 }

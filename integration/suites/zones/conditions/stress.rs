@@ -13,7 +13,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::tool::Tool;
 
 /// How long the members may take to converge.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of 60 KB changes that overflow the full node's log.
 const LARGE_CHANGES: usize = 1200;
 /// How long an operation may take while one node's disk is full.
@@ -61,7 +61,7 @@ fn git(lab: &Lab) -> Check {
         let said = Tool::shell(&line).within(zone.zone(number).join("origin.git")).ok()?;
         ensure!(said.trim() == (2 * PUSHES).to_string(), "node {number} has {said} commits, not {}", 2 * PUSHES);
     }
-    zone.agree(PATIENCE)?;
+    zone.agree(TIMEOUT)?;
     zone.finish()
 }
 
@@ -110,7 +110,7 @@ fn build(lab: &Lab) -> Check {
     }
     let again = Tool::new("make").args(["-q", "program"]).within(zone.zone(0).join("tree")).run()?;
     ensure!(again.code == 0, "make considers the other node's output out of date");
-    zone.agree(PATIENCE)?;
+    zone.agree(TIMEOUT)?;
     zone.finish()
 }
 
@@ -119,7 +119,7 @@ fn full_disk(lab: &Lab) -> Check {
     let small = 2;
     let zone = Cluster::on_disks(lab, 3, "", |number| (number == small).then_some(400))?;
     fs::write(zone.zone(small).join("before"), "from before")?;
-    zone.agree(PATIENCE)?;
+    zone.agree(TIMEOUT)?;
     let ballast = zone.disk(small).join("ballast");
     let mut file = File::create(&ballast)?;
     for piece in [1 << 20, 4096] {
@@ -153,9 +153,9 @@ fn full_disk(lab: &Lab) -> Check {
         "a write on the node with the full disk returned {refused:?}"
     );
     fs::remove_file(&ballast)?;
-    zone.agree(PATIENCE)?;
+    zone.agree(TIMEOUT)?;
     fs::write(zone.zone(small).join("after"), "there is space")?;
-    zone.agree(PATIENCE)?;
+    zone.agree(TIMEOUT)?;
     for number in [0, 199, 399] {
         let read = fs::read(zone.zone(small).join(format!("file {number}")))?;
         ensure!(read == content, "file {number} has wrong content");

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use crate::zones::{Nodes, PATIENCE};
+use crate::zones::{Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -75,7 +75,7 @@ pub fn renamed_while_open(lab: &Lab) -> Check {
             fs::write(&other, "new").during("create a new log elsewhere")?;
         }
         fs::write(there.zone.join(&mark), "").during("write a mark")?;
-        wait_until("the mark is seen", PATIENCE, || Ok(here.zone.join(&mark).exists()))?;
+        wait_until("the mark is seen", TIMEOUT, || Ok(here.zone.join(&mark).exists()))?;
 
         let mut again = OpenOptions::new().append(true).open(&log).during("open by its name")?;
         again.write_all(b" line").during("append")?;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 
-use crate::zones::{Nodes, PATIENCE, PROMPT, expect};
+use crate::zones::{Nodes, PROMPT, TIMEOUT, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -51,7 +51,7 @@ pub fn killed(lab: &Lab) -> Check {
     programs.iter_mut().for_each(|child| drop(child.stdin.take()));
     // Readers do not wait for pending writes.
     let read = Tool::shell("until grep x 2/f && grep x 3/f; do :; done").within(&alice.zone);
-    read.limit_s(2 * PROMPT.as_secs()).ok()?;
+    read.timeout_s(2 * PROMPT.as_secs()).ok()?;
     programs.iter().try_for_each(|child| signal(child.id(), Signal::TERM))?;
     for (child, call) in programs.iter_mut().zip(CALLS) {
         wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
@@ -61,7 +61,7 @@ pub fn killed(lab: &Lab) -> Check {
     signal(bob.mount.pid()?, Signal::CONT)?;
     ensure!(matches!(next.join(), Ok(Ok(_))), "the next program could not write");
     let locks = "import fcntl; fcntl.flock(open('4/f'), fcntl.LOCK_EX); fcntl.lockf(open('5/f', 'w'), fcntl.LOCK_EX)";
-    Tool::python(locks).within(&bob.zone).limit_s(PATIENCE.as_secs()).ok()?;
+    Tool::python(locks).within(&bob.zone).timeout_s(TIMEOUT.as_secs()).ok()?;
     nodes.agree()?;
     expect(&bob.path("2/f"), b"y")?;
     expect(&bob.path("3/f"), b"x")?;

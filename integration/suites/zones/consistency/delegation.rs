@@ -11,7 +11,7 @@ use std::time::Instant;
 use rustix::io::Errno;
 
 use super::write_behind::entries;
-use crate::zones::{FAILOVER, Nodes, PATIENCE, errno, expect};
+use crate::zones::{FAILOVER, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::{ASYNC, Lab};
 use nexus_harness::tool::{Tool, wait_until};
@@ -26,7 +26,7 @@ fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
 fn warm_up(nodes: &Nodes, place: usize) -> Check {
     let node = nodes.at(place)?;
     let mut round = 0;
-    wait_until("the node holds a delegation", PATIENCE, || {
+    wait_until("the node holds a delegation", TIMEOUT, || {
         round += 1;
         let before = entries(node)?;
         for number in 0..100 {
@@ -98,7 +98,7 @@ pub fn killed(lab: &Lab) -> Check {
                     done.store(number + 1, Ordering::Relaxed);
                 }
             });
-            let killed = wait_until("the writer makes progress", PATIENCE, || {
+            let killed = wait_until("the writer makes progress", TIMEOUT, || {
                 Ok(done.load(Ordering::Relaxed) > 100 + 170 * round)
             })
             .and_then(|()| nodes.at_mut(place)?.mount.kill());
@@ -110,11 +110,11 @@ pub fn killed(lab: &Lab) -> Check {
         println!("    {done} files before its daemon was killed");
         for place in [place, 0] {
             let folder = nodes.at(place)?.path(&format!("round {round}"));
-            wait_until("the zone is mounted again", PATIENCE, || Ok(folder.exists()))?;
+            wait_until("the zone is mounted again", TIMEOUT, || Ok(folder.exists()))?;
             let (began, last) = (Instant::now(), folder.join(format!("done {}", done - 1)));
             // Without a leader, reads fall back to local state after three seconds, and a busy machine may need longer
             // to elect one.
-            wait_until("the acknowledged files are back", PATIENCE, || Ok(last.exists()))?;
+            wait_until("the acknowledged files are back", TIMEOUT, || Ok(last.exists()))?;
             println!("    back after {:.1?}", began.elapsed());
             for number in 0..done {
                 expect(&folder.join(format!("done {number}")), &content(number)).during(format!("at node {place}"))?;
@@ -154,7 +154,7 @@ pub fn replaced(lab: &Lab) -> Check {
     nexus_harness::mount::signal(pid, rustix::process::Signal::CONT)?;
     ensure!(took < FAILOVER, "the others waited for {took:?}");
     let back = nodes.at(1)?.path("after");
-    wait_until("the old holder has caught up", PATIENCE, || Ok(back.exists()))?;
+    wait_until("the old holder has caught up", TIMEOUT, || Ok(back.exists()))?;
     // Either the write was replicated in time, or fsync reports an error.
     let told = errno(open.sync_all());
     let seen = fs::read(nodes.at(0)?.path("open"));
@@ -170,7 +170,7 @@ pub fn replaced(lab: &Lab) -> Check {
     fs::write(nodes.at(0)?.path("without it"), "x")?;
     nodes.at_mut(2)?.mount.start()?;
     let back = nodes.at(2)?.path("without it");
-    wait_until("it is back", PATIENCE, || Ok(back.exists()))?;
+    wait_until("it is back", TIMEOUT, || Ok(back.exists()))?;
     nodes.agree()?;
     nodes.finish()
 }
@@ -180,7 +180,7 @@ pub fn leads(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     for place in [1, 2] {
         let (node, mut number) = (nodes.at(place)?, 0);
-        wait_until("the writer is the leader", PATIENCE, || {
+        wait_until("the writer is the leader", TIMEOUT, || {
             for _ in 0..20 {
                 File::create(node.path(&format!("{place} {number}")))?;
                 number += 1;
@@ -193,14 +193,14 @@ pub fn leads(lab: &Lab) -> Check {
 }
 
 /// A holder that loses its quorum soon gets errors, and what it acknowledged before then survives.
-pub fn without_majority(lab: &Lab) -> Check {
+pub fn without_quorum(lab: &Lab) -> Check {
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
     warm_up(&nodes, 0)?;
     let (began, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
     // The writer never pauses. How long it succeeds depends on the holder's last contact with the others.
     let work = || {
         let mut made = 0;
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             match fs::write(zone.join(format!("alone {made}")), content(made)) {
                 Ok(()) => made += 1,
                 Err(error) => return Some((made, error)),
@@ -220,9 +220,9 @@ pub fn without_majority(lab: &Lab) -> Check {
     ensure!(made > 0, "no write succeeded under the delegation");
     nodes.at_mut(1)?.mount.start()?;
     nodes.at_mut(2)?.mount.start()?;
-    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with them"), "x").is_ok()))?;
     for node in &nodes.0 {
-        wait_until("the zone is mounted", PATIENCE, || Ok(node.path("with them").exists()))?;
+        wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("with them").exists()))?;
         // Skip the last file, because the result of its close was not checked.
         (0..made - 1).try_for_each(|number| expect(&node.path(&format!("alone {number}")), &content(number)))?;
     }

@@ -14,12 +14,12 @@ use nexus_harness::tool::wait_until;
 
 /// The limit on the median delay until a change is visible. Without invalidation it would be exceeded, because Linux
 /// caches for one second.
-const TOLD: Duration = Duration::from_millis(200);
+const MAX_MEDIAN_DELAY: Duration = Duration::from_millis(200);
 const ROUNDS: usize = 15;
 const TURNS: usize = 200;
 /// Threads that call stat in a loop, so that replies race in Linux.
 const STATS: usize = 3;
-const HURRY: Duration = Duration::from_secs(5);
+const RACE_DURATION: Duration = Duration::from_secs(5);
 
 /// Fills one node's caches, runs `work` on another node, and returns how long the change takes to become visible.
 fn seen_after(work: impl FnOnce() -> Check, is_seen: impl Fn() -> Check<bool>) -> Check<Duration> {
@@ -86,7 +86,7 @@ pub fn told(lab: &Lab) -> Check {
         took.sort_unstable();
         let (Some(median), Some(most)) = (took.get(ROUNDS / 2), took.last()) else { fail!("no rounds") };
         println!("    {what}: {median:?}, at the most {most:?}");
-        ensure!(*median < TOLD, "{what} is seen after {median:?}");
+        ensure!(*median < MAX_MEDIAN_DELAY, "{what} is seen after {median:?}");
     }
     nodes.agree()?;
     nodes.finish()
@@ -163,7 +163,7 @@ pub fn in_order(lab: &Lab) -> Check {
             }
             Ok(())
         };
-        let worked = work().and_then(|()| in_a_hurry(&written, &read));
+        let worked = work().and_then(|()| race_opens_with_appends(&written, &read));
         stop.store(true, Ordering::Relaxed);
         for stat in stats {
             ensure!(stat.join().is_ok(), "the thread panicked");
@@ -177,11 +177,11 @@ pub fn in_order(lab: &Lab) -> Check {
 
 /// One node appends and syncs while another opens and stats, with no coordination. No open may see less than was
 /// synced.
-fn in_a_hurry(written: &Path, read: &Path) -> Check {
+fn race_opens_with_appends(written: &Path, read: &Path) -> Check {
     let mut file = File::create(written)?;
     let acknowledged = AtomicU64::new(0);
     let work = || -> Check {
-        let until = Instant::now() + HURRY;
+        let until = Instant::now() + RACE_DURATION;
         let mut opens = 0;
         while Instant::now() < until {
             let least = acknowledged.load(Ordering::SeqCst);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 
-use crate::zones::{Node, Nodes, PATIENCE};
+use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, Stop, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -16,7 +16,7 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 
 /// The lease of a lock whose holder's node does not respond.
-const SILENCE: Duration = Duration::from_secs(15);
+const LEASE: Duration = Duration::from_secs(15);
 /// How long such a lock may take to become free on a busy machine.
 const FREED: Duration = Duration::from_secs(40);
 
@@ -58,11 +58,11 @@ impl Holder {
         let (path, folder) = (node.path("file"), signals.path().to_owned());
         let ended = thread::spawn(move || program(what).arg(path).arg(folder).ok());
         let held = signals.path().join("held");
-        wait_until("the lock is held", PATIENCE, || Ok(held.exists() || ended.is_finished()))?;
+        wait_until("the lock is held", TIMEOUT, || Ok(held.exists() || ended.is_finished()))?;
         Ok(Holder { signals, ended })
     }
 
-    fn go_on(self) -> Check {
+    fn resume(self) -> Check {
         fs::write(self.signals.path().join("go"), "")?;
         match self.ended.join() {
             Ok(ended) => ended.map(drop),
@@ -85,17 +85,17 @@ pub fn lost(lab: &Lab) -> Check {
     nodes.at_mut(leader)?.mount.kill()?;
     let began = Instant::now();
     refused()?;
-    while began.elapsed() < SILENCE + Duration::from_secs(4) {
+    while began.elapsed() < LEASE + Duration::from_secs(4) {
         thread::sleep(Duration::from_millis(500));
         refused()?;
     }
-    held.go_on()?;
+    held.resume()?;
     let began = Instant::now();
     program("take").arg(&path).ok()?;
-    ensure!(began.elapsed() < SILENCE, "a released lock was free only after {:?}", began.elapsed());
+    ensure!(began.elapsed() < LEASE, "a released lock was free only after {:?}", began.elapsed());
     let node = nodes.at_mut(leader)?;
     node.mount.start()?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
 
     // The holder's node is suspended. Another process gets the lock, and the holder gets an error.
     let held = Holder::start(lab, "victim", nodes.at(holder)?)?;
@@ -104,23 +104,23 @@ pub fn lost(lab: &Lab) -> Check {
     let taken = timed_take(&path);
     signal(daemon, Signal::CONT)?;
     println!("    the lock of a frozen node was free after {:?}", taken?);
-    held.go_on()?;
+    held.resume()?;
 
     // The holder's node is killed.
     let held = Holder::start(lab, "hold", nodes.at(holder)?)?;
     refused()?;
     nodes.at_mut(holder)?.mount.kill()?;
     println!("    the lock of a killed node was free after {:?}", timed_take(&path)?);
-    held.go_on()?;
+    held.resume()?;
     let node = nodes.at_mut(holder)?;
     node.mount.start()?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
     nodes.agree()?;
     nodes.finish()
 }
 
 /// A forced unmount releases the mount's locks, although its node stays up.
-pub fn forced_away(lab: &Lab) -> Check {
+pub fn forced_unmount(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let path = nodes.at(1)?.path("file");
     let held = Holder::start(lab, "hold", nodes.at(0)?)?;
@@ -128,15 +128,15 @@ pub fn forced_away(lab: &Lab) -> Check {
     // The mount is busy, so only its connection is aborted.
     let forced = rustix::mount::unmount(&nodes.at(0)?.zone, UnmountFlags::FORCE);
     ensure!(forced == Err(rustix::io::Errno::BUSY), "a busy mount was unmounted: {forced:?}");
-    program("take").arg(&path).limit_s(PATIENCE.as_secs()).ok()?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(nodes.at(0)?.path("before").exists()))?;
-    held.go_on()?;
+    program("take").arg(&path).timeout_s(TIMEOUT.as_secs()).ok()?;
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(nodes.at(0)?.path("before").exists()))?;
+    held.resume()?;
     nodes.finish()
 }
 
 fn timed_take(path: &Path) -> Check<Duration> {
     let began = Instant::now();
-    program("take").arg(path).limit_s(FREED.as_secs()).ok()?;
+    program("take").arg(path).timeout_s(FREED.as_secs()).ok()?;
     let took = began.elapsed();
     // The lock must not be granted while its holder may still believe that it has it.
     if took < Duration::from_secs(7) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Advice, Mode, OFlags};
 use rustix::process::Signal;
 
-use crate::zones::{Node, Nodes, PATIENCE};
+use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -76,7 +76,7 @@ fn content_kib(node: &Node) -> Check<u64> {
 pub fn removed(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
-    await_inodes(&nodes.0, 2, PATIENCE)?;
+    await_inodes(&nodes.0, 2, TIMEOUT)?;
     let content = Random::new(11).bytes(24 << 20);
     for name in ["file", "replaced", "of its own"] {
         fs::write(c.path(name), &content)?;
@@ -109,7 +109,7 @@ pub fn removed(lab: &Lab) -> Check {
     fs::remove_file(b.path("of its own"))?;
     // The root, "before" and the replacement, plus six in use: three files, the executable, the FIFO and the directory.
     let used = 3 + 6;
-    await_inodes(&nodes.0, used, PATIENCE)?;
+    await_inodes(&nodes.0, used, TIMEOUT)?;
     let mut round = 0u64;
     while began.elapsed() < USED {
         for (file, what) in [(&file, "removed"), (&replaced, "replaced"), (&own, "removed here")] {
@@ -128,17 +128,17 @@ pub fn removed(lab: &Lab) -> Check {
         round += 1;
         std::thread::sleep(Duration::from_millis(250));
     }
-    await_inodes(&nodes.0, used, PATIENCE)?;
+    await_inodes(&nodes.0, used, TIMEOUT)?;
     let ended = program.0.wait()?;
     ensure!(ended.success(), "a program whose file was removed ended with {ended}");
-    await_inodes(&nodes.0, used - 1, PATIENCE)?;
+    await_inodes(&nodes.0, used - 1, TIMEOUT)?;
     drop((file, replaced, own));
-    await_inodes(&nodes.0, used - 4, PATIENCE)?;
+    await_inodes(&nodes.0, used - 4, TIMEOUT)?;
     drop((pipe, folder));
-    await_inodes(&nodes.0, 3, PATIENCE)?;
+    await_inodes(&nodes.0, 3, TIMEOUT)?;
     nodes.agree()?;
     for node in [b, c] {
-        wait_until("the disk space is freed", PATIENCE, || {
+        wait_until("the disk space is freed", TIMEOUT, || {
             node.mount.program().arg("flush").arg(node.mount.point()).ok()?;
             node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
             Ok(content_kib(node)? < 8 << 10)
@@ -151,7 +151,7 @@ pub fn removed(lab: &Lab) -> Check {
 /// The node that uses an unlinked file is killed, suspended, or removed from the zone.
 pub fn lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
-    await_inodes(&nodes.0, 2, PATIENCE)?;
+    await_inodes(&nodes.0, 2, TIMEOUT)?;
     let leader = nodes.leader()?;
     let (holder, other) = ((leader + 1) % 3, (leader + 2) % 3);
     for name in ["killed", "back", "frozen", "out"] {
@@ -165,7 +165,7 @@ pub fn lost(lab: &Lab) -> Check {
     ensure!(inodes(nodes.at(other)?)? == 6, "a file in use was freed");
     nodes.at_mut(holder)?.mount.kill()?;
     let began = Instant::now();
-    await_inodes([nodes.at(leader)?, nodes.at(other)?], 5, PATIENCE)?;
+    await_inodes([nodes.at(leader)?, nodes.at(other)?], 5, TIMEOUT)?;
     let took = began.elapsed();
     println!("    a killed node's file was freed after {took:?}");
     ensure!(took > LEASE / 2, "a killed node's file was freed after only {took:?}");
@@ -179,7 +179,7 @@ pub fn lost(lab: &Lab) -> Check {
     drop(held);
     started(nodes.at_mut(holder)?)?;
     let began = Instant::now();
-    await_inodes(&nodes.0, 4, PATIENCE)?;
+    await_inodes(&nodes.0, 4, TIMEOUT)?;
     println!("    a restarted node's file was freed {:?} later", began.elapsed());
 
     // The daemon is suspended past its lease, and gets ESTALE afterwards.
@@ -188,12 +188,12 @@ pub fn lost(lab: &Lab) -> Check {
     let daemon = nodes.at(holder)?.mount.pid()?;
     signal(daemon, Signal::STOP)?;
     let began = Instant::now();
-    let freed = await_inodes([nodes.at(leader)?, nodes.at(other)?], 3, PATIENCE);
+    let freed = await_inodes([nodes.at(leader)?, nodes.at(other)?], 3, TIMEOUT);
     let took = began.elapsed();
     signal(daemon, Signal::CONT)?;
     freed?;
     ensure!(took > LEASE / 2, "a suspended node's file was freed after only {took:?}");
-    await_inodes(&nodes.0, 3, PATIENCE)?;
+    await_inodes(&nodes.0, 3, TIMEOUT)?;
     let told = held.metadata().err().and_then(|error| error.raw_os_error());
     ensure!(told == Some(rustix::io::Errno::STALE.raw_os_error()), "a file that was freed: {told:?}");
     drop(held);
@@ -204,7 +204,7 @@ pub fn lost(lab: &Lab) -> Check {
     let member = nodes.at(holder)?.member()?;
     nodes.at(other)?.zone(&["remove-member", "zone", &member]).ok()?;
     let began = Instant::now();
-    await_inodes([nodes.at(leader)?, nodes.at(other)?], 2, PATIENCE)?;
+    await_inodes([nodes.at(leader)?, nodes.at(other)?], 2, TIMEOUT)?;
     ensure!(began.elapsed() < LEASE, "the zone waited for a removed member's lease");
     drop(held);
     let mut out = nodes.0.remove(holder);
@@ -215,5 +215,5 @@ pub fn lost(lab: &Lab) -> Check {
 
 fn started(node: &mut Node) -> Check {
     node.mount.start()?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))
 }

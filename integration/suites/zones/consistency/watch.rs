@@ -5,20 +5,20 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
-use crate::zones::{Node, Nodes, PATIENCE};
+use crate::zones::{Node, Nodes, TIMEOUT};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
 use serde_json::Value;
 
 /// A running `zone watch` and its output lines.
-struct Watching {
+struct Watcher {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Watching {
-    fn begin(lab: &Lab, arguments: &[&str]) -> Check<Watching> {
+impl Watcher {
+    fn begin(lab: &Lab, arguments: &[&str]) -> Check<Watcher> {
         let mut child = Command::new(&lab.binary)
             .args(["zone", "watch"])
             .args(arguments)
@@ -40,11 +40,11 @@ impl Watching {
                 }
             }
         });
-        Ok(Watching { child, lines })
+        Ok(Watcher { child, lines })
     }
 
     fn next(&self) -> Check<String> {
-        match self.lines.recv_timeout(PATIENCE) {
+        match self.lines.recv_timeout(TIMEOUT) {
             Ok(line) => Ok(line),
             Err(_) => fail!("no change was reported"),
         }
@@ -65,7 +65,7 @@ impl Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for Watcher {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -77,8 +77,8 @@ pub fn told(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
     let place = b.zone.display().to_string();
-    let here = Watching::begin(lab, &[&place])?;
-    let there = Watching::begin(lab, &[&place, "--member", &a.member()?])?;
+    let here = Watcher::begin(lab, &[&place])?;
+    let there = Watcher::begin(lab, &[&place, "--member", &a.member()?])?;
     let work = |node: &Node, name: &str| -> Check {
         fs::create_dir(node.path(name))?;
         fs::write(node.path(name).join("file"), "x")?;
@@ -101,7 +101,7 @@ pub fn told(lab: &Lab) -> Check {
     }
     // Resume from an index, with JSON output.
     let from = begin.to_string();
-    let again = Watching::begin(lab, &[&place, "--from", &from, "--json", "--count", "1", "--member", &a.member()?])?;
+    let again = Watcher::begin(lab, &[&place, "--from", &from, "--json", "--count", "1", "--member", &a.member()?])?;
     let change: Value = status::parse(&again.next()?)?;
     let field = |name| change.get(name).and_then(Value::as_str);
     ensure!(field("path") == Some("of a/file") && field("change") == Some("made"), "{change}");
@@ -109,7 +109,7 @@ pub fn told(lab: &Lab) -> Check {
     for number in 0..4500 {
         fs::create_dir(a.path(&format!("many {number}")))?;
     }
-    let late = Watching::begin(lab, &[&place, "--from", &from, "--json", "--count", "1"])?;
+    let late = Watcher::begin(lab, &[&place, "--from", &from, "--json", "--count", "1"])?;
     let line = late.next()?;
     ensure!(line.contains("missed"), "{line}");
     drop((here, there, again, late));

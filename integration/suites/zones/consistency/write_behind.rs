@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::fs::{SeekFrom as Seeks, seek};
 use rustix::io::Errno;
 
-use crate::zones::{Node, Nodes, PATIENCE, PROMPT, errno, expect};
+use crate::zones::{Node, Nodes, PROMPT, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, During, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
@@ -18,7 +18,7 @@ use nexus_harness::tool::{Tool, wait_until};
 use serde_json::Value;
 
 /// How long an uncommitted write may wait before it fails.
-const GIVEN_UP: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITES: u64 = 2000;
 const BLOCK: u64 = 512;
 
@@ -163,18 +163,18 @@ pub fn lost(lab: &Lab) -> Check {
     drop(file.try_clone()?);
     let synced = file.sync_all();
     ensure!(errno(synced) == Some(Errno::IO.raw_os_error()), "fsync did not report the loss");
-    ensure!(began.elapsed() < GIVEN_UP, "it took {:?}", began.elapsed());
+    ensure!(began.elapsed() < WRITE_TIMEOUT, "it took {:?}", began.elapsed());
     let Ok(closed) = closing.join() else { fail!("the thread panicked") };
     ensure!(closed?.contains("EIO"), "close did not report the loss");
     expect(&path, b"as it was").during("after the writes were lost")?;
     nodes.at_mut(1)?.mount.start()?;
     nodes.at_mut(2)?.mount.start()?;
     // The open file is usable again.
-    wait_until("writes succeed again", PATIENCE, || {
+    wait_until("writes succeed again", TIMEOUT, || {
         Ok(file.write_all_at(b"AS", 0).and_then(|()| file.sync_all()).is_ok())
     })?;
     for node in &nodes.0 {
-        wait_until("the zone is mounted", PATIENCE, || Ok(node.path("file").exists()))?;
+        wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("file").exists()))?;
         let read = fs::read(node.path("file"))?;
         // A write whose outcome was unknown may have committed after all.
         ensure!(read == b"AS it was" || read == b"ASwill be", "it is {:?}", String::from_utf8_lossy(&read));

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use crate::zones::{FAILOVER, Node, Nodes, PATIENCE, errno, expect, expect_cached};
+use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, errno, expect, expect_cached};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -39,9 +39,11 @@ fn stored(node: &Node, name: &str, seed: u64) -> Check<Vec<u8>> {
 }
 
 fn knows_of(node: &Node, objects: usize) -> Check {
-    wait_until(&format!("a member knows of {objects} objects"), PATIENCE, || {
-        Ok(node.status()?.bucket_objects == objects)
-    })
+    wait_until(
+        &format!("a member knows of {objects} objects"),
+        TIMEOUT,
+        || Ok(node.status()?.bucket_objects == objects),
+    )
 }
 
 /// A member with the same bucket reads uncached content from it, even when the writer is down. Other members ask the
@@ -51,7 +53,7 @@ pub fn shared(lab: &Lab) -> Check {
 }
 
 /// Runs [`shared`] with compression and encryption.
-pub fn shared_coded(lab: &Lab) -> Check {
+pub fn shared_transformed(lab: &Lab) -> Check {
     let key = format!("command:echo k:{}", "0f".repeat(32));
     shared_with(lab, &["--store-compression", "lz4", "--store-key", &key])
 }
@@ -131,7 +133,7 @@ pub fn ahead(lab: &Lab) -> Check {
         .open(bob.path("large"))
         .and_then(|mut file| (0..64).try_for_each(|_| file.read_exact(&mut vec![0; MIB / 4])))?;
     let fetched = || status::store_counter(&bob.mount, "bytes_down").map(|bytes| bytes as usize / MIB);
-    wait_until("the third object is being fetched", PATIENCE, || Ok(fetched()? > 16))?;
+    wait_until("the third object is being fetched", TIMEOUT, || Ok(fetched()? > 16))?;
     ensure!(fetched()? <= 48, "{} MiB were fetched for 16", fetched()?);
     expect_cached(&bob.path("large"), &bytes)?;
     ensure!(fetched()? <= 96, "{} MiB were fetched: prefetched data was dropped before it was read", fetched()?);
@@ -139,7 +141,7 @@ pub fn ahead(lab: &Lab) -> Check {
 }
 
 /// Reading another member's content does not involve the reader's own store.
-pub fn own_store_away(lab: &Lab) -> Check {
+pub fn own_store_down(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &scratch)?;
     let nodes = share(vec![Node::new(lab, "alice")?, in_bucket(lab, &server, "bob", &[])?])?;
@@ -167,13 +169,13 @@ pub fn added_store(lab: &Lab) -> Check {
 }
 
 /// GC deletes the objects that only the zone used, and keeps one that it shares with the volume.
-pub fn given_back(lab: &Lab) -> Check {
+pub fn objects_are_freed(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "bucket")?;
     let server = Server::start(lab, &scratch)?;
     let nodes = share(vec![in_bucket(lab, &server, "alice", &[])?, in_bucket(lab, &server, "bob", &[])?])?;
     let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
     let has = |node: &Node, name, objects| {
-        wait_until(&format!("{name} has {objects} objects"), PATIENCE, || {
+        wait_until(&format!("{name} has {objects} objects"), TIMEOUT, || {
             node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
             Ok(server.blobs(name)?.len() == objects)
         })

@@ -6,7 +6,7 @@ use crate::zones::{Nodes, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 
-pub fn proven(lab: &Lab) -> Check {
+pub fn checks_zones(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 2)?;
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     fs::create_dir(nodes.at(0)?.path("dir"))?;

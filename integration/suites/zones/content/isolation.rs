@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, PATIENCE, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -45,7 +45,7 @@ pub fn stays(lab: &Lab) -> Check {
     // After a restart, the blob grants are loaded from disk.
     nodes.at_mut(0)?.stop()?;
     nodes.at_mut(0)?.mount.start()?;
-    wait_until("both zones are mounted", PATIENCE, || {
+    wait_until("both zones are mounted", TIMEOUT, || {
         Ok(other.join("after 2").exists() && root.join("zone/after 2").exists())
     })?;
     write("later")?;

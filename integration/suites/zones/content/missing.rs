@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::random::Random;
@@ -26,7 +26,7 @@ fn content_files(folder: &Path) -> Check<Vec<PathBuf>> {
 
 /// The volume still mounts. Replicated content is read from other members and soon restored locally. Only content with
 /// no replica gives EIO.
-pub fn made_up(lab: &Lab) -> Check {
+pub fn restored(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 2)?;
     let content = Random::new(5).bytes(48 << 20);
     fs::write(nodes.at(1)?.path("large"), &content)?;
@@ -41,10 +41,10 @@ pub fn made_up(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.start()?;
     let lost = nodes.at(1)?;
     fs::write(lost.mount.point().join("outside"), "outside")?;
-    wait_until("the zone is mounted", PATIENCE, || Ok(lost.path("small").exists()))?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(lost.path("small").exists()))?;
     expect(&lost.path("small"), b"small")?;
     expect(&lost.path("large"), &content)?;
-    wait_until("the missing content is restored", PATIENCE, || {
+    wait_until("the missing content is restored", TIMEOUT, || {
         Ok(lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out.contains("healthy"))
     })?;
     expect(&lost.path("large"), &content)?;
@@ -63,7 +63,7 @@ pub fn made_up(lab: &Lab) -> Check {
     }
     nodes.at_mut(1)?.mount.start()?;
     let lost = nodes.at(1)?;
-    wait_until("the zone is mounted", PATIENCE, || Ok(lost.path("alone").exists()))?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(lost.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(lost.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     expect(&lost.path("of the other"), b"other")?;
@@ -71,7 +71,7 @@ pub fn made_up(lab: &Lab) -> Check {
     ensure!(said.contains("content files of zones are missing"), "status does not say so: {said}");
     // Deleting the file clears the condition.
     fs::remove_file(lost.path("alone"))?;
-    wait_until("nothing is missing any more", PATIENCE, || {
+    wait_until("nothing is missing any more", TIMEOUT, || {
         Ok(lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out.contains("healthy"))
     })?;
     nodes.agree()?;
@@ -93,11 +93,11 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     lose_all(nodes.at(1)?)?;
     nodes.at_mut(1)?.mount.start()?;
     let node = nodes.at(1)?;
-    wait_until("the zone is mounted", PATIENCE, || Ok(node.path("0").exists()))?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("0").exists()))?;
     for number in 0..FILES {
         expect(&node.path(&format!("{number}")), &content(number))?;
     }
-    wait_until("the content is restored", PATIENCE, || {
+    wait_until("the content is restored", TIMEOUT, || {
         let said = node.mount.log()?;
         Ok(said.contains("are whole again")
             && node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains("healthy"))
@@ -108,7 +108,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.kill()?;
     nodes.at_mut(1)?.mount.start()?;
     let node = nodes.at(1)?;
-    wait_until("the zone is mounted", PATIENCE, || Ok(node.path("0").exists()))?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("0").exists()))?;
     for number in 0..FILES {
         expect(&node.path(&format!("{number}")), &content(number))?;
     }
@@ -123,7 +123,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     lose_all(nodes.at(1)?)?;
     nodes.at_mut(1)?.mount.start()?;
     let node = nodes.at(1)?;
-    wait_until("the zone is mounted", PATIENCE, || Ok(node.path("alone").exists()))?;
+    wait_until("the zone is mounted", TIMEOUT, || Ok(node.path("alone").exists()))?;
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(node.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     let says = |words: &str| Ok(node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains(words));
@@ -131,7 +131,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     // Deleting the files clears the condition. The older ones may have moved to unreplicated blobs meanwhile.
     fs::remove_file(node.path("alone"))?;
     (0..FILES).try_for_each(|number| fs::remove_file(node.path(&format!("{number}"))))?;
-    wait_until("nothing is damaged any more", PATIENCE, || says("healthy"))?;
+    wait_until("nothing is damaged any more", TIMEOUT, || says("healthy"))?;
     nodes.agree()?;
     nodes.finish()
 }

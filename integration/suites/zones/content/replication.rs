@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, PATIENCE, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -41,7 +41,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
     let look = |nodes: &Nodes| -> Check {
         for place in [0, 1] {
             let folder = nodes.at(place)?.path("work");
-            wait_until("the others continue", PATIENCE, || Ok(fs::read_dir(&folder).is_ok()))?;
+            wait_until("the others continue", TIMEOUT, || Ok(fs::read_dir(&folder).is_ok()))?;
             expect(&folder.join("large"), &changed)?;
             for number in 0..200u32 {
                 expect(&folder.join(format!("small {number}")), &bytes(number, 100 + number * 37))?;
@@ -53,7 +53,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
     // Once the writer is removed, another member adopts its content and replicates it again.
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     look(&nodes)?;
-    wait_until("the content is replicated again", PATIENCE, || {
+    wait_until("the content is replicated again", TIMEOUT, || {
         let lacking = nodes.at(0)?.status()?.is_under_replicated() || nodes.at(1)?.status()?.is_under_replicated();
         let kept: Vec<u64> = (0..2).map(|place| Ok(mirrored(nodes.at(place)?.mount.data()))).collect::<Check<_>>()?;
         Ok(!lacking && kept.iter().sum::<u64>() > 12_000_000)
@@ -63,7 +63,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
 }
 
 /// Content gets the configured number of replicas, and more when the setting is raised.
-pub fn made_up(lab: &Lab) -> Check {
+pub fn restored(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
     let [a, b, c] = nodes.0.as_slice() else { fail!("three nodes") };
     let large = bytes(1, 3_000_000);
@@ -74,7 +74,7 @@ pub fn made_up(lab: &Lab) -> Check {
     let zone = a.status()?;
     ensure!(zone.replicas == 2, "{zone:?}");
     a.zone(&["replicas", "zone", "3"]).ok()?;
-    wait_until("both others have replicas", PATIENCE, || Ok(sums().iter().all(|kept| *kept >= 3_000_000)))?;
+    wait_until("both others have replicas", TIMEOUT, || Ok(sums().iter().all(|kept| *kept >= 3_000_000)))?;
     // Every member reads the file intact.
     expect(&b.path("large"), &large)?;
     expect(&c.path("large"), &large)?;
@@ -96,9 +96,9 @@ pub fn inherited(lab: &Lab) -> Check {
     keeper.stop()?;
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     let lacks = |node: &Node| -> Check<bool> { Ok(node.status()?.is_under_replicated()) };
-    wait_until("status reports under-replication", PATIENCE, || lacks(nodes.at(0)?))?;
+    wait_until("status reports under-replication", TIMEOUT, || lacks(nodes.at(0)?))?;
     keeper.mount.start()?;
-    wait_until("another member has adopted the content", PATIENCE, || Ok(!lacks(nodes.at(0)?)?))?;
+    wait_until("another member has adopted the content", TIMEOUT, || Ok(!lacks(nodes.at(0)?)?))?;
     keeper.zone(&["leave", "zone"]).ok()?;
     keeper.stop()?;
     nodes.0.iter().try_for_each(|node| expect(&node.path("file"), &content))?;

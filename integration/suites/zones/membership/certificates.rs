@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::zones::{Node, Nodes, PATIENCE, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
@@ -35,7 +35,7 @@ pub fn renewed(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.kill()?;
     nodes.at_mut(1)?.mount.start()?;
     let back = nodes.at(1)?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(back.path("before").exists()))?;
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(back.path("before").exists()))?;
     fs::write(back.path("by the new one"), "renewed")?;
     expect(&nodes.at(0)?.path("by the new one"), b"renewed")?;
     // This member is down while its certificate expires.
@@ -45,7 +45,7 @@ pub fn renewed(lab: &Lab) -> Check {
     fs::write(nodes.at(0)?.path("meanwhile"), "made")?;
     nodes.at_mut(2)?.mount.start()?;
     let back = nodes.at(2)?;
-    wait_until("it takes part again", PATIENCE, || Ok(back.path("meanwhile").exists()))?;
+    wait_until("it takes part again", TIMEOUT, || Ok(back.path("meanwhile").exists()))?;
     ensure!(fs::read(certificate(back))? != expired, "its certificate is the old one");
     fs::write(back.path("back"), "back")?;
     expect(&nodes.at(0)?.path("back"), b"back")?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::zones::{Nodes, PATIENCE, expect};
+use crate::zones::{Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::scratch::Scratch;
@@ -26,7 +26,7 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     ensure!(made.is_err(), "a wiped node counted towards the quorum");
     ensure!(nodes.at(2)?.zones()?.is_empty(), "a new data directory knows a zone");
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("two of three accept writes", PATIENCE, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
+    wait_until("two of three accept writes", TIMEOUT, || Ok(fs::write(nodes.at(0)?.path("with two"), "x").is_ok()))?;
     // Remove the old identity, and join again as a new member.
     nodes.at(0)?.zone(&["remove-member", "zone", &lost]).ok()?;
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
@@ -40,7 +40,7 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "copy")?;
     Tool::new("cp").arg("-a").arg(nodes.at(1)?.mount.data()).arg(scratch.path().join("data")).ok()?;
     nodes.at_mut(1)?.mount.start()?;
-    wait_until("the original takes part", PATIENCE, || Ok(nodes.at(1)?.path("kept").exists()))?;
+    wait_until("the original takes part", TIMEOUT, || Ok(nodes.at(1)?.path("kept").exists()))?;
     fs::write(nodes.at(1)?.path("by the original"), "x")?;
     let address = nexus_harness::ports::address()?;
     let mut copy = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&["--listen", &address]);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::zones::{Node, Nodes, PATIENCE, errno, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, errno, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::status;
@@ -32,7 +32,7 @@ pub fn by_path(lab: &Lab) -> Check {
     let inner = b.path("inner");
     let remote = Some(rustix::io::Errno::REMOTE.raw_os_error());
     let listed = || errno(fs::read_dir(&inner).and_then(|mut entries| entries.next().transpose()).map(drop));
-    wait_until("non-members get EREMOTE", PATIENCE, || Ok(listed() == remote))?;
+    wait_until("non-members get EREMOTE", TIMEOUT, || Ok(listed() == remote))?;
     let said = b.mount.program().arg("status").arg(b.mount.point()).run()?.out;
     let advice = format!("`nexus-fuse join {}`", inner.display());
     ensure!(said.contains(&advice), "status does not say {advice}: {said}");

@@ -2,21 +2,21 @@
 
 use std::fs;
 
-use crate::zones::{Node, Nodes, PATIENCE, expect};
+use crate::zones::{Node, Nodes, TIMEOUT, expect};
 use nexus_harness::failure::{Check, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
 /// Two of three members are lost. The third recovers the zone and admits new members. Lost members that return with
 /// their old data directories are rejected.
-pub fn majority_lost(lab: &Lab) -> Check {
+pub fn without_quorum(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     let large: Vec<u8> = (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     fs::write(nodes.at(0)?.path("of a"), "a")?;
     fs::write(nodes.at(1)?.path("of b"), &large)?;
     nodes.at(0)?.zone(&["replicas", "zone", "3"]).ok()?;
     let a = nodes.at(0)?.mount.data().join("mirror/1");
-    wait_until("all content is on all nodes", PATIENCE, || {
+    wait_until("all content is on all nodes", TIMEOUT, || {
         let Ok(copies) = fs::read_dir(&a) else { return Ok(false) };
         let sizes = copies.map(|file| Ok(file?.metadata()?.len())).collect::<Check<Vec<u64>>>()?;
         Ok(sizes.iter().sum::<u64>() > large.len() as u64)
@@ -28,7 +28,7 @@ pub fn majority_lost(lab: &Lab) -> Check {
         nodes.at_mut(place)?.mount.kill()?;
     }
     let a = nodes.at(0)?;
-    wait_until("the node notices that it has no quorum", PATIENCE, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
+    wait_until("the node notices that it has no quorum", TIMEOUT, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
     let told = a.zone(&["recover", "zone"]).run()?;
     ensure!(told.code != 0 && told.err.contains("Lost for good") && told.err.contains("--yes"), "{told:?}");
     let said = a.zone(&["recover", "zone", "--yes"]).ok()?;
@@ -54,7 +54,7 @@ pub fn majority_lost(lab: &Lab) -> Check {
     // A lost member returns with its old state, and is not treated as a member.
     nodes.at_mut(1)?.mount.start()?;
     let (a, b) = (nodes.at(0)?, nodes.at(1)?);
-    wait_until("the one that was lost is back", PATIENCE, || Ok(b.path("of b").exists()))?;
+    wait_until("the one that was lost is back", TIMEOUT, || Ok(b.path("of b").exists()))?;
     ensure!(fs::write(b.path("of the lost"), "x").is_err(), "a lost member can write");
     ensure!(!b.path("alone").exists(), "a lost member receives changes");
     let status = a.status()?;
@@ -81,7 +81,7 @@ pub fn majority_lost(lab: &Lab) -> Check {
         node.mount.start()?;
     }
     for node in &nodes.0 {
-        wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+        wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         whole(node)?;
     }
     fs::write(nodes.at(0)?.path("in the morning"), "x")?;

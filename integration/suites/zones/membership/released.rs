@@ -12,7 +12,7 @@ use nexus_harness::{ports, tree};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::zones::{FAILOVER, Node, Nodes, PATIENCE, expect, files_beside};
+use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, expect, write_during};
 
 /// The newest command version of the release. `chattr` needs the next one.
 const RELEASED_VERSION: u8 = 10;
@@ -54,7 +54,7 @@ fn run(lab: &Lab, builds: [Build; 3]) -> Check {
     }
     let nodes = zone.nodes;
     for node in &nodes.0 {
-        wait_until("the command version is raised", PATIENCE, || Ok(node.status()?.commands > RELEASED_VERSION))?;
+        wait_until("the command version is raised", TIMEOUT, || Ok(node.status()?.commands > RELEASED_VERSION))?;
         for change in ["+a", "-a"] {
             Tool::new("chattr").arg(change).arg(node.path("before")).ok()?;
         }
@@ -112,14 +112,17 @@ impl MixedZone {
         let (Some(observer), Some(address)) = (self.current().next(), self.addresses.get(index)) else {
             fail!("no node {index}, or none with the current build")
         };
-        wait_until("the chosen member is the leader", PATIENCE, || {
+        wait_until("the chosen member is the leader", TIMEOUT, || {
             let zone = observer.status()?;
             let Some(member) = zone.members.iter().find(|member| member.addresses.contains(address)) else {
                 fail!("no member listens on {address}: {zone:?}")
             };
-            if !member.leads {
-                // This fails during an election, and is then retried.
-                observer.zone(&["transfer-leader", "zone", &member.id]).run()?;
+            // Only the leader accepts the command. It may fail during an election, and is then retried.
+            let leader = zone.members.iter().find(|other| other.leads && !member.leads);
+            if let Some(leader) =
+                leader.and_then(|leader| self.addresses.iter().position(|at| leader.addresses.contains(at)))
+            {
+                self.nodes.at(leader)?.zone(&["transfer-leader", "zone", &member.id]).run()?;
             }
             Ok(member.leads)
         })
@@ -178,7 +181,7 @@ impl MixedZone {
             node.stop()?;
             node.mount.fsck()?;
             node.mount.set_binary(&lab.binary);
-            node.mount.forget_variable(VERSION_CAP);
+            node.mount.remove_variable(VERSION_CAP);
             node.mount.fsck()
         })?;
         if let Some(build) = self.builds.get_mut(index) {
@@ -192,12 +195,12 @@ impl MixedZone {
         let others = self.nodes.0.iter().enumerate().filter(|(other, _)| *other != index);
         let others: Vec<PathBuf> = others.map(|(_, node)| node.zone.clone()).collect();
         let node = self.nodes.at_mut(index)?;
-        let (acknowledged, slowest) = files_beside(&others, label, || stop(node))?;
+        let (acknowledged, slowest) = write_during(&others, label, || stop(node))?;
         println!("    {label}: {} files without node {index}, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?}");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
         node.mount.start()?;
-        wait_until("the zone is mounted again", PATIENCE, || Ok(node.path("before").exists()))?;
+        wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
         self.expect_equal_trees()?;
         let node = self.nodes.at(index)?;
         acknowledged.iter().try_for_each(|name| expect(&node.path(name), name.as_bytes()))
@@ -206,7 +209,7 @@ impl MixedZone {
     /// Waits until all members show the same names, attributes and content.
     fn expect_equal_trees(&self) -> Check {
         let mut differences = Vec::new();
-        wait_until("all members show the same tree", PATIENCE, || {
+        wait_until("all members show the same tree", TIMEOUT, || {
             let first = tree::read(&self.nodes.at(0)?.zone)?;
             differences.clear();
             for node in self.nodes.0.iter().skip(1) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use crate::zones::{Node, Nodes, PATIENCE, expect, make_files};
+use crate::zones::{Node, Nodes, TIMEOUT, create_files, expect};
 use nexus_harness::failure::{Check, ensure, fail};
 use nexus_harness::lab::Lab;
 use nexus_harness::tool::{Tool, wait_until};
@@ -30,7 +30,7 @@ fn says(node: &Node, version: u8) -> Check<bool> {
 pub fn rolling(lab: &Lab) -> Check {
     let mut nodes = Nodes::made(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
     for node in &nodes.0 {
-        wait_until("the members agree on the command version", PATIENCE, || says(node, 5))?;
+        wait_until("the members agree on the command version", TIMEOUT, || says(node, 5))?;
     }
     for place in 0..3 {
         for node in &nodes.0 {
@@ -47,14 +47,14 @@ pub fn rolling(lab: &Lab) -> Check {
                 .iter()
                 .map(|(other, node)| {
                     let (zone, name, stop) = (node.zone.clone(), format!("round {place} by {other}"), &stop);
-                    scope.spawn(move || make_files(&zone, &name, stop))
+                    scope.spawn(move || create_files(&zone, &name, stop))
                 })
                 .collect();
             std::thread::sleep(Duration::from_millis(500));
             let back = upgraded.stop().and_then(|()| {
-                upgraded.mount.forget_variable(HELD.0);
+                upgraded.mount.remove_variable(HELD.0);
                 upgraded.mount.start()?;
-                wait_until("the zone is mounted again", PATIENCE, || Ok(upgraded.path("before").exists()))
+                wait_until("the zone is mounted again", TIMEOUT, || Ok(upgraded.path("before").exists()))
             });
             std::thread::sleep(Duration::from_millis(500));
             stop.store(true, Ordering::Relaxed);
@@ -67,7 +67,7 @@ pub fn rolling(lab: &Lab) -> Check {
         ensure!(made.len() > 10, "only {} files were created", made.len());
         for node in &nodes.0 {
             for name in &made {
-                wait_until("every node has the new files", PATIENCE, || Ok(node.path(name).exists()))?;
+                wait_until("every node has the new files", TIMEOUT, || Ok(node.path(name).exists()))?;
             }
         }
         if let Some(name) = made.last() {
@@ -76,7 +76,7 @@ pub fn rolling(lab: &Lab) -> Check {
         nodes.agree()?;
     }
     for node in &nodes.0 {
-        wait_until("all members support the newest version", PATIENCE, || says(node, NEWEST))?;
+        wait_until("all members support the newest version", TIMEOUT, || says(node, NEWEST))?;
         ensure!(lock(node).is_ok(), "a lock was rejected although all members support locks");
     }
     // A build that is older than the commands in use cannot join.
@@ -99,9 +99,9 @@ pub fn released_build_joins(lab: &Lab) -> Check {
     ensure!(refused.err.contains("not supported"), "chattr with a member that does not support it: {refused:?}");
     let bob = nodes.at_mut(1)?;
     bob.stop()?;
-    bob.mount.forget_variable(HELD.0);
+    bob.mount.remove_variable(HELD.0);
     bob.mount.start()?;
-    wait_until("all members support the newest version", PATIENCE, || says(nodes.at(0)?, NEWEST))?;
+    wait_until("all members support the newest version", TIMEOUT, || says(nodes.at(0)?, NEWEST))?;
     chattr(nodes.at(0)?)?.check()?;
     let carol = released("carol")?;
     fs::create_dir_all(&carol.zone)?;

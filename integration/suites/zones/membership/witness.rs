@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use crate::zones::{FAILOVER, Node, Nodes, PATIENCE, errno, expect, files_beside};
+use crate::zones::{FAILOVER, Node, Nodes, TIMEOUT, errno, expect, write_during};
 use nexus_harness::failure::{Check, During, ensure};
 use nexus_harness::lab::Lab;
 use nexus_harness::mount::signal;
@@ -63,7 +63,7 @@ fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
 
 fn back(node: &mut Node, name: &str) -> Check {
     node.mount.start()?;
-    wait_until("the zone is mounted again", PATIENCE, || Ok(node.path(name).exists()))
+    wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path(name).exists()))
 }
 
 /// The zone survives the loss of any one of the three under load.
@@ -84,7 +84,7 @@ pub fn of_two(lab: &Lab) -> Check {
         let folders: Vec<PathBuf> =
             nodes.0.iter().enumerate().filter(|(place, _)| *place != lost).map(|(_, node)| node.zone.clone()).collect();
         let killed = if lost == 2 { &mut witness } else { nodes.at_mut(lost)? };
-        let (acknowledged, slowest) = files_beside(&folders, &format!("without {lost}"), || killed.mount.kill())?;
+        let (acknowledged, slowest) = write_during(&folders, &format!("without {lost}"), || killed.mount.kill())?;
         println!("    {} files without {lost}, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} without {lost}");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
@@ -104,9 +104,9 @@ pub fn of_two(lab: &Lab) -> Check {
         if let Some(name) = acknowledged.last() {
             expect(&nodes.at(lost % 2)?.path(name), name.as_bytes())?;
         }
-        wait_until("a witness does not lead for long", PATIENCE, || Ok(!witness.leads()?))?;
+        wait_until("a witness does not lead for long", TIMEOUT, || Ok(!witness.leads()?))?;
     }
-    wait_until("all content is replicated again", PATIENCE, || {
+    wait_until("all content is replicated again", TIMEOUT, || {
         Ok(!nodes.at(0)?.status()?.is_under_replicated() && !nodes.at(1)?.status()?.is_under_replicated())
     })?;
     let kept = kib(witness.mount.data())?;
@@ -128,7 +128,7 @@ pub fn of_two(lab: &Lab) -> Check {
 }
 
 /// Entries that only the witness and a failed member have reach the other member from the witness's log.
-pub fn hands_on(lab: &Lab) -> Check {
+pub fn forwards_entries(lab: &Lab) -> Check {
     let (mut nodes, mut witness) = with_witness(lab)?;
     for (writer, sleeper) in [(0, 1), (1, 0)] {
         let sleeping = nodes.at(sleeper)?.mount.pid()?;
@@ -154,10 +154,10 @@ pub fn hands_on(lab: &Lab) -> Check {
         for number in 0..300 {
             ensure!(nodes.at(sleeper)?.path(&name(number)).exists(), "{} is lost", name(number));
         }
-        wait_until("the witness leads no more", PATIENCE, || nodes.at(sleeper)?.leads())?;
+        wait_until("the witness leads no more", TIMEOUT, || nodes.at(sleeper)?.leads())?;
         back(nodes.at_mut(writer)?, "before")?;
         let text = nodes.at(sleeper)?.path(&format!("text of {writer}"));
-        wait_until("the unreplicated content is readable again", PATIENCE, || Ok(fs::read(&text).is_ok()))?;
+        wait_until("the unreplicated content is readable again", TIMEOUT, || Ok(fs::read(&text).is_ok()))?;
         expect(&text, b"on one disk")?;
         nodes.agree()?;
     }
@@ -176,7 +176,7 @@ pub fn within_bounds(lab: &Lab) -> Check {
     for number in 0..1500 {
         fs::create_dir(nodes.at(0)?.path(&format!("number {number}")))?;
     }
-    wait_until("the witness has truncated its log", PATIENCE, || {
+    wait_until("the witness has truncated its log", TIMEOUT, || {
         let kept = witness.status()?.log_bytes;
         Ok(kept > 0 && kept < 22_000)
     })?;
@@ -186,7 +186,7 @@ pub fn within_bounds(lab: &Lab) -> Check {
     ensure!(made.is_some(), "a member that lacks committed entries accepted a write");
     // Nothing is lost: the zone continues once the up-to-date member is back.
     back(nodes.at_mut(0)?, "before")?;
-    wait_until("writes succeed again", PATIENCE, || Ok(fs::write(nodes.at(1)?.path("after"), "x").is_ok()))?;
+    wait_until("writes succeed again", TIMEOUT, || Ok(fs::write(nodes.at(1)?.path("after"), "x").is_ok()))?;
     for node in &nodes.0 {
         for number in 0..1500 {
             let path = node.path(&format!("number {number}"));
