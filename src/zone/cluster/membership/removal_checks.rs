@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use nexus_kernel::{Error, Result};
 
 use crate::cluster::node::JoinedZone;
-use crate::cluster::raft::{Member, MemberId};
+use crate::cluster::raft::{Member, MemberId, Membership};
 use crate::cluster::replication::ReplicaStore;
 use crate::cluster::replication::replica_repair::live;
 
@@ -32,7 +32,15 @@ pub fn check_data_member_remains(joined: &JoinedZone, member: MemberId) -> Resul
 /// Fails unless a majority of the remaining voters responds. A membership change needs them and cannot be cancelled
 /// once begun, so the zone would stall.
 pub async fn check_quorum_remains(joined: &JoinedZone, member: MemberId) -> Result<()> {
-    let membership = joined.zone().group().status().membership;
+    let current = || joined.zone().group().status().membership;
+    let first = current();
+    let result = check_quorum_of(joined, &first, member).await;
+    // A follower may have waited for a member whose removal it had not received yet.
+    let latest = current();
+    if result.is_err() && latest != first { check_quorum_of(joined, &latest, member).await } else { result }
+}
+
+async fn check_quorum_of(joined: &JoinedZone, membership: &Membership, member: MemberId) -> Result<()> {
     let votes = |id: &MemberId| membership.voters.iter().any(|voters| voters.contains(id));
     let left: BTreeMap<_, _> = membership.members.iter().filter(|(id, _)| **id != member && votes(id)).collect();
     match unreachable(joined, &left, left.len() / 2 + 1).await {
