@@ -13,15 +13,13 @@ const BYTES: &str = "{msg} [{bar:24}] {binary_bytes} of {binary_total_bytes}, {b
 pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// A spinner with the elapsed time, for work of unknown size.
+    /// Starts a spinner with the elapsed time.
     pub fn spinner(phase: &str) -> Progress {
-        Progress::start(SPINNER, phase)
-    }
-
-    /// A bar that counts bytes.
-    pub fn bytes(phase: &str, total: u64) -> Progress {
-        let progress = Progress::start(BYTES, phase);
-        progress.set_bytes(0, total);
+        let progress = Progress(ProgressBar::no_length().with_style(style(SPINNER)));
+        progress.set_phase(phase);
+        if !progress.0.is_hidden() {
+            progress.0.enable_steady_tick(REDRAW_INTERVAL);
+        }
         progress
     }
 
@@ -31,31 +29,33 @@ impl Progress {
         work()
     }
 
-    fn start(template: &str, phase: &str) -> Progress {
-        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());
-        let progress = Progress(ProgressBar::no_length().with_style(style.progress_chars("#>-").tick_chars("|/-\\ ")));
-        progress.set_phase(phase);
-        if !progress.0.is_hidden() {
-            progress.0.enable_steady_tick(REDRAW_INTERVAL);
-        }
-        progress
-    }
-
     /// Says what the operation is doing.
     pub fn set_phase(&self, phase: &str) {
         self.0.set_message(printable(phase).to_string());
     }
 
-    /// Moves the bar.
+    /// Turns the spinner into a bar that counts bytes, once there are any, and moves it.
     pub fn set_bytes(&self, done: u64, total: u64) {
+        if total == 0 {
+            return;
+        }
+        let is_spinner = self.0.length().is_none();
         self.0.set_length(total);
         self.0.set_position(done);
+        if is_spinner {
+            self.0.set_style(style(BYTES));
+        }
     }
 
     /// Hides the progress while `print` writes to the terminal.
     pub fn suspend(&self, print: impl FnOnce()) {
         self.0.suspend(print);
     }
+}
+
+fn style(template: &str) -> ProgressStyle {
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());
+    style.progress_chars("#>-").tick_chars("|/-\\ ")
 }
 
 impl Drop for Progress {
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_bar_follows_the_bytes_and_ends_when_dropped() {
-        let progress = Progress::bytes("a\nb", 100);
+        let progress = Progress::spinner("a\nb");
         let bar = progress.0.clone();
         bar.set_draw_target(ProgressDrawTarget::hidden());
         for (done, total) in [(0, 100), (50, 100), (99, 200), (u64::MAX, u64::MAX)] {

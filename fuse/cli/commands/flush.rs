@@ -153,7 +153,7 @@ impl Upload {
                 std::process::exit(128 + signal);
             }
         });
-        Ok(Upload { progress: Progress::bytes("uploading", 0), total: None, last_tenth: None, left, signals: handle })
+        Ok(Upload { progress: Progress::spinner("uploading"), total: None, last_tenth: None, left, signals: handle })
     }
 
     fn set_left(&mut self, left: u64) {

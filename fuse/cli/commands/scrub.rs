@@ -33,7 +33,7 @@ pub struct ScrubArgs {
 pub fn run(args: &ScrubArgs) -> CommandResult {
     let volume = find::by_name(args.volume.name(), None)?;
     let (mut cursor, mut total_blobs, mut total_bytes, mut damaged) = (Some(0), 0, 0, Vec::new());
-    let progress = Progress::bytes("verifying", 0);
+    let progress = Progress::spinner("verifying");
     while let Some(after) = cursor {
         match volume.ask(&Request::Scrub { after }, STEP_TIMEOUT) {
             Ok(Reply::Scrubbed { after, blobs, bytes, left_bytes, damage }) => {

@@ -49,7 +49,8 @@ pub fn run(args: &WarmupArgs) -> CommandResult {
         ));
     }
     let mut done = 0u64;
-    let progress = Progress::bytes("downloading", total);
+    let progress = Progress::spinner("downloading");
+    progress.set_bytes(0, total);
     for path in &args.paths {
         let (volume, path) = find::containing_zones(path)?;
         walk_files(&path, |inodes| {
