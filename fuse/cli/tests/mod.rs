@@ -1,6 +1,7 @@
 //! Tests of the command line as a whole.
 
 mod compat;
+mod reference;
 
 use clap::{CommandFactory, Parser};
 use nexus::config::ByteSize;
