@@ -146,7 +146,7 @@ fn limits(lab: &Lab) -> Check {
     }
     let set = |limits: &[&str]| bench.mount.program().args(["store", "set"]).arg(bench.here("")).args(limits).run();
     let said = set(&["--download-limit", "none", "--max-requests", "7"])?;
-    ensure!(said.code == 0 && said.out.contains("at most 7 requests at once, 4 MiB a second up"), "{said:?}");
+    ensure!(said.code == 0 && said.out.contains("7 requests, 4 MiB/s up"), "{said:?}");
     let began = Instant::now();
     fs::write(bench.there("unlimited"), vec![7; 6 * RATE as usize])?;
     expect(&bench.here("unlimited"), &vec![7; 6 * RATE as usize])?;

@@ -42,7 +42,7 @@ fn kept(lab: &Lab) -> Check {
     let refused = bench.mount.program().arg("detach").arg(bench.here("")).run()?;
     ensure!(refused.code != 0 && refused.err.contains("--discard"), "{refused:?}");
     let left = bench.mount.program().arg("umount").arg(bench.mount.point()).run()?;
-    ensure!(left.code == 0 && left.err.contains("not taken 1 of their files"), "{left:?}");
+    ensure!(left.code == 0 && left.err.contains("1 file pending upload"), "{left:?}");
     bench.mount.ended()?;
     bench.mount.start()?;
     ensure!(waits(&bench)?, "status does not report the pending file");

@@ -80,7 +80,7 @@ fn wrong_calls_are_refused() {
 fn options_can_set_the_data_directory_and_memory_limit() {
     let sandbox = Sandbox::new();
     sandbox.ok(&["mount", "m", "-o", &format!("data={},memory=48M,cache_size=8M,subdir=/", sandbox.at("d").display())]);
-    assert!(sandbox.ok(&["status", "m"]).contains("limit 48 MiB"));
+    assert!(sandbox.ok(&["status", "-v", "m"]).contains("limit 48 MiB"));
     fs::create_dir_all(sandbox.at("m/a/b")).unwrap();
     fs::write(sandbox.at("m/a/b/file"), "x").unwrap();
     sandbox.ok(&["umount", "m"]);

@@ -12,7 +12,7 @@ fn a_volume_is_created_used_and_remounted() {
     let sandbox = Sandbox::new();
     let said = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
     let point = sandbox.at("a/new/m");
-    for part in ["mounted at ", "data lies in ", "(a new volume)", "nexus-fuse umount "] {
+    for part in ["mounted at ", "Data: ", "(a new volume)", "nexus-fuse umount "] {
         assert!(said.contains(part), "{said}");
     }
     assert!(said.contains(&*point.to_string_lossy()) && said.contains(&*sandbox.at("d").to_string_lossy()), "{said}");
@@ -87,7 +87,7 @@ fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
     sandbox.crash("d");
     let status = sandbox.run(&["status", "m"]);
     assert_eq!(status.status, 1, "{status:?}");
-    assert!(status.out.contains("NOT WELL"), "{status:?}");
+    assert!(status.out.contains("UNHEALTHY"), "{status:?}");
     sandbox.ok(&["umount", "m"]);
     assert!(!sandbox.is_mounted("m"), "a dead mount can be unmounted");
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -142,7 +142,7 @@ fn a_volatile_volume_starts_empty_each_time() {
             command.args(["mount", "m", "--data", "d"]).env(variable, value);
             let ended = Ended::of(command.output().unwrap());
             assert_eq!(ended.status, 0, "{ended:?}");
-            assert!(ended.out.contains("gone once it is unmounted"), "{ended:?}");
+            assert!(ended.out.contains("lost when it is unmounted"), "{ended:?}");
             assert_eq!(fs::read_dir(sandbox.at("m")).unwrap().count(), 0, "{variable}");
             fs::write(sandbox.at("m/file"), "x").unwrap();
             assert_eq!(fs::read_to_string(sandbox.at("m/file")).unwrap(), "x");

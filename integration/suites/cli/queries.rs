@@ -12,7 +12,9 @@ fn status_reports_sizes_as_text_and_json() {
     sandbox.ok(&["mount", "m", "--data", "d", "--memory", "64M", "-o", "noatime"]);
     fs::write(sandbox.at("m/file"), vec![7; 1 << 20]).unwrap();
     let text = sandbox.ok(&["status", "m"]);
-    for part in ["healthy", "limit 64 MiB", "redb", "local", "2 inodes, 1 MiB of files", "options: noatime"] {
+    assert!(text.contains("healthy") && text.contains("1 MiB in 2 inodes") && !text.contains("redb"), "{text}");
+    let text = sandbox.ok(&["status", "--verbose", "m"]);
+    for part in ["healthy", "limit 64 MiB", "redb", "local", "1 MiB in 2 inodes", "options: noatime"] {
         assert!(text.contains(part), "no {part:?} in {text}");
     }
     let json: serde_json::Value = serde_json::from_str(&sandbox.ok(&["status", "--json", "m"])).unwrap();
@@ -24,12 +26,22 @@ fn status_reports_sizes_as_text_and_json() {
     assert_eq!(running["mounts"][0]["target"], sandbox.at("m").to_str().unwrap());
     assert_eq!(running["data"], sandbox.at("d").to_str().unwrap());
     assert_eq!(running["pid"], sandbox.pid("d").unwrap().as_raw_nonzero().get());
+    let query = |words: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&sandbox.ok(&[words, &["--json"]].concat())).unwrap()
+    };
+    assert_eq!(query(&["du", "--cached", "m"])[0]["bytes"], 1 << 20);
+    assert_eq!(query(&["store", "ls", "--mount", "m"])[0]["name"], "default");
+    assert_eq!(query(&["place", "m"])["store"], "default");
+    assert_eq!(query(&["fsck", "m"])["ok"], true);
+    assert_eq!(query(&["scrub", "m"])["ok"], true);
+    assert_eq!(query(&["gc", "--dry-run", "m"])["dead_blobs"], 0);
+    assert_eq!(query(&["metrics", "m"])[0]["name"], "nexus_healthy");
     let socket = fs::metadata(sandbox.at("d/control.sock")).unwrap();
     assert_eq!(socket.permissions().mode() & 0o777, 0o600);
     sandbox.ok(&["umount", "m"]);
     let text = sandbox.ok(&["status", "./d"]);
     assert!(text.contains("not mounted"), "{text}");
-    sandbox.run(&["status", "nothing/here"]).failed(1, &["neither a mount point of Nexus nor a volume"]);
+    sandbox.run(&["status", "nothing/here"]).failed(1, &["neither a Nexus mount point nor a volume"]);
 }
 
 #[test]
@@ -59,10 +71,10 @@ fn fsck_checks_mounted_and_unmounted_volumes() {
         let said = sandbox.ok(&words);
         assert!(said.contains("no damage") && said.contains("51 inodes"), "{words:?}: {said}");
     }
-    sandbox.run(&["fsck", "./nothing"]).failed(2, &["neither a mount point of Nexus nor a volume"]);
+    sandbox.run(&["fsck", "./nothing"]).failed(2, &["neither a Nexus mount point nor a volume"]);
     fs::create_dir(sandbox.at("other")).unwrap();
     fs::write(sandbox.at("other/letter"), "dear").unwrap();
-    sandbox.run(&["fsck", "./other"]).failed(2, &["neither a mount point of Nexus nor a volume"]);
+    sandbox.run(&["fsck", "./other"]).failed(2, &["neither a Nexus mount point nor a volume"]);
 }
 
 #[test]
@@ -78,7 +90,7 @@ fn gc_frees_disk_space() {
         fs::remove_file(sandbox.at("m").join(number.to_string())).unwrap();
     }
     let said = sandbox.ok(&["gc", "m"]);
-    assert!(said.contains("given back"), "{said}");
+    assert!(said.contains("freed "), "{said}");
     let left = content_bytes(&sandbox);
     assert!(left < 4 << 20, "{left} bytes are left; gc said {said}");
     sandbox.ok(&["umount", "m"]);

@@ -10,7 +10,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
     sandbox.ok(&["mount", "m", "--data", "d"]);
     fs::write(sandbox.at("m/empty"), "").unwrap();
     fs::write(sandbox.at("m/gone"), vec![1; 100_000]).unwrap();
-    sandbox.run(&["fsck", "--repair", "m"]).failed(2, &["unmount it before it is repaired"]);
+    sandbox.run(&["fsck", "--repair", "m"]).failed(2, &["unmount it before repairing it"]);
     sandbox.ok(&["umount", "m"]);
     let said = sandbox.ok(&["fsck", "--repair", "d"]);
     assert!(said.contains("nothing needed a repair") && said.contains("no damage"), "{said}");
@@ -24,7 +24,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
     let dry = sandbox.run(&["fsck", "--repair", "--dry-run", "d"]);
     assert_eq!(dry.status, 1, "{dry:?}");
     assert!(
-        dry.out.contains("lost: bytes of /gone would be gone") && dry.out.contains("nothing was changed"),
+        dry.out.contains("lost: part of /gone would be gone") && dry.out.contains("nothing was changed"),
         "{dry:?}"
     );
     assert_eq!(sandbox.run(&["fsck", "d"]).status, 1, "a dry run has repaired something");
@@ -32,7 +32,7 @@ fn a_volume_whose_content_is_gone_is_repaired() {
     let repaired = sandbox.run(&["fsck", "--repair", "d"]);
     assert_eq!(repaired.status, 1, "a file has lost bytes: {repaired:?}");
     for part in
-        ["repair: /gone: 100000 bytes at 0 are lost", "lost: bytes of /gone are gone", "before-repair-", "no damage"]
+        ["repair: /gone: 100000 bytes at 0 are lost", "lost: part of /gone is gone", "before-repair-", "no damage"]
     {
         assert!(repaired.out.contains(part), "no {part:?} in {repaired:?}");
     }
@@ -78,13 +78,13 @@ fn damaged_metadata_is_fully_restored() {
     sandbox.ok(&["umount", "m"]);
     fs::remove_file(sandbox.at("d/meta/root.redb")).unwrap();
     let repaired = sandbox.ok(&["fsck", "--repair", "d"]);
-    assert!(repaired.contains("root.redb is missing") && repaired.contains("1 repairs\n"), "{repaired}");
+    assert!(repaired.contains("root.redb is missing") && repaired.contains("1 repair\n"), "{repaired}");
     for damage in [Some("nonsense"), None] {
         let format = sandbox.at("d/FORMAT");
         damage.map_or_else(|| fs::remove_file(&format), |text| fs::write(&format, text)).unwrap();
         sandbox.run(&["mount", "m", "--data", "d"]).failed(1, &["FORMAT", "--repair"]);
         let repaired = sandbox.ok(&["fsck", "--repair", "d"]);
-        assert!(repaired.contains("written again from its copy") && repaired.contains("1 repairs\n"), "{repaired}");
+        assert!(repaired.contains("written again from its copy") && repaired.contains("1 repair\n"), "{repaired}");
     }
     sandbox.ok(&["mount", "m", "--data", "d"]);
     assert!(sandbox.at("m/eight").exists());
@@ -101,7 +101,7 @@ fn irreparable_damage_is_reported_as_such() {
     sandbox.run(&["mount", "m", "--data", "d"]).failed(1, &["root.redb is damaged", "--repair"]);
     for words in [&["fsck", "--repair", "d"][..], &["fsck", "--repair", "--dry-run", "d"]] {
         let refused = sandbox.run(words);
-        refused.failed(2, &["root.redb is damaged", "--repair can't put right"]);
+        refused.failed(2, &["root.redb is damaged", "--repair cannot fix"]);
         assert!(!refused.err.contains("lists all damage"), "the advice is circular: {refused:?}");
     }
 }

@@ -18,7 +18,7 @@ fn transports() -> Vec<&'static str> {
 /// The text of `status` for the mount `m`, and the mount's JSON.
 fn told(sandbox: &Sandbox) -> (String, serde_json::Value) {
     let json: serde_json::Value = serde_json::from_str(&sandbox.ok(&["status", "--json", "m"])).unwrap();
-    (sandbox.ok(&["status", "m"]), json[0]["running"]["mounts"][0].clone())
+    (sandbox.ok(&["status", "--verbose", "m"]), json[0]["running"]["mounts"][0].clone())
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn status_reports_the_transport_chosen_by_flag_or_option() {
             let sandbox = Sandbox::new();
             sandbox.ok(&[&["mount", "m", "--data", "d"][..], &words].concat());
             let (text, mount) = told(&sandbox);
-            assert!(text.contains(&format!("transport  {transport}")), "{words:?}: {text}");
+            assert!(text.contains(&format!("Transport:   {transport}")), "{words:?}: {text}");
             assert_eq!(mount["transport"], transport);
             assert_eq!(mount["transport_note"].is_null(), transport == "io_uring", "{mount}");
             fs::write(sandbox.at("m/file"), "x").unwrap();
@@ -120,7 +120,7 @@ fn ordinary_users_can_use_each_transport() {
             &format!(
                 r#"
                 nexus-fuse mount m --transport {transport}
-                nexus-fuse status m | grep -q 'transport  {transport}'
+                nexus-fuse status -v m | grep -q 'Transport:   {transport}'
                 cp -r /etc/ld.so.conf.d m/copy
                 diff -r /etc/ld.so.conf.d m/copy
                 fusermount3 -u m

@@ -45,7 +45,7 @@ pub fn at_unmount(lab: &Lab) -> Check {
     let bytes = write(&fixture.path("file"), lab.seed, 5 << 20)?;
     let ended = fixture.mount.program().arg("umount").arg(fixture.mount.point()).run()?;
     ended.check()?;
-    ensure!(ended.err.contains("only on this disk"), "umount does not report the pending content: {:?}", ended.err);
+    ensure!(ended.err.contains("pending upload"), "umount does not report the pending content: {:?}", ended.err);
     let mut daemon = fixture.mount.take_daemon()?;
     ensure!(daemon.wait()?.success(), "the daemon exited with an error");
     fixture.proxy.set(Condition::Normal);

@@ -84,13 +84,18 @@ fn below(lab: &Lab) -> Check {
     let other = far.file("other", 3 << 20)?;
     let flush = |path: &str| Tool::new(&lab.binary).arg("flush").arg(point.join(path)).run();
     let done = flush("dir")?;
-    ensure!(done.code == 0 && done.out.contains("nothing of"), "flush printed {:?} {:?}", done.out, done.err);
+    ensure!(
+        done.code == 0 && done.out.contains("no uploads pending for"),
+        "flush printed {:?} {:?}",
+        done.out,
+        done.err
+    );
     ensure!(pending_bytes(&far, "other")? == 3 << 20, "the other file was uploaded, although the server is suspended");
     far.server.signal(Signal::CONT)?;
     let done = flush("other")?;
     ensure!(done.code == 0 && pending_bytes(&far, "other")? == 0, "flush printed {:?}", done.err);
     let nothing = flush("nobody")?;
-    ensure!(nothing.code == 1 && nothing.err.contains("there is no /"), "flush printed {:?}", nothing.err);
+    ensure!(nothing.code == 1 && nothing.err.contains("/nobody does not exist"), "flush printed {:?}", nothing.err);
     // Flushing the mount point flushes everything.
     fs::write(point.join("last"), "last")?;
     let done = flush("")?;
@@ -114,10 +119,7 @@ fn interrupted(lab: &Lab) -> Check {
         let done = flush.wait_with_output()?;
         let said = String::from_utf8_lossy(&done.stderr);
         ensure!(done.status.code() == Some(130), "it ended with {}: {said}", done.status);
-        ensure!(
-            said.contains("not waiting any more") && said.contains("goes on sending"),
-            "unexpected output: {said:?}"
-        );
+        ensure!(said.contains("interrupted") && said.contains("keeps uploading"), "unexpected output: {said:?}");
     }
     far.server.signal(Signal::CONT)?;
     wait_until("the upload completes in the background", super::TIMEOUT, || Ok(far.counter("waiting_bytes")? == 0))?;

@@ -39,7 +39,7 @@ fn rates(lab: &Lab) -> Check {
     let flags = ["--store-upload-limit", "4M", "--store-max-requests", "3"];
     let mut far = RemoteVolume::with(lab, "store", &flags)?;
     let said = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(far.mount.point()).ok()?;
-    ensure!(said.contains("at most 3 requests at once, 4 MiB a second up"), "store ls printed {said:?}");
+    ensure!(said.contains("3 requests, 4 MiB/s up"), "store ls printed {said:?}");
     let began = Instant::now();
     let content = far.file("file", BYTES as usize)?;
     far.flush(lab)?;
@@ -49,7 +49,7 @@ fn rates(lab: &Lab) -> Check {
     far.remount_empty()?;
     ensure!(far.counter("upload_limit")? == RATE, "the limit was not persisted");
     let said = set(lab, &far, &["--download-limit", "4M/s", "--upload-limit", "none"])?;
-    ensure!(said.contains("at most 3 requests at once, 4 MiB a second down"), "store set printed {said:?}");
+    ensure!(said.contains("3 requests, 4 MiB/s down"), "store set printed {said:?}");
     let before = far.counter("bytes_down")?;
     let began = Instant::now();
     far.expect("file", &content)?;
@@ -62,6 +62,6 @@ fn rates(lab: &Lab) -> Check {
     far.flush(lab)?;
     ensure!(began.elapsed() < Duration::from_secs(4), "the upload is still limited: {:?}", began.elapsed());
     let nothing = Tool::new(&lab.binary).args(["store", "set", "default", "--mount"]).arg(far.mount.point()).run()?;
-    ensure!(nothing.code == 1 && nothing.err.contains("say what is to change"), "{:?}", nothing.err);
+    ensure!(nothing.code == 1 && nothing.err.contains("nothing to change"), "{:?}", nothing.err);
     far.finish()
 }

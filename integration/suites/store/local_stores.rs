@@ -118,7 +118,7 @@ fn added(lab: &Lab) -> Check {
     beside.mount.stop()?;
     beside.mount.start()?;
     let words = beside.mount.log_tail();
-    ensure!(words.contains("note:") && words.contains("going on with what is here"), "the mount printed {words}");
+    ensure!(words.contains("Note:") && words.contains("going on with what is here"), "the mount printed {words}");
     beside.expect("dir/small", &small)?;
     ensure!(!store.exists(), "the missing directory was recreated");
     fs::rename(&elsewhere, &store)?;
@@ -171,7 +171,7 @@ fn first(lab: &Lab) -> Check {
     beside.expect("random", &random)?;
     beside.expect("zeros", &zeros)?;
     let scrubbed = beside.ask(lab, &["scrub"])?;
-    ensure!(scrubbed.contains("all is as it was written"), "{scrubbed:?}");
+    ensure!(scrubbed.contains("no damage"), "{scrubbed:?}");
     // Mounting a copy of the data directory takes the store over.
     beside.mount.stop()?;
     let second = Scratch::new(&lab.scratch, "folders")?;
@@ -241,10 +241,10 @@ fn memory(lab: &Lab) -> Check {
     let content = gone.file("file", 10 << 20)?;
     gone.ask(lab, &["flush"])?;
     gone.expect("file", &content)?;
-    ensure!(gone.ask(lab, &["status"])?.contains("GONE when the daemon ends"), "status does not mark it");
+    ensure!(gone.ask(lab, &["status"])?.contains("LOST when the daemon exits"), "status does not mark it");
     gone.mount.stop()?;
     let words = gone.mount.log_tail();
-    ensure!(words.contains("all of it is gone once it is unmounted"), "the mount printed {words}");
+    ensure!(words.contains("lost when it is unmounted"), "the mount printed {words}");
     gone.mount.start()?;
     ensure!(fs::read_dir(gone.mount.point())?.count() == 0, "a volatile volume did not start empty");
     gone.file("again", 1 << 20)?;
@@ -253,9 +253,9 @@ fn memory(lab: &Lab) -> Check {
     // A memory store next to a durable one: only its own content is lost, and the loss is reported.
     let mut beside = LocalVolume::new(lab, &[])?;
     let said = beside.add(lab, "mem", "memory://")?;
-    ensure!(said.code == 0 && said.out.contains("GONE when the daemon ends"), "{said:?}");
+    ensure!(said.code == 0 && said.out.contains("LOST when the daemon exits"), "{said:?}");
     let listed = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(beside.mount.point()).ok()?;
-    ensure!(listed.contains("memory:// (in memory: GONE"), "store ls printed {listed:?}");
+    ensure!(listed.contains("memory:// (in memory: LOST"), "store ls printed {listed:?}");
     fs::create_dir(beside.mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(beside.mount.point().join("dir")).arg("mem").ok()?;
     let lost = beside.file("dir/lost", 2 << 20)?;

@@ -115,7 +115,7 @@ fn repaired(lab: &Lab) -> Check {
     let dry = fsck(&far, &["--repair", "--dry-run"])?;
     ensure!(dry.code == 1 && dry.out.contains("/lost would be gone"), "{dry:?}");
     let repaired = fsck(&far, &["--repair"])?;
-    ensure!(repaired.code == 1 && repaired.out.contains("bytes of /lost are gone"), "{repaired:?}");
+    ensure!(repaired.code == 1 && repaired.out.contains("part of /lost is gone"), "{repaired:?}");
     ensure!(!repaired.out.contains("/kept"), "{repaired:?}");
     far.mount.fsck().during("after the repair")?;
     far.mount.start().during("after the repair")?;
@@ -162,7 +162,7 @@ fn freed(lab: &Lab) -> Check {
     // Delete the claim by hand, as the message advises.
     fs::remove_file(server.claim("shared"))?;
     let said = volume(&["store", "add", "new", &url, "--endpoint", &endpoint]).ok()?;
-    ensure!(said.contains("is store new"), "{said:?}");
+    ensure!(said.contains("added store new"), "{said:?}");
     let said = volume(&["store", "rm", "new"]).ok()?;
     ensure!(said.contains("free for another volume"), "store rm printed {said:?}");
     ensure!(!server.claim("shared").exists(), "the claim is left");

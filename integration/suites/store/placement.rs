@@ -133,7 +133,7 @@ fn add_and_remove(lab: &Lab) -> Check {
     let said = near.place(lab, "dir", "far")?;
     ensure!(said.contains("4 of 4"), "place printed {said:?}");
     let said = Tool::new(&lab.binary).arg("place").arg(near.path("dir/old/before")).ok()?;
-    ensure!(said.trim() == "store far, fsync waits for: store", "place printed {said:?}");
+    ensure!(said.lines().nth(1).is_some_and(|row| row.starts_with("far    as the store  /")), "place printed {said:?}");
     // An unknown store is rejected even if there is nothing to move.
     for (what, name) in [("place", "dir"), ("migrate", "here")] {
         let unknown = Tool::new(&lab.binary).arg(what).arg(near.path(name)).arg("nowhere").run()?;
@@ -357,7 +357,7 @@ fn scrub_and_dry_run(lab: &Lab) -> Check {
     near.flush(lab)?;
     let scrub = || Tool::new(&lab.binary).arg("scrub").arg(near.mount.point()).run();
     let clean = scrub()?;
-    ensure!(clean.code == 0 && clean.out.contains("all is as it was written"), "{:?} {:?}", clean.out, clean.err);
+    ensure!(clean.code == 0 && clean.out.contains("no damage"), "{:?} {:?}", clean.out, clean.err);
     let blob = match near.server.blobs("far")?.pop() {
         Some(blob) => blob,
         None => fail!("nothing is in the bucket"),
@@ -390,7 +390,7 @@ fn resident(lab: &Lab) -> Check {
     let run = |command: &[&str]| Tool::new(&lab.binary).args(command).arg(near.path("dir")).ok();
     // Most of the content is pending upload, and cannot be evicted.
     let said = run(&["evict"])?;
-    ensure!(said.contains("MiB that are only here stay"), "{said:?}");
+    ensure!(said.contains("MiB pending upload"), "{said:?}");
     near.expect("dir/large", &large)?;
     near.flush(lab)?;
     near.remount_empty()?;
@@ -415,7 +415,7 @@ fn resident(lab: &Lab) -> Check {
     run(&["warmup"])?;
     ensure!(gets()? == before, "it was fetched twice");
     let said = run(&["evict"])?;
-    ensure!(said.contains("MiB thrown out"), "{said:?}");
+    ensure!(said.starts_with("evicted ") && said.trim().ends_with("MiB"), "{said:?}");
     let all = here()?;
     ensure!(all.starts_with(&["40.2", "MiB", "0", "B", "0", "B"].map(str::to_owned)), "{all:?}");
     drop_caches()?;

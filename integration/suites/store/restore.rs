@@ -61,7 +61,7 @@ fn restored(lab: &Lab) -> Check {
         far.file("late", 1000)?;
         far.lose()?;
         let said = far.restore(&more)?;
-        ensure!(said.contains("307 files and directories are back"), "{said}");
+        ensure!(said.contains("restored 307 files and directories"), "{said}");
         far.mount.fsck()?;
         far.mount.start()?;
         let after = tree::read(&point)?;
@@ -105,7 +105,7 @@ fn lost_under_load(lab: &Lab) -> Check {
         lost?;
         let Ok(end) = worked else { fail!("the writer panicked") };
         let said = far.restore(&[])?;
-        ensure!(!said.contains("is not in its store"), "after loss {round}: {said}");
+        ensure!(!said.contains("is not in the store"), "after loss {round}: {said}");
         far.mount.fsck().during(format!("after loss {round}"))?;
         far.mount.start()?;
         next = sound(&far.mount, content).during(format!("after loss {round}, with {end} files written"))?;

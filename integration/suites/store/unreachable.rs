@@ -48,8 +48,9 @@ fn mounting(lab: &Lab) -> Check {
         println!("        the server {how}: mounted after {:.1} s", began.elapsed().as_secs_f64());
         ensure!(began.elapsed() < PROMPT, "mounting took {:?} while the server {how}", began.elapsed());
         // The note is printed after the mount is up.
-        let notes =
-            |words: &str| words.split(" | ").filter(|line| line.starts_with("note:") && line.contains("s3://")).count();
+        let notes = |words: &str| {
+            words.split(" | ").filter(|line| line.trim_start().starts_with("Note:") && line.contains("s3://")).count()
+        };
         wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.log_tail()) > 0))?;
         let words = far.mount.log_tail();
         let told = notes(&words);
@@ -134,7 +135,7 @@ fn credentials(lab: &Lab) -> Check {
     let refused = add(&["--credentials-file", &file])?;
     ensure!(refused.code != 0 && refused.err.contains("under [default]"), "{refused:?}");
     let said = add(&["--credentials-file", &file, "--profile", "work", "--region", "us-east-1"])?;
-    ensure!(said.code == 0 && said.out.contains("read by the daemon"), "{said:?}");
+    ensure!(said.code == 0 && said.out.contains("The daemon reads its credentials from"), "{said:?}");
     fs::create_dir(mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(mount.point().join("dir")).arg("far").ok()?;
     fs::write(mount.point().join("dir/file"), vec![7; 200_000])?;
@@ -199,7 +200,7 @@ fn unmounting(lab: &Lab) -> Check {
     let mut said = String::new();
     waiting.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
     ensure!(ended.code() == Some(130), "Ctrl-C ended it with {ended:?}: {said}");
-    ensure!(said.contains(" sent") && said.contains("only on this disk"), "unexpected output: {said:?}");
+    ensure!(said.contains(" sent") && said.contains("pending upload"), "unexpected output: {said:?}");
     ensure!(is_mount_point(far.mount.point())?, "it is not mounted any more");
     // It also stays mounted if the store is down.
     far.server.stop()?;

@@ -433,7 +433,7 @@ fn refusals(lab: &Lab) -> Check {
     refused(join("nexus://127.0.0.1:1/join/AAAA"), "invitation")?;
     refused(join(invite.split_at(invite.len() - 3).0), "invitation")?;
     let outside = lab.scratch.join("no mount of ours");
-    refused(b.mount.program().arg("join").arg(&invite).arg(&outside), "not on a mount")?;
+    refused(b.mount.program().arg("join").arg(&invite).arg(&outside), "not on a Nexus mount")?;
     ensure!(!outside.exists(), "a failed join left a directory behind");
     refused(a.mount.program().arg("share").arg(a.mount.point()), "root")?;
     // A file with a hard link outside the directory.

@@ -80,7 +80,7 @@ pub fn closed(lab: &Lab) -> Check {
                 ensure!(said.contains(words), "{context}: status does not say {words:?}: {said}");
             }
             let listed = node.zone(&["ls"]).ok()?;
-            ensure!(listed.contains("CAN'T BE OPENED"), "{context}: {listed}");
+            ensure!(listed.contains("FAILED TO OPEN"), "{context}: {listed}");
             // GC must not collect content that the zone may refer to.
             node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
             node.stop()?;

@@ -68,7 +68,7 @@ pub fn alone(lab: &Lab) -> Check {
     let said = unmount(&node, "two")?;
     ensure!(said.contains("elsewhere"), "{said}");
     refused(mount(&node, "mount", "nosuch", "three"), "zone ls")?;
-    refused(node.mount.program().args(["zone", "unmount"]).arg(at(&node, "two")), "no zone stands")?;
+    refused(node.mount.program().args(["zone", "unmount"]).arg(at(&node, "two")), "no zone is mounted at")?;
     fs::remove_dir(at(&node, "two")).during("removing the former mount point")?;
     // An open file prevents the unmount.
     let inside = fs::File::open(at(&node, "one").join("file"))?;
@@ -98,7 +98,10 @@ pub fn alone(lab: &Lab) -> Check {
     ensure!(node.zones()?.is_empty(), "it is still listed");
     ensure!(status::trash(&node.mount)?.is_empty(), "it is still in the trash");
     let audit = node.zone(&["audit"]).ok()?;
-    ensure!(audit.lines().count() == 2 && audit.contains("zone notes (") && audit.contains("user 0"), "{audit}");
+    ensure!(
+        audit.lines().skip(1).count() == 2 && audit.contains("zone notes (") && audit.contains("user 0"),
+        "{audit}"
+    );
     node.mount.program().arg("gc").arg(node.mount.point()).ok()?;
     Nodes(vec![node]).finish()
 }
@@ -119,7 +122,7 @@ pub fn destroyed(lab: &Lab) -> Check {
     nodes.at_mut(2)?.mount.kill()?;
     // A follower can destroy the zone too.
     let said = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
-    ensure!(said.contains("not reached"), "{said}");
+    ensure!(said.contains("unreachable members"), "{said}");
     for place in [0, 1] {
         let node = nodes.at(place)?;
         wait_until("it is gone everywhere", TIMEOUT, || Ok(node.zones()?.is_empty()))?;

@@ -127,7 +127,7 @@ pub fn within(lab: &Lab) -> Check {
     ensure!(errno(fs::metadata(place.join("of a")).map(drop)) == remote(), "a file of it is seen");
     ensure!(errno(fs::write(place.join("new"), "x")) == remote(), "a file was created in its place");
     let status = b.mount.program().arg("status").arg(b.mount.point()).ok()?;
-    for words in ["zone inner stands at", "zone invite inner", "healthy"] {
+    for words in ["has not joined zone inner at", "zone invite inner", "healthy"] {
         ensure!(status.contains(words), "status does not say {words:?}: {status}");
     }
     let listed = b.zone(&["ls"]).ok()?;
@@ -135,7 +135,7 @@ pub fn within(lab: &Lab) -> Check {
         listed.lines().any(|line| line.contains("inner") && line.contains("not joined")),
         "zone ls does not list the unjoined zone"
     );
-    ensure!(b.mount.log()?.contains("zone inner stands at"), "the log does not mention the unjoined zone");
+    ensure!(b.mount.log()?.contains("has not joined zone inner at"), "the log does not mention the unjoined zone");
     // Joining in place makes the files visible.
     join(b, &invite, &place)?;
     whole(b)?;

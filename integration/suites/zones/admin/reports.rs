@@ -22,7 +22,10 @@ pub fn paths(lab: &Lab) -> Check {
     }
     let json = b.mount.program().args(["zone", "status", "--json"]).arg(b.path("n0")).ok()?;
     ensure!(parse::<Vec<Zone>>(&json)?.iter().any(|zone| zone.name == "zone"), "{json}");
-    ensure!(a.zone(&["replicas", "2"]).ok()?.contains("content of zone"), "the only zone is not the default");
+    ensure!(
+        a.zone(&["replicas", "2"]).ok()?.contains("zone zone now keeps its content on 2 nodes"),
+        "the only zone is not the default"
+    );
     let inside = a.mount.program().args(["zone", "destroy", "--yes"]).arg(a.path("n0"));
     for unsafe_form in [a.zone(&["destroy", "--yes"]), inside] {
         let said = unsafe_form.run()?;

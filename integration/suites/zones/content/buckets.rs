@@ -203,7 +203,10 @@ pub fn warmed(lab: &Lab) -> Check {
     let run = |node: &Node, command: &[&str]| node.mount.program().args(command).arg(node.path("warm")).ok();
     let has = |node: &Node, expected: &str| -> Check {
         let said = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
-        ensure!(said.contains(&format!("only here 2 MiB {expected} 0 B")), "expected {expected} to be cached: {said}");
+        ensure!(
+            said.contains(&format!("PENDING PATH 2 MiB {expected} 0 B")),
+            "expected {expected} to be cached: {said}"
+        );
         Ok(())
     };
     let warm = Random::new(lab.seed).bytes(2 << 20);

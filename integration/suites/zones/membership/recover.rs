@@ -23,16 +23,16 @@ pub fn without_quorum(lab: &Lab) -> Check {
     })?;
     nodes.agree()?;
     let early = nodes.at(0)?.zone(&["recover", "zone", "--yes"]).run()?;
-    ensure!(early.code != 0 && early.err.contains("majority"), "{early:?}");
+    ensure!(early.code != 0 && early.err.contains("quorum"), "{early:?}");
     for place in [1, 2] {
         nodes.at_mut(place)?.mount.kill()?;
     }
     let a = nodes.at(0)?;
     wait_until("the node notices that it has no quorum", TIMEOUT, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
     let told = a.zone(&["recover", "zone"]).run()?;
-    ensure!(told.code != 0 && told.err.contains("Lost for good") && told.err.contains("--yes"), "{told:?}");
+    ensure!(told.code != 0 && told.err.contains("removed permanently") && told.err.contains("--yes"), "{told:?}");
     let said = a.zone(&["recover", "zone", "--yes"]).ok()?;
-    ensure!(said.contains("goes on with 1 of them; all content is there"), "{said}");
+    ensure!(said.contains("(remaining members: 1); no content was lost"), "{said}");
     let whole = |node: &Node| -> Check {
         expect(&node.path("before"), b"from before")?;
         expect(&node.path("of a"), b"a")?;

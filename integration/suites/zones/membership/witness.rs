@@ -50,7 +50,7 @@ fn with_witness(lab: &Lab) -> Check<(Nodes, Node)> {
     let join = || witness.mount.program().arg("join").arg(invite.trim());
     let point = witness.mount.point();
     refused(join().arg(point.join("zone")), "for a witness")?;
-    refused(join().arg("--witness").arg(point.join("zone")), "mounted nowhere")?;
+    refused(join().arg("--witness").arg(point.join("zone")), "a witness is not mounted")?;
     ensure!(!point.join("zone").exists(), "a join that was refused left its directory behind");
     join().arg("--witness").arg("--mount").arg(point).ok()?;
     let is_voting_witness = |member: &Member| member.votes && member.witness && !member.leads;
