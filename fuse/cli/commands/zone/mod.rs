@@ -16,7 +16,6 @@ mod remove_member;
 mod replicas;
 mod restore;
 mod status;
-mod target;
 mod transfer_leader;
 mod unmount;
 mod watch;
@@ -27,12 +26,11 @@ use clap::{Args, Subcommand};
 
 use crate::cli::{CommandResult, help};
 
-use common::{CommonArgs, MemberSelector, ZoneList, ZoneSelector, list, probe};
+use common::{CommonArgs, MemberSelector, Target, ZoneList, ZoneSelector, list, probe};
 pub(super) use common::{Outcome, parse_ttl, send, text_of, volume_of};
 pub(super) use ls::zone_table;
 pub(super) use mount::{check_on_mount, on_empty_directory};
 pub(super) use replicas::parse_replicas;
-use target::Target;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,5 +1,7 @@
 //! Arguments, requests and output that the zone commands, `share` and `join` have in common.
 
+mod target;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,12 +10,13 @@ use nexus::input;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::Target;
 use crate::cli::find::STEP_TIMEOUT;
 use crate::cli::output::Format;
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
 use crate::control::{FailedZoneStatus, Reply, Request, SharedZoneStatus, UnjoinedZone, ZoneRequest};
+
+pub use target::Target;
 
 /// The flags of most zone commands.
 #[derive(Args, Debug, Clone)]
