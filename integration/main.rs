@@ -92,7 +92,7 @@ fn run(arguments: Arguments) -> Check<bool> {
         runner: std::env::current_exe()?,
         tools: std::path::absolute(arguments.tools)?,
         scratch: janitor.path().to_owned(),
-        folder: arguments.no_mount.map(std::fs::canonicalize).transpose()?,
+        host_dir: arguments.no_mount.map(std::fs::canonicalize).transpose()?,
         transport: arguments.transport,
         store: arguments.store,
         zone: arguments.zone || arguments.zone_async || arguments.zone_spread,

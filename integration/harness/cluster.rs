@@ -55,7 +55,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     /// The number of full members. The remaining nodes are witnesses.
     with_files: usize,
-    wrong: Mutex<Vec<Fault>>,
+    faults: Mutex<Vec<Fault>>,
     // Dropped last: the daemons must exit before their namespaces are removed.
     hosts: Mutex<Option<Hosts>>,
 }
@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     fn of(nodes: Vec<Node>, with_files: usize, hosts: Option<Hosts>) -> Check<Cluster> {
-        let cluster = Cluster { nodes, with_files, wrong: Mutex::default(), hosts: Mutex::new(hosts) };
+        let cluster = Cluster { nodes, with_files, faults: Mutex::default(), hosts: Mutex::new(hosts) };
         let mut invite = String::new();
         for (number, node) in cluster.nodes.iter().enumerate() {
             let zone = cluster.zone(number);
@@ -146,21 +146,21 @@ impl Cluster {
 
     /// Applies each event at its time, and returns once `length` has elapsed.
     pub fn play(&self, events: &[Event], length: Duration) -> Check {
-        let began = Instant::now();
+        let start_time = Instant::now();
         for event in events {
-            std::thread::sleep(event.at.saturating_sub(began.elapsed()));
+            std::thread::sleep(event.at.saturating_sub(start_time.elapsed()));
             self.change(*event)?;
         }
-        std::thread::sleep(length.saturating_sub(began.elapsed()));
+        std::thread::sleep(length.saturating_sub(start_time.elapsed()));
         Ok(())
     }
 
     fn change(&self, event: Event) -> Check {
         {
-            let mut wrong = lock(&self.wrong);
-            match wrong.iter().position(|fault| *fault == event.fault) {
-                _ if event.begins => wrong.push(event.fault),
-                Some(place) => drop(wrong.remove(place)),
+            let mut faults = lock(&self.faults);
+            match faults.iter().position(|fault| *fault == event.fault) {
+                _ if event.begins => faults.push(event.fault),
+                Some(index) => drop(faults.remove(index)),
                 None => return Ok(()),
             }
         }
@@ -180,7 +180,7 @@ impl Cluster {
     /// Makes the network match the active faults.
     fn cut(&self) -> Check {
         let (mut cuts, mut unplugged) = (BTreeSet::new(), BTreeSet::new());
-        for fault in lock(&self.wrong).iter() {
+        for fault in lock(&self.faults).iter() {
             match *fault {
                 Fault::Cut(a, b) => cuts.extend([(a, b), (b, a)]),
                 Fault::CutOneWay(a, b) => drop(cuts.insert((a, b))),
@@ -196,11 +196,11 @@ impl Cluster {
 
     /// Ends all active faults and waits until the zone is mounted on every full member.
     pub fn heal(&self) -> Check {
-        let wrong = std::mem::take(&mut *lock(&self.wrong));
-        if !wrong.is_empty() {
+        let faults = std::mem::take(&mut *lock(&self.faults));
+        if !faults.is_empty() {
             self.cut()?;
         }
-        for fault in wrong {
+        for fault in faults {
             match fault {
                 Fault::Suspended(number) => self.with(number, |mount| signal(mount.pid()?, Signal::CONT))?,
                 Fault::Killed(number) => self.with(number, Mount::start)?,
@@ -264,8 +264,8 @@ impl Cluster {
     }
 
     /// Waits until the text of `zone status` on a node contains `words`.
-    pub fn says(&self, number: usize, words: &str) -> Check {
-        wait_until(&format!("node {number} says {words}"), TIMEOUT, || {
+    pub fn await_status_text(&self, number: usize, words: &str) -> Check {
+        wait_until(&format!("node {number} reports {words}"), TIMEOUT, || {
             Ok(self.zone_tool(number, &["status", "zone"]).ok()?.contains(words))
         })
     }
@@ -314,8 +314,8 @@ fn start(
     for number in 0..count {
         let scratch = Scratch::new(&lab.scratch, &format!("n{number}"))?;
         let disk = disk(number).map(|megabytes| Image::new(&scratch, ImageKind::Ext4, megabytes)).transpose()?;
-        let folder = disk.as_ref().map_or(scratch.path(), Image::path).join("data");
-        let mount = lab.mount_on(&folder, &scratch)?;
+        let dir = disk.as_ref().map_or(scratch.path(), Image::path).join("data");
+        let mount = lab.mount_on(&dir, &scratch)?;
         let mut mount = with(mount.with_arguments(&["--listen", &address(number)?]), number);
         mount.start()?;
         nodes.push(Node::new(mount, disk, scratch));

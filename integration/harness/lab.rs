@@ -35,7 +35,7 @@ pub struct Lab {
     /// A directory on the host file system for all temporary files.
     pub scratch: PathBuf,
     /// Test this directory instead of a mount, to see how the host file system behaves.
-    pub folder: Option<PathBuf>,
+    pub host_dir: Option<PathBuf>,
     /// The FUSE transport. With `None` the daemon chooses.
     pub transport: Option<Transport>,
     /// Whether targets keep their content in an S3 server, behind a tiny cache.
@@ -55,7 +55,7 @@ pub struct Lab {
 }
 
 /// The file system under test: a fresh mount, or a fresh host directory in its place.
-pub struct Place {
+pub struct Target {
     root: PathBuf,
     elsewhere: Vec<PathBuf>,
     mount: Option<Mount>,
@@ -68,16 +68,16 @@ pub struct Place {
 
 impl Lab {
     /// Creates a fresh target.
-    pub fn place(&self, name: &str) -> Check<Place> {
-        self.place_with(name, None)
+    pub fn target(&self, name: &str) -> Check<Target> {
+        self.target_with(name, None)
     }
 
     /// Creates a fresh target with additional mount options.
-    pub fn place_with(&self, name: &str, options: Option<&str>) -> Check<Place> {
+    pub fn target_with(&self, name: &str, options: Option<&str>) -> Check<Target> {
         let scratch = Scratch::new(&self.scratch, name)?;
-        if let Some(folder) = &self.folder {
-            let stand_in = Scratch::new(folder, name)?;
-            return Ok(Place {
+        if let Some(dir) = &self.host_dir {
+            let stand_in = Scratch::new(dir, name)?;
+            return Ok(Target {
                 root: stand_in.path().to_owned(),
                 elsewhere: Vec::new(),
                 mount: None,
@@ -98,7 +98,7 @@ impl Lab {
             let root = zone.zone(IN_ZONE);
             let others = (0..3).filter(|number| self.zone_spread && *number != IN_ZONE);
             let elsewhere = others.map(|number| zone.zone(number)).collect();
-            return Ok(Place {
+            return Ok(Target {
                 root,
                 elsewhere,
                 mount: None,
@@ -119,12 +119,12 @@ impl Lab {
         mount.start()?;
         let root = mount.point().to_owned();
         let elsewhere = Vec::new();
-        Ok(Place { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None })
+        Ok(Target { root, elsewhere, mount: Some(mount), zone: None, _server: server, scratch, _stand_in: None })
     }
 
     /// Whether targets are local mounts, with no store and no zone.
     pub fn is_plain(&self) -> bool {
-        self.folder.is_none() && !self.store && !self.zone
+        self.host_dir.is_none() && !self.store && !self.zone
     }
 
     /// Prepares, but does not start, a mount of `data` with its mount point and log in `scratch`.
@@ -133,7 +133,7 @@ impl Lab {
         if let Some(transport) = self.transport {
             transport.needed()?;
         }
-        let mount = Mount::new(&self.binary, data, &scratch.folder("mnt")?, &scratch.path().join("daemon.log"));
+        let mount = Mount::new(&self.binary, data, &scratch.subdir("mnt")?, &scratch.path().join("daemon.log"));
         Ok(mount.with_transport(self.transport))
     }
 
@@ -144,7 +144,7 @@ impl Lab {
 
     /// Skips the case if a host directory is tested instead of a daemon.
     pub fn needs_mount(&self) -> Check {
-        match self.folder {
+        match self.host_dir {
             Some(_) => Err(Stop::Skipped("needs a mount".to_owned())),
             None => Ok(()),
         }
@@ -164,7 +164,7 @@ impl Lab {
     }
 }
 
-impl Place {
+impl Target {
     /// The directory under test.
     pub fn root(&self) -> &Path {
         &self.root

@@ -26,7 +26,7 @@ const BUCKET: &str = "bucket";
 /// An S3 server that keeps its objects in a directory.
 pub struct Server {
     program: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     port: u16,
     process: Option<Child>,
 }
@@ -34,11 +34,11 @@ pub struct Server {
 impl Server {
     /// Starts a server with an empty bucket in `scratch`.
     pub fn start(lab: &Lab, scratch: &Scratch) -> Check<Server> {
-        let folder = scratch.folder("s3")?;
-        fs::create_dir(folder.join(BUCKET))?;
+        let dir = scratch.subdir("s3")?;
+        fs::create_dir(dir.join(BUCKET))?;
         let port = crate::ports::own()?;
         let program = lab.binary.with_file_name("nexus-s3-server");
-        let mut server = Server { program, folder, port, process: None };
+        let mut server = Server { program, dir, port, process: None };
         server.resume()?;
         Ok(server)
     }
@@ -46,7 +46,7 @@ impl Server {
     /// Restarts the server on the same address.
     pub fn resume(&mut self) -> Check {
         let mut command = Command::new(&self.program);
-        command.arg(self.port.to_string()).arg(&self.folder).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.arg(self.port.to_string()).arg(&self.dir).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().during(format!("cannot start {}", self.program.display()))?;
         let mut line = String::new();
         let said = process.stdout.take().map(|out| BufReader::new(out).read_line(&mut line));
@@ -107,24 +107,24 @@ impl Server {
     }
 
     fn objects(&self, prefix: &str) -> Check<Vec<PathBuf>> {
-        let folder = self.folder.join(BUCKET).join(prefix).join("blobs");
-        if !folder.exists() {
+        let dir = self.dir.join(BUCKET).join(prefix).join("blobs");
+        if !dir.exists() {
             return Ok(Vec::new());
         }
         let mut found: Vec<PathBuf> =
-            fs::read_dir(&folder)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
+            fs::read_dir(&dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
         found.sort();
         Ok(found)
     }
 
     /// The file of the claim object, which records the volume that owns `prefix`.
     pub fn claim(&self, prefix: &str) -> PathBuf {
-        self.folder.join(BUCKET).join(prefix).join("NEXUS")
+        self.dir.join(BUCKET).join(prefix).join("NEXUS")
     }
 
     /// The server's root directory.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 }
 

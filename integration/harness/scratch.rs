@@ -33,7 +33,7 @@ impl Scratch {
     }
 
     /// Creates a subdirectory that all users can enter.
-    pub fn folder(&self, name: &str) -> Check<PathBuf> {
+    pub fn subdir(&self, name: &str) -> Check<PathBuf> {
         let path = self.0.join(name);
         fs::create_dir(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
@@ -85,7 +85,7 @@ impl Image {
             ImageKind::Xfs => Tool::new("mkfs.xfs").args(["-q", "-f"]),
         };
         make.arg(&file).ok()?;
-        let image = Image { file, point: scratch.folder("disk")?, kind };
+        let image = Image { file, point: scratch.subdir("disk")?, kind };
         image.mount()?;
         Ok(image)
     }

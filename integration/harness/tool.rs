@@ -76,8 +76,8 @@ impl Tool {
     }
 
     /// Sets the working directory.
-    pub fn within(mut self, folder: impl AsRef<Path>) -> Tool {
-        self.command.current_dir(folder);
+    pub fn within(mut self, dir: impl AsRef<Path>) -> Tool {
+        self.command.current_dir(dir);
         self
     }
 

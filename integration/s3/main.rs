@@ -19,21 +19,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     let usage = "usage: nexus-s3-server PORT FOLDER [DELAY_MS]";
     let port: u16 = arguments.next().ok_or(usage)?.parse()?;
-    let folder = arguments.next().ok_or(usage)?;
+    let dir = arguments.next().ok_or(usage)?;
     let delay = Duration::from_millis(arguments.next().map_or(Ok(0), |millis| millis.parse())?);
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(serve(port, &folder, delay))
+    runtime.block_on(serve(port, &dir, delay))
 }
 
-async fn serve(port: u16, folder: &str, delay: Duration) -> Result<(), Box<dyn Error>> {
-    let files = FileSystem::new(folder).map_err(|error| format!("{folder}: {error:?}"))?;
+async fn serve(port: u16, dir: &str, delay: Duration) -> Result<(), Box<dyn Error>> {
+    let files = FileSystem::new(dir).map_err(|error| format!("{dir}: {error:?}"))?;
     let mut builder = S3ServiceBuilder::new(files);
     builder.set_auth(rules::Keys);
-    builder.set_access(rules::Rules { folder: folder.into(), delay });
+    builder.set_access(rules::Rules { dir: dir.into(), delay });
     let service = builder.build();
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     println!("listening on {}", listener.local_addr()?);

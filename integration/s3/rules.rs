@@ -39,7 +39,7 @@ impl S3Auth for Keys {
 /// The checks applied to correctly signed requests.
 pub struct Rules {
     /// The directory that holds the buckets.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The delay before each request.
     pub delay: std::time::Duration,
 }
@@ -63,7 +63,7 @@ impl S3Access for Rules {
         }
         let bucket = request.s3_path().get_bucket_name();
         let operation = request.s3_op().name();
-        if bucket.is_some_and(|bucket| operation != "CreateBucket" && !self.folder.join(bucket).exists()) {
+        if bucket.is_some_and(|bucket| operation != "CreateBucket" && !self.dir.join(bucket).exists()) {
             return Err(s3_error!(NoSuchBucket, "The specified bucket does not exist."));
         }
         let (abroad, region) = ABROAD;

@@ -76,10 +76,10 @@ pub fn cases(lab: &Lab) -> Vec<Case> {
 }
 
 fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
-    let mut place = lab.place("fsx")?;
-    let settings = place.outside().join("fsx.toml");
+    let mut target = lab.target("fsx")?;
+    let settings = target.outside().join("fsx.toml");
     fs::write(&settings, configuration(profile))?;
-    let file = place.root().join("file");
+    let file = target.root().join("file");
     // In a zone every change waits for a quorum.
     let share = if lab.zone { profile.share / 8.0 } else { profile.share };
     let operations = (lab.scale(8_000.0, 60_000.0) * share) as u64;
@@ -88,15 +88,15 @@ fn run(lab: &Lab, profile: Profile, seed: u64) -> Check {
         .args(["-q", "-N", &operations.to_string(), "-S", &seed.to_string(), "-f"])
         .arg(&settings)
         .arg("-P")
-        .arg(place.outside())
+        .arg(target.outside())
         .arg(&file)
         .ok()
         .during(format!("{operations} operations, seed {seed}"))?;
     // The content must survive a remount.
     let before = fs::read(&file)?;
-    place.remount()?;
+    target.remount()?;
     nexus_harness::failure::ensure!(fs::read(&file)? == before, "the content differs after a remount");
-    place.finish()
+    target.finish()
 }
 
 fn configuration(profile: Profile) -> String {

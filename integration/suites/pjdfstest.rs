@@ -69,12 +69,12 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
         lab.needs_mount()?;
     }
     // Keep names short: pjdfstest binds sockets, whose paths are limited to 107 bytes.
-    let place = lab.place("p")?;
+    let target = lab.target("p")?;
     let outside = Scratch::new(&lab.scratch, "pjdfstest-second")?;
     let second = Tmpfs::new(&outside)?;
     let settings = outside.path().join("pjdfstest.toml");
     fs::write(&settings, configuration(remount)?)?;
-    let root = place.root().join("p");
+    let root = target.root().join("p");
     fs::create_dir(&root)?;
 
     let program = lab.tools.join("pjdfstest");
@@ -83,7 +83,7 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
         false => Tool::new("env"),
     };
     if remount {
-        tool = tool.arg(outside.folder("over")?).arg(&lab.binary);
+        tool = tool.arg(outside.subdir("over")?).arg(&lab.binary);
     }
     tool = tool.arg(program).timeout_s(900);
     tool = tool.arg("-c").arg(&settings).arg("-p").arg(&root).arg("-s").arg(second.0);
@@ -109,7 +109,7 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
     }
     ensure!((ended.code == 0) == (tally.failed == 0), "exited with {}, but {}", ended.code, tally.line("it reported"));
     drop(second);
-    place.finish()?;
+    target.finish()?;
     Ok(tally)
 }
 

@@ -77,16 +77,16 @@ pub fn cases() -> Vec<Case> {
 
 /// Runs one stressor with verification.
 fn stress(lab: &Lab, name: &str) -> Check {
-    let place = lab.place("stress")?;
-    let folder = place.root().join("stress");
-    fs::create_dir(&folder)?;
+    let target = lab.target("stress")?;
+    let dir = target.root().join("stress");
+    fs::create_dir(&dir)?;
     let seconds = lab.seconds.unwrap_or(10);
     let stress = || {
         Tool::new("stress-ng")
             // With an absolute path, some stressors fail on every file system.
             .args(["--temp-path", ".", "--verify", "--oomable", "--timeout", &seconds.to_string()])
             .args([&format!("--{name}"), "2"])
-            .within(&folder)
+            .within(&dir)
             .timeout_s(seconds * 8 + 120)
             .run()
     };
@@ -100,55 +100,55 @@ fn stress(lab: &Lab, name: &str) -> Check {
         return Err(Stop::Skipped(ended.tail()));
     }
     ended.check()?;
-    place.finish()
+    target.finish()
 }
 
 /// Runs dbench, which simulates a file server's load.
 fn dbench(lab: &Lab, clients: u32) -> Check {
-    let place = lab.place("dbench")?;
+    let target = lab.target("dbench")?;
     let seconds = lab.seconds.unwrap_or(120);
     let said = Tool::new("dbench")
         .arg("-D")
-        .arg(place.root())
+        .arg(target.root())
         .args(["-t", &seconds.to_string(), &clients.to_string()])
         .timeout_s(seconds * 4 + 300)
         .ok()?;
     ensure!(said.contains("Throughput"), "dbench printed no result");
-    place.finish()
+    target.finish()
 }
 
 /// Creates five million files, and looks up and lists them after a remount and after SIGKILL.
 fn five_million_files(lab: &Lab) -> Check {
-    const FOLDERS: u64 = 1000;
+    const DIRS: u64 = 1000;
     const EACH: u64 = 5000;
-    let mut place = lab.place("five-million")?;
-    let file = |root: &Path, folder: u64, file: u64| root.join(format!("folder{folder:04}/file{file:04}"));
-    for number in 0..FOLDERS {
-        fs::create_dir(place.root().join(format!("folder{number:04}")))?;
+    let mut target = lab.target("five-million")?;
+    let file = |root: &Path, dir: u64, file: u64| root.join(format!("folder{dir:04}/file{file:04}"));
+    for number in 0..DIRS {
+        fs::create_dir(target.root().join(format!("folder{number:04}")))?;
     }
     for number in 0..EACH {
-        for folder in 0..FOLDERS {
-            File::create(file(place.root(), folder, number)).during(format!("file {number} of folder {folder}"))?;
+        for dir in 0..DIRS {
+            File::create(file(target.root(), dir, number)).during(format!("file {number} of directory {dir}"))?;
         }
     }
     for after in ["a remount", "SIGKILL"] {
         if after == "SIGKILL" {
-            place.kill_and_remount()?
+            target.kill_and_remount()?
         } else {
-            place.remount()?
+            target.remount()?
         }
         let mut random = Random::new(lab.seed);
         for _ in 0..20_000 {
-            let path = file(place.root(), random.below(FOLDERS), random.below(EACH));
+            let path = file(target.root(), random.below(DIRS), random.below(EACH));
             fs::symlink_metadata(&path).during(format!("{} after {after}", path.display()))?;
         }
         let mut count = 0;
-        for folder in 0..FOLDERS {
-            count += fs::read_dir(place.root().join(format!("folder{folder:04}")))?.count() as u64;
+        for dir in 0..DIRS {
+            count += fs::read_dir(target.root().join(format!("folder{dir:04}")))?.count() as u64;
         }
-        ensure!(count == FOLDERS * EACH, "{count} files are listed after {after}");
+        ensure!(count == DIRS * EACH, "{count} files are listed after {after}");
     }
-    let sample = tree::read(&place.root().join("folder0500"))?;
+    let sample = tree::read(&target.root().join("folder0500"))?;
     ensure!(sample.len() as u64 == EACH + 1, "a directory has {} names", sample.len());
-    place.finish()
+    target.finish()
 }

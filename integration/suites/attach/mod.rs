@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the volume's own files may take while the server is down.
 const PROMPT: Duration = Duration::from_secs(5);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = pending::cases();
     cases.extend(objects::cases());
@@ -71,14 +71,14 @@ impl Fixture {
         mount.start()?;
         let bench = Fixture { mount, server, _scratch: scratch, seed: lab.seed };
         fs::create_dir(bench.mount.point().join("data"))?;
-        fs::create_dir_all(bench.there(""))?;
+        fs::create_dir_all(bench.in_bucket(""))?;
         bench.listens()?;
         Ok(bench)
     }
 
     fn attached(lab: &Lab) -> Check<Fixture> {
         let bench = Fixture::new(lab)?;
-        fs::write(bench.there("first"), "first")?;
+        fs::write(bench.in_bucket("first"), "first")?;
         bench.attach("bucket/shared", &["--refresh", "1"]).ok()?;
         Ok(bench)
     }
@@ -91,23 +91,23 @@ impl Fixture {
     }
 
     fn attach(&self, bucket: &str, more: &[&str]) -> Tool {
-        let tool = self.mount.program().arg("attach").arg(format!("s3://{bucket}")).arg(self.here(""));
+        let tool = self.mount.program().arg("attach").arg(format!("s3://{bucket}")).arg(self.mounted(""));
         tool.args(["--endpoint", &self.server.endpoint()]).args(more)
     }
 
     /// A path in the attached directory.
-    fn here(&self, name: &str) -> PathBuf {
+    fn mounted(&self, name: &str) -> PathBuf {
         let data = self.mount.point().join("data");
         if name.is_empty() { data } else { data.join(name) }
     }
 
     /// The corresponding path in the server's directory.
-    fn there(&self, name: &str) -> PathBuf {
-        self.server.folder().join("bucket/shared").join(name)
+    fn in_bucket(&self, name: &str) -> PathBuf {
+        self.server.dir().join("bucket/shared").join(name)
     }
 
     fn finish(mut self) -> Check {
-        self.mount.program().arg("detach").arg(self.here("")).ok()?;
+        self.mount.program().arg("detach").arg(self.mounted("")).ok()?;
         self.mount.stop()?;
         self.mount.check_log()?;
         self.mount.fsck()
@@ -127,30 +127,30 @@ fn limits(lab: &Lab) -> Check {
         );
         let content = Random::new(bench.seed).bytes(3 * RATE as usize);
         let name = round.replace(' ', "-");
-        let began = Instant::now();
-        fs::write(bench.here(&name), &content)?;
-        let up = began.elapsed().as_secs_f64();
-        expect(&bench.there(&name), &content)?;
-        let began = Instant::now();
+        let start_time = Instant::now();
+        fs::write(bench.mounted(&name), &content)?;
+        let up = start_time.elapsed().as_secs_f64();
+        expect(&bench.in_bucket(&name), &content)?;
+        let start_time = Instant::now();
         // This reads from the bucket: the written pages belonged to a descriptor that is closed.
-        expect(&bench.here(&name), &content)?;
-        let down = began.elapsed().as_secs_f64();
+        expect(&bench.mounted(&name), &content)?;
+        let down = start_time.elapsed().as_secs_f64();
         println!("        {round}: 12 MiB took {up:.1} s up, {down:.1} s down");
         ensure!(up > 2.4 && down > 2.0, "{round}: an upload limited to 3 s took {up} s, the download {down} s");
         if round == "attached" {
             bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
             bench.mount.ended()?;
             bench.mount.start()?;
-            wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
+            wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
         }
     }
-    let set = |limits: &[&str]| bench.mount.program().args(["store", "set"]).arg(bench.here("")).args(limits).run();
+    let set = |limits: &[&str]| bench.mount.program().args(["store", "set"]).arg(bench.mounted("")).args(limits).run();
     let said = set(&["--download-limit", "none", "--max-requests", "7"])?;
     ensure!(said.code == 0 && said.out.contains("7 requests, 4 MiB/s up"), "{said:?}");
-    let began = Instant::now();
-    fs::write(bench.there("unlimited"), vec![7; 6 * RATE as usize])?;
-    expect(&bench.here("unlimited"), &vec![7; 6 * RATE as usize])?;
-    ensure!(began.elapsed() < std::time::Duration::from_secs(5), "the limit of 4 MiB a second still applies");
+    let start_time = Instant::now();
+    fs::write(bench.in_bucket("unlimited"), vec![7; 6 * RATE as usize])?;
+    expect(&bench.mounted("unlimited"), &vec![7; 6 * RATE as usize])?;
+    ensure!(start_time.elapsed() < std::time::Duration::from_secs(5), "the limit of 4 MiB a second still applies");
     let refused = bench
         .mount
         .program()
@@ -168,7 +168,7 @@ fn counted(bench: &Fixture) -> Check {
     let ask = |name: &str| bench.mount.program().arg(name).arg(bench.mount.point()).ok();
     ensure!(attachment_number(bench, "/store/gets")? > 0, "status shows no requests");
     let metrics = ask("metrics")?;
-    let label = format!("store=\"{}\",operation=\"get\"", bench.here("").display());
+    let label = format!("store=\"{}\",operation=\"get\"", bench.mounted("").display());
     let line = metrics.lines().find(|line| line.contains(&label)).unwrap_or_default();
     let gets: Option<f64> = line.rsplit(' ').next().and_then(|number| number.parse().ok());
     ensure!(gets.is_some_and(|gets| gets >= 3.0), "metrics show no requests: {line:?}");
@@ -183,7 +183,7 @@ fn credentials(lab: &Lab) -> Check {
     let file = bench.mount.data().with_extension("keys");
     fs::write(&file, format!("[work]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"))?;
     let from = file.to_string_lossy().into_owned();
-    fs::write(bench.there("first"), "first")?;
+    fs::write(bench.in_bucket("first"), "first")?;
     let region = ["--region", "us-east-1"];
     let refused = |more: &[&str], says: &str| -> Check {
         let said = bench.attach("bucket/shared", more).args(region).run()?;
@@ -194,14 +194,14 @@ fn credentials(lab: &Lab) -> Check {
     refused(&["--credentials-file", "/nowhere"], "can't be read")?;
     refused(&["--credentials-file", &from], "[default]")?;
     bench.attach("bucket/shared", &["--credentials-file", &from, "--profile", "work"]).args(region).ok()?;
-    expect(&bench.here("first"), b"first")?;
+    expect(&bench.mounted("first"), b"first")?;
     let remembered = fs::read_to_string(bench.mount.data().join("attachments.json"))?;
     ensure!(remembered.contains(&from) && !remembered.contains(secret), "{remembered}");
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.ended()?;
     bench.mount.start()?;
-    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
-    expect(&bench.here("first"), b"first")?;
+    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
+    expect(&bench.mounted("first"), b"first")?;
     bench.finish()
 }
 
@@ -229,8 +229,8 @@ fn is_listed(bench: &Fixture, at: &Path) -> Check<bool> {
     Ok(attachments(bench)?.iter().any(is_match))
 }
 
-fn names(folder: &Path) -> Check<Vec<String>> {
-    let mut names: Vec<String> = fs::read_dir(folder)?
+fn names(dir: &Path) -> Check<Vec<String>> {
+    let mut names: Vec<String> = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
         .collect::<Result<_, _>>()?;
     names.sort();
@@ -245,30 +245,30 @@ fn expect(path: &Path, content: &[u8]) -> Check {
 
 fn here_and_there(lab: &Lab) -> Check {
     let bench = Fixture::attached(lab)?;
-    expect(&bench.here("first"), b"first")?;
-    let shell = |line: &str| Tool::shell(line).within(bench.here("")).ok();
+    expect(&bench.mounted("first"), b"first")?;
+    let shell = |line: &str| Tool::shell(line).within(bench.mounted("")).ok();
     shell("echo one > a; echo two >> a; mkdir -p d/e; cp a d/e/b; mv a c; truncate -s 3 d/e/b")?;
-    ensure!(names(&bench.here(""))? == ["c", "d", "first"], "{:?}", names(&bench.here(""))?);
-    ensure!(!bench.there("a").exists(), "the old name still exists");
-    expect(&bench.there("c"), b"one\ntwo\n")?;
-    expect(&bench.there("d/e/b"), b"one")?;
-    let mut file = fs::File::options().read(true).write(true).open(bench.here("c"))?;
+    ensure!(names(&bench.mounted(""))? == ["c", "d", "first"], "{:?}", names(&bench.mounted(""))?);
+    ensure!(!bench.in_bucket("a").exists(), "the old name still exists");
+    expect(&bench.in_bucket("c"), b"one\ntwo\n")?;
+    expect(&bench.in_bucket("d/e/b"), b"one")?;
+    let mut file = fs::File::options().read(true).write(true).open(bench.mounted("c"))?;
     file.seek(SeekFrom::Start(4))?;
     file.write_all(b"TWO")?;
     file.sync_all()?;
-    expect(&bench.there("c"), b"one\nTWO\n")?;
+    expect(&bench.in_bucket("c"), b"one\nTWO\n")?;
     drop(file);
     shell("mv d f; test ! -e d; set -C; ! echo x > c; rmdir f && exit 1; rm f/e/b; rmdir f/e f")?;
-    ensure!(!bench.there("f/e/b").exists() && names(&bench.here(""))? == ["c", "first"], "something is left");
+    ensure!(!bench.in_bucket("f/e/b").exists() && names(&bench.mounted(""))? == ["c", "first"], "something is left");
     shell(
         "mkdir empty; python3 -c 'import os; f=os.open(\"x\", os.O_CREAT|os.O_EXCL|os.O_WRONLY); os.write(f,b\"x\"); os.close(f)'; mv -n c first; rm x; rmdir empty",
     )?;
-    expect(&bench.there("first"), b"first")?;
-    fs::create_dir(bench.here("marked"))?;
-    ensure!(bench.there("marked").is_dir(), "an empty directory has no marker");
-    fs::remove_dir(bench.here("marked"))?;
-    ensure!(!bench.there("marked").exists(), "the marker is left");
-    ensure!(fs::hard_link(bench.here("c"), bench.here("l")).is_err(), "a hard link was made");
+    expect(&bench.in_bucket("first"), b"first")?;
+    fs::create_dir(bench.mounted("marked"))?;
+    ensure!(bench.in_bucket("marked").is_dir(), "an empty directory has no marker");
+    fs::remove_dir(bench.mounted("marked"))?;
+    ensure!(!bench.in_bucket("marked").exists(), "the marker is left");
+    ensure!(fs::hard_link(bench.mounted("c"), bench.mounted("l")).is_err(), "a hard link was created");
     shell(
         "cp -p c p; rm p; git init -q g; cd g; git -c user.name=n -c user.email=e commit -q --allow-empty -m m; git fsck",
     )?;
@@ -277,19 +277,19 @@ fn here_and_there(lab: &Lab) -> Check {
 
 fn elsewhere(lab: &Lab) -> Check {
     let bench = Fixture::attached(lab)?;
-    expect(&bench.here("first"), b"first")?;
-    ensure!(!bench.here("new/file").exists(), "the file is visible before it exists");
-    fs::create_dir(bench.there("new"))?;
-    fs::write(bench.there("new/file"), "new")?;
-    fs::write(bench.there("first"), "another")?;
-    wait_until("the new file is seen", TIMEOUT, || Ok(bench.here("new/file").exists()))?;
-    expect(&bench.here("new/file"), b"new")?;
+    expect(&bench.mounted("first"), b"first")?;
+    ensure!(!bench.mounted("new/file").exists(), "the file is visible before it exists");
+    fs::create_dir(bench.in_bucket("new"))?;
+    fs::write(bench.in_bucket("new/file"), "new")?;
+    fs::write(bench.in_bucket("first"), "another")?;
+    wait_until("the new file is seen", TIMEOUT, || Ok(bench.mounted("new/file").exists()))?;
+    expect(&bench.mounted("new/file"), b"new")?;
     wait_until("the changed file is seen", TIMEOUT, || {
-        Ok(fs::read(bench.here("first")).is_ok_and(|read| read == b"another"))
+        Ok(fs::read(bench.mounted("first")).is_ok_and(|read| read == b"another"))
     })?;
-    fs::remove_file(bench.there("first"))?;
-    wait_until("the file is gone", TIMEOUT, || Ok(!bench.here("first").exists()))?;
-    ensure!(names(&bench.here(""))? == ["new"], "{:?}", names(&bench.here(""))?);
+    fs::remove_file(bench.in_bucket("first"))?;
+    wait_until("the file is gone", TIMEOUT, || Ok(!bench.mounted("first").exists()))?;
+    ensure!(names(&bench.mounted(""))? == ["new"], "{:?}", names(&bench.mounted(""))?);
     bench.finish()
 }
 
@@ -300,11 +300,11 @@ fn copies(lab: &Lab) -> Check {
         .within(&point)
         .ok()?;
     let large = Random::new(bench.seed).bytes(100 << 20);
-    fs::write(bench.here("large"), &large)?;
-    expect(&bench.there("large"), &large)?;
-    fs::write(bench.there("other"), &large)?;
+    fs::write(bench.mounted("large"), &large)?;
+    expect(&bench.in_bucket("large"), &large)?;
+    fs::write(bench.in_bucket("other"), &large)?;
     let mut read = Vec::new();
-    fs::File::open(bench.here("other"))?.read_to_end(&mut read)?;
+    fs::File::open(bench.mounted("other"))?.read_to_end(&mut read)?;
     ensure!(read == large, "a large file has wrong content");
     bench.finish()
 }
@@ -314,21 +314,21 @@ fn refusals(lab: &Lab) -> Check {
     let refused = |tool: Tool, says: &str| -> Check {
         let ended = tool.run()?;
         ensure!(ended.code != 0 && ended.err.contains(says) && ended.err.lines().count() == 1, "{:?}", ended.err);
-        ensure!(!is_mount_point(&bench.here(""))?, "something is mounted");
+        ensure!(!is_mount_point(&bench.mounted(""))?, "something is mounted");
         Ok(())
     };
     refused(bench.attach("nobody", &[]), "there is no such bucket")?;
-    refused(bench.mount.program().args(["attach", "ftp://b"]).arg(bench.here("")), "")
+    refused(bench.mount.program().args(["attach", "ftp://b"]).arg(bench.mounted("")), "")
         .or_else(|stop| if stop.reason().contains("scheme") { Ok(()) } else { Err(stop) })?;
-    refused(bench.mount.program().arg("detach").arg(bench.here("")), "no bucket is attached")?;
+    refused(bench.mount.program().arg("detach").arg(bench.mounted("")), "no bucket is attached")?;
     bench.attach("bucket/shared", &["--read-only"]).ok()?;
-    match fs::write(bench.here("x"), "x") {
+    match fs::write(bench.mounted("x"), "x") {
         Ok(()) => fail!("a read-only bucket was written to"),
         Err(error) => ensure!(error.raw_os_error() == Some(30), "{error}"),
     }
     // Commands that apply only to the volume's own files say so.
     for command in [&["flush"][..], &["du", "--cached"], &["place"], &["evict"], &["fsck"]] {
-        let said = bench.mount.program().args(command).arg(bench.here("")).run()?;
+        let said = bench.mount.program().args(command).arg(bench.mounted("")).run()?;
         ensure!(said.code != 0 && said.err.contains("in the bucket that is attached"), "{command:?}: {said:?}");
     }
     bench.finish()
@@ -336,16 +336,16 @@ fn refusals(lab: &Lab) -> Check {
 
 fn away(lab: &Lab) -> Check {
     let mut bench = Fixture::attached(lab)?;
-    fs::write(bench.there("second"), "second")?;
+    fs::write(bench.in_bucket("second"), "second")?;
     bench.server.stop()?;
     let started = Instant::now();
-    match fs::read(bench.here("second")) {
+    match fs::read(bench.mounted("second")) {
         Ok(_) => fail!("a read succeeded without the server"),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "not EIO: {error}"),
     }
-    ensure!(fs::write(bench.here("third"), "third").is_err(), "a write succeeded without the server");
+    ensure!(fs::write(bench.mounted("third"), "third").is_err(), "a write succeeded without the server");
     ensure!(started.elapsed() < TIMEOUT, "the errors took {:?}", started.elapsed());
-    let path = bench.here("first");
+    let path = bench.mounted("first");
     let reader = std::thread::spawn(move || fs::metadata(path).is_ok());
     let started = Instant::now();
     for i in 0..20 {
@@ -354,28 +354,28 @@ fn away(lab: &Lab) -> Check {
     ensure!(started.elapsed() < PROMPT, "the volume's own files took {:?}", started.elapsed());
     ensure!(reader.join().is_ok(), "the reader panicked");
     bench.server.resume()?;
-    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("second")).is_ok()))?;
-    expect(&bench.here("second"), b"second")?;
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.mounted("second")).is_ok()))?;
+    expect(&bench.mounted("second"), b"second")?;
     // Mounting also works without the server.
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.take_daemon()?.wait()?;
     bench.server.stop()?;
     bench.mount.start()?;
-    wait_until("it is attached", TIMEOUT, || is_mount_point(&bench.here("")))?;
-    ensure!(fs::read(bench.here("second")).is_err(), "a read succeeded without the server");
+    wait_until("it is attached", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
+    ensure!(fs::read(bench.mounted("second")).is_err(), "a read succeeded without the server");
     bench.server.resume()?;
-    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("second")).is_ok()))?;
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.mounted("second")).is_ok()))?;
     bench.listens()?;
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.take_daemon()?.wait()?;
-    ensure!(!is_mount_point(&bench.here(""))?, "the attached bucket is still mounted");
+    ensure!(!is_mount_point(&bench.mounted(""))?, "the attached bucket is still mounted");
     bench.mount.fsck()
 }
 
 fn silent(lab: &Lab) -> Check {
     let bench = Fixture::attached(lab)?;
     bench.server.signal(rustix::process::Signal::STOP)?;
-    let path = bench.here("first");
+    let path = bench.mounted("first");
     let reader = std::thread::spawn(move || fs::read(path));
     let started = Instant::now();
     for i in 0..20 {
@@ -387,7 +387,7 @@ fn silent(lab: &Lab) -> Check {
     bench.server.signal(rustix::process::Signal::CONT)?;
     ensure!(took < PROMPT, "the volume's own files took {took:?}");
     ensure!(matches!(read, Ok(Err(_))) && failed_after < TIMEOUT, "a read ended after {failed_after:?}");
-    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.here("first")).is_ok()))?;
+    wait_until("the bucket is back", TIMEOUT, || Ok(fs::read(bench.mounted("first")).is_ok()))?;
     bench.finish()
 }
 
@@ -413,9 +413,9 @@ assert open('m', 'rb').read() == want
 f = open('gone', 'wb'); f.write(b'x'); os.unlink('gone'); f.close()
 open('../want', 'wb').write(want)
 ";
-    Tool::python(program).within(bench.here("")).ok()?;
-    expect(&bench.there("m"), &fs::read(bench.mount.point().join("want"))?)?;
-    ensure!(!bench.there("gone").exists(), "an unlinked file was stored");
+    Tool::python(program).within(bench.mounted("")).ok()?;
+    expect(&bench.in_bucket("m"), &fs::read(bench.mount.point().join("want"))?)?;
+    ensure!(!bench.in_bucket("gone").exists(), "an unlinked file was stored");
     bench.finish()
 }
 
@@ -427,13 +427,13 @@ fn killed(lab: &Lab) -> Check {
     bench.mount.start()?;
     // Until then, Linux may still answer from the dead mount's cache.
     wait_until("it is attached again", TIMEOUT, || {
-        Ok(is_mount_point(&bench.here(""))? && fs::read(bench.here("first")).is_ok())
+        Ok(is_mount_point(&bench.mounted(""))? && fs::read(bench.mounted("first")).is_ok())
     })?;
-    expect(&bench.here("first"), b"first")?;
+    expect(&bench.mounted("first"), b"first")?;
     bench.listens()?;
-    ensure!(is_listed(&bench, &bench.here(""))?, "status does not list the attachment");
+    ensure!(is_listed(&bench, &bench.mounted(""))?, "status does not list the attachment");
     let table = fs::read_to_string("/proc/self/mounts")?;
-    let point = bench.here("").to_string_lossy().into_owned();
+    let point = bench.mounted("").to_string_lossy().into_owned();
     let count = table.lines().filter(|line| line.split(' ').nth(1) == Some(point.as_str())).count();
     ensure!(count == 1, "{count} mounts are on the attached directory");
     bench.finish()
@@ -451,7 +451,7 @@ fn moved(lab: &Lab) -> Check {
         bench.mount.start()?;
         bench.listens()
     };
-    fs::write(bench.there("first"), "first")?;
+    fs::write(bench.in_bucket("first"), "first")?;
     fs::create_dir_all(&old)?;
     let url = ["--endpoint", &bench.server.endpoint()].map(str::to_owned);
     bench.mount.program().args(["attach", "s3://bucket/shared"]).arg(&old).args(&url).ok()?;
@@ -502,17 +502,17 @@ fn moved(lab: &Lab) -> Check {
 fn many(lab: &Lab) -> Check {
     const FILES: usize = 2500;
     let bench = Fixture::attached(lab)?;
-    fs::create_dir(bench.there("many"))?;
+    fs::create_dir(bench.in_bucket("many"))?;
     for i in 0..FILES {
-        fs::write(bench.there(&format!("many/{i:05}")), "")?;
+        fs::write(bench.in_bucket(&format!("many/{i:05}")), "")?;
     }
-    wait_until("the directory is seen", TIMEOUT, || Ok(bench.here("many").exists()))?;
-    let listed = names(&bench.here("many"))?;
-    ensure!(listed == names(&bench.there("many"))?, "{} names of {FILES} are listed", listed.len());
+    wait_until("the directory is seen", TIMEOUT, || Ok(bench.mounted("many").exists()))?;
+    let listed = names(&bench.mounted("many"))?;
+    ensure!(listed == names(&bench.in_bucket("many"))?, "{} names of {FILES} are listed", listed.len());
     // All these keys sort before the directory `log` in a listing.
-    (0..1100).try_for_each(|i| fs::write(bench.there(&format!("log.{i}")), ""))?;
-    fs::create_dir(bench.there("log"))?;
-    fs::write(bench.there("log/a"), "a")?;
-    expect(&bench.here("log/a"), b"a")?;
+    (0..1100).try_for_each(|i| fs::write(bench.in_bucket(&format!("log.{i}")), ""))?;
+    fs::create_dir(bench.in_bucket("log"))?;
+    fs::write(bench.in_bucket("log/a"), "a")?;
+    expect(&bench.mounted("log/a"), b"a")?;
     bench.finish()
 }

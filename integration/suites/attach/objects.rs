@@ -11,7 +11,7 @@ use nexus_harness::mount::is_mount_point;
 use nexus_harness::s3::KEYS;
 use nexus_harness::tool::{Tool, wait_until};
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("editing and renaming keep headers and metadata", headers),
@@ -38,7 +38,7 @@ fn headers(lab: &Lab) -> Check {
         ("head -c 9M /dev/zero | tee b.txt > /dev/null", "b.txt", &KEPT),
         ("echo new > page.html", "page.html", &["content-type: text/html"]),
     ] {
-        Tool::shell(line).within(bench.here("")).ok()?;
+        Tool::shell(line).within(bench.mounted("")).ok()?;
         let head = request(&bench, key).arg("-I").ok()?;
         ensure!(wanted.iter().all(|header| head.lines().any(|found| found == *header)), "after {line}: {head}");
     }
@@ -68,12 +68,12 @@ assert stored('final') == 'half'
 subprocess.run(['printf', ' and rest'], stdout=f)
 os.close(f)
 ";
-    Tool::python(program).within(bench.here("")).env("THERE", bench.there("")).ok()?;
+    Tool::python(program).within(bench.mounted("")).env("THERE", bench.in_bucket("")).ok()?;
     // Detaching waits for the upload that began at RELEASE.
-    bench.mount.program().arg("detach").arg(bench.here("")).ok()?;
-    expect(&bench.there("final"), b"half and rest")?;
+    bench.mount.program().arg("detach").arg(bench.mounted("")).ok()?;
+    expect(&bench.in_bucket("final"), b"half and rest")?;
     bench.attach("bucket/shared", &[]).ok()?;
-    Tool::shell("echo copied > ../source; cp ../source copy").within(bench.here("")).ok()?;
+    Tool::shell("echo copied > ../source; cp ../source copy").within(bench.mounted("")).ok()?;
     let puts = attachment_number(&bench, "/store/puts")?;
     ensure!(puts == 1, "cp uploaded {puts} times instead of once");
     bench.finish()
@@ -85,19 +85,19 @@ fn remounted(lab: &Lab) -> Check {
     bench.attach(&format!("bucket/shared/{PREFIX}"), &["--keep-mtime"]).ok()?;
     let copy = "mkdir source; echo a > source/a.txt; touch -d @1000000000.5 source/a.txt; rsync -a source/ data/";
     Tool::shell(copy).within(bench.mount.point()).ok()?;
-    expect(&bench.there(PREFIX).join("a.txt"), b"a\n")?;
+    expect(&bench.in_bucket(PREFIX).join("a.txt"), b"a\n")?;
     bench.mount.program().arg("umount").arg(bench.mount.point()).ok()?;
     bench.mount.ended()?;
-    (0..300).try_for_each(|number| fs::write(bench.there(PREFIX).join(number.to_string()), ""))?;
+    (0..300).try_for_each(|number| fs::write(bench.in_bucket(PREFIX).join(number.to_string()), ""))?;
     bench.mount.start()?;
-    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
-    let entries = fs::read_dir(bench.here(""))?.collect::<Result<Vec<_>, _>>()?;
+    wait_until("the bucket is attached again", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
+    let entries = fs::read_dir(bench.mounted(""))?.collect::<Result<Vec<_>, _>>()?;
     ensure!(entries.len() == 301, "{} entries are listed", entries.len());
     for entry in entries.iter().step_by(50) {
         ensure!(entry.ino() == entry.metadata()?.ino(), "d_ino is not st_ino for {entry:?}");
     }
     drop(entries);
-    let file = fs::metadata(bench.here("a.txt"))?;
+    let file = fs::metadata(bench.mounted("a.txt"))?;
     ensure!((file.mtime(), file.mtime_nsec()) == (1_000_000_000, 500_000_000), "the time is {}", file.mtime());
     bench.listens()?;
     bench.finish()

@@ -14,7 +14,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::mount::{is_mount_point, signal};
 use nexus_harness::tool::{Tool, wait_until};
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a file closed while the server is down is uploaded later", kept),
@@ -26,20 +26,21 @@ pub fn cases() -> Vec<Case> {
 
 fn kept(lab: &Lab) -> Check {
     let mut bench = Fixture::new(lab)?;
-    fs::write(bench.there("first"), "first")?;
+    fs::write(bench.in_bucket("first"), "first")?;
     bench.attach("bucket/shared", &["--refresh", "60"]).ok()?;
-    expect(&bench.here("first"), b"first")?;
+    expect(&bench.mounted("first"), b"first")?;
     bench.server.stop()?;
     // Write from a separate process: this one's children would block when they close the inherited file.
-    let said = Tool::shell("printf late | tee first").within(bench.here("")).run()?;
+    let said = Tool::shell("printf late | tee first").within(bench.mounted("")).run()?;
     ensure!(said.err.contains("Input/output error"), "close did not report the failed upload: {said:?}");
     bench.mount.kill()?;
     bench.mount.start()?;
-    wait_until("it is attached again", TIMEOUT, || is_mount_point(&bench.here("")))?;
-    expect(&bench.here("first"), b"late")?;
-    let pending = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(bench.here("first")).ok()?;
+    wait_until("it is attached again", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
+    expect(&bench.mounted("first"), b"late")?;
+    let pending =
+        Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(bench.mounted("first")).ok()?;
     ensure!(pending == "4", "{pending} bytes are reported as pending");
-    let refused = bench.mount.program().arg("detach").arg(bench.here("")).run()?;
+    let refused = bench.mount.program().arg("detach").arg(bench.mounted("")).run()?;
     ensure!(refused.code != 0 && refused.err.contains("--discard"), "{refused:?}");
     let left = bench.mount.program().arg("umount").arg(bench.mount.point()).run()?;
     ensure!(left.code == 0 && left.err.contains("1 file pending upload"), "{left:?}");
@@ -48,7 +49,7 @@ fn kept(lab: &Lab) -> Check {
     ensure!(waits(&bench)?, "status does not report the pending file");
     bench.server.resume()?;
     wait_until("it is stored", TIMEOUT, || Ok(!waits(&bench)?))?;
-    expect(&bench.there("first"), b"late")?;
+    expect(&bench.in_bucket("first"), b"late")?;
     bench.finish()
 }
 
@@ -66,7 +67,7 @@ fn killed(lab: &Lab) -> Check {
              print(flush=True); os.read(0, 1); print(flush=True); {call}"
         );
         let mut python = Command::new("python3");
-        python.args(["-c", &program]).current_dir(bench.here(""));
+        python.args(["-c", &program]).current_dir(bench.mounted(""));
         let mut child = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let Some(mut lines) = child.stdout.take().map(|out| BufReader::new(out).lines()) else { fail!("no stdout") };
         lines.next();
@@ -77,52 +78,52 @@ fn killed(lab: &Lab) -> Check {
         wait_until("the program waits", PROMPT, || Ok(fs::read_to_string(&stat)?.contains(") S ")))
             .during(format!("{call}: {:?}", fs::read_to_string(&stat)))?;
         signal(child.id(), Signal::TERM)?;
-        wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
+        wait_until("the program has exited", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
         bench.server.signal(Signal::CONT)?;
         wait_until("its pending change is uploaded", TIMEOUT, || Ok(!waits(&bench)?))?;
     }
-    ["a", "b", "d"].iter().try_for_each(|name| expect(&bench.there(name), b"new"))?;
+    ["a", "b", "d"].iter().try_for_each(|name| expect(&bench.in_bucket(name), b"new"))?;
     bench.finish()
 }
 
 fn beside(lab: &Lab) -> Check {
     let bench = Fixture::attached(lab)?;
     let limit =
-        |rate| bench.mount.program().args(["store", "set"]).arg(bench.here("")).args(["--upload-limit", rate]).ok();
-    let shell = |line: &str| Tool::shell(line).within(bench.here("")).ok();
+        |rate| bench.mount.program().args(["store", "set"]).arg(bench.mounted("")).args(["--upload-limit", rate]).ok();
+    let shell = |line: &str| Tool::shell(line).within(bench.mounted("")).ok();
 
     limit("200K")?;
     let took = std::thread::scope(|scope| -> Check<_> {
         // Write from a separate process: this one's children would also close the file.
-        let write = Tool::python("with open('large', 'wb') as f: f.write(bytes(6 << 20))").within(bench.here(""));
+        let write = Tool::python("with open('large', 'wb') as f: f.write(bytes(6 << 20))").within(bench.mounted(""));
         let writer = scope.spawn(|| write.ok());
         wait_until("the upload has begun", TIMEOUT, || Ok(attachment_number(&bench, "/store/puts")? == 1))?;
-        let began = Instant::now();
+        let start_time = Instant::now();
         shell("head -c 1 large; mv first second; cat second; echo x > third; rm third")?;
-        let took = began.elapsed();
+        let took = start_time.elapsed();
         limit("none")?;
         ensure!(matches!(writer.join(), Ok(Ok(_))), "the large file was not stored");
         Ok(took)
     })?;
     ensure!(took < 2 * PROMPT, "other files waited {took:?} for an upload of 30 s");
-    expect(&bench.there("large"), &vec![0; 6 << 20])?;
+    expect(&bench.in_bucket("large"), &vec![0; 6 << 20])?;
     bench.finish()
 }
 
 fn denied(lab: &Lab) -> Check {
     let reader = [("AWS_ACCESS_KEY_ID", "nexus-reader"), ("AWS_SECRET_ACCESS_KEY", "nexus-reader")];
     let bench = Fixture::with_variables(lab, &reader)?;
-    fs::write(bench.there("first"), "first")?;
+    fs::write(bench.in_bucket("first"), "first")?;
     bench.attach("bucket/shared", &["--refresh", "0"]).ok()?;
     for line in ["rm first", "mkdir d", "mv first second", "echo x | tee first"] {
-        let said = Tool::shell(line).within(bench.here("")).run()?;
+        let said = Tool::shell(line).within(bench.mounted("")).run()?;
         ensure!(said.err.contains("Permission denied"), "{line}: {said:?}");
     }
-    expect(&bench.there("first"), b"first")?;
-    expect(&bench.here("first"), b"x\n")?;
+    expect(&bench.in_bucket("first"), b"first")?;
+    expect(&bench.mounted("first"), b"x\n")?;
     ensure!(waits(&bench)?, "status does not report the refused file");
-    bench.mount.program().args(["detach", "--discard"]).arg(bench.here("")).ok()?;
+    bench.mount.program().args(["detach", "--discard"]).arg(bench.mounted("")).ok()?;
     bench.attach("bucket/shared", &[]).ok()?;
-    expect(&bench.here("first"), b"first")?;
+    expect(&bench.mounted("first"), b"first")?;
     bench.finish()
 }

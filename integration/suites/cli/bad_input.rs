@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use super::sandbox::{Ended, PROGRAM, Sandbox};
 
 /// The modes and contents of everything under a directory.
-fn read_tree(folder: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+fn read_tree(dir: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
     let mut read_tree = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap().flatten() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).unwrap().flatten() {
             let metadata = entry.metadata().unwrap();
             let mut content = Vec::new();
             if metadata.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             } else if metadata.is_file() {
                 fs::File::open(entry.path()).unwrap().read_to_end(&mut content).unwrap();
             }
@@ -277,7 +277,7 @@ fn is_refused(sandbox: &Sandbox, name: &str, harm: Harm, message: &[&str]) {
 /// redb and the WAL write when they open.
 fn is_bookkeeping(harm: &str, name: &Path) -> bool {
     let redb = !harm.starts_with("redb") && name.ends_with("root.redb");
-    let log = harm.starts_with("segment") && name.parent().is_some_and(|folder| folder.ends_with("log"));
+    let log = harm.starts_with("segment") && name.parent().is_some_and(|dir| dir.ends_with("log"));
     redb || log || name.ends_with("LOCK") || name.ends_with("daemon.log")
 }
 
@@ -349,8 +349,8 @@ fn flip(path: &Path, offset: u64) {
 }
 
 /// The largest file with this suffix under a directory.
-fn largest(folder: &Path, suffix: &str) -> PathBuf {
+fn largest(dir: &Path, suffix: &str) -> PathBuf {
     let files =
-        read_tree(folder).into_iter().filter(|(path, _)| path.is_file() && path.to_string_lossy().ends_with(suffix));
+        read_tree(dir).into_iter().filter(|(path, _)| path.is_file() && path.to_string_lossy().ends_with(suffix));
     files.max_by_key(|(path, _)| fs::metadata(path).unwrap().len()).expect("a file to harm").0
 }

@@ -100,12 +100,12 @@ fn gc_frees_disk_space() {
 /// The disk space that content uses, in bytes.
 fn content_bytes(sandbox: &Sandbox) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let mut folders: Vec<PathBuf> = vec![sandbox.at("d/segments"), sandbox.at("d/blobs")];
+    let mut dirs: Vec<PathBuf> = vec![sandbox.at("d/segments"), sandbox.at("d/blobs")];
     let mut bytes = 0;
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap().flatten() {
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).unwrap().flatten() {
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => folders.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => dirs.push(entry.path()),
                 Ok(metadata) => bytes += metadata.blocks() * 512,
                 Err(_) => {}
             }

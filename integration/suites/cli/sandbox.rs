@@ -130,14 +130,14 @@ impl Drop for Sandbox {
         for (target, _, _) in mounts().iter().rev().filter(|(target, _, _)| target.starts_with(self.path())) {
             let _ = rustix::mount::unmount(target, UnmountFlags::DETACH);
         }
-        let mut folders = vec![self.path().to_owned()];
-        while let Some(folder) = folders.pop() {
-            if let Some(pid) = daemon_of(&folder) {
+        let mut dirs = vec![self.path().to_owned()];
+        while let Some(dir) = dirs.pop() {
+            if let Some(pid) = daemon_of(&dir) {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
                 wait_for("the daemon's end", || !is_alive(pid));
             }
-            let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-            folders.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|e| e.path()));
+            let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+            dirs.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|e| e.path()));
         }
     }
 }
@@ -168,9 +168,9 @@ pub fn is_alive(pid: Pid) -> bool {
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
 }
 
-/// The daemon whose data directory is `folder`, if it runs the program under test.
-fn daemon_of(folder: &Path) -> Option<Pid> {
-    let text = fs::read_to_string(folder.join("LOCK")).ok()?;
+/// The daemon whose data directory is `dir`, if it runs the program under test.
+fn daemon_of(dir: &Path) -> Option<Pid> {
+    let text = fs::read_to_string(dir.join("LOCK")).ok()?;
     let pid = text.lines().find_map(|line| line.strip_prefix("pid ")?.parse().ok()).and_then(Pid::from_raw)?;
     let exe = fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero())).ok()?;
     (exe.file_name() == Path::new(PROGRAM).file_name() && is_alive(pid)).then_some(pid)

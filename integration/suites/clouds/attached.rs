@@ -14,7 +14,7 @@ pub fn behaves_like_a_directory(lab: &Lab, cloud: Cloud) -> Check {
     let server = Emulator::start(lab, cloud, &scratch)?;
     let mut mount = server.with_credentials(lab.mount_on(&scratch.path().join("data"), &scratch)?);
     mount.start()?;
-    let (point, model) = (mount.point().to_owned(), scratch.folder("model")?);
+    let (point, model) = (mount.point().to_owned(), scratch.subdir("model")?);
     for (name, refresh) in [("one", "60"), ("two", "0")] {
         fs::create_dir(point.join(name))?;
         let attach = mount.program().args(["attach", &server.url("files")]).arg(point.join(name));

@@ -61,25 +61,25 @@ pub struct Emulator {
     cloud: Cloud,
     port: u16,
     process: Child,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Emulator {
     /// Starts a server that keeps its state in `scratch`.
     pub fn start(lab: &Lab, cloud: Cloud, scratch: &Scratch) -> Check<Emulator> {
-        let folder = scratch.folder(cloud.scheme())?;
-        let log = folder.join("log");
+        let dir = scratch.subdir(cloud.scheme())?;
+        let log = dir.join("log");
         let port = nexus_harness::ports::own()?;
         let mut command = match cloud {
-            Cloud::Gcs => gcs(&folder, port)?,
-            Cloud::Azure => azurite(lab, &folder, port)?,
-            Cloud::Minio => minio(lab, &folder, port),
+            Cloud::Gcs => gcs(&dir, port)?,
+            Cloud::Azure => azurite(lab, &dir, port)?,
+            Cloud::Minio => minio(lab, &dir, port),
         };
         let words = File::create(&log)?;
         command.stdin(Stdio::piped()).stdout(words.try_clone()?).stderr(words);
         let name = command.get_program().to_owned();
         let process = command.spawn().during(format!("cannot start {}", name.display()))?;
-        let mut emulator = Emulator { cloud, port, process, folder };
+        let mut emulator = Emulator { cloud, port, process, dir };
         wait_until("the server listens", TIMEOUT, || {
             let ended = emulator.process.try_wait()?;
             ensure!(ended.is_none(), "the server exited: {}", fs::read_to_string(&log)?);
@@ -114,7 +114,7 @@ impl Emulator {
     pub fn credentials(&self) -> Vec<(&'static str, String)> {
         match self.cloud {
             Cloud::Gcs => {
-                let file = self.folder.join("account.json");
+                let file = self.dir.join("account.json");
                 vec![("GOOGLE_APPLICATION_CREDENTIALS", file.to_string_lossy().into_owned())]
             }
             Cloud::Azure => account(KEY),
@@ -126,7 +126,7 @@ impl Emulator {
     pub fn wrong_credentials(&self) -> Check<Vec<(&'static str, String)>> {
         match self.cloud {
             Cloud::Gcs => {
-                let file = service_account(&self.folder, "stranger")?;
+                let file = service_account(&self.dir, "stranger")?;
                 Ok(vec![("GOOGLE_APPLICATION_CREDENTIALS", file.to_string_lossy().into_owned())])
             }
             Cloud::Azure => Ok(account(&KEY.replace("Eby8", "Abc8"))),
@@ -149,7 +149,7 @@ impl Emulator {
         let said = match self.cloud {
             Cloud::Gcs => {
                 let found =
-                    Tool::shell("find . -type f -printf '%P %s\\n'").within(self.folder.join("buckets").join(BUCKET));
+                    Tool::shell("find . -type f -printf '%P %s\\n'").within(self.dir.join("buckets").join(BUCKET));
                 found.ok()?
             }
             Cloud::Azure => self.container("list", &[])?,
@@ -168,7 +168,7 @@ impl Emulator {
     /// Deletes an object behind the daemon's back.
     pub fn delete(&self, name: &str) -> Check {
         match self.cloud {
-            Cloud::Gcs => Ok(fs::remove_file(self.folder.join("buckets").join(BUCKET).join(name))?),
+            Cloud::Gcs => Ok(fs::remove_file(self.dir.join("buckets").join(BUCKET).join(name))?),
             Cloud::Azure => self.container("delete", &[name]).map(drop),
             Cloud::Minio => self.bucket("delete", &[name]).map(drop),
         }
@@ -178,7 +178,7 @@ impl Emulator {
     pub fn make_empty(&self, name: &str) -> Check {
         match self.cloud {
             Cloud::Gcs => {
-                let file = self.folder.join("buckets").join(BUCKET).join(name);
+                let file = self.dir.join("buckets").join(BUCKET).join(name);
                 Tool::new("install").args(["-D", "/dev/null"]).arg(file).ok().map(drop)
             }
             Cloud::Azure => self.container("put", &[name]).map(drop),
@@ -217,16 +217,16 @@ fn keys(secret: &str) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn minio(lab: &Lab, folder: &Path, port: u16) -> Command {
+fn minio(lab: &Lab, dir: &Path, port: u16) -> Command {
     let installed = lab.tools.parent().map(|tools| tools.join("minio/bin/minio")).filter(|program| program.exists());
 
     let mut command = Command::new(installed.unwrap_or("minio".into()));
-    command.args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")]).arg(folder.join("data"));
+    command.args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")]).arg(dir.join("data"));
     command.envs([("MINIO_ROOT_USER", MINIO_USER), ("MINIO_ROOT_PASSWORD", MINIO_KEY), ("MINIO_BROWSER", "off")]);
     command
 }
 
-fn azurite(lab: &Lab, folder: &Path, port: u16) -> Check<Command> {
+fn azurite(lab: &Lab, dir: &Path, port: u16) -> Check<Command> {
     let program = match lab.tools.parent() {
         Some(tools) => tools.join("azurite/node_modules/azurite/dist/src/blob/main.js"),
         None => lab.tools.clone(),
@@ -234,15 +234,15 @@ fn azurite(lab: &Lab, folder: &Path, port: u16) -> Check<Command> {
     ensure!(program.exists(), "Azurite is not at {}: `scripts/test clouds` installs it", program.display());
     let mut command = Command::new("node");
     command.arg(program).args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string()]);
-    command.args(["--silent", "--disableTelemetry", "--skipApiVersionCheck", "--location"]).arg(folder);
+    command.args(["--silent", "--disableTelemetry", "--skipApiVersionCheck", "--location"]).arg(dir);
     Ok(command)
 }
 
-fn gcs(folder: &Path, port: u16) -> Check<Command> {
-    service_account(folder, "account")?;
-    let key = folder.join("account.pub");
-    Tool::new("openssl").args(["pkey", "-pubout", "-in"]).arg(folder.join("account.pem")).arg("-out").arg(&key).ok()?;
-    let buckets = folder.join("buckets");
+fn gcs(dir: &Path, port: u16) -> Check<Command> {
+    service_account(dir, "account")?;
+    let key = dir.join("account.pub");
+    Tool::new("openssl").args(["pkey", "-pubout", "-in"]).arg(dir.join("account.pem")).arg("-out").arg(&key).ok()?;
+    let buckets = dir.join("buckets");
     fs::create_dir_all(buckets.join(BUCKET))?;
     let mut command = Command::new("python3");
     command.args(["-c", include_str!("gcs.py")]).arg(buckets).arg(key).arg(port.to_string());
@@ -250,12 +250,12 @@ fn gcs(folder: &Path, port: u16) -> Check<Command> {
 }
 
 /// Writes a service account file with a new key, in the format of Google's console.
-fn service_account(folder: &Path, name: &str) -> Check<PathBuf> {
-    let key = folder.join(format!("{name}.pem"));
+fn service_account(dir: &Path, name: &str) -> Check<PathBuf> {
+    let key = dir.join(format!("{name}.pem"));
     let make = Tool::new("openssl").args(["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048", "-out"]);
     make.arg(&key).ok()?;
     let pem = fs::read_to_string(&key)?;
-    let file = folder.join(format!("{name}.json"));
+    let file = dir.join(format!("{name}.json"));
     let account = serde_json::json!({
         "type": "service_account",
         "private_key_id": "1",

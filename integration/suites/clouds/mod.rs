@@ -21,7 +21,7 @@ use emulator::{Cloud, Emulator};
 /// How long GC may take to remove deleted content from the bucket.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for cloud in [Cloud::Azure, Cloud::Gcs, Cloud::Minio] {

@@ -105,7 +105,7 @@ fn member(lab: &Lab, options: &str, crash: Crash, seed: u64, rounds: u64) -> Che
         fs::write(zone.zone(worker).join("later"), format!("{round}")).during(context())?;
         zone.agree(TIMEOUT)?;
         load.verify(&zone.zone(worker), work, guarantee).during(context())?;
-        for (here, there) in folders(&zone.zone(worker)).iter().zip(folders(&zone.zone(0))) {
+        for (here, there) in dirs(&zone.zone(worker)).iter().zip(dirs(&zone.zone(0))) {
             let differences = tree::differences(&tree::read(here)?, &tree::read(&there)?, |_, _| true);
             ensure!(differences.is_empty(), "{}: another member differs: {differences:?}", context());
         }
@@ -173,14 +173,14 @@ fn power_loss(lab: &Lab, kind: ImageKind, seed: u64, rounds: u64) -> Check {
 /// The expected state of each worker's directory between rounds.
 struct Load {
     random: Random,
-    folders: Vec<Shadow>,
+    dirs: Vec<Shadow>,
 }
 
 type Work = Vec<Vec<Step>>;
 
 impl Load {
     fn new(seed: u64) -> Load {
-        Load { random: Random::new(seed), folders: Vec::new() }
+        Load { random: Random::new(seed), dirs: Vec::new() }
     }
 
     /// Starts the workers and calls `crash` with a function that blocks until it is time to crash. Returns the workers'
@@ -190,10 +190,10 @@ impl Load {
         point: &Path,
         crash: impl FnOnce(&mut dyn FnMut() -> Check) -> Check,
     ) -> Check<Work> {
-        if self.folders.is_empty() {
-            for folder in folders(point) {
-                fs::create_dir(&folder)?;
-                self.folders.push(Shadow::new());
+        if self.dirs.is_empty() {
+            for dir in dirs(point) {
+                fs::create_dir(&dir)?;
+                self.dirs.push(Shadow::new());
             }
             // These directories must survive the first power loss.
             fs::File::open(point)?.sync_all()?;
@@ -202,15 +202,15 @@ impl Load {
         let goal = if self.random.one_in(6) { self.random.below(40) } else { 100 + self.random.below(2500) };
         let seeds: Vec<u64> = (0..WORKERS).map(|_| self.random.next_u64()).collect();
         let (crashed, done) = std::thread::scope(|scope| {
-            let workers: Vec<_> = folders(point)
+            let workers: Vec<_> = dirs(point)
                 .into_iter()
-                .zip(self.folders.clone())
+                .zip(self.dirs.clone())
                 .zip(seeds)
                 .enumerate()
-                .map(|(index, ((folder, shadow), seed))| {
+                .map(|(index, ((dir, shadow), seed))| {
                     let max_bytes = if index == 0 { 500_000 } else { 60_000 };
                     let shared = &shared;
-                    scope.spawn(move || worker::run(&folder, shadow, seed, max_bytes, shared))
+                    scope.spawn(move || worker::run(&dir, shadow, seed, max_bytes, shared))
                 })
                 .collect();
             let mut moment = || {
@@ -242,8 +242,8 @@ impl Load {
     /// Verifies the recovered tree against the workers' histories, and makes it the base of the next round.
     fn verify(&mut self, point: &Path, work: Work, guarantee: Guarantee) -> Check {
         let mut judged = Vec::new();
-        for (index, ((folder, base), steps)) in folders(point).iter().zip(&mut self.folders).zip(work).enumerate() {
-            let found = tree::read(folder)?;
+        for (index, ((dir, base), steps)) in dirs(point).iter().zip(&mut self.dirs).zip(work).enumerate() {
+            let found = tree::read(dir)?;
             let (survived, now) = verdict::verify(base, &steps, &found, guarantee).during(format!("worker {index}"))?;
             *base = now;
             judged.push((steps, survived));
@@ -252,7 +252,7 @@ impl Load {
     }
 }
 
-fn folders(point: &Path) -> Vec<PathBuf> {
+fn dirs(point: &Path) -> Vec<PathBuf> {
     (0..WORKERS).map(|index| point.join(format!("worker{index}"))).collect()
 }
 

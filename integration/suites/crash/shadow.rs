@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn the_model_matches_the_host_file_system() {
         let scratch = Scratch::new(&std::env::temp_dir(), "shadow").unwrap();
-        let root = scratch.folder("w").unwrap();
+        let root = scratch.subdir("w").unwrap();
         let (mut shadow, mut random) = (Shadow::new(), Random::new(11));
         for step in 0..1500 {
             let action = worker::choose(&shadow, &mut random, 100_000);

@@ -82,15 +82,15 @@ fn a_name(random: &mut Random) -> String {
 
 fn propose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Option<Action> {
     let (name, other) = (a_name(random), a_name(random));
-    let folder = format!("d{}", random.below(3));
+    let dir = format!("d{}", random.below(3));
     let parent_is_there =
         |name: &str| name.split_once('/').is_none_or(|(parent, _)| shadow.is(parent) == FileKind::Dir);
     let file = |name: &str| shadow.is(name) == FileKind::File;
     let offset = random.below(max_bytes as u64 / 2) as usize;
     let len = 1 + random.below(max_bytes as u64 / 4) as usize;
     if !parent_is_there(&name) {
-        let (folder, _) = name.split_once('/')?;
-        return (shadow.is(folder) == FileKind::Free).then(|| Action::MakeDir { name: folder.to_owned() });
+        let (dir, _) = name.split_once('/')?;
+        return (shadow.is(dir) == FileKind::Free).then(|| Action::MakeDir { name: dir.to_owned() });
     }
     match random.weighted([12, 14, 4, 3, 3, 2, 5, 8, 2, 3, 2, 3, 3, 5]) {
         0 => (shadow.is(&name) == FileKind::Free).then_some(Action::Create { name }),
@@ -111,8 +111,7 @@ fn propose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Option<Act
                 len,
             })
         }
-        5 => (shadow.is(&folder) == FileKind::Dir && !shadow.has_entries(&folder))
-            .then_some(Action::RemoveDir { name: folder }),
+        5 => (shadow.is(&dir) == FileKind::Dir && !shadow.has_entries(&dir)).then_some(Action::RemoveDir { name: dir }),
         6 => matches!(shadow.is(&name), FileKind::File | FileKind::Symlink).then_some(Action::Unlink { name }),
         7 => (shadow.is(&name) != FileKind::Free && parent_is_there(&other))
             .then_some(Action::Rename { from: name, to: other }),
@@ -127,7 +126,7 @@ fn propose(shadow: &Shadow, random: &mut Random, max_bytes: usize) -> Option<Act
             Action::SetXattr { name, value: random.bytes(len) }
         }),
         _ if random.one_in(2) => file(&name).then_some(Action::Sync { name }),
-        _ => (shadow.is(&folder) == FileKind::Dir).then_some(Action::Sync { name: folder }),
+        _ => (shadow.is(&dir) == FileKind::Dir).then_some(Action::Sync { name: dir }),
     }
 }
 

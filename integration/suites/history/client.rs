@@ -36,7 +36,7 @@ pub enum Order {
 
 /// What all clients share.
 pub struct Shared {
-    began: Instant,
+    start_time: Instant,
     /// The source of unique values and names.
     next: AtomicU64,
     /// Set when the clients must stop.
@@ -49,7 +49,7 @@ pub struct Shared {
 impl Shared {
     /// Starts a history. Except in [`Order::Mixed`], a result counts only once it is synced.
     pub fn new(order: Order, nodes: usize) -> Shared {
-        Shared { began: Instant::now(), next: AtomicU64::new(1), stop: AtomicBool::new(false), order, nodes }
+        Shared { start_time: Instant::now(), next: AtomicU64::new(1), stop: AtomicBool::new(false), order, nodes }
     }
 
     /// The node whose directory holds the key.
@@ -59,7 +59,7 @@ impl Shared {
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_nanos() as u64
+        self.start_time.elapsed().as_nanos() as u64
     }
 
     fn fresh(&self) -> u64 {
@@ -112,7 +112,7 @@ impl<'a> Client<'a> {
             self.wrong.push(format!("cannot unshare the descriptor table: {errno}"));
         }
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let epoch = self.shared.began.elapsed().as_millis() / EPOCH.as_millis();
+            let epoch = self.shared.start_time.elapsed().as_millis() / EPOCH.as_millis();
             let number = match self.shared.order {
                 Order::Mixed | Order::Turns => epoch as u64 * AT_ONCE + self.random.below(AT_ONCE),
                 Order::Homes => {
@@ -131,7 +131,7 @@ impl<'a> Client<'a> {
                 1 => Key::Log(number),
                 _ => Key::Names(number),
             };
-            let turn = (self.shared.began.elapsed().as_millis() / TURN.as_millis()) as usize;
+            let turn = (self.shared.start_time.elapsed().as_millis() / TURN.as_millis()) as usize;
             if self.shared.order == Order::Turns && turn % self.shared.nodes != self.node(self.shared.nodes) {
                 self.look_at(key);
                 std::thread::sleep(Duration::from_millis(300 + self.random.below(4000)));

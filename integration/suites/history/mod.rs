@@ -68,7 +68,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
             3 => ((3, 0), Order::Turns),
             _ => ((3, 0), Order::Homes),
         };
-        let began = Instant::now();
+        let start_time = Instant::now();
         let result = one_seed(lab, seed, members, order);
         let nodes = match (members, order) {
             ((nodes, _), Order::Turns) => format!("{nodes} nodes that take turns"),
@@ -77,7 +77,7 @@ pub fn run(lab: &Lab, amount: Amount, filter: &[String]) -> Tally {
             ((nodes, _), Order::Mixed) => format!("{nodes} nodes and a witness"),
         };
         match &result {
-            Ok(()) => println!("ok      seed {seed}, {nodes} ({:.1} s)", began.elapsed().as_secs_f32()),
+            Ok(()) => println!("ok      seed {seed}, {nodes} ({:.1} s)", start_time.elapsed().as_secs_f32()),
             Err(Stop::Failed(reason)) => println!("FAILED  seed {seed}, {nodes}: {reason}"),
             Err(Stop::Skipped(reason)) => println!("skipped seed {seed}: {reason}"),
         }

@@ -75,8 +75,8 @@ mod tests {
                     assert!(nodes.iter().all(|node| *node < 5) && (nodes.len() < 2 || nodes[0] != nodes[1]));
                     wrong.push(event.fault);
                 } else {
-                    let place = wrong.iter().position(|fault| *fault == event.fault).unwrap();
-                    wrong.remove(place);
+                    let index = wrong.iter().position(|fault| *fault == event.fault).unwrap();
+                    wrong.remove(index);
                 }
             }
             assert!(wrong.is_empty());

@@ -18,48 +18,48 @@ use nexus_harness::random::Random;
 /// Fills one directory with very many files, then lists, looks up and deletes them.
 pub fn many_files(lab: &Lab) -> Check {
     let count = lab.scale(100_000, 1_000_000);
-    let mut place = lab.place_with("many-files", Some(&memory_option()))?;
-    let path = place.root().join("folder");
+    let mut target = lab.target_with("many-files", Some(&memory_option()))?;
+    let path = target.root().join("folder");
     fs::create_dir(&path)?;
-    let folder = open_folder(&path)?;
+    let dir = open_dir(&path)?;
     for number in 0..count {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY;
-        openat(&folder, name(number), flags, Mode::from_raw_mode(0o644)).during(format!("file {number}"))?;
+        openat(&dir, name(number), flags, Mode::from_raw_mode(0o644)).during(format!("file {number}"))?;
     }
-    check_memory(&mut place)?;
+    check_memory(&mut target)?;
     expect_names(&path, 0..count)?;
-    drop(folder);
-    place.remount()?;
+    drop(dir);
+    target.remount()?;
     expect_names(&path, 0..count).during("after a remount")?;
     let mut random = Random::new(lab.seed);
     for _ in 0..10_000 {
         let number = random.below(count);
         fs::symlink_metadata(path.join(name(number))).during(format!("file {number}"))?;
         let missing = path.join(name(count + number));
-        ensure!(fs::symlink_metadata(&missing).is_err(), "{} is there", missing.display());
+        ensure!(fs::symlink_metadata(&missing).is_err(), "{} exists", missing.display());
     }
-    let folder = open_folder(&path)?;
+    let dir = open_dir(&path)?;
     for number in 0..count {
-        unlinkat(&folder, name(number), AtFlags::empty()).during(format!("unlink {number}"))?;
+        unlinkat(&dir, name(number), AtFlags::empty()).during(format!("unlink {number}"))?;
     }
     expect_names(&path, 0..0)?;
-    drop(folder);
+    drop(dir);
     fs::remove_dir(&path)?;
-    check_memory(&mut place)?;
-    place.finish()
+    check_memory(&mut target)?;
+    target.finish()
 }
 
 /// An entry that stays is listed exactly once, whatever is created and deleted meanwhile, and cookies remain valid.
 pub fn listing_while_changing(lab: &Lab) -> Check {
     let count = lab.scale(20_000, 200_000);
-    let place = lab.place("listing")?;
-    let path = place.root().join("folder");
+    let target = lab.target("listing")?;
+    let path = target.root().join("folder");
     fs::create_dir(&path)?;
     for number in 0..count {
         File::create(path.join(name(number)))?;
     }
-    let listing = open_folder(&path)?;
-    let changing = open_folder(&path)?;
+    let listing = open_dir(&path)?;
+    let changing = open_dir(&path)?;
     let mut random = Random::new(lab.seed);
     let mut seen = BTreeSet::new();
     let mut listed = Vec::new();
@@ -110,13 +110,13 @@ pub fn listing_while_changing(lab: &Lab) -> Check {
     })?;
     ensure!(again == order.len(), "rewound, it lists {again} of {}", order.len());
     drop((listing, changing));
-    place.finish()
+    target.finish()
 }
 
 /// Names of every length up to 255 bytes, with every byte that a name can contain.
 pub fn names(lab: &Lab) -> Check {
-    let mut place = lab.place("names")?;
-    let path = place.root().join("folder");
+    let mut target = lab.target("names")?;
+    let path = target.root().join("folder");
     fs::create_dir(&path)?;
     let mut names: BTreeSet<Vec<u8>> = (1..=255).map(|len| vec![b'n'; len]).collect();
     let mut random = Random::new(lab.seed);
@@ -136,7 +136,7 @@ pub fn names(lab: &Lab) -> Check {
     for name in &names {
         fs::write(path.join(OsStr::from_bytes(name)), name).during(format!("{name:02x?}"))?;
     }
-    place.remount()?;
+    target.remount()?;
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(&path)? {
         found.insert(entry?.file_name().into_vec());
@@ -149,21 +149,21 @@ pub fn names(lab: &Lab) -> Check {
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NAMETOOLONG.raw_os_error()) => {}
         other => fail!("a name of 256 bytes gives {other:?}"),
     }
-    place.finish()
+    target.finish()
 }
 
 fn name(number: u64) -> String {
     format!("a-file-of-number-{number:08}")
 }
 
-fn open_folder(path: &Path) -> Check<OwnedFd> {
+fn open_dir(path: &Path) -> Check<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// Calls `each` with the name and cookie of every entry except "." and "..", until it returns `false`.
-fn list(folder: impl AsFd, mut each: impl FnMut(&[u8], u64) -> Check<bool>) -> Check {
+fn list(dir: impl AsFd, mut each: impl FnMut(&[u8], u64) -> Check<bool>) -> Check {
     let mut buffer = [MaybeUninit::<u8>::uninit(); 4096];
-    let mut entries = RawDir::new(folder, &mut buffer);
+    let mut entries = RawDir::new(dir, &mut buffer);
     while let Some(entry) = entries.next() {
         let entry = entry?;
         let name = entry.file_name().to_bytes();
@@ -176,7 +176,7 @@ fn list(folder: impl AsFd, mut each: impl FnMut(&[u8], u64) -> Check<bool>) -> C
 
 fn in_order(path: &Path) -> Check<Vec<Vec<u8>>> {
     let mut names = Vec::new();
-    list(open_folder(path)?, |entry, _| {
+    list(open_dir(path)?, |entry, _| {
         names.push(entry.to_vec());
         Ok(true)
     })?;

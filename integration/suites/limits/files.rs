@@ -26,8 +26,8 @@ pub fn open_files(lab: &Lab) -> Check {
         setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: limit.maximum.max(wanted) })
             .map_err(|error| Stop::Skipped(format!("cannot open so many files: {error}")))?;
     }
-    let mut place = lab.place_with("open-files", Some(&memory_option()))?;
-    let root = place.root().to_owned();
+    let mut target = lab.target_with("open-files", Some(&memory_option()))?;
+    let root = target.root().to_owned();
     let mut open = Vec::new();
     for number in 0..COUNT {
         let path = root.join(format!("file{number}"));
@@ -39,7 +39,7 @@ pub fn open_files(lab: &Lab) -> Check {
         }
         open.push(file);
     }
-    check_memory(&mut place)?;
+    check_memory(&mut target)?;
     for (number, file) in open.iter().enumerate() {
         let expected = format!("content {number}");
         let mut found = vec![0; expected.len()];
@@ -49,26 +49,26 @@ pub fn open_files(lab: &Lab) -> Check {
     }
     drop(open);
     ensure!(fs::read_dir(&root)?.count() as u64 == COUNT / 2, "wrong number of names");
-    check_memory(&mut place)?;
-    place.finish()
+    check_memory(&mut target)?;
+    target.finish()
 }
 
 /// Writes a 4 GiB file within the memory limit. Deleting it frees the disk space (invariant I5).
 pub fn large_write(lab: &Lab) -> Check {
-    let mut place = lab.place_with("large-write", Some(&memory_option()))?;
-    let path = place.root().join("large");
+    let mut target = lab.target_with("large-write", Some(&memory_option()))?;
+    let path = target.root().join("large");
     let mut file = File::create(&path)?;
     let total = 4096 * MIB;
     for at in (0..total).step_by(MIB as usize) {
         file.write_all(&block(at)).during(format!("at {at}"))?;
         if at % (256 * MIB) == 0 {
-            check_memory(&mut place).during(format!("at {at}"))?;
+            check_memory(&mut target).during(format!("at {at}"))?;
         }
     }
     file.sync_all()?;
     drop(file);
-    check_memory(&mut place)?;
-    place.remount()?;
+    check_memory(&mut target)?;
+    target.remount()?;
     let mut file = File::open(&path)?;
     ensure!(file.metadata()?.len() == total, "the size is {}", file.metadata()?.len());
     let mut buffer = vec![0; MIB as usize];
@@ -76,14 +76,14 @@ pub fn large_write(lab: &Lab) -> Check {
         file.read_exact(&mut buffer).during(format!("at {at}"))?;
         ensure!(buffer == block(at), "wrong content at {at}");
     }
-    check_memory(&mut place)?;
+    check_memory(&mut target)?;
     drop(file);
     fs::remove_file(&path)?;
-    if let Some(mount) = place.mount() {
+    if let Some(mount) = target.mount() {
         let data = mount.data().to_owned();
         wait_until("the disk space is freed", Duration::from_secs(120), || Ok(disk_usage(&data)? < 1024 * MIB))?;
     }
-    place.finish()
+    target.finish()
 }
 
 /// Writes pages in random order, like a database or disk image, then reads sequentially while rewriting some. The file
@@ -91,8 +91,8 @@ pub fn large_write(lab: &Lab) -> Check {
 pub fn written_at_random(lab: &Lab) -> Check {
     const PAGE: usize = 4096;
     const PAGES: usize = 8192;
-    let mut place = lab.place("written-at-random")?;
-    let path = place.root().join("image");
+    let mut target = lab.target("written-at-random")?;
+    let path = target.root().join("image");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
     let mut random = Random::new(lab.seed);
     let mut expected = vec![0; PAGES * PAGE];
@@ -109,7 +109,7 @@ pub fn written_at_random(lab: &Lab) -> Check {
     for page in order {
         write(page, &mut random, &mut expected)?;
     }
-    let Some(mount) = place.mount() else { return place.finish() };
+    let Some(mount) = target.mount() else { return target.finish() };
     let extents = || -> Check<usize> {
         let said = mount.program().arg("fsck").arg(mount.data()).ok()?;
         let before = said.split(" extents").next().and_then(|said| said.rsplit(' ').next()?.parse().ok());
@@ -128,16 +128,16 @@ pub fn written_at_random(lab: &Lab) -> Check {
         Ok(extents()? < PAGES / 16)
     })?;
     drop(file);
-    place.kill_and_remount()?;
+    target.kill_and_remount()?;
     ensure!(fs::read(&path)? == expected, "wrong content after a kill");
-    place.finish()
+    target.finish()
 }
 
 /// An 8 TiB file with a few widely spaced blocks of data.
 pub fn sparse(lab: &Lab) -> Check {
     const SIZE: u64 = 8 << 40;
-    let mut place = lab.place("sparse")?;
-    let path = place.root().join("sparse");
+    let mut target = lab.target("sparse")?;
+    let path = target.root().join("sparse");
     let offsets = [0, 5 << 30, 1 << 40, SIZE - 4096];
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
     file.set_len(SIZE)?;
@@ -145,7 +145,7 @@ pub fn sparse(lab: &Lab) -> Check {
         file.write_all_at(&[b'x'; 4096], offset)?;
     }
     drop(file);
-    place.remount()?;
+    target.remount()?;
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
     let meta = file.metadata()?;
     ensure!(meta.len() == SIZE, "the size is {}", meta.len());
@@ -168,7 +168,7 @@ pub fn sparse(lab: &Lab) -> Check {
     file.read_exact_at(&mut found, 1 << 40)?;
     ensure!(found == [0; 4096], "truncated data reappeared");
     drop(file);
-    place.finish()
+    target.finish()
 }
 
 /// One MiB of content for offset `at`. Each page encodes its own offset.
@@ -184,9 +184,9 @@ fn block(at: u64) -> Vec<u8> {
 }
 
 /// The disk usage of a directory tree, in bytes.
-pub fn disk_usage(folder: &Path) -> Check<u64> {
+pub fn disk_usage(dir: &Path) -> Check<u64> {
     let mut total = 0;
-    let mut todo = vec![folder.to_owned()];
+    let mut todo = vec![dir.to_owned()];
     while let Some(path) = todo.pop() {
         // Files may disappear during the walk.
         let Ok(listing) = fs::read_dir(&path) else { continue };

@@ -8,7 +8,7 @@ mod space;
 
 use nexus_harness::case::Case;
 use nexus_harness::failure::{Check, ensure};
-use nexus_harness::lab::Place;
+use nexus_harness::lab::Target;
 use nexus_harness::tool::needs_feature;
 
 /// The cases of this suite.
@@ -39,8 +39,8 @@ fn memory_option() -> String {
 }
 
 /// Fails if the daemon exceeds its memory limit.
-fn check_memory(place: &mut Place) -> Check {
-    if let Some(mount) = place.mount() {
+fn check_memory(target: &mut Target) -> Check {
+    if let Some(mount) = target.mount() {
         let mib = mount.memory_kib()? >> 10;
         ensure!(mib <= MEMORY_MIB, "the daemon takes {mib} MiB of memory, its limit is {MEMORY_MIB}");
     }

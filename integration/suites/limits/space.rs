@@ -127,7 +127,7 @@ fn survive_full_disk(mount: &mut Mount, image: &Image) -> Check {
     let refused =
         (0..100_000).try_for_each(|number| fs::create_dir(dir.join(format!("{number:0250}"))).map(|()| made += 1));
     expect_full(refused)?;
-    ensure!(mount.is_running()?, "the daemon ended: {}", mount.log_tail());
+    ensure!(mount.is_running()?, "the daemon exited: {}", mount.log_tail());
     ensure!(fs::read(mount.point().join("kept"))? == b"kept", "a file has changed");
     fs::remove_file(image.path().join("ballast"))?;
     fs::write(dir.join("later"), "later").during("with space again")?;

@@ -41,7 +41,7 @@ impl Actors {
             let _ = answer.send(job());
         });
         let queue = self.0.get(index).ok_or_else(|| Stop::Failed("no such actor".to_owned()))?;
-        queue.send(job).map_err(|_| Stop::Failed("an actor ended".to_owned()))?;
+        queue.send(job).map_err(|_| Stop::Failed("an actor thread exited".to_owned()))?;
         Ok(answered.recv()?)
     }
 }

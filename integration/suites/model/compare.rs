@@ -182,8 +182,8 @@ fn side(top: &Path, elsewhere: &[PathBuf]) -> Check<Side> {
     let inside = |top: &PathBuf| (0..DEPTH).fold(top.clone(), |path, level| path.join(format!("{level}")));
     let (root, elsewhere) = (inside(&top.to_owned()), elsewhere.iter().map(inside).collect::<Vec<_>>());
     fs::create_dir_all(&root).during(format!("cannot create {}", root.display()))?;
-    for folder in root.ancestors().take(DEPTH + 1) {
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    for dir in root.ancestors().take(DEPTH + 1) {
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
     }
     fs::set_permissions(&root, fs::Permissions::from_mode(0o777))?;
     Side::new(&root, &elsewhere)

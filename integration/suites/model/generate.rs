@@ -33,17 +33,17 @@ impl Generate {
     /// Creates directories and opens a file in every slot. Otherwise most calls would fail with ENOENT.
     fn refill(&mut self, ops: &mut Vec<Op>) {
         let mut push = |user: User, call| ops.push(Op { user, umask: 0, watch_times: false, call });
-        let folders = [self.name(), self.name()];
-        for folder in &folders {
+        let dirs = [self.name(), self.name()];
+        for dir in &dirs {
             let user = self.0.pick(&User::ALL);
-            push(user, Call::MakeDir { path: folder.clone(), mode: Bits(0o777) });
+            push(user, Call::MakeDir { path: dir.clone(), mode: Bits(0o777) });
         }
         let flags = OpenFlags { read: true, write: true, create: true, ..OpenFlags::default() };
         for slot in 0..SLOTS {
             let name = self.name();
             let path = match self.0.below(3) {
                 0 => name,
-                _ => format!("{}/{name}", self.0.pick(&[&folders[0], &folders[1]])),
+                _ => format!("{}/{name}", self.0.pick(&[&dirs[0], &dirs[1]])),
             };
             let user = self.0.pick(&User::ALL);
             push(user, Call::Open { slot, path, flags, mode: Bits(0o666) });

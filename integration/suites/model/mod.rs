@@ -16,7 +16,7 @@ use actor::Actors;
 use compare::{Difference, Pair};
 use nexus_harness::case::Tally;
 use nexus_harness::failure::{Check, Stop};
-use nexus_harness::lab::{Lab, Place};
+use nexus_harness::lab::{Lab, Target};
 use nexus_harness::scratch::Scratch;
 use op::{Call, Node, Op, User};
 
@@ -69,7 +69,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
         }
     }
     for fixture in fixtures.into_iter().flatten() {
-        if let Err(stop) = fixture.place.finish() {
+        if let Err(stop) = fixture.target.finish() {
             println!("FAILED  final check: {stop:?}");
             tally.failed += 1;
         }
@@ -79,7 +79,7 @@ pub fn run(lab: &Lab, filter: &[String]) -> Tally {
 
 /// The target, oracle and threads, reused between sequences.
 struct Fixture {
-    place: Place,
+    target: Target,
     oracle: Scratch,
     actors: Actors,
     runs: usize,
@@ -89,9 +89,9 @@ struct Fixture {
 
 impl Fixture {
     fn new(lab: &Lab, for_root: bool) -> Check<Fixture> {
-        let place = lab.place_with("model", for_root.then_some("root_only"))?;
+        let target = lab.target_with("model", for_root.then_some("root_only"))?;
         Ok(Fixture {
-            place,
+            target,
             oracle: Scratch::new(&lab.scratch, "oracle")?,
             actors: Actors::new()?,
             runs: 0,
@@ -103,18 +103,18 @@ impl Fixture {
     fn run(
         &mut self,
         ops: &[Op],
-        then: impl FnOnce(&mut Place, &std::path::Path, &std::path::Path) -> Check<Option<String>>,
+        then: impl FnOnce(&mut Target, &std::path::Path, &std::path::Path) -> Check<Option<String>>,
     ) -> Check<Option<Difference>> {
         self.runs += 1;
         let name = format!("run{}", self.runs);
-        let (ours, oracle) = (self.place.root().join(&name), self.oracle.path().join(&name));
-        let elsewhere: Vec<_> = self.place.elsewhere().iter().map(|root| root.join(&name)).collect();
+        let (ours, oracle) = (self.target.root().join(&name), self.oracle.path().join(&name));
+        let elsewhere: Vec<_> = self.target.elsewhere().iter().map(|root| root.join(&name)).collect();
         let pair = Pair::new(&ours, &elsewhere, &oracle)?;
         let mut difference = pair.run(&self.actors, ops)?;
         self.succeeded = pair.succeeded();
         drop(pair);
         if difference.is_none() {
-            difference = then(&mut self.place, &ours, &oracle)?.map(|what| Difference { after: ops.len(), what });
+            difference = then(&mut self.target, &ours, &oracle)?.map(|what| Difference { after: ops.len(), what });
         }
         fs::remove_dir_all(&oracle)?;
         fs::remove_dir_all(&ours)?;
@@ -123,10 +123,10 @@ impl Fixture {
 }
 
 /// Restarts the daemon before the last comparison, for some seeds. Returns whether it did.
-fn restart(seed: u64, place: &mut Place) -> Check<bool> {
+fn restart(seed: u64, target: &mut Target) -> Check<bool> {
     match seed % 8 {
-        2 => place.remount().map(|()| true),
-        6 => place.kill_and_remount().map(|()| true),
+        2 => target.remount().map(|()| true),
+        6 => target.kill_and_remount().map(|()| true),
         _ => Ok(false),
     }
 }
@@ -178,8 +178,8 @@ fn one_seed(lab: &Lab, fixture: &mut Option<Fixture>, seed: u64, for_root: bool)
 }
 
 fn attempt(fixture: &mut Fixture, seed: u64, ops: &[Op]) -> Check<Option<Difference>> {
-    fixture.run(ops, |place, ours, oracle| {
-        if restart(seed, place)? {
+    fixture.run(ops, |target, ours, oracle| {
+        if restart(seed, target)? {
             return Ok(compare::compare_trees(ours, oracle)?.map(|what| format!("after a restart: {what}")));
         }
         Ok(None)

@@ -22,7 +22,7 @@ pub fn wrong_bytes(lab: &Lab) -> Check {
     fixture.proxy.set(Condition::Corrupting);
     match fs::read(fixture.path("file")) {
         Ok(bytes) => ensure!(false, "the read succeeded despite the corruption (content intact: {})", bytes == file),
-        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
+        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read failed with {error}, not EIO"),
     }
     let said = fs::read_to_string(fixture.scratch.path().join("daemon.log"))?;
     ensure!(said.contains("blob"), "the log names no blob: {said}");
@@ -44,7 +44,7 @@ pub fn truncated(lab: &Lab) -> Check {
     fixture.proxy.set(Condition::Truncating(200_000));
     match fs::read(fixture.path("file")) {
         Ok(bytes) => ensure!(bytes == file, "wrong bytes were read"),
-        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
+        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read failed with {error}, not EIO"),
     }
     fixture.proxy.set(Condition::Normal);
     wait_until("it can be read again", TIMEOUT, || {

@@ -18,11 +18,11 @@ const MAX_GETS: u64 = 40;
 /// Small files share requests, every request is counted, and cached reads cost none.
 pub fn bill(lab: &Lab) -> Check {
     let mut fixture = Fixture::new(lab)?;
-    let folder = fixture.path("small");
-    fs::create_dir(&folder)?;
-    let name = |number: usize| folder.join(format!("{number:05}"));
+    let dir = fixture.path("small");
+    fs::create_dir(&dir)?;
+    let name = |number: usize| dir.join(format!("{number:05}"));
     let content = |number: usize| Random::new(lab.seed + number as u64).bytes(FILE_BYTES);
-    let began = Counts::of(&fixture)?;
+    let start_time = Counts::of(&fixture)?;
     let before = fixture.proxy.requests();
     for number in 0..FILES {
         fs::write(name(number), content(number))?;
@@ -32,7 +32,7 @@ pub fn bill(lab: &Lab) -> Check {
     ensure!(stored.puts <= MAX_PUTS, "{stored:?} for {FILES} small files, at most {MAX_PUTS} puts expected");
     let large = write(&fixture.path("large"), lab.seed, 40 << 20)?;
     fixture.flush()?;
-    began.check(&fixture)?;
+    start_time.check(&fixture)?;
     fixture.stop_and_clear_cache()?;
     fixture.mount.start()?;
     let start = fixture.proxy.requests();

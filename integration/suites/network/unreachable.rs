@@ -26,7 +26,7 @@ pub fn at_mount(lab: &Lab) -> Check {
     let new = write(&fixture.path("new"), lab.seed + 1, 1 << 20)?;
     match fs::read(fixture.path("far")) {
         Ok(_) => ensure!(false, "uncached content was read without the store"),
-        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read ended with {error}, not EIO"),
+        Err(error) => ensure!(error.raw_os_error() == Some(5), "a read failed with {error}, not EIO"),
     }
     fixture.proxy.set(Condition::Normal);
     wait_until("the store is reachable", TIMEOUT, || {

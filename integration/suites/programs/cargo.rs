@@ -10,8 +10,8 @@ const MODULES: u32 = 40;
 
 /// Builds, tests, touches one file, builds again.
 pub fn run(lab: &Lab) -> Check {
-    let place = lab.place("cargo")?;
-    let root = place.root().join("sums");
+    let target = lab.target("cargo")?;
+    let root = target.root().join("sums");
     fs::create_dir_all(root.join("src"))?;
     fs::write(root.join("Cargo.toml"), "[package]\nname = \"sums\"\nversion = \"0.1.0\"\nedition = \"2021\"\n")?;
     let mut main = String::new();
@@ -28,8 +28,8 @@ pub fn run(lab: &Lab) -> Check {
     fs::write(root.join("src/main.rs"), main)?;
 
     let cargo = |args: &[&str]| {
-        let target = root.join("target");
-        Tool::new("cargo").args(args).arg("--offline").within(&root).env("CARGO_TARGET_DIR", target).run()
+        let target_dir = root.join("target");
+        Tool::new("cargo").args(args).arg("--offline").within(&root).env("CARGO_TARGET_DIR", target_dir).run()
     };
     let built = cargo(&["build"])?;
     built.check().during("the first build")?;
@@ -47,5 +47,5 @@ pub fn run(lab: &Lab) -> Check {
     fs::write(root.join("src/m7.rs"), format!("{old}// changed\n"))?;
     let again = cargo(&["build", "-v"])?;
     ensure!(again.code == 0 && !again.err.contains("Fresh sums"), "a changed file went unnoticed: {}", again.tail());
-    place.finish()
+    target.finish()
 }

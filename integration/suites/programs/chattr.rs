@@ -70,34 +70,34 @@ fn script(body: &str) -> Tool {
 
 /// The attributes are enforced, survive a crash, and are kept when their directory becomes a zone.
 pub fn plain(lab: &Lab) -> Check {
-    let mut place = lab.place("chattr")?;
-    script(&format!("{PROTECT}{ENFORCED}")).within(place.root()).ok()?;
-    Tool::python(MAPPED).within(place.root()).ok()?;
-    place.kill_and_remount()?;
-    script(&format!("{ENFORCED}{RELEASE}")).within(place.root()).ok()?;
-    place.finish()
+    let mut target = lab.target("chattr")?;
+    script(&format!("{PROTECT}{ENFORCED}")).within(target.root()).ok()?;
+    Tool::python(MAPPED).within(target.root()).ok()?;
+    target.kill_and_remount()?;
+    script(&format!("{ENFORCED}{RELEASE}")).within(target.root()).ok()?;
+    target.finish()
 }
 
 /// A file that one member protects is protected on all, where opening it for writing fails too.
 pub fn zone(lab: &Lab) -> Check {
-    let place = Lab { zone: true, zone_spread: true, ..lab.clone() }.place("chattr-zone")?;
-    script(PROTECT).within(place.root()).ok()?;
-    for member in place.elsewhere() {
+    let target = Lab { zone: true, zone_spread: true, ..lab.clone() }.target("chattr-zone")?;
+    script(PROTECT).within(target.root()).ok()?;
+    for member in target.elsewhere() {
         script(&format!("{ENFORCED} refused 'true >> fixed'; refused 'true <> log'")).within(member).ok()?;
     }
-    script(RELEASE).within(place.root()).ok()?;
-    place.finish()
+    script(RELEASE).within(target.root()).ok()?;
+    target.finish()
 }
 
 /// Sharing a directory moves its protected files into the zone with their attributes.
 pub fn shared(lab: &Lab) -> Check {
-    let mut place = lab.place_with("chattr-share", Some("listen=127.0.0.1:0,readdir32"))?;
-    let dir = place.root().join("project");
+    let mut target = lab.target_with("chattr-share", Some("listen=127.0.0.1:0,readdir32"))?;
+    let dir = target.root().join("project");
     std::fs::create_dir(&dir)?;
     script(PROTECT).within(&dir).ok()?;
     Tool::new(&lab.binary).arg("share").arg(&dir).ok()?;
     script(&format!("{ENFORCED}{RELEASE}")).within(&dir).ok()?;
-    let Some(mount) = place.mount() else { return Ok(()) };
+    let Some(mount) = target.mount() else { return Ok(()) };
     mount.program().arg("umount").arg(mount.point()).ok()?;
     mount.ended()?;
     mount.check_log()?;

@@ -26,16 +26,16 @@ pub const CP: &str = "cp -a --sparse=always \"$FROM/.\" \"$TO/\"";
 
 /// Copies a sample tree to the mount and back with the script `line`, and compares each copy.
 pub fn run(lab: &Lab, line: &str) -> Check {
-    let mut place = lab.place("copies")?;
-    let source = place.outside().join("source");
+    let mut target = lab.target("copies")?;
+    let source = target.outside().join("source");
     make_sample(&source, lab.seed)?;
-    let there = place.root().join("there");
+    let there = target.root().join("there");
     copy(line, &source, &there).during("there")?;
     let blocks = fs::metadata(there.join("sparse"))?.blocks() * 512;
     ensure!(blocks < 16 << 20, "the sparse file takes {blocks} bytes");
-    place.remount()?;
+    target.remount()?;
     same(&source, &there).during("after a remount")?;
-    let back = place.outside().join("back");
+    let back = target.outside().join("back");
     copy(line, &there, &back).during("back")?;
     // rsync itself must find no differences, by size or by checksum.
     for compare in ["--size-only", "--checksum"] {
@@ -46,7 +46,7 @@ pub fn run(lab: &Lab, line: &str) -> Check {
             .ok()?;
         ensure!(left.is_empty(), "rsync {compare} finds differences: {left}");
     }
-    place.finish()
+    target.finish()
 }
 
 fn copy(line: &str, from: &Path, to: &Path) -> Check {
@@ -65,12 +65,12 @@ fn same(left: &Path, right: &Path) -> Check {
 fn make_sample(root: &Path, seed: u64) -> Check {
     let mut random = Random::new(seed);
     fs::create_dir(root)?;
-    for folder in 0..12 {
-        let folder = root.join(format!("folder{folder}/nested/deep"));
-        fs::create_dir_all(&folder)?;
+    for dir in 0..12 {
+        let dir = root.join(format!("folder{dir}/nested/deep"));
+        fs::create_dir_all(&dir)?;
         for file in 0..20 {
             let len = random.below(9000) as usize;
-            fs::write(folder.join(format!("file{file}")), random.bytes(len))?;
+            fs::write(dir.join(format!("file{file}")), random.bytes(len))?;
         }
     }
     fs::write(root.join("large"), random.bytes(6 << 20))?;

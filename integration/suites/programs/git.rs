@@ -5,21 +5,21 @@ use std::fs;
 use std::path::Path;
 
 use nexus_harness::failure::{Check, ensure};
-use nexus_harness::lab::{Lab, Place};
+use nexus_harness::lab::{Lab, Target};
 use nexus_harness::random::Random;
 use nexus_harness::tool::Tool;
 
 /// Clones, commits, branches, collects garbage and verifies, then verifies again after a remount.
 pub fn run(lab: &Lab) -> Check {
-    let place = lab.place("git")?;
-    let origin = place.outside().join("origin.git");
-    let at = |folder: &Path| Git { home: place.outside().to_owned(), folder: folder.to_owned() };
-    at(place.outside()).run(&["init", "-q", "--bare", "-b", "main", "origin.git"])?;
+    let target = lab.target("git")?;
+    let origin = target.outside().join("origin.git");
+    let at = |dir: &Path| Git { home: target.outside().to_owned(), dir: dir.to_owned() };
+    at(target.outside()).run(&["init", "-q", "--bare", "-b", "main", "origin.git"])?;
     let commits = lab.scale(3000, 20_000);
     at(&origin).tool(&["fast-import", "--quiet"]).input(history(lab.seed, commits)).ok()?;
 
-    let clone = place.root().join("clone");
-    at(place.root()).run(&["clone", "-q", "--no-local", &origin.to_string_lossy(), "clone"])?;
+    let clone = target.root().join("clone");
+    at(target.root()).run(&["clone", "-q", "--no-local", &origin.to_string_lossy(), "clone"])?;
     let git = at(&clone);
     ensure!(git.run(&["status", "--porcelain"])?.is_empty(), "a fresh clone is not clean");
     ensure!(git.run(&["rev-list", "--count", "HEAD"])?.trim() == commits.to_string(), "commits are missing");
@@ -37,8 +37,8 @@ pub fn run(lab: &Lab) -> Check {
     git.run(&["gc", "-q", "--prune=now"])?;
     git.run(&["fsck", "--full", "--strict"])?;
     check_tree(&git)?;
-    place_after_restart(place, |root| {
-        let git = Git { home: root.to_owned(), folder: root.join("clone") };
+    check_after_remount(target, |root| {
+        let git = Git { home: root.to_owned(), dir: root.join("clone") };
         git.run(&["fsck", "--full", "--strict"])?;
         ensure!(git.run(&["status", "--porcelain"])?.is_empty(), "not clean after a restart");
         check_tree(&git)
@@ -54,22 +54,22 @@ fn check_tree(git: &Git) -> Check {
     Ok(())
 }
 
-fn place_after_restart(mut place: Place, check: impl FnOnce(&Path) -> Check) -> Check {
-    place.remount()?;
-    check(place.root())?;
-    place.finish()
+fn check_after_remount(mut target: Target, check: impl FnOnce(&Path) -> Check) -> Check {
+    target.remount()?;
+    check(target.root())?;
+    target.finish()
 }
 
 struct Git {
     home: std::path::PathBuf,
-    folder: std::path::PathBuf,
+    dir: std::path::PathBuf,
 }
 
 impl Git {
     fn tool(&self, args: &[&str]) -> Tool {
         Tool::new("git")
             .args(args)
-            .within(&self.folder)
+            .within(&self.dir)
             .env("HOME", &self.home)
             .env("GIT_CONFIG_NOSYSTEM", "1")
             .env("GIT_AUTHOR_NAME", "Tester")
@@ -96,10 +96,10 @@ fn history(seed: u64, commits: u64) -> Vec<u8> {
             text.len()
         );
         for _ in 0..1 + random.below(3) {
-            let (folder, file) = (random.below(30), random.below(20));
+            let (dir, file) = (random.below(30), random.below(20));
             let lines = 1 + random.below(60);
             let content: String = (0..lines).map(|_| format!("{:x}\n", random.next_u64())).collect();
-            let _ = write!(stream, "M 100644 inline d{folder}/f{file}\ndata {}\n{content}", content.len());
+            let _ = write!(stream, "M 100644 inline d{dir}/f{file}\ndata {}\n{content}", content.len());
         }
     }
     stream.into_bytes()

@@ -14,8 +14,8 @@ use nexus_harness::tool::{Tool, wait_until};
 
 /// Stops the server in immediate mode after a load, and verifies its recovery.
 pub fn run(lab: &Lab) -> Check {
-    let mut place = lab.place("postgres")?;
-    let server = Server::new(lab, place.root())?;
+    let mut target = lab.target("postgres")?;
+    let server = Server::new(lab, target.root())?;
     server.start()?;
     server.tool("pgbench", &["-i", "-s", "3", "-q"])?.ok()?;
     let seconds = lab.scale("6", "120");
@@ -24,19 +24,19 @@ pub fn run(lab: &Lab) -> Check {
     server.start()?;
     server.check()?;
     server.control(&["stop", "-m", "fast"])?;
-    place.remount()?;
+    target.remount()?;
     server.start()?;
     server.check()?;
     server.control(&["stop", "-m", "fast"])?;
     drop(server);
-    place.finish()
+    target.finish()
 }
 
 /// Kills the file system's daemon under load, and verifies the server's recovery.
 pub fn run_with_daemon_killed(lab: &Lab) -> Check {
     lab.needs_mount()?;
-    let mut place = lab.place("postgres")?;
-    let server = Server::new(lab, place.root())?;
+    let mut target = lab.target("postgres")?;
+    let server = Server::new(lab, target.root())?;
     server.start()?;
     server.tool("pgbench", &["-i", "-s", "2", "-q"])?.ok()?;
     let load = server.tool("pgbench", &["-c", "4", "-t", "100000"])?;
@@ -47,12 +47,12 @@ pub fn run_with_daemon_killed(lab: &Lab) -> Check {
     })?;
     let committed: u64 = server.query("select count(*) from pgbench_history")?.trim().parse()?;
     let pid = server.pid()?;
-    if let Some(mount) = place.mount() {
+    if let Some(mount) = target.mount() {
         mount.kill()?;
     }
     let _ = load.join();
     end(pid)?;
-    if let Some(mount) = place.mount() {
+    if let Some(mount) = target.mount() {
         mount.fsck()?;
         mount.start()?;
     }
@@ -62,13 +62,13 @@ pub fn run_with_daemon_killed(lab: &Lab) -> Check {
     ensure!(now >= committed, "{committed} transactions were committed, {now} survived");
     server.control(&["stop", "-m", "fast"])?;
     drop(server);
-    place.finish()
+    target.finish()
 }
 
 /// A server with its data on the mount, and its socket on the host file system.
 struct Server {
     programs: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     sockets: Scratch,
 }
 
@@ -76,12 +76,12 @@ impl Server {
     fn new(lab: &Lab, root: &Path) -> Check<Server> {
         let server = Server {
             programs: programs()?,
-            folder: root.join("postgres"),
+            dir: root.join("postgres"),
             sockets: Scratch::new(&lab.scratch, "socket")?,
         };
-        fs::create_dir(&server.folder)?;
-        for folder in [&server.folder, server.sockets.path()] {
-            Tool::new("chown").arg("postgres").arg(folder).ok()?;
+        fs::create_dir(&server.dir)?;
+        for dir in [&server.dir, server.sockets.path()] {
+            Tool::new("chown").arg("postgres").arg(dir).ok()?;
         }
         let data = server.data();
         server.as_postgres("initdb")?.args(["-A", "trust", "-D"]).arg(data).ok()?;
@@ -89,7 +89,7 @@ impl Server {
     }
 
     fn data(&self) -> PathBuf {
-        self.folder.join("data")
+        self.dir.join("data")
     }
 
     fn as_postgres(&self, program: &str) -> Check<Tool> {

@@ -17,8 +17,8 @@ const FILES: usize = 2500;
 
 /// Every entry comes once, with a cookie and an inode number that fit, in the volume and in a zone.
 pub fn run(lab: &Lab) -> Check {
-    let mut place = lab.place_with("readdir32", Some("readdir32,listen=127.0.0.1:0"))?;
-    let dir = place.root().join("many");
+    let mut target = lab.target_with("readdir32", Some("readdir32,listen=127.0.0.1:0"))?;
+    let dir = target.root().join("many");
     fs::create_dir(&dir)?;
     for number in 0..FILES {
         fs::write(dir.join(number.to_string()), "x")?;
@@ -29,7 +29,7 @@ pub fn run(lab: &Lab) -> Check {
     // Commands name files by their inode numbers, which the daemon has to translate back.
     let said = Tool::new(&lab.binary).args(["du", "--cached"]).arg(&dir).ok()?;
     ensure!(said.contains("2.4 KiB"), "du does not find the zone's {FILES} bytes: {said}");
-    let Some(mount) = place.mount() else { return Ok(()) };
+    let Some(mount) = target.mount() else { return Ok(()) };
     mount.program().arg("umount").arg(mount.point()).ok()?;
     mount.ended()
 }

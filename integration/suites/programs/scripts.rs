@@ -6,30 +6,30 @@ use nexus_harness::tool::Tool;
 
 /// Shared and private mappings are coherent with each other, and with read and write.
 pub fn mmap(lab: &Lab) -> Check {
-    let mut place = lab.place("mmap")?;
-    Tool::python(include_str!("mmap.py")).arg("write").arg(place.root()).ok()?;
-    place.remount()?;
-    Tool::python(include_str!("mmap.py")).arg("check").arg(place.root()).ok()?;
-    place.finish()
+    let mut target = lab.target("mmap")?;
+    Tool::python(include_str!("mmap.py")).arg("write").arg(target.root()).ok()?;
+    target.remount()?;
+    Tool::python(include_str!("mmap.py")).arg("check").arg(target.root()).ok()?;
+    target.finish()
 }
 
 /// `cp` and `tar --sparse` copy dirty mapped pages of a sparse file, and keep its holes.
 pub fn mapped_copy(lab: &Lab) -> Check {
-    let place = lab.place("mapped-copy")?;
-    Tool::python(include_str!("mapped_copy.py")).arg(place.root()).arg(place.outside()).ok()?;
-    place.finish()
+    let target = lab.target("mapped-copy")?;
+    Tool::python(include_str!("mapped_copy.py")).arg(target.root()).arg(target.outside()).ok()?;
+    target.finish()
 }
 
 /// flock, fcntl and OFD locks, between processes and within one.
 pub fn locks(lab: &Lab) -> Check {
-    let place = lab.place("locks")?;
-    Tool::python(include_str!("locks.py")).arg(place.root()).ok()?;
-    place.finish()
+    let target = lab.target("locks")?;
+    Tool::python(include_str!("locks.py")).arg(target.root()).ok()?;
+    target.finish()
 }
 
 /// Changing an executable clears its setuid bit before the next exec.
 pub fn setuid(lab: &Lab) -> Check {
-    let place = lab.place("setuid")?;
+    let target = lab.target("setuid")?;
     let line = r#"
         chmod 755 .
         user() { setpriv --reuid 1234 --regid 1234 --clear-groups "$@"; }
@@ -41,6 +41,6 @@ pub fn setuid(lab: &Lab) -> Check {
             rm id
         done
     "#;
-    Tool::shell(line).within(place.root()).ok()?;
-    place.finish()
+    Tool::shell(line).within(target.root()).ok()?;
+    target.finish()
 }

@@ -6,20 +6,20 @@ use nexus_harness::tool::Tool;
 
 /// Runs the workload in one of SQLite's journal modes.
 pub fn run(lab: &Lab, journal: &str) -> Check {
-    let mut place = lab.place("sqlite")?;
+    let mut target = lab.target("sqlite")?;
     let python = |what: &str| {
         Tool::python(include_str!("sqlite.py"))
             .args([what, journal, lab.scale("150", "3000")])
-            .arg(place.root().join("database"))
+            .arg(target.root().join("database"))
             .timeout_s(600)
             .ok()
     };
     python("write")?;
     python("check")?;
-    place.kill_and_remount()?;
+    target.kill_and_remount()?;
     let python = |what: &str| {
-        Tool::python(include_str!("sqlite.py")).args([what, journal, "0"]).arg(place.root().join("database")).ok()
+        Tool::python(include_str!("sqlite.py")).args([what, journal, "0"]).arg(target.root().join("database")).ok()
     };
     python("check")?;
-    place.finish()
+    target.finish()
 }

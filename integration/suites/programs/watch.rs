@@ -10,9 +10,9 @@ use nexus_harness::lab::Lab;
 
 /// Creates, changes, renames and removes files, and checks the watcher's events.
 pub fn run(lab: &Lab) -> Check {
-    let place = lab.place("inotify")?;
-    let folder = place.root().join("watched");
-    fs::create_dir(&folder)?;
+    let target = lab.target("inotify")?;
+    let dir = target.root().join("watched");
+    fs::create_dir(&dir)?;
     let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     let all = WatchFlags::CREATE
         | WatchFlags::CLOSE_WRITE
@@ -20,28 +20,28 @@ pub fn run(lab: &Lab) -> Check {
         | WatchFlags::MOVE
         | WatchFlags::DELETE
         | WatchFlags::DELETE_SELF;
-    inotify::add_watch(&watcher, &folder, all)?;
+    inotify::add_watch(&watcher, &dir, all)?;
 
-    fs::write(folder.join("a"), "text")?;
-    fs::rename(folder.join("a"), folder.join("b"))?;
-    fs::hard_link(folder.join("b"), folder.join("c"))?;
-    let mut permissions = fs::metadata(folder.join("b"))?.permissions();
+    fs::write(dir.join("a"), "text")?;
+    fs::rename(dir.join("a"), dir.join("b"))?;
+    fs::hard_link(dir.join("b"), dir.join("c"))?;
+    let mut permissions = fs::metadata(dir.join("b"))?.permissions();
     permissions.set_readonly(true);
-    fs::set_permissions(folder.join("b"), permissions)?;
-    fs::remove_file(folder.join("c"))?;
-    fs::create_dir(folder.join("d"))?;
-    fs::rename(folder.join("b"), place.root().join("outside"))?;
-    fs::remove_dir(folder.join("d"))?;
-    fs::remove_dir(&folder)?;
+    fs::set_permissions(dir.join("b"), permissions)?;
+    fs::remove_file(dir.join("c"))?;
+    fs::create_dir(dir.join("d"))?;
+    fs::rename(dir.join("b"), target.root().join("outside"))?;
+    fs::remove_dir(dir.join("d"))?;
+    fs::remove_dir(&dir)?;
 
     let mut buffer = [MaybeUninit::uninit(); 8192];
     let mut reader = inotify::Reader::new(&watcher, &mut buffer);
-    let mut told = Vec::new();
+    let mut events = Vec::new();
     loop {
         match reader.next() {
             Ok(event) => {
                 let name = event.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-                told.push((event.events().difference(ReadFlags::ISDIR), name));
+                events.push((event.events().difference(ReadFlags::ISDIR), name));
             }
             Err(rustix::io::Errno::AGAIN) => break,
             Err(error) => return Err(error.into()),
@@ -60,12 +60,12 @@ pub fn run(lab: &Lab) -> Check {
         (ReadFlags::DELETE, "d"),
         (ReadFlags::DELETE_SELF, ""),
     ];
-    let mut at = told.iter();
+    let mut at = events.iter();
     for (flag, name) in expected {
         ensure!(
-            at.any(|(told, told_name)| told.contains(flag) && told_name == name),
-            "the event {flag:?} {name:?} is missing or out of order in {told:?}"
+            at.any(|(events, event_name)| events.contains(flag) && event_name == name),
+            "the event {flag:?} {name:?} is missing or out of order in {events:?}"
         );
     }
-    place.finish()
+    target.finish()
 }

@@ -19,7 +19,7 @@ const BACKLOG: u64 = 24 << 20;
 /// How long a signal may take to interrupt a blocked write on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![Case::new("a write beyond the backlog fails or blocks, as configured", bounded)]
 }
@@ -42,7 +42,7 @@ fn bounded(lab: &Lab) -> Check {
     let mut file = fs::File::create(point.join("refused"))?;
     let block = vec![7; 1 << 20];
     let mut written = Vec::new();
-    let began = Instant::now();
+    let start_time = Instant::now();
     let error = loop {
         match file.write_all(&block) {
             Ok(()) => written.extend_from_slice(&block),
@@ -50,17 +50,17 @@ fn bounded(lab: &Lab) -> Check {
         }
         ensure!(written.len() as u64 <= BACKLOG, "{} bytes were accepted", written.len());
     };
-    println!("        a silent store: refused after {} bytes and {:?}", written.len(), began.elapsed());
+    println!("        a silent store: refused after {} bytes and {:?}", written.len(), start_time.elapsed());
     ensure!(error.raw_os_error() == Some(rustix::io::Errno::NOSPC.raw_os_error()), "writing gave {error}");
     drop(file);
     ensure!(written.len() as u64 > BACKLOG / 2, "only {} bytes were accepted", written.len());
     // Other operations still work.
-    let began = Instant::now();
+    let start_time = Instant::now();
     far.expect("refused", &written)?;
     far.expect("large", &large)?;
     fs::rename(point.join("large"), point.join("renamed"))?;
     fs::write(point.join("empty"), "")?;
-    ensure!(began.elapsed() < SOON, "reading and renaming took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < SOON, "reading and renaming took {:?}", start_time.elapsed());
     let remount = |options: &str| {
         Tool::new(&lab.binary).args(["mount", "-o", &format!("remount,{options}")]).arg(&point).ok().map(drop)
     };
@@ -75,9 +75,9 @@ fn bounded(lab: &Lab) -> Check {
     }
     ensure!(seen("killed")? < BACKLOG, "{} bytes were accepted", seen("killed")?);
     signal(waits.id(), Signal::INT)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     wait_until("Ctrl-C interrupts the blocked write", SOON, || Ok(waits.try_wait()?.is_some()))?;
-    println!("        a write that waited ended {:?} after Ctrl-C", began.elapsed());
+    println!("        a write that waited ended {:?} after Ctrl-C", start_time.elapsed());
     let mut waits = dd(&far, "waited")?;
     far.server.signal(Signal::CONT)?;
     wait_until("the blocked write completes", TIMEOUT, || Ok(waits.try_wait()?.is_some()))?;

@@ -21,7 +21,7 @@ const READ: &str = "0";
 const FSYNC: &str = "74";
 const FDATASYNC: &str = "75";
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a flush of a directory waits only for its subtree", below),
@@ -148,11 +148,11 @@ fn killed(lab: &Lab) -> Check {
             // Wait until the program is blocked in the system call whose request gets no response.
             let sleeps = || is_in(waits.id(), &[READ, FSYNC, FDATASYNC]);
             wait_until("the program waits", super::PROMPT, sleeps)?;
-            let began = Instant::now();
+            let start_time = Instant::now();
             signal(waits.id(), ends)?;
-            wait_until("the program has ended", super::PROMPT, || Ok(waits.try_wait()?.is_some()))
+            wait_until("the program has exited", super::PROMPT, || Ok(waits.try_wait()?.is_some()))
                 .during(format!("{program} {arguments:?} and {ends:?}"))?;
-            println!("        {arguments:?} ended {:?} after {ends:?}", began.elapsed());
+            println!("        {arguments:?} ended {:?} after {ends:?}", start_time.elapsed());
         }
     }
     far.server.signal(Signal::CONT)?;
@@ -180,7 +180,7 @@ fn killed_early(lab: &Lab) -> Check {
     waits.kill()?;
     wait_until("the program has noticed", super::TIMEOUT, || is_all(waits.id(), &['D', 'Z']))?;
     signal(daemon, Signal::CONT)?;
-    wait_until("the program has ended", super::PROMPT, || Ok(waits.try_wait()?.is_some()))?;
+    wait_until("the program has exited", super::PROMPT, || Ok(waits.try_wait()?.is_some()))?;
     far.server.signal(Signal::CONT)?;
     far.flush(lab)?;
     far.expect("new", b"new")?;

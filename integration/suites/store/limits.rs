@@ -15,7 +15,7 @@ const BYTES: u64 = 32 << 20;
 /// The allowed relative deviation from the rate.
 const WITHIN: f64 = 0.1;
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![Case::new("rate limits are enforced, changed while mounted, and persisted", rates).alone()]
 }
@@ -40,10 +40,10 @@ fn rates(lab: &Lab) -> Check {
     let mut far = RemoteVolume::with(lab, "store", &flags)?;
     let said = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(far.mount.point()).ok()?;
     ensure!(said.contains("3 requests, 4 MiB/s up"), "store ls printed {said:?}");
-    let began = Instant::now();
+    let start_time = Instant::now();
     let content = far.file("file", BYTES as usize)?;
     far.flush(lab)?;
-    hold("upload", BYTES, began.elapsed())?;
+    hold("upload", BYTES, start_time.elapsed())?;
     // The limits persist without the flags, and can be changed while mounted.
     far.mount.remove_arguments(&flags);
     far.remount_empty()?;
@@ -51,16 +51,16 @@ fn rates(lab: &Lab) -> Check {
     let said = set(lab, &far, &["--download-limit", "4M/s", "--upload-limit", "none"])?;
     ensure!(said.contains("3 requests, 4 MiB/s down"), "store set printed {said:?}");
     let before = far.counter("bytes_down")?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     far.expect("file", &content)?;
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     let fetched = far.counter("bytes_down")? - before;
     ensure!(fetched >= BYTES, "only {fetched} bytes were fetched");
     hold("download", fetched, took)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     far.file("other", BYTES as usize + 1)?;
     far.flush(lab)?;
-    ensure!(began.elapsed() < Duration::from_secs(4), "the upload is still limited: {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < Duration::from_secs(4), "the upload is still limited: {:?}", start_time.elapsed());
     let nothing = Tool::new(&lab.binary).args(["store", "set", "default", "--mount"]).arg(far.mount.point()).run()?;
     ensure!(nothing.code == 1 && nothing.err.contains("nothing to change"), "{:?}", nothing.err);
     far.finish()

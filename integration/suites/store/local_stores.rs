@@ -12,7 +12,7 @@ use nexus_harness::random::Random;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Ended, Tool, wait_until};
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a directory store is added, goes missing, returns and is removed", added),
@@ -33,7 +33,7 @@ struct LocalVolume {
 impl LocalVolume {
     fn new(lab: &Lab, arguments: &[&str]) -> Check<LocalVolume> {
         let scratch = Scratch::new(&lab.scratch, "folders")?;
-        scratch.folder("disk")?;
+        scratch.subdir("disk")?;
         let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(arguments);
         let mut beside = LocalVolume { mount, scratch, seed: lab.seed };
         beside.mount.start()?;
@@ -81,8 +81,8 @@ impl LocalVolume {
 }
 
 /// The total size of the blobs in a directory store.
-fn stored(folder: &Path) -> Check<u64> {
-    let blobs = folder.join("blobs");
+fn stored(dir: &Path) -> Check<u64> {
+    let blobs = dir.join("blobs");
     if !blobs.exists() {
         return Ok(0);
     }
@@ -148,7 +148,7 @@ fn first(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "folders")?;
     let key = scratch.path().join("key");
     fs::write(&key, format!("k:{}", "3c".repeat(32)))?;
-    let store = scratch.folder("disk")?.join("store");
+    let store = scratch.subdir("disk")?.join("store");
     let mount = lab.mount_on(&scratch.path().join("data"), &scratch)?.with_arguments(&[
         "--store",
         &format!("file://{}", store.display()),
@@ -212,7 +212,7 @@ fn refusals(lab: &Lab) -> Check {
     ensure!(refused.code != 0 && refused.err.contains("absolute path"), "{refused:?}");
     // A volume mounted over its own store would deadlock.
     let second = Scratch::new(&lab.scratch, "folders")?;
-    let over = second.folder("over")?;
+    let over = second.subdir("over")?;
     let ended = Tool::new(&lab.binary)
         .arg("mount")
         .arg(&over)
@@ -229,7 +229,7 @@ fn memory(lab: &Lab) -> Check {
     let second = Scratch::new(&lab.scratch, "folders")?;
     let refused = Tool::new(&lab.binary)
         .arg("mount")
-        .arg(second.folder("point")?)
+        .arg(second.subdir("point")?)
         .arg("--data")
         .arg(second.path().join("data"))
         .args(["--store", "memory://"])

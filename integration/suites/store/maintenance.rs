@@ -17,7 +17,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// How long background compaction may take, including grace periods, the wait for an idle copy, and its upload.
 const COLLECTED: Duration = Duration::from_secs(180);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("mostly dead objects are compacted", emptied),
@@ -94,7 +94,7 @@ fn repaired(lab: &Lab) -> Check {
     ensure!(away.code > 1 && away.err.contains("s3://"), "without the server: {away:?}");
     far.server.resume()?;
     let claim = far.server.claim("volume");
-    let elsewhere = far.server.folder().join("elsewhere");
+    let elsewhere = far.server.dir().join("elsewhere");
     let volume = claim.with_file_name("");
     fs::rename(&volume, &elsewhere)?;
     let other = fsck(&far, &["--repair"])?;

@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a local change may take while the server does not respond.
 const PROMPT: Duration = Duration::from_secs(5);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = placement::cases();
     cases.extend(unreachable::cases());
@@ -339,7 +339,7 @@ fn refusals(lab: &Lab) -> Check {
     refused(&far.server.url("other"), "wrong", "secret key does not fit")?;
     refused("s3://bucket", "wrong", "secret key does not fit")?;
     refused("ftp://bucket/x", "nexus-test", "its scheme is not known")?;
-    ensure!(!far.server.folder().join("bucket/other").exists(), "something was written");
+    ensure!(!far.server.dir().join("bucket/other").exists(), "something was written");
     refused_by_service(lab, &far.server)?;
     far.finish()
 }
@@ -355,7 +355,7 @@ fn faketime() -> Check<String> {
 
 /// `mount` and `store test` report each service error in one line that says what to do.
 fn refused_by_service(lab: &Lab, server: &Server) -> Check {
-    fs::create_dir_all(server.folder().join("abroad"))?;
+    fs::create_dir_all(server.dir().join("abroad"))?;
     let scratch = Scratch::new(&lab.scratch, "store")?;
     let ours = "nexus-test";
     let other = server.url("other");
@@ -392,7 +392,7 @@ fn refused_by_service(lab: &Lab, server: &Server) -> Check {
             ensure!(!data.exists(), "{key}, {url}: a data directory was created");
         }
     }
-    ensure!(!server.folder().join("bucket/other").exists(), "something was written");
+    ensure!(!server.dir().join("bucket/other").exists(), "something was written");
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::status;
 use nexus_harness::tool::{Ended, Tool, wait_until};
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("stores are added and removed while the volume is mounted", add_and_remove),

@@ -15,7 +15,7 @@ use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::{Tool, wait_until};
 use nexus_harness::tree;
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a lost volume is restored from its bucket", restored),

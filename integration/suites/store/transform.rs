@@ -12,7 +12,7 @@ use nexus_harness::random::Random;
 use nexus_harness::scratch::Scratch;
 use nexus_harness::tool::Tool;
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("content is compressed and encrypted, and its key is needed", transformed),

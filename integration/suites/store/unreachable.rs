@@ -20,7 +20,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// How long a mount may wait for an unreachable store, with a margin for a busy machine.
 const PROMPT: Duration = Duration::from_secs(25);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("a store that is unreachable at mount is reported promptly", mounting).alone(),
@@ -43,10 +43,10 @@ fn mounting(lab: &Lab) -> Check {
         } else {
             far.server.stop()?;
         }
-        let began = Instant::now();
+        let start_time = Instant::now();
         far.mount.start().during(how)?;
-        println!("        the server {how}: mounted after {:.1} s", began.elapsed().as_secs_f64());
-        ensure!(began.elapsed() < PROMPT, "mounting took {:?} while the server {how}", began.elapsed());
+        println!("        the server {how}: mounted after {:.1} s", start_time.elapsed().as_secs_f64());
+        ensure!(start_time.elapsed() < PROMPT, "mounting took {:?} while the server {how}", start_time.elapsed());
         // The note is printed after the mount is up.
         let notes = |words: &str| {
             words.split(" | ").filter(|line| line.trim_start().starts_with("Note:") && line.contains("s3://")).count()
@@ -59,12 +59,12 @@ fn mounting(lab: &Lab) -> Check {
         far.mount.stop()?;
         // A new volume cannot be created without its store.
         let second = Scratch::new(&lab.scratch, "store")?;
-        let (point, data) = (second.folder("point")?, second.path().join("data"));
+        let (point, data) = (second.subdir("point")?, second.path().join("data"));
         let tool = far.mount.program().arg("mount").arg(&point).arg("--data").arg(&data);
-        let began = Instant::now();
+        let start_time = Instant::now();
         let url = far.server.url("new");
         let refused = tool.args(["--store", &url, "--endpoint", &far.server.endpoint()]).run()?;
-        ensure!(began.elapsed() < PROMPT, "refusing took {:?} while the server {how}", began.elapsed());
+        ensure!(start_time.elapsed() < PROMPT, "refusing took {:?} while the server {how}", start_time.elapsed());
         let lines = refused.err.trim().lines().count();
         ensure!(refused.code != 0 && refused.err.contains(&url) && lines == 1, "{refused:?}");
         ensure!(!data.exists() && !is_mount_point(&point)?, "something was created");
@@ -91,7 +91,7 @@ fn key_command(lab: &Lab) -> Check {
     let scratch = Scratch::new(&lab.scratch, "store")?;
     let server = Server::start(lab, &scratch)?;
     let data = scratch.path().join("data");
-    let began = Instant::now();
+    let start_time = Instant::now();
     let refused = server
         .credentials(lab.mount_on(&data, &scratch)?)
         .program()
@@ -102,7 +102,7 @@ fn key_command(lab: &Lab) -> Check {
         .args(["--store", &server.url("volume"), "--endpoint", &server.endpoint()])
         .args(["--store-key", "command+2s:sleep 600; echo"])
         .run()?;
-    ensure!(began.elapsed() < PROMPT, "it took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < PROMPT, "it took {:?}", start_time.elapsed());
     ensure!(refused.code != 0 && refused.err.contains("took longer than 2 seconds"), "{refused:?}");
     ensure!(!data.exists() && !server.claim("volume").exists(), "something was created");
     Ok(())

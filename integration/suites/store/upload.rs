@@ -12,7 +12,7 @@ use nexus_harness::tool::wait_until;
 /// How long an idle file may take to reach the bucket on a busy machine. It normally takes a second.
 const SOON: Duration = Duration::from_secs(6);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![Case::new("closed files are uploaded promptly and in batches", closed)]
 }

@@ -40,7 +40,7 @@ pub struct ClientArgs {
     /// The mount's device number, so that the client never works in the directory underneath.
     pub device: u64,
     /// The name of the client's directory.
-    pub folder: String,
+    pub dir: String,
     /// The path of its journal.
     pub journal: PathBuf,
     /// The client stops once this file exists.
@@ -63,7 +63,7 @@ impl ClientArgs {
         vec![
             path(&self.point),
             self.device.to_string(),
-            self.folder.clone(),
+            self.dir.clone(),
             path(&self.journal),
             path(&self.stop),
             self.seed.to_string(),
@@ -73,13 +73,13 @@ impl ClientArgs {
 
     /// Parses the arguments from a command line.
     pub fn parse(to_strings: &[String]) -> Check<ClientArgs> {
-        let [point, device, folder, journal, stop, seed, workload] = to_strings else {
+        let [point, device, dir, journal, stop, seed, workload] = to_strings else {
             fail!("a storm client takes seven arguments")
         };
         Ok(ClientArgs {
             point: point.into(),
             device: device.parse()?,
-            folder: folder.clone(),
+            dir: dir.clone(),
             journal: journal.into(),
             stop: stop.into(),
             seed: seed.parse()?,
@@ -155,9 +155,9 @@ fn begin(args: &ClientArgs, mut journal: File) -> Step<Client> {
         return Err(End::Late);
     }
     journal.write_all(Journal::begins(&Action::Begin).as_bytes())?;
-    rustix::fs::mkdirat(&point, &*args.folder, Mode::from_raw_mode(0o755))?;
+    rustix::fs::mkdirat(&point, &*args.dir, Mode::from_raw_mode(0o755))?;
     journal.write_all(Journal::DONE.as_bytes())?;
-    let root = rustix::fs::openat(&point, &*args.folder, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let root = rustix::fs::openat(&point, &*args.dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     Ok(Client {
         root,
         journal,
@@ -426,7 +426,7 @@ mod tests {
             let args = ClientArgs {
                 point: "/mnt/x".into(),
                 device: 42,
-                folder: "c1".into(),
+                dir: "c1".into(),
                 journal: "/tmp/j".into(),
                 stop: "/tmp/s".into(),
                 seed: 7,

@@ -23,7 +23,7 @@ const LOST_MOUNT_ERRNOS: [i32; 7] = [107, 103, 5, 4, 30, 125, 11];
 /// A client process.
 struct Client {
     child: Child,
-    folder: String,
+    dir: String,
     journal: PathBuf,
     is_stopped: bool,
     was_killed: bool,
@@ -50,7 +50,7 @@ impl Clients {
             command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
             pool.clients.push(Client {
                 child: command.spawn()?,
-                folder: one.folder.clone(),
+                dir: one.dir.clone(),
                 journal: one.journal.clone(),
                 is_stopped: false,
                 was_killed: false,
@@ -102,7 +102,7 @@ impl Clients {
     pub fn check_all_running(&mut self) -> Check {
         for client in &mut self.clients {
             if !client.was_killed && !client.is_running()? {
-                fail!("client {} exited with {:?} before any fault: {:?}", client.folder, client.ended, client.last()?);
+                fail!("client {} exited with {:?} before any fault: {:?}", client.dir, client.ended, client.last()?);
             }
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Clients {
             let mut stuck = Vec::new();
             for client in &mut self.clients {
                 if client.is_running()? {
-                    stuck.push(format!("{}: {}", client.folder, linux::describe_threads(client.child.id())));
+                    stuck.push(format!("{}: {}", client.dir, linux::describe_threads(client.child.id())));
                 }
             }
             return Err(stop.during(stuck.join("; ")));
@@ -143,8 +143,8 @@ impl Clients {
         let mut journals = Journals::new();
         for client in &self.clients {
             let journal = client.read()?;
-            client.verify_exit(&journal, is_mount_lost).during(format!("client {}", client.folder))?;
-            journals.push((client.folder.clone(), journal));
+            client.verify_exit(&journal, is_mount_lost).during(format!("client {}", client.dir))?;
+            journals.push((client.dir.clone(), journal));
         }
         fs::remove_file(&self.stop)?;
         Ok(journals)

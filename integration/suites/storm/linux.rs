@@ -15,9 +15,9 @@ pub struct Connections(PathBuf);
 impl Connections {
     /// Mounts fusectl in `scratch`.
     pub fn new(scratch: &Scratch) -> Check<Connections> {
-        let folder = scratch.folder("connections")?;
-        match rustix::mount::mount("fusectl", &folder, "fusectl", MountFlags::empty(), None) {
-            Ok(()) => Ok(Connections(folder)),
+        let dir = scratch.subdir("connections")?;
+        match rustix::mount::mount("fusectl", &dir, "fusectl", MountFlags::empty(), None) {
+            Ok(()) => Ok(Connections(dir)),
             Err(error) => Err(Stop::Skipped(format!("cannot mount fusectl: {error}"))),
         }
     }
@@ -47,7 +47,7 @@ pub fn describe_threads(pid: u32) -> String {
     let tasks: Vec<PathBuf> = fs::read_dir(format!("/proc/{pid}/task"))
         .map(|tasks| tasks.flatten().map(|task| task.path()).collect())
         .unwrap_or_default();
-    let tell = |task: &PathBuf| {
+    let describe = |task: &PathBuf| {
         let stat = fs::read_to_string(task.join("stat")).unwrap_or_default();
         let state = stat.rsplit(')').next().and_then(|rest| rest.trim().chars().next()).unwrap_or('?');
         let name = fs::read_to_string(task.join("comm")).unwrap_or_default();
@@ -56,7 +56,7 @@ pub fn describe_threads(pid: u32) -> String {
             stack.lines().filter_map(|line| line.split(' ').nth(1)?.split('+').next()).take(6).collect();
         format!("{} {state} in {}", name.trim(), calls.join(" < "))
     };
-    format!("process {pid}: {}", tasks.iter().map(tell).collect::<Vec<_>>().join(", "))
+    format!("process {pid}: {}", tasks.iter().map(describe).collect::<Vec<_>>().join(", "))
 }
 
 /// A position in dmesg.

@@ -203,12 +203,12 @@ impl<'a> Storm<'a> {
     }
 
     fn args(&self, round: u64, client: u64, device: u64, stop: &Path, small: bool, random: &mut Random) -> ClientArgs {
-        let folder = format!("r{round}c{client}");
+        let dir = format!("r{round}c{client}");
         ClientArgs {
             point: self.mount.point().to_owned(),
             device,
-            journal: self.scratch.path().join(format!("{folder}.journal")),
-            folder,
+            journal: self.scratch.path().join(format!("{dir}.journal")),
+            dir,
             stop: stop.to_owned(),
             seed: random.next_u64(),
             workload: match (client, small) {
@@ -285,11 +285,11 @@ impl<'a> Storm<'a> {
     /// Verifies each client's directory against its journal, then removes it.
     fn verify(&self, journals: &Journals) -> Check {
         for (name, journal) in journals {
-            let folder = self.mount.point().join(name);
-            let found = read_folder(&folder)?;
+            let dir = self.mount.point().join(name);
+            let found = read_files(&dir)?;
             journal.verify(found.as_ref()).during(format!("after the storm, client {name}"))?;
             if found.is_some() {
-                fs::remove_dir_all(&folder)?;
+                fs::remove_dir_all(&dir)?;
             }
         }
         let left: Vec<_> = fs::read_dir(self.mount.point())?.flatten().map(|entry| entry.file_name()).collect();
@@ -298,9 +298,9 @@ impl<'a> Storm<'a> {
     }
 }
 
-fn read_folder(folder: &Path) -> Check<Option<BTreeMap<String, Vec<u8>>>> {
+fn read_files(dir: &Path) -> Check<Option<BTreeMap<String, Vec<u8>>>> {
     let mut files = BTreeMap::new();
-    match fs::read_dir(folder) {
+    match fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.into()),
         Ok(entries) => {

@@ -35,7 +35,7 @@ const FAILOVER: Duration = Duration::from_secs(10);
 /// How long an operation may take that needs no other node.
 const PROMPT: Duration = Duration::from_secs(5);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         // The slowest cases come first, so that they overlap with the others.
@@ -81,7 +81,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("out-of-order writes are read correctly on other nodes", close_to_open::out_of_order),
         Case::new("the name of an open file resolves to its replacement", close_to_open::renamed_while_open),
         Case::new("paths resolve to their current targets", close_to_open::paths).alone(),
-        Case::new("remote changes invalidate Linux's caches", invalidation::told),
+        Case::new("remote changes invalidate Linux's caches", invalidation::invalidated),
         Case::new("cached attributes are never older than a change already seen", invalidation::in_order),
         Case::new("locks apply on all nodes", locks::everywhere),
         Case::new("a failed node's locks are released after its lease", locks::lost).alone(),
@@ -92,7 +92,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("two members and a witness survive any one failure", witness::of_two).alone(),
         Case::new("a witness forwards entries that only it has", witness::forwards_entries).alone(),
         Case::new("a witness's log is bounded", witness::within_bounds),
-        Case::new("zone watch reports changes", watch::told),
+        Case::new("zone watch reports changes", watch::reports_changes),
         Case::new("invalid shares and joins are rejected", refusals),
         Case::new("a zone that fails to open does not affect the volume", failed::closed),
         Case::new("missing content files are restored from replicas", missing::restored),
@@ -252,17 +252,17 @@ fn programs(lab: &Lab) -> Check {
 }
 
 /// Creates and syncs files until `stop` is set. Returns the acknowledged names and the longest latency.
-fn create_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
+fn create_files(dir: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Duration) {
     let (mut made, mut longest, mut number) = (Vec::new(), Duration::ZERO, 0u64);
     while !stop.load(Ordering::Relaxed) {
         let name = format!("{who} {number}");
         number += 1;
-        let began = Instant::now();
-        let done = File::create_new(folder.join(&name)).and_then(|mut file| {
+        let start_time = Instant::now();
+        let done = File::create_new(dir.join(&name)).and_then(|mut file| {
             file.write_all(name.as_bytes())?;
             file.sync_all()
         });
-        longest = longest.max(began.elapsed());
+        longest = longest.max(start_time.elapsed());
         if done.is_ok() {
             made.push(name);
         }
@@ -270,17 +270,17 @@ fn create_files(folder: &Path, who: &str, stop: &AtomicBool) -> (Vec<String>, Du
     (made, longest)
 }
 
-/// Creates files in all `folders` concurrently, runs `happens` after half a second, and stops six seconds later.
+/// Creates files in all `dirs` concurrently, runs `happens` after half a second, and stops six seconds later.
 /// Returns the acknowledged names and the longest latency.
-fn write_during(folders: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
+fn write_during(dirs: &[PathBuf], who: &str, happens: impl FnOnce() -> Check) -> Check<(Vec<String>, Duration)> {
     let stop = AtomicBool::new(false);
     let (mut acknowledged, mut slowest) = (Vec::new(), Duration::ZERO);
     std::thread::scope(|scope| {
-        let made = |(place, folder): (usize, &PathBuf)| {
-            let (folder, stop, who) = (folder.clone(), &stop, format!("{who} maker {place}"));
-            scope.spawn(move || create_files(&folder, &who, stop))
+        let made = |(index, dir): (usize, &PathBuf)| {
+            let (dir, stop, who) = (dir.clone(), &stop, format!("{who} maker {index}"));
+            scope.spawn(move || create_files(&dir, &who, stop))
         };
-        let makers: Vec<_> = folders.iter().enumerate().map(made).collect();
+        let makers: Vec<_> = dirs.iter().enumerate().map(made).collect();
         std::thread::sleep(Duration::from_millis(500));
         let happened = happens();
         std::thread::sleep(Duration::from_secs(6));
@@ -301,11 +301,11 @@ fn leader_gone(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
     for round in 0..3 {
         let leader = nodes.leader()?;
-        let (others, gone): (Vec<_>, Vec<_>) = nodes.0.iter_mut().enumerate().partition(|(place, _)| *place != leader);
+        let (others, gone): (Vec<_>, Vec<_>) = nodes.0.iter_mut().enumerate().partition(|(index, _)| *index != leader);
         let gone = gone.into_iter().next().map(|(_, node)| node);
         let go = |node: &mut Node| if round < 2 { node.mount.kill() } else { node.stop() };
-        let folders: Vec<PathBuf> = others.iter().map(|(_, node)| node.zone.clone()).collect();
-        let (acknowledged, slowest) = write_during(&folders, &format!("round {round}"), || gone.map_or(Ok(()), go))?;
+        let dirs: Vec<PathBuf> = others.iter().map(|(_, node)| node.zone.clone()).collect();
+        let (acknowledged, slowest) = write_during(&dirs, &format!("round {round}"), || gone.map_or(Ok(()), go))?;
         println!("    {} files, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} when the leader was gone");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
@@ -340,15 +340,15 @@ fn no_quorum(lab: &Lab) -> Check {
     let point = alone.mount.point().to_owned();
     let zone = alone.zone.clone();
     let writing = std::thread::spawn(move || {
-        let began = Instant::now();
-        (fs::create_dir(zone.join("not agreed on")), began.elapsed())
+        let start_time = Instant::now();
+        (fs::create_dir(zone.join("not agreed on")), start_time.elapsed())
     });
     // Operations that need no other node still work.
-    let began = Instant::now();
+    let start_time = Instant::now();
     Tool::new("stat").arg("-f").arg(&alone.zone).ok()?;
     fs::metadata(alone.path("kept 1")).during("stat without a quorum")?;
     fs::write(point.join("elsewhere"), "x")?;
-    ensure!(began.elapsed() < PROMPT, "it took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < PROMPT, "it took {:?}", start_time.elapsed());
     let Ok((refused, took)) = writing.join() else { fail!("the writer panicked") };
     ensure!(refused.is_err(), "a change succeeded without a quorum");
     ensure!(took < TIMEOUT, "it took {took:?} until a change was refused");
@@ -371,7 +371,7 @@ fn leaving(lab: &Lab) -> Check {
     let gone = nodes.0.pop();
     let Some(mut gone) = gone else { fail!("no third node") };
     gone.zone(&["leave", "zone"]).ok()?;
-    ensure!(fs::read_dir(&gone.zone)?.next().is_none(), "files of a zone are there after it was left");
+    ensure!(fs::read_dir(&gone.zone)?.next().is_none(), "files of a zone remain after it was left");
     ensure!(gone.zones()?.is_empty(), "it is still listed");
     fs::remove_dir(&gone.zone).during("removing the former mount point")?;
     fs::write(nodes.at(0)?.path("without the third"), "x")?;
@@ -394,9 +394,9 @@ fn leaving(lab: &Lab) -> Check {
     wait_until("it knows that it was removed", TIMEOUT, || {
         Ok(gone.zone(&["status", "zone"]).ok()?.contains("REMOVED"))
     })?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     ensure!(
-        fs::write(gone.path("x"), "x").is_err() && began.elapsed() < PROMPT,
+        fs::write(gone.path("x"), "x").is_err() && start_time.elapsed() < PROMPT,
         "a removed member's write did not fail promptly"
     );
     // Its stale replica cannot be mounted elsewhere, or used to invite.

@@ -25,15 +25,15 @@ pub struct Nodes(pub Vec<Node>);
 
 impl Node {
     pub fn new(lab: &Lab, name: &str) -> Check<Node> {
-        Node::made(lab, name, |mount| mount)
+        Node::customised(lab, name, |mount| mount)
     }
 
     /// Starts a daemon with an additional environment variable.
     pub fn with_variable(lab: &Lab, name: &str, (key, value): (&str, &str)) -> Check<Node> {
-        Node::made(lab, name, |mount| mount.with_variable(key, value))
+        Node::customised(lab, name, |mount| mount.with_variable(key, value))
     }
 
-    pub fn made(lab: &Lab, name: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
+    pub fn customised(lab: &Lab, name: &str, with: impl FnOnce(Mount) -> Mount) -> Check<Node> {
         Node::at_address(lab, name, &ports::address()?, with)
     }
 
@@ -95,14 +95,14 @@ impl Node {
 impl Nodes {
     /// Starts a zone of `count` members. It contains a file `before` that predates the share.
     pub fn new(lab: &Lab, count: usize) -> Check<Nodes> {
-        Nodes::made(lab, count, |mount| mount)
+        Nodes::customised(lab, count, |mount| mount)
     }
 
     /// Like [`Nodes::new`], but `with` customises each mount.
-    pub fn made(lab: &Lab, count: usize, with: impl Fn(Mount) -> Mount) -> Check<Nodes> {
+    pub fn customised(lab: &Lab, count: usize, with: impl Fn(Mount) -> Mount) -> Check<Nodes> {
         let names = ["alice", "bob", "carol"];
         let nodes: Vec<Node> =
-            names.iter().take(count).map(|name| Node::made(lab, name, &with)).collect::<Check<_>>()?;
+            names.iter().take(count).map(|name| Node::customised(lab, name, &with)).collect::<Check<_>>()?;
         let Some(first) = nodes.first() else { fail!("no nodes") };
         fs::create_dir(&first.zone)?;
         fs::write(first.path("before"), "from before")?;
@@ -116,9 +116,9 @@ impl Nodes {
         let Some((first, others)) = nodes.split_first() else { fail!("no nodes") };
         fs::create_dir_all(&first.zone)?;
         let mut invite = first.mount.program().arg("share").arg(&first.zone).args(arguments).ok()?;
-        for (place, node) in others.iter().enumerate() {
+        for (index, node) in others.iter().enumerate() {
             node.mount.program().arg("join").arg(invite.trim()).arg(&node.zone).ok()?;
-            if place + 1 < others.len() {
+            if index + 1 < others.len() {
                 invite = node.zone(&["invite", "zone"]).ok()?;
             }
         }
@@ -144,20 +144,20 @@ impl Nodes {
         Ok(())
     }
 
-    pub fn at(&self, place: usize) -> Check<&Node> {
-        self.0.get(place).ok_or_else(|| nexus_harness::failure::Stop::Failed("no such node".into()))
+    pub fn at(&self, index: usize) -> Check<&Node> {
+        self.0.get(index).ok_or_else(|| nexus_harness::failure::Stop::Failed("no such node".into()))
     }
 
-    pub fn at_mut(&mut self, place: usize) -> Check<&mut Node> {
-        self.0.get_mut(place).ok_or_else(|| nexus_harness::failure::Stop::Failed("no such node".into()))
+    pub fn at_mut(&mut self, index: usize) -> Check<&mut Node> {
+        self.0.get_mut(index).ok_or_else(|| nexus_harness::failure::Stop::Failed("no such node".into()))
     }
 
     pub fn leader(&self) -> Check<usize> {
         let mut found = None;
         wait_until("there is a leader", TIMEOUT, || {
-            for (place, node) in self.0.iter().enumerate() {
+            for (index, node) in self.0.iter().enumerate() {
                 if node.leads()? {
-                    found = Some(place);
+                    found = Some(index);
                 }
             }
             Ok(found.is_some())

@@ -17,8 +17,8 @@ fn io() -> Option<i32> {
 
 /// The files that a zone needs in order to open.
 fn needed(data: &Path) -> Check<Vec<PathBuf>> {
-    let folder = data.join("zones").join("1");
-    let mut found: Vec<PathBuf> = ["zone", "node.der", "node.key"].iter().map(|name| folder.join(name)).collect();
+    let dir = data.join("zones").join("1");
+    let mut found: Vec<PathBuf> = ["zone", "node.der", "node.key"].iter().map(|name| dir.join(name)).collect();
     for entry in fs::read_dir(data.join("meta"))? {
         let path = entry?.path();
         let is_store = path.extension().is_some_and(|ending| ending == "redb");

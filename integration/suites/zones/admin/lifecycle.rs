@@ -94,7 +94,7 @@ pub fn alone(lab: &Lab) -> Check {
     refused(node.zone(&["destroy", "inner"]), "--yes")?;
     node.zone(&["destroy", "inner", "--yes"]).ok()?;
     node.zone(&["destroy", "notes", "--yes"]).ok()?;
-    ensure!(fs::read_dir(at(&node, "back"))?.next().is_none(), "files of a zone are there after it was destroyed");
+    ensure!(fs::read_dir(at(&node, "back"))?.next().is_none(), "files of a zone remain after it was destroyed");
     ensure!(node.zones()?.is_empty(), "it is still listed");
     ensure!(status::trash(&node.mount)?.is_empty(), "it is still in the trash");
     let audit = node.zone(&["audit"]).ok()?;
@@ -123,10 +123,10 @@ pub fn destroyed(lab: &Lab) -> Check {
     // A follower can destroy the zone too.
     let said = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
     ensure!(said.contains("unreachable members"), "{said}");
-    for place in [0, 1] {
-        let node = nodes.at(place)?;
+    for index in [0, 1] {
+        let node = nodes.at(index)?;
         wait_until("it is gone everywhere", TIMEOUT, || Ok(node.zones()?.is_empty()))?;
-        ensure!(fs::read_dir(&node.zone)?.next().is_none(), "files of a destroyed zone are there");
+        ensure!(fs::read_dir(&node.zone)?.next().is_none(), "files of a destroyed zone remain");
         ensure!(!node.path("before").exists(), "a file from before the share reappeared");
         ensure!(node.zone(&["audit"]).ok()?.contains("destroyed"), "it is not in the audit log");
         fs::write(node.mount.point().join("outside"), "x")?;

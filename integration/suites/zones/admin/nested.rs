@@ -48,12 +48,12 @@ fn look(path: &Path, text: &[u8], stop: &AtomicBool) -> (u64, Option<String>) {
 }
 
 /// Creates files until `stop` is set. Returns their number and the longest latency.
-fn make(folder: &Path, stop: &AtomicBool) -> Check<(u32, Duration)> {
+fn make(dir: &Path, stop: &AtomicBool) -> Check<(u32, Duration)> {
     let (mut made, mut longest) = (0u32, Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
-        let began = Instant::now();
-        fs::write(folder.join(format!("made {made}")), made.to_string()).during(format!("file {made}"))?;
-        longest = longest.max(began.elapsed());
+        let start_time = Instant::now();
+        fs::write(dir.join(format!("made {made}")), made.to_string()).during(format!("file {made}"))?;
+        longest = longest.max(start_time.elapsed());
         made += 1;
     }
     Ok((made, longest))
@@ -193,10 +193,10 @@ pub fn interrupted(lab: &Lab) -> Check {
         ensure!(shared.code != 0, "{step} was not reached");
         wait_until("the daemon is gone", TIMEOUT, || Ok(!a.mount.is_running()?))?;
         // The write pause expires if the node that requested it is gone.
-        let began = Instant::now();
+        let start_time = Instant::now();
         fs::write(b.path("meanwhile"), "x").during("a change while the sharer is gone")?;
-        println!("    {step}: a change waited {:?}", began.elapsed());
-        ensure!(began.elapsed() < Duration::from_secs(40), "it waited {:?}", began.elapsed());
+        println!("    {step}: a change waited {:?}", start_time.elapsed());
+        ensure!(start_time.elapsed() < Duration::from_secs(40), "it waited {:?}", start_time.elapsed());
         a.mount = a.mount.without_variable("NEXUS_FAILPOINT");
         a.mount.kill()?;
         a.mount.start()?;

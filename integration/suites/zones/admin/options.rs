@@ -16,9 +16,9 @@ fn remount(node: &Node, options: &str) -> Check {
 
 /// Asserts that mkdir fails with `by` after about `seconds`.
 fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let failed = errno(fs::create_dir(path));
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     ensure!(failed == Some(by.raw_os_error()), "a change failed with {failed:?}, not with {by:?}");
     let least = Duration::from_secs(seconds);
     ensure!(took >= least && took < least + Duration::from_secs(4), "it took {took:?}, not {seconds} s");
@@ -28,7 +28,7 @@ fn refused(path: &Path, by: rustix::io::Errno, seconds: u64) -> Check {
 /// A zone inherits `nosuid`, `nodev`, `noexec` and `ro` from the surrounding mount, so other nodes cannot bypass them.
 pub fn within(lab: &Lab) -> Check {
     use rustix::fs::StatVfsMountFlags as Flags;
-    let nodes = Nodes::made(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
+    let nodes = Nodes::customised(lab, 1, |mount| mount.with_options("nosuid,nodev,noexec"))?;
     let node = nodes.at(0)?;
     let safe = Flags::NOSUID | Flags::NODEV;
     for (change, expected) in
@@ -46,7 +46,7 @@ pub fn within(lab: &Lab) -> Check {
 /// the mount is strict.
 pub fn without_quorum(lab: &Lab) -> Check {
     use rustix::io::Errno;
-    let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
+    let mut nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=2,zone_errno=EROFS"))?;
     fs::write(nodes.at(0)?.path("kept"), "kept")?;
     nodes.agree()?;
     nodes.at_mut(1)?.mount.kill()?;

@@ -43,7 +43,7 @@ pub fn paths(lab: &Lab) -> Check {
 
 /// Every report shows a lost quorum, errors point to `zone recover`, and local reads do not stall.
 pub fn quorum_lost(lab: &Lab) -> Check {
-    let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=2"))?;
+    let mut nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=2"))?;
     let status = |nodes: &Nodes, words: &[&str]| {
         let mount = &nodes.at(0)?.mount;
         mount.program().args(words).arg(mount.point()).run()
@@ -66,9 +66,9 @@ pub fn quorum_lost(lab: &Lab) -> Check {
     // Only the first read waits for the leader, for three seconds.
     fs::read(alone.path("before"))?;
     std::thread::sleep(Duration::from_millis(1500));
-    let began = Instant::now();
+    let start_time = Instant::now();
     fs::read(alone.path("before"))?;
-    ensure!(began.elapsed() < Duration::from_millis(2900), "a later read took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < Duration::from_millis(2900), "a later read took {:?}", start_time.elapsed());
     nodes.at_mut(1)?.mount.start()?;
     wait_until("the zone is healthy again", TIMEOUT, || Ok(status(&nodes, &["status"])?.code == 0))?;
     nodes.finish()

@@ -52,17 +52,17 @@ pub fn quiescent(lab: &Lab) -> Check {
     }
     await_quiescence(nodes.0.iter())?;
     let leader = nodes.leader()?;
-    for (place, node) in nodes.0.iter().enumerate() {
-        let began = Instant::now();
-        fs::write(node.path(&format!("of {place}")), "awake")?;
-        println!("    a change took {:?} to wake it", began.elapsed());
-        expect(&nodes.at((place + 1) % 3)?.path(&format!("of {place}")), b"awake")?;
+    for (index, node) in nodes.0.iter().enumerate() {
+        let start_time = Instant::now();
+        fs::write(node.path(&format!("of {index}")), "awake")?;
+        println!("    a change took {:?} to wake it", start_time.elapsed());
+        expect(&nodes.at((index + 1) % 3)?.path(&format!("of {index}")), b"awake")?;
         await_quiescence(nodes.0.iter())?;
     }
     nodes.at_mut(leader)?.mount.kill()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     fs::create_dir(nodes.at((leader + 1) % 3)?.path("replaced"))?;
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     println!("    the first change without the leader took {took:?}");
     ensure!(took < REPLACED, "it took {took:?}");
     nodes.at_mut(leader)?.mount.start()?;

@@ -19,7 +19,7 @@ const LARGE_CHANGES: usize = 1200;
 /// How long an operation may take while one node's disk is full.
 const PROMPT: Duration = Duration::from_secs(10);
 
-/// The cases.
+/// The cases of this module.
 pub fn cases() -> Vec<Case> {
     vec![
         Case::new("two nodes push to one git repository", git),
@@ -129,16 +129,16 @@ fn full_disk(lab: &Lab) -> Check {
     let content = vec![7u8; 64 << 10];
     let mut slowest = Duration::ZERO;
     for number in 0..400 {
-        let began = Instant::now();
+        let start_time = Instant::now();
         let path = zone.zone(number % 2).join(format!("file {number}"));
         fs::write(&path, &content).during(format!("{} beside a full disk", path.display()))?;
-        slowest = slowest.max(began.elapsed());
+        slowest = slowest.max(start_time.elapsed());
     }
     println!("    400 files of 64 KiB beside a full disk, the slowest took {slowest:?}");
     ensure!(slowest < PROMPT, "a file took {slowest:?} because another node's disk is full");
-    let began = Instant::now();
+    let start_time = Instant::now();
     let seen = fs::read(zone.zone(small).join("before"));
-    ensure!(began.elapsed() < PROMPT, "the full node did not respond for {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < PROMPT, "the full node did not respond for {:?}", start_time.elapsed());
     println!("    a read on the node with the full disk: {:?}", seen.map(|bytes| bytes.len()));
     // More than the full node's log can hold.
     let value = vec![7u8; 60_000];
@@ -146,7 +146,7 @@ fn full_disk(lab: &Lab) -> Check {
         let path = zone.zone(0).join(format!("file {}", number % 400));
         rustix::fs::setxattr(&path, format!("user.{}", number / 400), &value, XattrFlags::empty())?;
     }
-    zone.says(small, "DISK FULL")?;
+    zone.await_status_text(small, "DISK FULL")?;
     let refused = fs::write(zone.zone(small).join("too much"), "there is no space");
     ensure!(
         refused.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull),

@@ -22,9 +22,9 @@ pub fn closed(lab: &Lab) -> Check {
         let name = format!("file {number}");
         // Each node writes long enough to become the leader.
         let writer = number * nodes.0.len() / FILES;
-        for (place, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
+        for (index, node) in nodes.0.iter().enumerate().cycle().skip(writer).take(nodes.0.len()) {
             let path = node.zone.join(&name);
-            if place == writer {
+            if index == writer {
                 fs::write(path, &content).during("write")?;
                 continue;
             }
@@ -44,14 +44,14 @@ pub fn out_of_order(lab: &Lab) -> Check {
     for round in 0..6 {
         let name = format!("file {round}");
         let file = File::create(writer.zone.join(&name)).during("create")?;
-        for place in (0..BLOCKS).step_by(2).chain((1..BLOCKS).step_by(2)) {
-            let (block, at) = (vec![1 + place as u8; BLOCK], (place * BLOCK) as u64);
+        for index in (0..BLOCKS).step_by(2).chain((1..BLOCKS).step_by(2)) {
+            let (block, at) = (vec![1 + index as u8; BLOCK], (index * BLOCK) as u64);
             file.write_all_at(&block, at).and_then(|()| file.sync_all()).during("write a block")?;
             for reader in readers {
                 let mut read = vec![0; BLOCK];
                 let open = File::open(reader.zone.join(&name)).during("open elsewhere")?;
                 open.read_exact_at(&mut read, at).during("read a block elsewhere")?;
-                ensure!(read == block, "block {place} of {name} has wrong content");
+                ensure!(read == block, "block {index} of {name} has wrong content");
             }
         }
     }

@@ -30,7 +30,7 @@ pub fn killed(lab: &Lab) -> Check {
         "fcntl.flock(f, fcntl.LOCK_EX)",
         "fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB)",
     ];
-    let nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=100,consistency=relaxed"))?;
+    let nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=100,consistency=relaxed"))?;
     let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
     let mut programs = Vec::new();
     for (number, call) in CALLS.iter().enumerate() {
@@ -54,7 +54,7 @@ pub fn killed(lab: &Lab) -> Check {
     read.timeout_s(2 * PROMPT.as_secs()).ok()?;
     programs.iter().try_for_each(|child| signal(child.id(), Signal::TERM))?;
     for (child, call) in programs.iter_mut().zip(CALLS) {
-        wait_until("the program has ended", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
+        wait_until("the program has exited", PROMPT, || Ok(child.try_wait()?.is_some())).during(call)?;
     }
     let next = Tool::shell("printf y 1<> 2/f").within(&alice.zone);
     let next = std::thread::spawn(|| next.ok());

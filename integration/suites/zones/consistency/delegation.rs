@@ -19,18 +19,18 @@ use nexus_harness::tool::{Tool, wait_until};
 const FILES: u64 = 1500;
 
 fn nodes(lab: &Lab, count: usize) -> Check<Nodes> {
-    Nodes::made(lab, count, |mount| mount.with_options(ASYNC))
+    Nodes::customised(lab, count, |mount| mount.with_options(ASYNC))
 }
 
 /// Creates files until the node holds a delegation, so that many changes share one log entry.
-fn warm_up(nodes: &Nodes, place: usize) -> Check {
-    let node = nodes.at(place)?;
+fn warm_up(nodes: &Nodes, index: usize) -> Check {
+    let node = nodes.at(index)?;
     let mut round = 0;
     wait_until("the node holds a delegation", TIMEOUT, || {
         round += 1;
         let before = entries(node)?;
         for number in 0..100 {
-            File::create(node.path(&format!("warm {place} {round} {number}")))?;
+            File::create(node.path(&format!("warm {index} {round} {number}")))?;
         }
         let is_delegated = node.status()?.members.iter().any(|member| member.alone.is_some());
         Ok(entries(node)?.saturating_sub(before) < 50 && is_delegated)
@@ -40,25 +40,25 @@ fn warm_up(nodes: &Nodes, place: usize) -> Check {
 /// Other nodes see the holder's acknowledged changes at once, and the holder sees theirs.
 pub fn seen(lab: &Lab) -> Check {
     let nodes = nodes(lab, 3)?;
-    for (place, other) in [(1, 2), (2, 0), (0, 1)] {
-        warm_up(&nodes, place)?;
-        let (node, other) = (nodes.at(place)?, nodes.at(other)?);
-        let folder = format!("of {place}");
-        fs::create_dir(node.path(&folder))?;
-        let (began, before) = (Instant::now(), entries(node)?);
+    for (index, other) in [(1, 2), (2, 0), (0, 1)] {
+        warm_up(&nodes, index)?;
+        let (node, other) = (nodes.at(index)?, nodes.at(other)?);
+        let dir = format!("of {index}");
+        fs::create_dir(node.path(&dir))?;
+        let (start_time, before) = (Instant::now(), entries(node)?);
         for number in 0..FILES {
-            fs::write(node.path(&folder).join(format!("{number}")), format!("file {number}"))?;
+            fs::write(node.path(&dir).join(format!("{number}")), format!("file {number}"))?;
         }
-        println!("    {FILES} files in {:.1?}, in {} entries", began.elapsed(), entries(node)? - before);
-        let last = other.path(&folder).join(format!("{}", FILES - 1));
+        println!("    {FILES} files in {:.1?}, in {} entries", start_time.elapsed(), entries(node)? - before);
+        let last = other.path(&dir).join(format!("{}", FILES - 1));
         expect(&last, format!("file {}", FILES - 1).as_bytes())?;
-        let listed = fs::read_dir(other.path(&folder))?.count() as u64;
+        let listed = fs::read_dir(other.path(&dir))?.count() as u64;
         ensure!(listed == FILES, "another node lists {listed} of {FILES} files");
         // A file created under the delegation cannot be created again elsewhere.
         let again = OpenOptions::new().write(true).create_new(true).open(&last);
         ensure!(again.is_err(), "O_EXCL succeeded on an existing file");
-        fs::write(other.path(&folder).join("answer"), "seen")?;
-        expect(&node.path(&folder).join("answer"), b"seen")?;
+        fs::write(other.path(&dir).join("answer"), "seen")?;
+        expect(&node.path(&dir).join("answer"), b"seen")?;
     }
     // Locks, links and renames work under a delegation, and so does sharing a directory.
     warm_up(&nodes, 1)?;
@@ -81,17 +81,16 @@ pub fn seen(lab: &Lab) -> Check {
 pub fn killed(lab: &Lab) -> Check {
     let mut nodes = nodes(lab, 3)?;
     for round in 0..4u64 {
-        let place = (1 + round % 2) as usize;
-        warm_up(&nodes, place)?;
-        let folder = nodes.at(place)?.path(&format!("round {round}"));
-        fs::create_dir(&folder)?;
+        let index = (1 + round % 2) as usize;
+        warm_up(&nodes, index)?;
+        let dir = nodes.at(index)?.path(&format!("round {round}"));
+        fs::create_dir(&dir)?;
         let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for number in 0.. {
-                    let written = fs::write(folder.join(format!("{number}")), content(number)).and_then(|()| {
-                        fs::rename(folder.join(format!("{number}")), folder.join(format!("done {number}")))
-                    });
+                    let written = fs::write(dir.join(format!("{number}")), content(number))
+                        .and_then(|()| fs::rename(dir.join(format!("{number}")), dir.join(format!("done {number}"))));
                     if written.is_err() || stop.load(Ordering::Relaxed) {
                         return;
                     }
@@ -101,23 +100,23 @@ pub fn killed(lab: &Lab) -> Check {
             let killed = wait_until("the writer makes progress", TIMEOUT, || {
                 Ok(done.load(Ordering::Relaxed) > 100 + 170 * round)
             })
-            .and_then(|()| nodes.at_mut(place)?.mount.kill());
+            .and_then(|()| nodes.at_mut(index)?.mount.kill());
             stop.store(true, Ordering::Relaxed);
             killed
         })?;
-        nodes.at_mut(place)?.mount.start()?;
+        nodes.at_mut(index)?.mount.start()?;
         let done = done.into_inner();
         println!("    {done} files before its daemon was killed");
-        for place in [place, 0] {
-            let folder = nodes.at(place)?.path(&format!("round {round}"));
-            wait_until("the zone is mounted again", TIMEOUT, || Ok(folder.exists()))?;
-            let (began, last) = (Instant::now(), folder.join(format!("done {}", done - 1)));
+        for index in [index, 0] {
+            let dir = nodes.at(index)?.path(&format!("round {round}"));
+            wait_until("the zone is mounted again", TIMEOUT, || Ok(dir.exists()))?;
+            let (start_time, last) = (Instant::now(), dir.join(format!("done {}", done - 1)));
             // Without a leader, reads fall back to local state after three seconds, and a busy machine may need longer
             // to elect one.
             wait_until("the acknowledged files are back", TIMEOUT, || Ok(last.exists()))?;
-            println!("    back after {:.1?}", began.elapsed());
+            println!("    back after {:.1?}", start_time.elapsed());
             for number in 0..done {
-                expect(&folder.join(format!("done {number}")), &content(number)).during(format!("at node {place}"))?;
+                expect(&dir.join(format!("done {number}")), &content(number)).during(format!("at node {index}"))?;
             }
         }
     }
@@ -144,11 +143,11 @@ pub fn replaced(lab: &Lab) -> Check {
     warm_up(&nodes, 1)?;
     open.write_all(b"written")?;
     nexus_harness::mount::signal(pid, rustix::process::Signal::STOP)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     let (first, third) = (nodes.at(0)?, nodes.at(2)?);
     expect(&first.path("synced"), b"synced")?;
     fs::write(first.path("after"), "after")?;
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     println!("    the others continued after {took:.1?}");
     expect(&third.path("after"), b"after")?;
     nexus_harness::mount::signal(pid, rustix::process::Signal::CONT)?;
@@ -178,11 +177,11 @@ pub fn replaced(lab: &Lab) -> Check {
 /// The node that makes all the changes becomes the leader within seconds, even without delegation.
 pub fn leads(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 3)?;
-    for place in [1, 2] {
-        let (node, mut number) = (nodes.at(place)?, 0);
+    for index in [1, 2] {
+        let (node, mut number) = (nodes.at(index)?, 0);
         wait_until("the writer is the leader", TIMEOUT, || {
             for _ in 0..20 {
-                File::create(node.path(&format!("{place} {number}")))?;
+                File::create(node.path(&format!("{index} {number}")))?;
                 number += 1;
             }
             node.leads()
@@ -194,13 +193,13 @@ pub fn leads(lab: &Lab) -> Check {
 
 /// A holder that loses its quorum soon gets errors, and what it acknowledged before then survives.
 pub fn without_quorum(lab: &Lab) -> Check {
-    let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
+    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_options(&format!("{ASYNC},zone_timeout=3")))?;
     warm_up(&nodes, 0)?;
-    let (began, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
+    let (start_time, zone) = (Instant::now(), nodes.at(0)?.zone.clone());
     // The writer never pauses. How long it succeeds depends on the holder's last contact with the others.
     let work = || {
         let mut made = 0;
-        while began.elapsed() < TIMEOUT {
+        while start_time.elapsed() < TIMEOUT {
             match fs::write(zone.join(format!("alone {made}")), content(made)) {
                 Ok(()) => made += 1,
                 Err(error) => return Some((made, error)),
@@ -210,12 +209,12 @@ pub fn without_quorum(lab: &Lab) -> Check {
     };
     let refused = std::thread::scope(|scope| {
         let working = scope.spawn(work);
-        let killed = [1, 2].into_iter().try_for_each(|place| nodes.at_mut(place)?.mount.kill());
+        let killed = [1, 2].into_iter().try_for_each(|index| nodes.at_mut(index)?.mount.kill());
         let refused = working.join();
         killed.map(|()| refused)
     })?;
     let Ok(Some((made, refused))) = refused else { fail!("writes never failed without a quorum") };
-    println!("    {made} files, and after {:.1?}: {refused}", began.elapsed());
+    println!("    {made} files, and after {:.1?}: {refused}", start_time.elapsed());
     ensure!(refused.raw_os_error() == Some(Errno::IO.raw_os_error()), "the write failed with {refused}");
     ensure!(made > 0, "no write succeeded under the delegation");
     nodes.at_mut(1)?.mount.start()?;

@@ -33,7 +33,7 @@ fn seen_after(work: impl FnOnce() -> Check, is_seen: impl Fn() -> Check<bool>) -
 }
 
 /// Each kind of change becomes visible promptly, although Linux serves the old state from its cache.
-pub fn told(lab: &Lab) -> Check {
+pub fn invalidated(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
     type Change = (&'static str, fn(&Path, usize) -> Check, fn(&Path, usize) -> Check<bool>);
@@ -58,8 +58,8 @@ pub fn told(lab: &Lab) -> Check {
         ),
         (
             "a name that a directory had",
-            |zone, round| Ok(fs::rename(folder(zone, round), folder(zone, round + 1))?),
-            |zone, round| Ok(!folder(zone, round).join("inside").exists()),
+            |zone, round| Ok(fs::rename(dir(zone, round), dir(zone, round + 1))?),
+            |zone, round| Ok(!dir(zone, round).join("inside").exists()),
         ),
         (
             "a file that is gone",
@@ -71,8 +71,8 @@ pub fn told(lab: &Lab) -> Check {
         fs::write(a.path(start), "")?;
     }
     fs::write(name(&a.zone, 0), "")?;
-    fs::create_dir(folder(&a.zone, 0))?;
-    fs::write(folder(&a.zone, 0).join("inside"), "")?;
+    fs::create_dir(dir(&a.zone, 0))?;
+    fs::write(dir(&a.zone, 0).join("inside"), "")?;
     for round in 0..=ROUNDS {
         fs::write(gone(&a.zone, round), "")?;
     }
@@ -100,7 +100,7 @@ fn name(zone: &Path, round: usize) -> std::path::PathBuf {
     zone.join(format!("name {round}"))
 }
 
-fn folder(zone: &Path, round: usize) -> std::path::PathBuf {
+fn dir(zone: &Path, round: usize) -> std::path::PathBuf {
     zone.join(format!("folder {round}"))
 }
 
@@ -143,10 +143,10 @@ pub fn in_order(lab: &Lab) -> Check {
                     file.sync_all()?;
                 }
                 let opened = File::open(&read)?;
-                let told = opened.metadata()?.len();
-                if told != size {
+                let stat_size = opened.metadata()?.len();
+                if stat_size != size {
                     let after = opened.metadata()?.len();
-                    fail!("turn {turn}: {told} bytes after open, expected {size}; a second stat gave {after}");
+                    fail!("turn {turn}: {stat_size} bytes after open, expected {size}; a second stat gave {after}");
                 }
                 let mut last = [0];
                 opened.read_exact_at(&mut last, size - 1).during(format!("turn {turn}: the last byte"))?;
@@ -186,8 +186,8 @@ fn race_opens_with_appends(written: &Path, read: &Path) -> Check {
         while Instant::now() < until {
             let least = acknowledged.load(Ordering::SeqCst);
             let opened = File::open(read)?;
-            let told = opened.metadata()?.len();
-            ensure!(told >= least, "open {opens}: {told} bytes, of which {least} were synced before");
+            let stat_size = opened.metadata()?.len();
+            ensure!(stat_size >= least, "open {opens}: {stat_size} bytes, of which {least} were synced before");
             opens += 1;
         }
         println!("    {opens} opens beside {} writes", acknowledged.load(Ordering::SeqCst));

@@ -55,8 +55,8 @@ struct Holder {
 impl Holder {
     fn start(lab: &Lab, what: &'static str, node: &Node) -> Check<Holder> {
         let signals = Scratch::new(&lab.scratch, what)?;
-        let (path, folder) = (node.path("file"), signals.path().to_owned());
-        let ended = thread::spawn(move || program(what).arg(path).arg(folder).ok());
+        let (path, dir) = (node.path("file"), signals.path().to_owned());
+        let ended = thread::spawn(move || program(what).arg(path).arg(dir).ok());
         let held = signals.path().join("held");
         wait_until("the lock is held", TIMEOUT, || Ok(held.exists() || ended.is_finished()))?;
         Ok(Holder { signals, ended })
@@ -83,16 +83,16 @@ pub fn lost(lab: &Lab) -> Check {
     // After a failover the lock is still held, for longer than one lease.
     let held = Holder::start(lab, "hold", nodes.at(holder)?)?;
     nodes.at_mut(leader)?.mount.kill()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     refused()?;
-    while began.elapsed() < LEASE + Duration::from_secs(4) {
+    while start_time.elapsed() < LEASE + Duration::from_secs(4) {
         thread::sleep(Duration::from_millis(500));
         refused()?;
     }
     held.resume()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     program("take").arg(&path).ok()?;
-    ensure!(began.elapsed() < LEASE, "a released lock was free only after {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < LEASE, "a released lock was free only after {:?}", start_time.elapsed());
     let node = nodes.at_mut(leader)?;
     node.mount.start()?;
     wait_until("the zone is mounted again", TIMEOUT, || Ok(node.path("before").exists()))?;
@@ -135,9 +135,9 @@ pub fn forced_unmount(lab: &Lab) -> Check {
 }
 
 fn timed_take(path: &Path) -> Check<Duration> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     program("take").arg(path).timeout_s(FREED.as_secs()).ok()?;
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     // The lock must not be granted while its holder may still believe that it has it.
     if took < Duration::from_secs(7) {
         return Err(Stop::Failed(format!("an unresponsive node's lock was granted after only {took:?}")));

@@ -90,8 +90,8 @@ pub fn removed(lab: &Lab) -> Check {
     let (file, replaced, own) =
         (opened(&b.path("file"))?, opened(&b.path("replaced"))?, opened(&b.path("of its own"))?);
     let pipe = opened(&b.path("pipe"))?;
-    let folder = rustix::fs::open(b.path("folder"), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?;
-    let began = Instant::now();
+    let dir = rustix::fs::open(b.path("folder"), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?;
+    let start_time = Instant::now();
     let mut program = Running(Command::new(b.path("program")).arg("25").stdin(Stdio::null()).spawn()?);
     // This file is in Linux's cache, but not in use.
     fs::write(a.path("seen"), "x")?;
@@ -111,7 +111,7 @@ pub fn removed(lab: &Lab) -> Check {
     let used = 3 + 6;
     await_inodes(&nodes.0, used, TIMEOUT)?;
     let mut round = 0u64;
-    while began.elapsed() < USED {
+    while start_time.elapsed() < USED {
         for (file, what) in [(&file, "removed"), (&replaced, "replaced"), (&own, "removed here")] {
             ensure!(file.metadata()?.nlink() == 0, "a file that was {what} has names");
             let at = round * 1_000_003 % (content.len() as u64 - 4096);
@@ -123,7 +123,7 @@ pub fn removed(lab: &Lab) -> Check {
             expect_open(file, end, text.as_bytes()).during(what)?;
         }
         ensure!(pipe.metadata()?.nlink() == 0, "the pipe has a name");
-        ensure!(rustix::fs::fstat(&folder)?.st_ino != 0, "the directory has no inode number");
+        ensure!(rustix::fs::fstat(&dir)?.st_ino != 0, "the directory has no inode number");
         ensure!(program.0.try_wait()?.is_none(), "the program exited early");
         round += 1;
         std::thread::sleep(Duration::from_millis(250));
@@ -134,7 +134,7 @@ pub fn removed(lab: &Lab) -> Check {
     await_inodes(&nodes.0, used - 1, TIMEOUT)?;
     drop((file, replaced, own));
     await_inodes(&nodes.0, used - 4, TIMEOUT)?;
-    drop((pipe, folder));
+    drop((pipe, dir));
     await_inodes(&nodes.0, 3, TIMEOUT)?;
     nodes.agree()?;
     for node in [b, c] {
@@ -164,9 +164,9 @@ pub fn lost(lab: &Lab) -> Check {
     std::thread::sleep(Duration::from_secs(1));
     ensure!(inodes(nodes.at(other)?)? == 6, "a file in use was freed");
     nodes.at_mut(holder)?.mount.kill()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     await_inodes([nodes.at(leader)?, nodes.at(other)?], 5, TIMEOUT)?;
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     println!("    a killed node's file was freed after {took:?}");
     ensure!(took > LEASE / 2, "a killed node's file was freed after only {took:?}");
     drop(held);
@@ -178,18 +178,18 @@ pub fn lost(lab: &Lab) -> Check {
     nodes.at_mut(holder)?.mount.kill()?;
     drop(held);
     started(nodes.at_mut(holder)?)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     await_inodes(&nodes.0, 4, TIMEOUT)?;
-    println!("    a restarted node's file was freed {:?} later", began.elapsed());
+    println!("    a restarted node's file was freed {:?} later", start_time.elapsed());
 
     // The daemon is suspended past its lease, and gets ESTALE afterwards.
     let held = opened(&nodes.at(holder)?.path("frozen"))?;
     fs::remove_file(nodes.at(other)?.path("frozen"))?;
     let daemon = nodes.at(holder)?.mount.pid()?;
     signal(daemon, Signal::STOP)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     let freed = await_inodes([nodes.at(leader)?, nodes.at(other)?], 3, TIMEOUT);
-    let took = began.elapsed();
+    let took = start_time.elapsed();
     signal(daemon, Signal::CONT)?;
     freed?;
     ensure!(took > LEASE / 2, "a suspended node's file was freed after only {took:?}");
@@ -203,9 +203,9 @@ pub fn lost(lab: &Lab) -> Check {
     fs::remove_file(nodes.at(other)?.path("out"))?;
     let member = nodes.at(holder)?.member()?;
     nodes.at(other)?.zone(&["remove-member", "zone", &member]).ok()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     await_inodes([nodes.at(leader)?, nodes.at(other)?], 2, TIMEOUT)?;
-    ensure!(began.elapsed() < LEASE, "the zone waited for a removed member's lease");
+    ensure!(start_time.elapsed() < LEASE, "the zone waited for a removed member's lease");
     drop(held);
     let mut out = nodes.0.remove(holder);
     out.stop()?;

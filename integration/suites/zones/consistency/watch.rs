@@ -73,7 +73,7 @@ impl Drop for Watcher {
 }
 
 /// Every node's changes are reported in order, locally and by another member, and a watch can resume.
-pub fn told(lab: &Lab) -> Check {
+pub fn reports_changes(lab: &Lab) -> Check {
     let nodes = Nodes::new(lab, 2)?;
     let [a, b] = nodes.0.as_slice() else { fail!("two nodes") };
     let place = b.zone.display().to_string();

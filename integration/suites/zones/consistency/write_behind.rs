@@ -148,7 +148,7 @@ pub fn lost(lab: &Lab) -> Check {
     nodes.at_mut(1)?.mount.kill()?;
     nodes.at_mut(2)?.mount.kill()?;
     let alone = nodes.at(0)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     let closing = {
         let path = alone.path("other");
         std::thread::spawn(move || close_after_write(&path))
@@ -157,13 +157,13 @@ pub fn lost(lab: &Lab) -> Check {
     let file = OpenOptions::new().write(true).open(&path)?;
     file.write_all_at(b"AS", 0)?;
     file.write_all_at(b"will be", 2)?;
-    ensure!(began.elapsed() < PROMPT, "a write waited for others");
+    ensure!(start_time.elapsed() < PROMPT, "a write waited for others");
     expect(&path, b"ASwill be")?;
     // Closing a duplicate, as a child process does at exec, must not consume the error.
     drop(file.try_clone()?);
     let synced = file.sync_all();
     ensure!(errno(synced) == Some(Errno::IO.raw_os_error()), "fsync did not report the loss");
-    ensure!(began.elapsed() < WRITE_TIMEOUT, "it took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < WRITE_TIMEOUT, "it took {:?}", start_time.elapsed());
     let Ok(closed) = closing.join() else { fail!("the thread panicked") };
     ensure!(closed?.contains("EIO"), "close did not report the loss");
     expect(&path, b"as it was").during("after the writes were lost")?;

@@ -22,7 +22,7 @@ const LEN: usize = 3_000_000;
 fn in_bucket(lab: &Lab, server: &Server, name: &str, more: &[&str]) -> Check<Node> {
     let (url, endpoint) = (server.url(name), server.endpoint());
     let store = ["--store", &url, "--endpoint", &endpoint, "--store-backup", "none"];
-    Node::made(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))
+    Node::customised(lab, name, |mount| server.credentials(mount.with_arguments(&store).with_arguments(more)))
 }
 
 /// The first node shares its directory with the others, without replicas.
@@ -147,9 +147,9 @@ pub fn own_store_down(lab: &Lab) -> Check {
     let nodes = share(vec![Node::new(lab, "alice")?, in_bucket(lab, &server, "bob", &[])?])?;
     let bytes = stored(nodes.at(0)?, "file", 1)?;
     server.signal(Signal::STOP)?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     expect(&nodes.at(1)?.path("file"), &bytes)?;
-    ensure!(began.elapsed() < FAILOVER, "reading took {:?}", began.elapsed());
+    ensure!(start_time.elapsed() < FAILOVER, "reading took {:?}", start_time.elapsed());
     server.signal(Signal::CONT)?;
     nodes.finish()
 }

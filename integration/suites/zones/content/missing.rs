@@ -10,9 +10,9 @@ use nexus_harness::random::Random;
 use nexus_harness::tool::wait_until;
 
 /// All content files in a data directory: segments and sealed blobs.
-fn content_files(folder: &Path) -> Check<Vec<PathBuf>> {
+fn content_files(dir: &Path) -> Check<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() && !["log", "meta", "mirror", "zones", "sums"].contains(&name.as_str()) {

@@ -14,24 +14,24 @@ fn bytes(seed: u32, len: u32) -> Vec<u8> {
 
 /// The total size of the replicas that a node keeps for others.
 fn mirrored(data: &Path) -> u64 {
-    let folders = fs::read_dir(data.join("mirror")).into_iter().flatten().flatten();
-    let files = folders.flat_map(|folder| fs::read_dir(folder.path()).into_iter().flatten().flatten());
+    let dirs = fs::read_dir(data.join("mirror")).into_iter().flatten().flatten();
+    let files = dirs.flat_map(|dir| fs::read_dir(dir.path()).into_iter().flatten().flatten());
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
 /// The writer is killed right after its last fsync, and its disk is lost for good.
 pub fn disk_lost(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
-    let folder = nodes.at(2)?.path("work");
-    fs::create_dir(&folder)?;
+    let dir = nodes.at(2)?.path("work");
+    fs::create_dir(&dir)?;
     let large = bytes(7, 12_000_000);
-    fs::write(folder.join("large"), &large)?;
+    fs::write(dir.join("large"), &large)?;
     for number in 0..200u32 {
-        fs::write(folder.join(format!("small {number}")), bytes(number, 100 + number * 37))?;
+        fs::write(dir.join(format!("small {number}")), bytes(number, 100 + number * 37))?;
     }
     // A partial overwrite spreads the file over several blobs.
     Tool::shell("printf changed | dd of=large bs=1 seek=5000000 conv=notrunc status=none && sync large")
-        .within(&folder)
+        .within(&dir)
         .ok()?;
     let mut changed = large;
     changed.splice(5_000_000..5_000_007, *b"changed");
@@ -39,12 +39,12 @@ pub fn disk_lost(lab: &Lab) -> Check {
     nodes.at_mut(2)?.mount.kill()?;
     fs::remove_dir_all(nodes.at(2)?.mount.data())?;
     let look = |nodes: &Nodes| -> Check {
-        for place in [0, 1] {
-            let folder = nodes.at(place)?.path("work");
-            wait_until("the others continue", TIMEOUT, || Ok(fs::read_dir(&folder).is_ok()))?;
-            expect(&folder.join("large"), &changed)?;
+        for index in [0, 1] {
+            let dir = nodes.at(index)?.path("work");
+            wait_until("the others continue", TIMEOUT, || Ok(fs::read_dir(&dir).is_ok()))?;
+            expect(&dir.join("large"), &changed)?;
             for number in 0..200u32 {
-                expect(&folder.join(format!("small {number}")), &bytes(number, 100 + number * 37))?;
+                expect(&dir.join(format!("small {number}")), &bytes(number, 100 + number * 37))?;
             }
         }
         Ok(())
@@ -55,7 +55,7 @@ pub fn disk_lost(lab: &Lab) -> Check {
     look(&nodes)?;
     wait_until("the content is replicated again", TIMEOUT, || {
         let lacking = nodes.at(0)?.status()?.is_under_replicated() || nodes.at(1)?.status()?.is_under_replicated();
-        let kept: Vec<u64> = (0..2).map(|place| Ok(mirrored(nodes.at(place)?.mount.data()))).collect::<Check<_>>()?;
+        let kept: Vec<u64> = (0..2).map(|index| Ok(mirrored(nodes.at(index)?.mount.data()))).collect::<Check<_>>()?;
         Ok(!lacking && kept.iter().sum::<u64>() > 12_000_000)
     })?;
     drop(nodes.0.remove(2));

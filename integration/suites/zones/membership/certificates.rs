@@ -20,15 +20,15 @@ fn certificate(node: &Node) -> PathBuf {
 /// certificate expired while it was down rejoins on restart.
 pub fn renewed(lab: &Lab) -> Check {
     let seconds = VALID.as_secs().to_string();
-    let mut nodes = Nodes::made(lab, 3, |mount| mount.with_variable("NEXUS_CERTIFICATE_SECONDS", &seconds))?;
-    let began = Instant::now();
+    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_variable("NEXUS_CERTIFICATE_SECONDS", &seconds))?;
+    let start_time = Instant::now();
     let first: Vec<Vec<u8>> = nodes.0.iter().map(|node| Ok(fs::read(certificate(node))?)).collect::<Check<_>>()?;
     for (node, first) in nodes.0.iter().zip(&first) {
         wait_until("a certificate is renewed", VALID, || Ok(fs::read(certificate(node))? != *first))?;
-        println!("    a certificate for {VALID:?} was renewed after {:?}", began.elapsed());
+        println!("    a certificate for {VALID:?} was renewed after {:?}", start_time.elapsed());
     }
-    ensure!(began.elapsed() > VALID / 3, "it was renewed too early");
-    while began.elapsed() < VALID + Duration::from_secs(2) {
+    ensure!(start_time.elapsed() > VALID / 3, "it was renewed too early");
+    while start_time.elapsed() < VALID + Duration::from_secs(2) {
         std::thread::sleep(Duration::from_millis(100));
     }
     // After this restart all its connections are new, and the initial certificates have expired.

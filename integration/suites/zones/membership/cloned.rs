@@ -12,7 +12,7 @@ use nexus_harness::tool::{Tool, wait_until};
 /// member's data directory is rejected, and does not harm the original.
 pub fn wiped_and_copied(lab: &Lab) -> Check {
     // Longer than an election takes.
-    let mut nodes = Nodes::made(lab, 3, |mount| mount.with_options("zone_timeout=8"))?;
+    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_options("zone_timeout=8"))?;
     fs::write(nodes.at(0)?.path("kept"), "kept")?;
     nodes.agree()?;
 
@@ -51,8 +51,8 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     ensure!(made.is_err(), "a write through the clone succeeded");
     let said = copy.program().arg("status").arg(copy.point()).run()?;
     ensure!(said.out.contains("copied"), "status does not say what is wrong: {}", said.out);
-    for (place, node) in nodes.0.iter().enumerate() {
-        fs::write(node.path(&format!("beside the copy {place}")), "x")?;
+    for (index, node) in nodes.0.iter().enumerate() {
+        fs::write(node.path(&format!("beside the copy {index}")), "x")?;
     }
     ensure!(!nodes.at(0)?.path("by the copy").exists(), "the copy's file is in the zone");
     copy.program().arg("umount").arg(copy.point()).ok()?;

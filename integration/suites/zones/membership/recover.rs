@@ -24,8 +24,8 @@ pub fn without_quorum(lab: &Lab) -> Check {
     nodes.agree()?;
     let early = nodes.at(0)?.zone(&["recover", "zone", "--yes"]).run()?;
     ensure!(early.code != 0 && early.err.contains("quorum"), "{early:?}");
-    for place in [1, 2] {
-        nodes.at_mut(place)?.mount.kill()?;
+    for index in [1, 2] {
+        nodes.at_mut(index)?.mount.kill()?;
     }
     let a = nodes.at(0)?;
     wait_until("the node notices that it has no quorum", TIMEOUT, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;

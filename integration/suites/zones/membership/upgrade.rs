@@ -28,11 +28,11 @@ fn says(node: &Node, version: u8) -> Check<bool> {
 /// A command that only some members support is rejected until the last member is upgraded. No change that is
 /// acknowledged during the upgrade is lost.
 pub fn rolling(lab: &Lab) -> Check {
-    let mut nodes = Nodes::made(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
+    let mut nodes = Nodes::customised(lab, 3, |mount| mount.with_variable(HELD.0, HELD.1))?;
     for node in &nodes.0 {
         wait_until("the members agree on the command version", TIMEOUT, || says(node, 5))?;
     }
-    for place in 0..3 {
+    for index in 0..3 {
         for node in &nodes.0 {
             let answer = lock(node);
             let refused = answer == Err(rustix::io::Errno::OPNOTSUPP);
@@ -40,13 +40,13 @@ pub fn rolling(lab: &Lab) -> Check {
         }
         let (stop, mut made) = (AtomicBool::new(false), Vec::new());
         let (upgraded, others): (Vec<_>, Vec<_>) =
-            nodes.0.iter_mut().enumerate().partition(|(other, _)| *other == place);
+            nodes.0.iter_mut().enumerate().partition(|(other, _)| *other == index);
         let Some((_, upgraded)) = upgraded.into_iter().next() else { fail!("no such node") };
         std::thread::scope(|scope| -> Check {
             let makers: Vec<_> = others
                 .iter()
                 .map(|(other, node)| {
-                    let (zone, name, stop) = (node.zone.clone(), format!("round {place} by {other}"), &stop);
+                    let (zone, name, stop) = (node.zone.clone(), format!("round {index} by {other}"), &stop);
                     scope.spawn(move || create_files(&zone, &name, stop))
                 })
                 .collect();
@@ -63,7 +63,7 @@ pub fn rolling(lab: &Lab) -> Check {
             }
             back
         })?;
-        println!("    {} files were created while member {place} was upgraded", made.len());
+        println!("    {} files were created while member {index} was upgraded", made.len());
         ensure!(made.len() > 10, "only {} files were created", made.len());
         for node in &nodes.0 {
             for name in &made {
@@ -71,7 +71,7 @@ pub fn rolling(lab: &Lab) -> Check {
             }
         }
         if let Some(name) = made.last() {
-            expect(&nodes.at(place)?.path(name), name.as_bytes())?;
+            expect(&nodes.at(index)?.path(name), name.as_bytes())?;
         }
         nodes.agree()?;
     }

@@ -19,11 +19,11 @@ use nexus_harness::tool::{Tool, wait_until};
 const SMALL: u64 = 1 << 10;
 
 /// The disk usage of a data directory in KiB. The WAL is excluded, because it is preallocated for local files too.
-fn kib(folder: &Path) -> Check<u64> {
+fn kib(dir: &Path) -> Check<u64> {
     let mut blocks = 0;
-    let mut ahead: Vec<PathBuf> = vec![folder.to_owned()];
-    while let Some(folder) = ahead.pop() {
-        for entry in fs::read_dir(&folder)? {
+    let mut ahead: Vec<PathBuf> = vec![dir.to_owned()];
+    while let Some(dir) = ahead.pop() {
+        for entry in fs::read_dir(&dir)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
             match metadata.is_dir() {
@@ -71,8 +71,8 @@ pub fn of_two(lab: &Lab) -> Check {
     let (mut nodes, mut witness) = with_witness(lab)?;
     let before = kib(witness.mount.data())?;
     let content = Random::new(3).bytes(20 << 20);
-    for place in 0..2 {
-        fs::write(nodes.at(place)?.path(&format!("of {place}")), &content)?;
+    for index in 0..2 {
+        fs::write(nodes.at(index)?.path(&format!("of {index}")), &content)?;
     }
     let point = witness.mount.point().to_owned();
     ensure!(!point.join("zone").exists(), "a witness shows the zone");
@@ -81,10 +81,10 @@ pub fn of_two(lab: &Lab) -> Check {
     refused(witness.zone(&["digest", "zone"]), "none of its files")?;
     refused(nodes.at(0)?.zone(&["transfer-leader", "zone", &witness.member()?]), "none of the zone's files")?;
     for lost in 0..3 {
-        let folders: Vec<PathBuf> =
-            nodes.0.iter().enumerate().filter(|(place, _)| *place != lost).map(|(_, node)| node.zone.clone()).collect();
+        let dirs: Vec<PathBuf> =
+            nodes.0.iter().enumerate().filter(|(index, _)| *index != lost).map(|(_, node)| node.zone.clone()).collect();
         let killed = if lost == 2 { &mut witness } else { nodes.at_mut(lost)? };
-        let (acknowledged, slowest) = write_during(&folders, &format!("without {lost}"), || killed.mount.kill())?;
+        let (acknowledged, slowest) = write_during(&dirs, &format!("without {lost}"), || killed.mount.kill())?;
         println!("    {} files without {lost}, the slowest took {slowest:?}", acknowledged.len());
         ensure!(slowest < FAILOVER, "a file took {slowest:?} without {lost}");
         ensure!(acknowledged.len() > 20, "only {} files were created", acknowledged.len());
@@ -133,24 +133,24 @@ pub fn forwards_entries(lab: &Lab) -> Check {
     for (writer, sleeper) in [(0, 1), (1, 0)] {
         let sleeping = nodes.at(sleeper)?.mount.pid()?;
         signal(sleeping, Signal::STOP)?;
-        let began = Instant::now();
+        let start_time = Instant::now();
         let name = |number: usize| format!("by {writer} number {number}");
         for number in 0..300 {
             let path = nodes.at(writer)?.path(&name(number));
             fs::create_dir(&path).during(path.display())?;
             if number == 0 {
-                println!("    the first change with a suspended member took {:?}", began.elapsed());
-                ensure!(began.elapsed() < FAILOVER, "it took {:?}", began.elapsed());
+                println!("    the first change with a suspended member took {:?}", start_time.elapsed());
+                ensure!(start_time.elapsed() < FAILOVER, "it took {:?}", start_time.elapsed());
             }
         }
         fs::write(nodes.at(writer)?.path(&format!("text of {writer}")), "on one disk")
             .during("a write that no other member can replicate")?;
         nodes.at_mut(writer)?.mount.kill()?;
         signal(sleeping, Signal::CONT)?;
-        let began = Instant::now();
+        let start_time = Instant::now();
         fs::create_dir(nodes.at(sleeper)?.path(&format!("after {writer}"))).during("the first change after that")?;
-        println!("    the zone continued after {:?}", began.elapsed());
-        ensure!(began.elapsed() < FAILOVER, "it took {:?}", began.elapsed());
+        println!("    the zone continued after {:?}", start_time.elapsed());
+        ensure!(start_time.elapsed() < FAILOVER, "it took {:?}", start_time.elapsed());
         for number in 0..300 {
             ensure!(nodes.at(sleeper)?.path(&name(number)).exists(), "{} is lost", name(number));
         }
@@ -167,7 +167,7 @@ pub fn forwards_entries(lab: &Lab) -> Check {
 
 /// A witness keeps a bounded amount of log for a lagging member. Beyond that, an up-to-date full member must return.
 pub fn within_bounds(lab: &Lab) -> Check {
-    let mut nodes = Nodes::made(lab, 2, |mount| mount.with_options("zone_timeout=8"))?;
+    let mut nodes = Nodes::customised(lab, 2, |mount| mount.with_options("zone_timeout=8"))?;
     let mut witness = Node::with_variable(lab, "carol", ("NEXUS_WITNESS_LOG_BYTES", "20000"))?;
     let invite = nodes.at(0)?.zone(&["invite", "zone", "--witness"]).ok()?;
     let join = witness.mount.program().arg("join").arg(invite.trim());
