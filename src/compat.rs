@@ -5,11 +5,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_content::{Cursor, Garbage, Migrated, Residency, RoomPolicy, Scrubbed};
+use nexus_content::{Cursor, DiskFullPolicy, Garbage, Migrated, Residency, Scrubbed};
 use nexus_drivers::object_store::{KeyRing, TransferMemory};
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::object_store::Traffic;
-use nexus_kernel::{BlobId, NodeId, ObjectStore, StoreId};
+use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::{BlobId, FileId, ObjectStore, StoreId};
 
 use crate::config::{Codec, Config, Drivers, Environment, LimitsChange, Settings, StoreLimits, StoreLocation};
 use crate::error::Result;
@@ -43,6 +43,10 @@ macro_rules! alias {
 }
 
 pub mod in_root {
+    use crate::DiskFullPolicy;
+
+    alias!(RoomPolicy => DiskFullPolicy;);
+
     #[doc(hidden)]
     #[deprecated = "use `nexus::Volume`, `nexus::check` and `nexus::content`"]
     pub mod boot {
@@ -140,7 +144,7 @@ impl Volume {
         fn note_mounts(mounts: &[PathBuf]) -> Result<()> => record_mounts;
         fn away() -> &[String] => store_manager.startup_warnings;
         fn stores() -> Vec<StoreState> => store_manager.added;
-        fn traffic() -> Option<Traffic> => store_manager.default_traffic;
+        fn traffic() -> Option<StoreStats> => store_manager.default_traffic;
         fn transfers() -> &Arc<TransferMemory> => store_manager.transfer_memory;
         fn waiting_bytes() -> u64 => store_manager.default_waiting_bytes;
         fn slow_store() -> Option<String> => store_manager.lagging_store;
@@ -149,20 +153,20 @@ impl Volume {
         fn limits(id: StoreId) -> StoreLimits => store_manager.limits;
         fn set_limits(name: &str, change: LimitsChange) -> Result<StoreLimits> => store_manager.set_limits;
         fn remove_store(name: &str) -> Result<Option<String>> => store_manager.remove;
-        fn place(files: &[NodeId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64>
+        fn place(files: &[FileId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64>
             => placement_manager.set;
-        fn placement(file: NodeId) -> Result<(String, &'static str)> => placement_manager.get;
-        fn migrate(files: &[NodeId], store: &str) -> Result<Migrated> => placement_manager.migrate;
+        fn placement(file: FileId) -> Result<(String, &'static str)> => placement_manager.get;
+        fn migrate(files: &[FileId], store: &str) -> Result<Migrated> => placement_manager.migrate;
         fn garbage() -> Result<Garbage> => gc.dry_run;
         fn scrub(after: BlobId) -> Result<Scrubbed> => gc.scrub;
-        fn residency(files: &[NodeId]) -> Result<Residency> => cache_manager.residency;
-        fn flush_files(files: &[NodeId], mark: Option<u64>, upload: bool) -> Result<Flushed>
+        fn residency(files: &[FileId]) -> Result<Residency> => cache_manager.residency;
+        fn flush_files(files: &[FileId], mark: Option<u64>, upload: bool) -> Result<Flushed>
             => cache_manager.flush_files;
-        fn warm(files: &[NodeId], from: Cursor) -> Result<(u64, Option<Cursor>)> => cache_manager.warm;
-        fn evict(files: &[NodeId]) -> Result<u64> => cache_manager.evict;
+        fn warm(files: &[FileId], from: Cursor) -> Result<(u64, Option<Cursor>)> => cache_manager.warm;
+        fn evict(files: &[FileId]) -> Result<u64> => cache_manager.evict;
         fn cache_limit() -> Option<u64> => cache_manager.limit_bytes;
-        fn room_policy() -> RoomPolicy => cache_manager.disk_full_policy;
-        fn set_room_policy(policy: RoomPolicy) => cache_manager.set_disk_full_policy;
+        fn room_policy() -> DiskFullPolicy => cache_manager.disk_full_policy;
+        fn set_room_policy(policy: DiskFullPolicy) => cache_manager.set_disk_full_policy;
         // UNRELEASED
         fn add_store_with(name: &str, location: StoreLocation, fsync: FsyncLevel, limits: StoreLimits, fencing: bool)
             -> Result<()> => store_manager.add;
@@ -181,21 +185,27 @@ pub mod in_zones {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use nexus_kernel::{NexusFs, NodeId};
-    use nexus_zone::node::ZoneNode;
+    use nexus_kernel::{FileId, NexusFs};
+    use nexus_zone::cluster::node::ZoneNode;
 
     use crate::state::Condition;
     // A type alias cannot construct a tuple struct.
     #[doc(hidden)]
     pub use crate::zones::ZoneListeners as Hearing;
     use crate::zones::{
-        ClosedZone, Invite, JoinedZone, RecoveryPlan, Unmounted, Watcher, ZoneEvents, ZoneMemberId, ZoneReport,
+        Delegation, FailedZone, Invite, JoinedZone, RecoveryError, RecoveryPlan, Unmounted, Watcher, ZoneEvents,
+        ZoneMemberId, ZoneReport,
     };
     use crate::{Result, Volume};
 
     type Joined = Arc<JoinedZone>;
 
-    alias!(Watch => ZoneEvents;);
+    alias! {
+        Alone => Delegation;
+        ClosedZone => FailedZone;
+        NoRecovery => RecoveryError;
+        Watch => ZoneEvents;
+    }
 
     impl ZoneEvents {
         forward!(fn of(fs: &Arc<NexusFs>) => set_fs;);
@@ -211,11 +221,11 @@ pub mod in_zones {
             fn listen(address: SocketAddr, advertised: Vec<String>) -> Result<SocketAddr> => zone_manager.listen;
             fn zone_named(name: &str) -> Result<Joined> => zone_manager.find;
             fn zone_reports() -> Vec<ZoneReport> => zone_manager.reports;
-            fn closed_zones() -> Vec<ClosedZone> => zone_manager.failed;
-            fn closed_zone_named(name: &str) -> Option<ClosedZone> => zone_manager.find_failed;
+            fn closed_zones() -> Vec<FailedZone> => zone_manager.failed;
+            fn closed_zone_named(name: &str) -> Option<FailedZone> => zone_manager.find_failed;
             fn create_zone(name: &str, owner: (u32, u32)) -> Result<Joined> => zone_manager.lifecycle.create;
-            fn mount_zone(zone: &JoinedZone, dir: NodeId) -> Result<()> => zone_manager.lifecycle.mount;
-            fn unmount_zone(dir: NodeId) -> Result<Unmounted> => zone_manager.lifecycle.unmount;
+            fn mount_zone(zone: &JoinedZone, dir: FileId) -> Result<()> => zone_manager.lifecycle.mount;
+            fn unmount_zone(dir: FileId) -> Result<Unmounted> => zone_manager.lifecycle.unmount;
             fn stands_somewhere(zone: &JoinedZone) -> Result<bool> => zone_manager.lifecycle.is_mounted;
             fn put_in_trash(zone: &JoinedZone) -> Result<()> => zone_manager.lifecycle.trash;
             fn take_out_of_trash(zone: &JoinedZone) -> Result<()> => zone_manager.lifecycle.untrash;
@@ -223,20 +233,20 @@ pub mod in_zones {
             fn destroy_zone(zone: &Joined) -> Result<Vec<String>> => zone_manager.lifecycle.destroy;
             fn ended_zones() -> Vec<Joined> => zone_manager.lifecycle.destroyed;
             fn delete_zone_here(zone: &Joined) -> Result<()> => zone_manager.lifecycle.delete_local;
-            fn give_up_zone(zone: &ClosedZone) -> Result<()> => zone_manager.lifecycle.delete_failed;
+            fn give_up_zone(zone: &FailedZone) -> Result<()> => zone_manager.lifecycle.delete_failed;
             fn invite(zone: &JoinedZone, ttl: Duration) -> Result<String> => zone_manager.membership.invite;
             fn invite_witness(zone: &JoinedZone, ttl: Duration) -> Result<String>
                 => zone_manager.membership.invite_witness;
-            fn join(invite: &Invite, dir: NodeId) -> Result<Joined> => zone_manager.membership.join;
+            fn join(invite: &Invite, dir: FileId) -> Result<Joined> => zone_manager.membership.join;
             fn join_as_witness(invite: &Invite) -> Result<Joined> => zone_manager.membership.join_as_witness;
-            fn join_within(dir: NodeId) -> Result<Joined> => zone_manager.membership.join_nested;
-            fn join_by_path(address: &str, names: &[Vec<u8>], dir: NodeId) -> Result<Joined>
+            fn join_within(dir: FileId) -> Result<Joined> => zone_manager.membership.join_nested;
+            fn join_by_path(address: &str, names: &[Vec<u8>], dir: FileId) -> Result<Joined>
                 => zone_manager.membership.join_by_path;
             fn remove_member(zone: &JoinedZone, member: ZoneMemberId) -> Result<()> => zone_manager.membership.remove;
             fn leave_zone(zone: &Joined) -> Result<()> => zone_manager.membership.leave;
             fn recover_zone(zone: &Joined, plan: &RecoveryPlan) -> Result<Vec<String>>
                 => zone_manager.membership.recover;
-            fn share(dir: NodeId, name: &str, show: &dyn Fn(&Joined)) -> Result<Joined> => zone_manager.sharing.share;
+            fn share(dir: FileId, name: &str, show: &dyn Fn(&Joined)) -> Result<Joined> => zone_manager.sharing.share;
             fn mend_shares() -> bool => zone_manager.sharing.recover_interrupted;
             fn mend_missing() => zone_manager.content_repair.missing_blobs;
             fn mend_damaged() -> bool => zone_manager.content_repair.damaged_ranges;

@@ -4,7 +4,7 @@
 //!
 //! ```
 //! use nexus::VolumeBuilder;
-//! use nexus_kernel::NodeId;
+//! use nexus_kernel::FileId;
 //! use nexus_kernel::fs::{Caller, OpenOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -12,7 +12,7 @@
 //! let volume = VolumeBuilder::new(dir.path())?.open()?;
 //!
 //! let fs = volume.fs();
-//! let (file, handle) = fs.create(&Caller::ROOT, NodeId::ROOT, b"hello.txt", 0o644, OpenOptions::default())?;
+//! let (file, handle) = fs.create(&Caller::ROOT, FileId::ROOT, b"hello.txt", 0o644, OpenOptions::default())?;
 //! fs.write(file.node, handle, 0, b"hello", false)?;
 //! let mut buffer = [0; 5];
 //! fs.read(file.node, handle, 0, &mut buffer)?;
@@ -45,7 +45,7 @@ pub use builder::VolumeBuilder;
 pub use compat::in_root::*;
 pub use config::{Config, Settings};
 pub use error::{Error, Result};
-pub use nexus_content::{RoomPolicy, WhenFull};
+pub use nexus_content::{DiskFullPolicy, WhenFull};
 pub use volume::{Volume, data_dir};
 
 /// Metadata backups in the default store, and restoring a volume from them.
@@ -111,12 +111,12 @@ pub mod stores {
 /// Replicated zones. [`ZoneManager`](zones::ZoneManager) is the entry point.
 #[cfg(feature = "cluster")]
 pub mod zones {
-    pub use nexus_zone::net::{Invite, InviteError, ZoneId};
-    pub use nexus_zone::node::{
-        Alone, ClosedZone, JoinedZone, MemberStatus, NamedChange, NoRecovery, PathChange, Probe, RecoveryPlan,
-        WatchEvent, ZoneReport, plan_recovery,
+    pub use nexus_zone::cluster::membership::{RecoveryError, RecoveryPlan, plan_recovery};
+    pub use nexus_zone::cluster::node::{
+        Delegation, FailedZone, JoinedZone, MemberStatus, NamedChange, PathChange, Probe, WatchEvent, ZoneReport,
     };
-    pub use nexus_zone::raft::{MemberId as ZoneMemberId, Role};
+    pub use nexus_zone::cluster::pki::{Invite, InviteError, ZoneId};
+    pub use nexus_zone::cluster::raft::{MemberId as ZoneMemberId, Role};
 
     #[allow(deprecated, reason = "these are the deprecated names")]
     pub use crate::compat::in_zones::*;

@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
-use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
-use nexus_kernel::{Ino, NodeId};
+use nexus_kernel::fs::{Caller, OpenOptions};
+use nexus_kernel::{FileId, Ino};
 
-use crate::Volume;
 use crate::config::{ByteSize, Config, Environment, Settings};
-use crate::data_dir::DataDir;
+use crate::{Volume, VolumeBuilder};
 
 /// Settings of a volume in `path`.
 pub fn config(path: &Path) -> Config {
@@ -17,14 +16,13 @@ pub fn config(path: &Path) -> Config {
 
 /// Opens the volume, or makes it.
 pub fn open(config: &Config) -> Volume {
-    let folder = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
-    Volume::open(folder, config, FsOptions::default()).unwrap()
+    VolumeBuilder::with_config(config.clone()).open().unwrap()
 }
 
 /// Makes a file in the root directory.
 pub fn write(volume: &Volume, name: &[u8], data: &[u8]) -> Ino {
     let fs = volume.fs();
-    let (attr, handle) = fs.create(&Caller::ROOT, NodeId::ROOT, name, 0o644, OpenOptions::default()).unwrap();
+    let (attr, handle) = fs.create(&Caller::ROOT, FileId::ROOT, name, 0o644, OpenOptions::default()).unwrap();
     assert_eq!(fs.write(attr.node, handle, 0, data, false).unwrap(), data.len());
     fs.release(attr.node, handle).unwrap();
     attr.node.ino()

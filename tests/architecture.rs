@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests, outside their functions")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// What each crate of the workspace may import of the others.
@@ -94,4 +94,117 @@ fn nobody_above_the_root_reaches_for_a_driver() {
             ["nexus-drivers", "nexus-content", "nexus-zone"].iter().any(|driver| imports(&manifest).contains(*driver));
         assert_eq!(reaches, name == "nexus", "{name}");
     }
+}
+
+/// The directories of the root crate in which the modules must form a hierarchy.
+const LAYERED_DIRECTORIES: [&str; 3] = ["src", "src/config", "src/volume"];
+/// Stands for a directory's own `mod.rs` or `lib.rs` in an import graph.
+const PARENT: &str = "(parent)";
+
+/// For each module, the modules that it imports.
+type ImportGraph = BTreeMap<String, BTreeSet<String>>;
+
+/// The product's source files in or under `path`: no tests, no other crates, and not the deprecated aliases, which
+/// have to be re-exported from wherever the old names were.
+fn sources(path: &Path) -> Vec<PathBuf> {
+    let name = path.file_stem().unwrap().to_str().unwrap();
+    if ["tests", "testing", "compat"].contains(&name) || path.join("Cargo.toml").exists() {
+        return Vec::new();
+    }
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| sources(&entry.unwrap().path())).collect(),
+        Err(_) if path.extension() == Some("rs".as_ref()) => vec![path.to_owned()],
+        Err(_) => Vec::new(),
+    }
+}
+
+/// The module path of a file or directory of the root crate, such as `["volume", "gc"]`.
+fn module_of(path: &Path) -> Vec<String> {
+    let path = path.strip_prefix(root().join("src")).unwrap().with_extension("");
+    let names = path.iter().map(|name| name.to_str().unwrap().to_owned());
+    // A `disabled.rs` replaces the `mod.rs` beside it when a feature is off.
+    names.filter(|name| !["mod", "lib", "disabled"].contains(&name.as_str())).collect()
+}
+
+/// Every path such as `a::b::c` in the code, outside comments and inline tests, with `a::{b, c}` expanded.
+fn paths_in(source: &str) -> Vec<Vec<String>> {
+    let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let code: Vec<&str> = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let code = code.join("\n").replace("pub(in ", "pub(in_").replace("::{", "\u{1}").replace("::", "\u{2}");
+    let (mut paths, mut prefixes, mut current) = (Vec::new(), vec![String::new()], String::new());
+    for c in code.chars() {
+        if c.is_alphanumeric() || c == '_' || c == '\u{2}' {
+            current.push(c);
+            continue;
+        }
+        let path = prefixes.last().unwrap().clone() + &std::mem::take(&mut current);
+        if c == '\u{1}' {
+            prefixes.push(path + "\u{2}");
+            continue;
+        }
+        if path.contains('\u{2}') && !path.ends_with('\u{2}') {
+            paths.push(path.split('\u{2}').map(str::to_owned).collect());
+        }
+        if c == '}' && prefixes.len() > 1 {
+            prefixes.pop();
+        }
+    }
+    paths
+}
+
+/// The imports among the modules directly in `directory`.
+fn import_graph(directory: &Path) -> ImportGraph {
+    let (base, files) = (module_of(directory), sources(directory));
+    let children: BTreeSet<String> = files.iter().filter_map(|file| module_of(file).get(base.len()).cloned()).collect();
+    let node = |path: &[String]| {
+        let name = path.strip_prefix(base.as_slice())?.first();
+        Some(name.filter(|name| children.contains(*name)).map_or(PARENT.to_owned(), String::clone))
+    };
+    let mut graph = ImportGraph::new();
+    for file in files {
+        let module = module_of(&file);
+        let from = node(&module).unwrap();
+        for path in paths_in(&std::fs::read_to_string(&file).unwrap()) {
+            let supers = path.iter().take_while(|name| *name == "super").count();
+            let absolute = match path[0].as_str() {
+                "crate" => path[1..].to_vec(),
+                "self" => [&module, &path[1..]].concat(),
+                "super" => [&module[..module.len() - supers], &path[supers..]].concat(),
+                name if from == PARENT && children.contains(name) => [module.clone(), path].concat(),
+                _ => continue,
+            };
+            let to = node(&absolute).filter(|to| *to != from && !absolute.contains(&"compat".to_owned()));
+            graph.entry(from.clone()).or_default().extend(to);
+        }
+    }
+    graph
+}
+
+/// What remains of a graph after repeatedly removing the modules that import nothing, or that nothing imports.
+fn cycles(mut graph: ImportGraph) -> ImportGraph {
+    loop {
+        let before = graph.clone();
+        graph.values_mut().for_each(|imports| imports.retain(|module| before.contains_key(module)));
+        graph.retain(|module, imports| !imports.is_empty() && before.values().any(|other| other.contains(module)));
+        if graph == before {
+            return graph;
+        }
+    }
+}
+
+#[test]
+fn the_root_crates_modules_have_no_import_cycles() {
+    for directory in LAYERED_DIRECTORIES {
+        let cycles = cycles(import_graph(&root().join(directory)));
+        assert!(cycles.is_empty(), "these modules of {directory} import each other: {cycles:#?}");
+    }
+}
+
+#[test]
+fn a_manager_that_imports_the_volume_is_a_cycle() {
+    let mut graph = import_graph(&root().join("src/volume"));
+    assert!(graph[PARENT].contains("gc") && graph["gc"].contains("engine"), "{graph:#?}");
+    assert!(graph["stores"].contains("backup") && graph["repair"].contains(PARENT), "{graph:#?}");
+    graph.get_mut("gc").unwrap().insert(PARENT.to_owned());
+    assert!(cycles(graph).contains_key("gc"));
 }

@@ -20,7 +20,7 @@ use common::model::{Id, Model, difference, tree_of};
 use common::node::{Node, StepClock};
 use common::operation::Operation;
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::{Error, NexusFs, NodeId};
+use nexus_kernel::{Error, FileId, NexusFs};
 
 /// A node, and what it should hold.
 struct Subject {
@@ -30,14 +30,14 @@ struct Subject {
     clock: Arc<StepClock>,
     node: Node,
     model: Model,
-    nodes: BTreeMap<Id, NodeId>,
+    nodes: BTreeMap<Id, FileId>,
 }
 
 impl Subject {
     fn new(seed: u64) -> Subject {
         let (disk, clock) = (SimDisk::new(), Arc::<StepClock>::default());
         let node = Node::open(&disk, clock.clone()).unwrap();
-        let nodes = [(0, NodeId::ROOT)].into();
+        let nodes = [(0, FileId::ROOT)].into();
         Subject { seed, random: Random::new(seed), disk, clock, node, model: Model::new(), nodes }
     }
 
@@ -53,7 +53,7 @@ impl Subject {
     /// Lets go of what has no name any more, as the kernel's client does.
     fn forget(&mut self) {
         let gone: Vec<Id> = self.nodes.keys().filter(|id| !self.model.inodes.contains_key(id)).copied().collect();
-        let gone: Vec<NodeId> = gone.iter().filter_map(|id| self.nodes.remove(id)).collect();
+        let gone: Vec<FileId> = gone.iter().filter_map(|id| self.nodes.remove(id)).collect();
         self.node.fs.forget(&gone);
     }
 
@@ -161,7 +161,7 @@ fn deleting_makes_room_on_a_full_disk() {
                 reaped => reaped.unwrap(),
             }
             subject.clock.advance_ms(10_000);
-            subject.node.reclaimer.make_room().unwrap_or_else(|e| panic!("seed {seed}: {e}"));
+            subject.node.reclaimer.collect_all().unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         }
         let after = content_bytes(&subject.disk);
         assert!(after < before / 4, "seed {seed}: {before} bytes of content before, {after} after");

@@ -21,7 +21,7 @@ use common::model::{Id, Model, difference, print, tree_of};
 use common::node::{Node, StepClock};
 use common::operation::Operation;
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::NodeId;
+use nexus_kernel::FileId;
 use parking_lot::Mutex;
 
 /// Operations between two starts from a cut.
@@ -54,7 +54,7 @@ impl Progress {
 
     /// Starts a node on `image`; answers after how many operations its state is, which must
     /// lie in `from..`.
-    fn recover(&self, image: &SimDisk, from: usize) -> Result<(Node, BTreeMap<String, NodeId>, usize), String> {
+    fn recover(&self, image: &SimDisk, from: usize) -> Result<(Node, BTreeMap<String, FileId>, usize), String> {
         let failed = |what: &str, error: nexus_kernel::Error| format!("{what}: {error}");
         let node = Node::open(image, Arc::default()).map_err(|e| failed("the node does not start", e))?;
         node.fs.reap_now().map_err(|e| failed("orphans can't be freed", e))?;
@@ -151,7 +151,7 @@ impl Run {
         }
     }
 
-    fn operate(&mut self, node: &Node, nodes: &mut BTreeMap<Id, NodeId>) {
+    fn operate(&mut self, node: &Node, nodes: &mut BTreeMap<Id, FileId>) {
         let state = self.progress.lock().states.last().unwrap().clone();
         let operation = Operation::random(&mut self.random, &state);
         let mut after = state.clone();
@@ -170,7 +170,7 @@ impl Run {
     }
 
     /// What a daemon does behind its callers' backs.
-    fn housekeeping(&mut self, node: &Node, nodes: &BTreeMap<Id, NodeId>) {
+    fn housekeeping(&mut self, node: &Node, nodes: &BTreeMap<Id, FileId>) {
         match self.random.below(40) {
             0 => node.zone.checkpoint().unwrap(),
             1 | 2 => {
@@ -179,7 +179,7 @@ impl Run {
             }
             3..=5 => {
                 let live = self.progress.lock().states.last().unwrap().inodes.clone();
-                let gone: Vec<NodeId> =
+                let gone: Vec<FileId> =
                     nodes.iter().filter(|(id, _)| !live.contains_key(id)).map(|(_, n)| *n).collect();
                 node.fs.forget(&gone);
                 node.fs.reap_now().unwrap();
@@ -214,7 +214,7 @@ impl Run {
     }
 
     /// The nodes of the model's inodes, by their paths.
-    fn nodes(&self, node: &Node) -> BTreeMap<Id, NodeId> {
+    fn nodes(&self, node: &Node) -> BTreeMap<Id, FileId> {
         let by_path = tree_of(&node.fs).unwrap().1;
         let state = self.progress.lock().states.last().unwrap().clone();
         state.paths().into_iter().map(|(path, id)| (id, by_path[&path])).collect()

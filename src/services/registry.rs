@@ -85,7 +85,7 @@ impl Drop for ServiceRegistry {
 pub(crate) mod tests {
     use super::*;
     use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
-    use nexus_kernel::zone::ZoneStats;
+    use nexus_kernel::ports::zone::ZoneStats;
     use nexus_kernel::{Command, Ino, MetaRead, Name, Outcome, Timestamp, Zone};
 
     /// A zone that only counts.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use nexus_content::{Cursor, ReclaimConfig, Residency, RoomPolicy};
-use nexus_kernel::{Ino, NodeId, Zone, ZoneIndex};
+use nexus_content::{Cursor, DiskFullPolicy, ReclaimConfig, Residency};
+use nexus_kernel::{FileId, Ino, Zone, ZoneIndex};
 
 use super::backup::BackupManager;
 use super::engine::Engine;
@@ -69,7 +69,7 @@ impl CacheManager {
 
     /// Counts the bytes of `files` that are waiting for upload; with `upload`, uploads a batch of them first. Call it
     /// with no `mark` first, then with the returned one until no bytes are left.
-    pub fn flush_files(&self, files: &[NodeId], mark: Option<u64>, upload: bool) -> Result<Flushed> {
+    pub fn flush_files(&self, files: &[FileId], mark: Option<u64>, upload: bool) -> Result<Flushed> {
         let mark = mark.unwrap_or_else(|| self.engine.content.newest_segment());
         let left = self.engine.content.flush_files(&*self.zone_of(files)?, &inos(files), mark, upload);
         let left_bytes = left.map_err(|error| self.engine.error("flush content of", error))?;
@@ -81,7 +81,7 @@ impl CacheManager {
     }
 
     /// Reports how much of the content of `files` is on this disk.
-    pub fn residency(&self, files: &[NodeId]) -> Result<Residency> {
+    pub fn residency(&self, files: &[FileId]) -> Result<Residency> {
         let mut replicas = self.zones.replicas(zone_index(files));
         let residency = self.engine.content.residency(&*self.zone_of(files)?, &mut replicas, &inos(files));
         residency.map_err(|error| self.engine.error("locate content of", error))
@@ -89,14 +89,14 @@ impl CacheManager {
 
     /// Fetches a batch of the content of `files` to this disk. Returns the bytes covered, and the cursor for the next
     /// step if there is more.
-    pub fn warm(&self, files: &[NodeId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
+    pub fn warm(&self, files: &[FileId], from: Cursor) -> Result<(u64, Option<Cursor>)> {
         let replicas = self.zones.replicas(zone_index(files));
         let warmed = self.engine.content.warm(&*self.zone_of(files)?, &replicas, &inos(files), from, WARM_STEP_BYTES);
         warmed.map_err(|error| self.engine.error("fetch content of", error))
     }
 
     /// Evicts the blobs of `files` from the cache. Returns the bytes evicted.
-    pub fn evict(&self, files: &[NodeId]) -> Result<u64> {
+    pub fn evict(&self, files: &[FileId]) -> Result<u64> {
         let evicted = self.engine.content.evict(&*self.zone_of(files)?, &inos(files));
         evicted.map_err(|error| self.engine.error("evict content of", error))
     }
@@ -108,24 +108,24 @@ impl CacheManager {
     }
 
     /// What writes do when this disk is full, and how much content may wait for upload.
-    pub fn disk_full_policy(&self) -> RoomPolicy {
-        self.engine.content.room_policy()
+    pub fn disk_full_policy(&self) -> DiskFullPolicy {
+        self.engine.content.disk_full_policy()
     }
 
     /// Changes the disk-full policy, including for writes that are already waiting.
-    pub fn set_disk_full_policy(&self, policy: RoomPolicy) {
-        self.engine.content.set_room_policy(policy);
+    pub fn set_disk_full_policy(&self, policy: DiskFullPolicy) {
+        self.engine.content.set_disk_full_policy(policy);
     }
 
-    fn zone_of(&self, files: &[NodeId]) -> Result<Arc<dyn Zone>> {
+    fn zone_of(&self, files: &[FileId]) -> Result<Arc<dyn Zone>> {
         self.engine.fs.router().zone(zone_index(files)).map_err(|error| self.engine.error("find a zone of", error))
     }
 }
 
-fn zone_index(files: &[NodeId]) -> ZoneIndex {
+fn zone_index(files: &[FileId]) -> ZoneIndex {
     files.first().map_or(ZoneIndex(0), |file| file.zone())
 }
 
-fn inos(files: &[NodeId]) -> Vec<Ino> {
+fn inos(files: &[FileId]) -> Vec<Ino> {
     files.iter().map(|file| file.ino()).collect()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nexus_content::{ReclaimConfig, Reclaimer, SegmentStore, ZoneSet};
 use nexus_kernel::{Clock, ContentStore, NexusFs, Zone};
-use nexus_zone::{LocalZone, NodeLog};
+use nexus_zone::{LocalZone, Wal};
 
 use super::data_dir::DataDir;
 use crate::error::{Error, Result};
@@ -17,7 +17,7 @@ pub(super) struct Engine {
     pub root: Arc<LocalZone>,
     /// This node's content together with that of other zone members, which is fetched on demand.
     pub all_content: Arc<dyn ContentStore>,
-    pub wal: Arc<NodeLog>,
+    pub wal: Arc<Wal>,
     /// The content that this node wrote.
     pub content: Arc<SegmentStore>,
     /// Every zone whose references keep content alive.
@@ -60,7 +60,7 @@ impl Engine {
 
     /// A reclaimer that can also read other members' content, in order to rewrite it into this node's blobs.
     pub fn rewriter(&self) -> Reclaimer {
-        self.reclaimer(ReclaimConfig::default()).reading(self.all_content.clone())
+        self.reclaimer(ReclaimConfig::default()).with_source(self.all_content.clone())
     }
 
     /// Wraps a kernel error. `action` is followed by the path of the data directory in the message.

@@ -58,7 +58,7 @@ impl GarbageCollector {
 
     /// Reports what [`reclaim`](Self::reclaim) would free.
     pub fn dry_run(&self) -> Result<Garbage> {
-        let garbage = self.engine.reclaimer(ReclaimConfig::default()).survey();
+        let garbage = self.engine.reclaimer(ReclaimConfig::default()).estimate_garbage();
         garbage.map_err(|error| self.engine.error("look for garbage in", error))
     }
 
@@ -71,7 +71,7 @@ impl GarbageCollector {
     fn run_passes(&self, reclaimer: &Reclaimer) -> Result<u64> {
         let mut freed = 0u64;
         for _ in 0..MAX_PASSES {
-            let progress = reclaimer.make_room().map_err(|error| self.engine.error("collect garbage in", error))?;
+            let progress = reclaimer.collect_all().map_err(|error| self.engine.error("collect garbage in", error))?;
             freed = freed.saturating_add(progress.freed_bytes);
             if !progress.more {
                 break;

@@ -47,7 +47,7 @@ fn open(mut dir: DataDir, config: &Config, options: FsOptions, purpose: Purpose)
         startup.open_zones().map_err(failed(path, "open the replicated zones"))?;
     }
     let (zones, all_content) = (startup.zone_set(root.clone()), startup.content());
-    content.attach_held(&zones).map_err(failed(path, "recover the content store"))?;
+    content.recover_zone_set(&zones).map_err(failed(path, "recover the content store"))?;
     let fs = NexusFs::with_zone(root.clone(), all_content.clone(), options);
     let fs = Arc::new(fs.map_err(failed(path, "start the file system"))?);
     startup.connect(&fs);

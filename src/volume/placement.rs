@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use nexus_content::{Migrated, ReclaimConfig};
 use nexus_kernel::model::{FsyncLevel, Placement};
-use nexus_kernel::{Ino, NodeId, Zone};
+use nexus_kernel::{FileId, Ino, Zone};
 
 use super::engine::Engine;
 use super::gc::GarbageCollector;
@@ -31,7 +31,7 @@ impl PlacementManager {
     }
 
     /// Returns the name of the store for new content of a file or directory, and the name of its fsync level.
-    pub fn get(&self, file: NodeId) -> Result<(String, &'static str)> {
+    pub fn get(&self, file: FileId) -> Result<(String, &'static str)> {
         let placement =
             self.engine.fs.placement(file).map_err(|error| self.engine.error("look up a file in", error))?;
         let name = self.stores.list().name(placement.store).unwrap_or("a store that is gone").to_owned();
@@ -40,7 +40,7 @@ impl PlacementManager {
 
     /// Sets the store and the fsync level for new content of `files`; `None` leaves a value unchanged. New entries of a
     /// directory inherit its placement. Returns the number of files that changed.
-    pub fn set(&self, files: &[NodeId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64> {
+    pub fn set(&self, files: &[FileId], store: Option<&str>, fsync: Option<FsyncLevel>) -> Result<u64> {
         let engine = &self.engine;
         engine.check_writable()?;
         // The lock keeps the store from being removed meanwhile.
@@ -64,7 +64,7 @@ impl PlacementManager {
     }
 
     /// Moves a batch of the content of `files` to `store`. Call it again with the same files while more is left.
-    pub fn migrate(&self, files: &[NodeId], store: &str) -> Result<Migrated> {
+    pub fn migrate(&self, files: &[FileId], store: &str) -> Result<Migrated> {
         let engine = &self.engine;
         engine.check_writable()?;
         let failed = |error| engine.error("migrate content of", error);

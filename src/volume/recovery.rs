@@ -8,10 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nexus_content::{ContentConfig, SegmentStore};
 use nexus_drivers::disk::RealDisk;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::model::FsyncLevel;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Metastore, SystemClock, ZoneIndex};
-use nexus_zone::{Access, Cut, LocalZone, LogConfig, NodeLog, ZoneConfig, ZoneParts};
+use nexus_zone::{Access, LocalZone, Truncation, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 use super::backup::{local, remote};
 use super::data_dir::{DataDir, Layout, has_zones};
@@ -40,9 +40,9 @@ pub(super) struct Storage {
     pub content: Arc<SegmentStore>,
     pub stores: StoreOpener,
     pub metastore: Arc<dyn Metastore>,
-    pub wal: Arc<NodeLog>,
+    pub wal: Arc<Wal>,
     /// What a repair cuts off a damaged WAL.
-    pub truncation: Option<Cut>,
+    pub truncation: Option<Truncation>,
     pub root: Arc<LocalZone>,
     pub remote_backup: Option<remote::Parts>,
     pub local_backup: Option<local::Parts>,
@@ -100,12 +100,12 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
         _ => None,
     };
 
-    let wal_config = LogConfig::default();
+    let wal_config = WalConfig::default();
     let (wal, truncation) = match purpose {
         // A WAL that zones share is never truncated: other members rely on the entries that this node acknowledged.
         Purpose::PlanRepair | Purpose::Repair if !has_zones(path) => LocalZone::applied(&*metastore)
-            .and_then(|applied| NodeLog::open_damaged(disk, &layout.log, content.clone(), wal_config, applied)),
-        _ => NodeLog::open(disk, &layout.log, content.clone(), wal_config).map(|wal| (wal, None)),
+            .and_then(|applied| Wal::open_damaged(disk, &layout.log, content.clone(), wal_config, applied)),
+        _ => Wal::open(disk, &layout.log, content.clone(), wal_config).map(|wal| (wal, None)),
     }
     .map_err(failed(path, "open the WAL"))?;
     if purpose == Purpose::Repair && truncation.is_some() {

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::{Claimant, CloudStore};
-use nexus_kernel::disk::Disk;
 use nexus_kernel::fs::FsOptions;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
 use nexus_zone::backup::{Header, apply};
 
@@ -207,7 +207,7 @@ fn fill(
         highest = if by == writer { counter.max(highest) } else { highest };
         std::ops::ControlFlow::Continue(())
     })?;
-    nexus_content::count_from(disk.clone(), &layout.folder, writer, highest + SENT_SINCE)?;
+    nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + SENT_SINCE)?;
     write_whole(&layout.restored, format!("{}\n", highest + SENT_SINCE).as_bytes())
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Metastore, StoreId};
 use nexus_zone::{LocalZone, NewZone, ZoneConfig, ZoneParts};
 

@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use nexus_kernel::disk::DiskSpace;
-use nexus_kernel::metastore::Table;
 use nexus_kernel::model::{Blob, BlobState, Usage, ZoneInfo, decode};
-use nexus_kernel::scan::find_blob;
-use nexus_kernel::zone::ZoneStats;
+use nexus_kernel::ports::disk::DiskSpace;
+use nexus_kernel::ports::metastore::Table;
+use nexus_kernel::ports::zone::ZoneStats;
+use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, ContentStore, Zone, ZoneIndex};
 
 use super::backup::BackupManager;

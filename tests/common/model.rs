@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nexus_kernel::fs::Caller;
 use nexus_kernel::model::FileKind;
-use nexus_kernel::{NexusFs, NodeId, Result};
+use nexus_kernel::{FileId, NexusFs, Result};
 
 /// Number of an inode in the model; the root is 0.
 pub type Id = usize;
@@ -132,16 +132,16 @@ impl Model {
 }
 
 /// What `fs` shows, and the node of each path. Reads every byte.
-pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, NodeId>)> {
+pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, FileId>)> {
     let mut nodes = BTreeMap::new();
-    let mut work = vec![(String::new(), NodeId::ROOT)];
+    let mut work = vec![(String::new(), FileId::ROOT)];
     while let Some((path, node)) = work.pop() {
         if fs.getattr(node)?.inode.kind == FileKind::Directory {
             work.extend(names_in(fs, node)?.into_iter().map(|(name, child)| (format!("{path}/{name}"), child)));
         }
         nodes.insert(path, node);
     }
-    let mut first: BTreeMap<NodeId, String> = BTreeMap::new();
+    let mut first: BTreeMap<FileId, String> = BTreeMap::new();
     for (path, node) in &nodes {
         first.entry(*node).or_insert_with(|| path.clone());
     }
@@ -168,7 +168,7 @@ pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, NodeId>)> {
     Ok((tree, nodes))
 }
 
-fn names_in(fs: &NexusFs, dir: NodeId) -> Result<Vec<(String, NodeId)>> {
+fn names_in(fs: &NexusFs, dir: FileId) -> Result<Vec<(String, FileId)>> {
     let mut names = Vec::new();
     let mut cookie = 0;
     loop {

@@ -8,10 +8,10 @@ use nexus_content::{ContentConfig, ReclaimConfig, Reclaimer, SegmentStore, Sever
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_drivers::object_store::LocalDiskStore;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::fs::FsOptions;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Error, Metastore, NexusFs, ObjectStore, Result, Timestamp, Zone, ZoneIndex};
-use nexus_zone::{Background, LocalZone, LogConfig, NewZone, NodeLog, Preallocate, ZoneConfig, ZoneParts};
+use nexus_zone::{Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 /// A clock that goes on by a millisecond each time it is read, and otherwise as tests say.
 #[derive(Default)]
@@ -91,14 +91,14 @@ fn open_zone(
     content: Arc<SegmentStore>,
     clock: Arc<StepClock>,
 ) -> Result<Arc<dyn Zone>> {
-    let config = LogConfig {
+    let config = WalConfig {
         segment_bytes: 64 << 10,
         max_spares: 2,
         image_bytes: 16 << 10,
         unsettled_bytes: 100 << 10,
         preallocate: Preallocate::Inline,
     };
-    let log = NodeLog::open(disk.clone(), &root.join("log"), content, config)?;
+    let log = Wal::open(disk.clone(), &root.join("log"), content, config)?;
     let parts = ZoneParts { zone: ZoneIndex(0), log, metastore, clock };
     let config = ZoneConfig {
         background: Background::Inline,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nexus_kernel::command::{AttrChange, NewKind, RangeOp, RenameMode, XattrMode};
 use nexus_kernel::fs::{Caller, OpenOptions, XattrFlags};
-use nexus_kernel::{NexusFs, NodeId, Result};
+use nexus_kernel::{FileId, NexusFs, Result};
 
 use super::Random;
 use super::model::{Id, Inode, Kind, Model};
@@ -253,9 +253,9 @@ impl Operation {
 
     /// Does it to `fs`; `nodes` holds the nodes of the model's inodes, and gets the new one,
     /// which will be `next` in the model.
-    pub fn run(&self, fs: &NexusFs, nodes: &mut BTreeMap<Id, NodeId>, next: Id) -> Result<()> {
+    pub fn run(&self, fs: &NexusFs, nodes: &mut BTreeMap<Id, FileId>, next: Id) -> Result<()> {
         let caller = Caller::ROOT;
-        let at = |nodes: &BTreeMap<Id, NodeId>, id: &Id| nodes[id];
+        let at = |nodes: &BTreeMap<Id, FileId>, id: &Id| nodes[id];
         match self {
             Operation::Create { parent, name } => {
                 let parent = at(nodes, parent);
@@ -264,12 +264,12 @@ impl Operation {
                 fs.release(attr.node, handle)?;
             }
             Operation::Mkdir { parent, name } => {
-                let attr = fs.make(&caller, at(nodes, parent), name.as_bytes(), NewKind::Directory, 0o755)?;
+                let attr = fs.mknod(&caller, at(nodes, parent), name.as_bytes(), NewKind::Directory, 0o755)?;
                 nodes.insert(next, attr.node);
             }
             Operation::Symlink { parent, name, target } => {
                 let kind = NewKind::Symlink(target.clone().into_bytes());
-                let attr = fs.make(&caller, at(nodes, parent), name.as_bytes(), kind, 0o777)?;
+                let attr = fs.mknod(&caller, at(nodes, parent), name.as_bytes(), kind, 0o777)?;
                 nodes.insert(next, attr.node);
             }
             Operation::Write { file, offset, data } => {

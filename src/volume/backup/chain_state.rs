@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use nexus_kernel::model::{decode, encode};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, Metastore, Result, Table, Timestamp, model::keys};
 use nexus_zone::backup::Changes;
 use serde::{Deserialize, Serialize};

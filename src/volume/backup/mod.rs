@@ -13,7 +13,7 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_kernel::interrupt::let_go_on;
+use nexus_kernel::util::interrupt::run_detached;
 use parking_lot::Mutex;
 
 use self::local::LocalBackups;
@@ -52,7 +52,7 @@ impl BackupManager {
                 engine.fs.back_up_with(Box::new(move || {
                     let remote = remote.clone();
                     // The backup continues if the caller is killed, because other callers may share it.
-                    let_go_on(move || remote.ensure()).unwrap_or(Err(nexus_kernel::Error::Interrupted))
+                    run_detached(move || remote.ensure()).unwrap_or(Err(nexus_kernel::Error::Interrupted))
                 }));
             }
             if let Some(interval) = schedule.every() {

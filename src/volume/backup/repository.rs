@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_drivers::object_store::Compression;
-use nexus_kernel::object_store::BlobSource;
+use nexus_kernel::ports::object_store::BlobSource;
 use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result, block_on};
 use nexus_zone::backup::{Changes, Header, read_header};
 

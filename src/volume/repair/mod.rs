@@ -10,8 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nexus_content::RepairPlan;
 use nexus_kernel::Zone;
-use nexus_kernel::metastore::{Durability, WriteBatch};
-use nexus_zone::Cut;
+use nexus_kernel::ports::metastore::{Durability, WriteBatch};
+use nexus_zone::Truncation;
 
 pub use self::check::offline;
 use super::backup::chain_state::{self, write_whole};
@@ -174,7 +174,7 @@ fn folder_of(config: &Config) -> Result<DataDir> {
 }
 
 /// A sentence about what was cut off a damaged log.
-fn told(cut: &Cut) -> String {
+fn told(cut: &Truncation) -> String {
     let lost = match cut.changes {
         Some(0) => "all changes in it are in the metastore, so nothing is lost".to_owned(),
         Some(1) => "the newest change is lost".to_owned(),

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
-use nexus_kernel::metastore::Metastore;
 use nexus_kernel::model::keys;
-use nexus_kernel::{Ino, NodeId, Table};
+use nexus_kernel::ports::metastore::Metastore;
+use nexus_kernel::{FileId, Ino, Table};
 
 use super::*;
 use crate::Volume;
 use crate::testing::{config, open, write};
 
-fn read(volume: &Volume, parent: NodeId, name: &[u8]) -> Vec<u8> {
+fn read(volume: &Volume, parent: FileId, name: &[u8]) -> Vec<u8> {
     let attr = volume.fs().lookup(parent, name).unwrap();
     let mut data = vec![0; 1 << 20];
     let len = volume.fs().read(attr.node, 0, 0, &mut data).unwrap();
@@ -29,7 +29,7 @@ fn take_name(config: &Config, ino: Ino) {
     snapshot
         .scan(Table::Dentry, &[], &[0xff; 17], &mut |at, value| {
             if nexus_kernel::model::decode::<nexus_kernel::model::Dentry>("dentry", value).unwrap().ino == ino {
-                key = Some(nexus_kernel::metastore::Key::from_slice(at));
+                key = Some(nexus_kernel::ports::metastore::Key::from_slice(at));
             }
             std::ops::ControlFlow::Continue(())
         })
@@ -78,10 +78,10 @@ fn a_volume_is_sound_after_a_repair_and_its_backup_is_as_before() {
     fs::write(&original, repaired).unwrap();
 
     let volume = open(&config);
-    let found = volume.fs().lookup(NodeId::ROOT, b"lost+found").unwrap();
+    let found = volume.fs().lookup(FileId::ROOT, b"lost+found").unwrap();
     assert_eq!(read(&volume, found.node, format!("#{lost}").as_bytes()), b"its content");
-    assert_eq!(read(&volume, NodeId::ROOT, b"kept"), b"other content");
-    assert_eq!(read(&volume, NodeId::ROOT, b"later"), b"only in the log");
+    assert_eq!(read(&volume, FileId::ROOT, b"kept"), b"other content");
+    assert_eq!(read(&volume, FileId::ROOT, b"later"), b"only in the log");
     volume.close().unwrap();
     drop(volume);
 
@@ -115,8 +115,8 @@ fn content_that_is_gone_is_named_and_the_rest_is_there() {
     assert_eq!(report.lossy, [format!("/{gone}")]);
     assert!(after.findings.iter().all(|line| line.starts_with("note: ")), "{:?}", after.findings);
     let volume = open(&config);
-    assert!(read(&volume, NodeId::ROOT, there.as_bytes()).iter().all(|byte| *byte != 0));
-    let attr = volume.fs().lookup(NodeId::ROOT, gone.as_bytes()).unwrap();
+    assert!(read(&volume, FileId::ROOT, there.as_bytes()).iter().all(|byte| *byte != 0));
+    let attr = volume.fs().lookup(FileId::ROOT, gone.as_bytes()).unwrap();
     assert_eq!(attr.inode.size, 100_000);
     let read = volume.fs().read(attr.node, 0, 0, &mut [0; 4096]);
     assert!(matches!(read, Err(nexus_kernel::Error::Io(_))), "{read:?}");
@@ -165,9 +165,9 @@ fn a_damaged_log_loses_no_more_than_what_came_after() {
     assert_eq!(report.repairs, planned);
     assert!(after.findings.iter().all(|line| line.starts_with("note: ")), "{:?}", after.findings);
     let volume = open(&config);
-    assert_eq!(read(&volume, NodeId::ROOT, b"first"), b"its content");
-    assert_eq!(read(&volume, NodeId::ROOT, b"second"), b"other content");
-    assert!(volume.fs().lookup(NodeId::ROOT, b"fourth").is_err());
+    assert_eq!(read(&volume, FileId::ROOT, b"first"), b"its content");
+    assert_eq!(read(&volume, FileId::ROOT, b"second"), b"other content");
+    assert!(volume.fs().lookup(FileId::ROOT, b"fourth").is_err());
     write(&volume, b"fifth", b"more");
     volume.reclaim().unwrap();
     volume.close().unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nexus_drivers::object_store::TransferMemory;
 use nexus_kernel::StoreId;
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::object_store::Traffic;
+use nexus_kernel::ports::object_store::StoreStats;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::cloud::Connector;
@@ -37,7 +37,7 @@ pub struct StoreState {
     /// Its request and bandwidth limits.
     pub limits: StoreLimits,
     /// Its request counters since the volume was opened.
-    pub traffic: Traffic,
+    pub traffic: StoreStats,
 }
 
 /// Manages the object stores of an open volume.
@@ -74,7 +74,7 @@ impl StoreManager {
     }
 
     /// The request counters of the default store; `None` if it is in the data directory.
-    pub fn default_traffic(&self) -> Option<Traffic> {
+    pub fn default_traffic(&self) -> Option<StoreStats> {
         self.engine.content.traffic(StoreId(0))
     }
 

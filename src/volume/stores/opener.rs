@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use nexus_content::SegmentStore;
 use nexus_drivers::object_store::{LocalDiskStore, MemoryStore, TransferMemory};
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{ObjectStore, StoreId};
 
 use super::cloud::Connector;

@@ -3,7 +3,7 @@
 use nexus_kernel::command::NewKind;
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::{Ino, NodeId, StoreId};
+use nexus_kernel::{FileId, Ino, StoreId};
 
 use crate::Volume;
 use crate::config::Codec;
@@ -24,7 +24,7 @@ fn a_zone_keeps_its_files_when_a_store_goes_that_has_some() {
     let other = StoreLocation { coding: Codec::default(), url, endpoint: None, region: None, credentials: None };
     volume.store_manager().add("other", other, FsyncLevel::Store, StoreLimits::default(), true).unwrap();
 
-    let made = volume.fs().make(&Caller::ROOT, NodeId::ROOT, b"dir", NewKind::Directory, 0o755).unwrap();
+    let made = volume.fs().mknod(&Caller::ROOT, FileId::ROOT, b"dir", NewKind::Directory, 0o755).unwrap();
     volume.placement_manager().set(&[made.node], Some("other"), None).unwrap();
     let content = vec![7; 100_000];
     let (attr, handle) = volume.fs().create(&Caller::ROOT, made.node, b"file", 0o644, OpenOptions::default()).unwrap();
@@ -33,7 +33,7 @@ fn a_zone_keeps_its_files_when_a_store_goes_that_has_some() {
     while volume.flush(None).unwrap().left_bytes > 0 {}
     let zone = volume.zone_manager().sharing().share(made.node, "zone", &|_| {}).unwrap().index();
 
-    let file = volume.fs().lookup(NodeId::new(zone, Ino::ROOT), b"file").unwrap();
+    let file = volume.fs().lookup(FileId::new(zone, Ino::ROOT), b"file").unwrap();
     assert_eq!(volume.fs().placement(file.node).unwrap().store, StoreId(0), "others have no such store");
     volume.store_manager().remove("other").unwrap();
     assert!(volume.store_manager().added().is_empty());

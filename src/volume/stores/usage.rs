@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use nexus_kernel::metastore::Table;
 use nexus_kernel::model::{Inode, Placement, decode};
-use nexus_kernel::scan::zone_blobs;
+use nexus_kernel::ports::metastore::Table;
+use nexus_kernel::query::scan::zone_blobs;
 use nexus_kernel::{BlobId, Result, StoreId, Zone, ZoneIndex};
 
 use crate::volume::engine::Engine;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use nexus_content::{Reading, Scope};
 use nexus_drivers::disk::RealDisk;
 use nexus_kernel::{Result, Zone, ZoneIndex};
-use nexus_zone::node::{self, StoredZone, ZoneFiles, ZoneNode};
+use nexus_zone::cluster::node::{self, StoredZone, ZoneFiles, ZoneNode};
 
 use super::metastores::RedbZones;
 use crate::volume::check::{Checker, describe, is_unused_blob};
@@ -23,7 +23,7 @@ pub(super) fn open_zones(engine: &Engine, node: &ZoneNode, checker: &mut Checker
             false => check_zone(engine, joined.name(), checker, &mut |read| joined.zone().read(read))?,
         }
     }
-    for zone in node.closed() {
+    for zone in node.failed_zones() {
         checker.add_damage(&format!("zone {} can't be opened: {}", zone.title(), zone.why));
     }
     Ok(())

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::model::{BlobState, Piece};
-use nexus_kernel::scan::{blob_extents, find_blob};
-use nexus_kernel::{BlobId, Command, Interest, Result as KernelResult, Zone};
+use nexus_kernel::model::{BlobSlice, BlobState};
+use nexus_kernel::query::scan::{blob_extents, find_blob};
+use nexus_kernel::{BlobId, Command, ReadSet, Result as KernelResult, Zone};
 
 use super::ZoneManager;
 use crate::volume::engine::Engine;
@@ -29,7 +29,7 @@ impl ContentRepair<'_> {
             match self.mend_blob(blob) {
                 Ok(true) => {
                     tracing::info!("no file has anything in blob {:016x} any more, which was missing", blob.0);
-                    self.engine.content.not_missed(blob);
+                    self.engine.content.forget_missing(blob);
                 }
                 Ok(false) => {}
                 Err(error) => tracing::debug!("blob {:016x} is missing, and not made up for yet: {error}", blob.0),
@@ -57,17 +57,17 @@ impl ContentRepair<'_> {
         is_whole
     }
 
-    fn mend_piece(&self, piece: &Piece) -> KernelResult<()> {
+    fn mend_piece(&self, piece: &BlobSlice) -> KernelResult<()> {
         if !self.may_need(piece)? {
-            return self.engine.content.mend(piece, None);
+            return self.engine.content.restore_damaged(piece, None);
         }
         let mut bytes = vec![0; piece.len as usize];
         self.engine.all_content.read(piece.blob, piece.blob_offset, &mut bytes)?;
-        self.engine.content.mend(piece, Some(&bytes))
+        self.engine.content.restore_damaged(piece, Some(&bytes))
     }
 
     /// Whether a file of a zone may have any of these bytes.
-    fn may_need(&self, piece: &Piece) -> KernelResult<bool> {
+    fn may_need(&self, piece: &BlobSlice) -> KernelResult<bool> {
         let Some(node) = self.zones.running_node() else { return Ok(false) };
         let has_any = |zone: &dyn Zone| -> KernelResult<bool> {
             let (extents, all) = blob_extents(zone, piece.blob, EXTENTS)?;
@@ -81,12 +81,12 @@ impl ContentRepair<'_> {
                 return Ok(true);
             }
             // A file may have them that is not known here yet.
-            zone.be_current(Interest::Anything)?;
+            zone.be_current(ReadSet::Anything)?;
             if has_any(&*zone)? {
                 return Ok(true);
             }
         }
-        Ok(!node.closed().is_empty())
+        Ok(!node.failed_zones().is_empty())
     }
 
     /// Whether no file needs the blob any more.
@@ -95,7 +95,7 @@ impl ContentRepair<'_> {
         for joined in self.zones.joined() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
             let Some(known) = find_blob(&*zone, blob)? else { continue };
-            zone.be_current(Interest::Anything)?;
+            zone.be_current(ReadSet::Anything)?;
             if known.live > 0 {
                 let bytes = self.engine.rewriter().take_over(&zone, &[blob])?;
                 tracing::info!("{bytes} bytes of zone {} were written anew from other members' copies", joined.name());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nexus_content::{OthersContent, SegmentStore, ZoneSet};
 use nexus_kernel::{BlobId, Clock, ContentStore, Error, NexusFs, Result, Zone, ZoneIndex};
-use nexus_zone::NodeLog;
+use nexus_zone::Wal;
 
 use super::check::Checker;
 use super::data_dir::DataDir;
@@ -21,7 +21,7 @@ pub enum ZoneReport {}
 pub(super) struct ZoneStartup(Arc<SegmentStore>);
 
 impl ZoneStartup {
-    pub fn new(_: &DataDir, _: &Config, _: &Arc<NodeLog>, content: &Arc<SegmentStore>, _: &Arc<dyn Clock>) -> Self {
+    pub fn new(_: &DataDir, _: &Config, _: &Arc<Wal>, content: &Arc<SegmentStore>, _: &Arc<dyn Clock>) -> Self {
         ZoneStartup(content.clone())
     }
 

@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use nexus_kernel::content::ContentSync;
-use nexus_kernel::fs::Notice;
-use nexus_kernel::{Command, Ino, NexusFs, NodeId, Result as KernelResult, ZoneIndex};
-use nexus_zone::node::Listeners;
-use nexus_zone::raft::{Change, Listener};
+use nexus_kernel::fs::ChangeEvent;
+use nexus_kernel::ports::content::ContentSync;
+use nexus_kernel::{Command, FileId, Ino, NexusFs, Result as KernelResult, ZoneIndex};
+use nexus_zone::cluster::node::Listeners;
+use nexus_zone::cluster::raft::{Change, Listener};
 use parking_lot::RwLock;
 
 /// What other nodes change, for whoever shows files to programs.
@@ -41,7 +41,7 @@ impl Listener for ZoneListener {
         let Some(events) = self.events.upgrade() else { return };
         let Change { command, outcome, inodes, ours } = *change;
         if let Some(fs) = events.fs() {
-            fs.noticed(self.index, &Notice { command, outcome, inodes, ours });
+            fs.notify_change(self.index, &ChangeEvent { command, outcome, inodes, ours });
         }
         let Some(watcher) = events.watcher.read().clone().filter(|_| !ours) else { return };
         watcher.changed(self.index, inodes);
@@ -84,7 +84,7 @@ impl Listener for ZoneListener {
     fn replaced(&self) {
         let Some(events) = self.events.upgrade() else { return };
         if let Some(fs) = events.fs() {
-            fs.replaced(self.index);
+            fs.invalidate_zone(self.index);
         }
         let watcher = events.watcher.read().clone();
         if let Some(watcher) = watcher {
@@ -100,7 +100,7 @@ impl Listener for ZoneListener {
 
     fn undone(&self, inodes: &[Ino]) {
         if let Some(fs) = self.events.upgrade().and_then(|events| events.fs()) {
-            fs.changes_undone(self.index, inodes);
+            fs.record_writeback_errors(self.index, inodes);
         }
     }
 }
@@ -120,7 +120,7 @@ impl Listeners for ZoneListeners {
 
     fn held(&self, index: ZoneIndex, inodes: &[Ino]) -> Vec<Ino> {
         let fs = self.0.fs();
-        let is_open = |ino: &&Ino| fs.as_ref().is_some_and(|fs| fs.is_open(NodeId::new(index, **ino)));
+        let is_open = |ino: &&Ino| fs.as_ref().is_some_and(|fs| fs.is_open(FileId::new(index, **ino)));
         inodes.iter().filter(is_open).copied().collect()
     }
 

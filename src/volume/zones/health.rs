@@ -1,8 +1,8 @@
 //! The health conditions of zones and their members.
 
-use nexus_zone::net::PeerHealth;
-use nexus_zone::node::{MemberStatus, Probe, ZoneNode, ZoneReport};
-use nexus_zone::raft::Role;
+use nexus_zone::cluster::node::{MemberStatus, Probe, ZoneNode, ZoneReport};
+use nexus_zone::cluster::raft::Role;
+use nexus_zone::cluster::rpc::PeerHealth;
 
 use crate::config::ByteSize;
 use crate::volume::health::{Condition, ConditionKind};
@@ -24,7 +24,7 @@ pub(super) fn collect(node: &ZoneNode) -> (Vec<ZoneReport>, Vec<Condition>) {
         }
     }
     conditions.extend(reports.iter().flat_map(zone_conditions));
-    for zone in node.closed() {
+    for zone in node.failed_zones() {
         let message = format!(
             "zone {} can't be opened: {}. Until then no content is deleted, since it may be that zone's; space is \
                  not given back",
@@ -143,8 +143,8 @@ fn title(member: &MemberStatus) -> String {
 #[cfg(test)]
 mod tests {
     use nexus_kernel::ZoneIndex;
-    use nexus_zone::net::ZoneId;
-    use nexus_zone::raft::{GroupStatus, Member, MemberId};
+    use nexus_zone::cluster::pki::ZoneId;
+    use nexus_zone::cluster::raft::{GroupStatus, Member, MemberId};
 
     use super::*;
 

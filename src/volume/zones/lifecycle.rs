@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use nexus_kernel::model::MountTarget;
-use nexus_kernel::{NodeId, Zone};
-use nexus_zone::net::ZoneId;
-use nexus_zone::node::{ClosedZone, JoinedZone, NewRoot};
+use nexus_kernel::{FileId, Zone};
+use nexus_zone::cluster::node::{FailedZone, JoinedZone, NewRoot};
+use nexus_zone::cluster::pki::ZoneId;
 
 use super::startup::{hold_name, publish_failed};
 use super::{ZoneManager, refused};
@@ -41,14 +41,14 @@ impl Lifecycle<'_> {
         let failed = |error| self.engine.error("create a zone in", error);
         let hash_seed = random_u64().map_err(|error| Error::io("read random numbers", error))?;
         let root = NewRoot { hash_seed, mode: ROOT_MODE, uid, gid, within: None };
-        let joined = self.zones.node()?.found(name, root).map_err(failed)?;
+        let joined = self.zones.node()?.create_zone(name, root).map_err(failed)?;
         self.engine.zones.add(joined.zone().clone());
         self.engine.fs.attach_at(joined.index(), joined.zone().clone()).map_err(failed)?;
         Ok(joined)
     }
 
     /// Mounts a zone at the empty directory `dir`, in addition to its other mount points, and takes it out of the trash.
-    pub fn mount(&self, joined: &JoinedZone, dir: NodeId) -> Result<()> {
+    pub fn mount(&self, joined: &JoinedZone, dir: FileId) -> Result<()> {
         if joined.is_witness() {
             return Err(refused(
                 joined,
@@ -67,7 +67,7 @@ impl Lifecycle<'_> {
 
     /// Unmounts the zone at `dir`, which no program may be using. If that was its last mount point on this node, leaves
     /// the zone or puts it in the trash.
-    pub fn unmount(&self, dir: NodeId) -> Result<Unmounted> {
+    pub fn unmount(&self, dir: FileId) -> Result<Unmounted> {
         let failed = |error| self.engine.error("unmount a zone of", error);
         let Some(target) = self.engine.fs.mounted_at(dir).map_err(failed)? else {
             return Err(Error::setting("zone unmount", "no zone is mounted there: see `nexus-fuse zone ls`"));
@@ -79,7 +79,7 @@ impl Lifecycle<'_> {
             return Ok(Unmounted::Elsewhere);
         }
         // Witnesses do not count, because they have none of the files.
-        if joined.zone().group().status().membership.another_keeper(joined.member()).is_none() {
+        if joined.zone().group().status().membership.other_data_voter(joined.member()).is_none() {
             self.trash(&joined)?;
             return Ok(Unmounted::InTrash);
         }
@@ -140,20 +140,20 @@ impl Lifecycle<'_> {
             self.engine.fs.router().detach(joined.index()).map_err(failed)?;
         }
         self.zones.node()?.forget(joined).map_err(failed)?;
-        self.engine.zones.give_up(&zone);
+        self.engine.zones.discard(&zone);
         self.zones.mount_points().remove_all(joined.id())
     }
 
     /// Deletes this node's replica of a zone that failed to open.
-    pub fn delete_failed(&self, zone: &ClosedZone) -> Result<()> {
+    pub fn delete_failed(&self, zone: &FailedZone) -> Result<()> {
         let Some(index) = zone.index else {
             return Err(Error::setting("zones", "this node's zones cannot be listed: repair the data directory first"));
         };
         let node = self.zones.node()?;
-        node.forget_closed(index).map_err(|error| self.engine.error("delete a zone of", error))?;
+        node.forget_failed(index).map_err(|error| self.engine.error("delete a zone of", error))?;
         // Its content is identified as garbage at the next start.
-        self.engine.zones.let_go(&hold_name(zone));
-        publish_failed(&self.engine.fs, &node.closed());
+        self.engine.zones.release(&hold_name(zone));
+        publish_failed(&self.engine.fs, &node.failed_zones());
         zone.id.map_or(Ok(()), |id| self.zones.mount_points().remove_all(id))
     }
 }

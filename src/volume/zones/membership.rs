@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use nexus_content::Held;
 use nexus_kernel::model::MountTarget;
-use nexus_kernel::{NodeId, Zone, ZoneIndex};
-use nexus_zone::net::{Invite, ZoneId};
-use nexus_zone::node::{JoinedZone, RecoveryPlan, ZoneNode};
-use nexus_zone::raft::MemberId;
+use nexus_kernel::{FileId, Zone, ZoneIndex};
+use nexus_zone::cluster::membership::RecoveryPlan;
+use nexus_zone::cluster::node::{JoinedZone, ZoneNode};
+use nexus_zone::cluster::pki::{Invite, ZoneId};
+use nexus_zone::cluster::raft::MemberId;
 
 use super::{ZoneManager, refused};
 use crate::error::{Error, Result};
@@ -35,7 +36,7 @@ impl Membership<'_> {
     }
 
     /// Joins the zone of an invitation and mounts it at `dir`, which must be empty or already its mount point.
-    pub fn join(&self, invite: &Invite, dir: NodeId) -> Result<Arc<JoinedZone>> {
+    pub fn join(&self, invite: &Invite, dir: FileId) -> Result<Arc<JoinedZone>> {
         let mounts = self.zones.mount_points();
         let is_mounted = mounts.is_at(invite.zone, dir)?;
         if !is_mounted {
@@ -72,7 +73,7 @@ impl Membership<'_> {
 
     /// Joins the zone that is mounted at `dir` inside another zone, without an invitation. The inner zone must be open
     /// to the members of the outer one.
-    pub fn join_nested(&self, dir: NodeId) -> Result<Arc<JoinedZone>> {
+    pub fn join_nested(&self, dir: FileId) -> Result<Arc<JoinedZone>> {
         let target = self.engine.fs.mounted_at(dir).map_err(|error| self.join_failed(error))?;
         let target = target.ok_or_else(|| Error::setting("join", "no zone is mounted there: give an invitation"))?;
         let node = self.zones.node()?;
@@ -103,7 +104,7 @@ impl Membership<'_> {
             fs.attach_at(joined.index(), detached).map_err(failed)?;
             return Err(failed(error));
         }
-        self.engine.zones.give_up(&zone);
+        self.engine.zones.discard(&zone);
         let mounts = self.zones.mount_points();
         for (dir, target) in mounts.list(ZoneIndex(0))? {
             if target.zone == joined.id().0 {
@@ -130,8 +131,8 @@ impl Membership<'_> {
         engine.zones.add(new.clone());
         engine.zones.remove(&old);
         engine.fs.attach_at(index, new.clone()).map_err(failed)?;
-        engine.zones.let_go(RECOVERY_HOLD);
-        recovered.agree().map_err(failed)?;
+        engine.zones.release(RECOVERY_HOLD);
+        recovered.wait_for_leader().map_err(failed)?;
         let mut incomplete = Vec::new();
         for (id, name) in &plan.lost {
             let Some(member) = members.get(id) else { continue };

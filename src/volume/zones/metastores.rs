@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{MemoryMetastore, RedbMetastore, RedbOptions};
-use nexus_kernel::disk::Disk;
-use nexus_kernel::metastore::Table;
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::metastore::Table;
 use nexus_kernel::{Ino, Metastore, Result as KernelResult, Zone, ZoneIndex};
-use nexus_zone::node::ZoneMetastores;
-use nexus_zone::raft::Metastores;
+use nexus_zone::cluster::node::ZoneMetastores;
+use nexus_zone::cluster::raft::Metastores;
 use parking_lot::Mutex;
 
 /// Metastores that somebody still has, by zone and generation: a zone that is closed and opened anew while
@@ -201,7 +201,7 @@ pub(super) fn inodes_below_root(zone: &dyn Zone) -> KernelResult<Vec<Ino>> {
 
 #[cfg(test)]
 mod tests {
-    use nexus_kernel::metastore::{Durability, Key, WriteBatch};
+    use nexus_kernel::ports::metastore::{Durability, Key, WriteBatch};
 
     use super::*;
 

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use nexus_content::OthersContent;
 use nexus_kernel::{Result as KernelResult, ZoneIndex};
-pub use nexus_zone::node::ZoneReport;
-use nexus_zone::node::{ClosedZone, JoinedZone, ZoneNode};
+pub use nexus_zone::cluster::node::ZoneReport;
+use nexus_zone::cluster::node::{FailedZone, JoinedZone, ZoneNode};
 use parking_lot::Mutex;
 
 pub use self::content_repair::ContentRepair;
@@ -132,12 +132,12 @@ impl ZoneManager {
     }
 
     /// The zones that failed to open.
-    pub fn failed(&self) -> Vec<ClosedZone> {
-        self.running_node().map(|node| node.closed()).unwrap_or_default()
+    pub fn failed(&self) -> Vec<FailedZone> {
+        self.running_node().map(|node| node.failed_zones()).unwrap_or_default()
     }
 
     /// Finds a zone that failed to open by its name or a prefix of its id.
-    pub fn find_failed(&self, name: &str) -> Option<ClosedZone> {
+    pub fn find_failed(&self, name: &str) -> Option<FailedZone> {
         self.failed().into_iter().find(|zone| zone.title() == name || zone.id.is_some_and(|id| is_id_prefix(name, id)))
     }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use nexus_kernel::model::MountTarget;
-use nexus_kernel::{NodeId, ZoneIndex};
-use nexus_zone::net::ZoneId;
-use nexus_zone::node::ZoneNode;
+use nexus_kernel::{FileId, ZoneIndex};
+use nexus_zone::cluster::node::ZoneNode;
+use nexus_zone::cluster::pki::ZoneId;
 
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
@@ -17,15 +17,15 @@ pub(super) struct MountPoints<'a> {
 
 impl MountPoints<'_> {
     /// Turns the empty directory `dir` into a mount point.
-    pub fn add(&self, dir: NodeId, target: &MountTarget) -> Result<()> {
+    pub fn add(&self, dir: FileId, target: &MountTarget) -> Result<()> {
         let fs = &self.engine.fs;
-        let mounted = fs.place_of(dir).and_then(|(parent, name)| fs.mount_zone(parent, &name, target));
+        let mounted = fs.parent_and_name(dir).and_then(|(parent, name)| fs.mount_zone(parent, &name, target));
         mounted.map_err(|error| self.engine.error("mount a zone in", error))
     }
 
     /// Turns a mount point back into a directory.
-    pub fn remove(&self, dir: NodeId) -> nexus_kernel::Result<()> {
-        let (parent, name) = self.engine.fs.place_of(dir)?;
+    pub fn remove(&self, dir: FileId) -> nexus_kernel::Result<()> {
+        let (parent, name) = self.engine.fs.parent_and_name(dir)?;
         self.engine.fs.unmount_zone(parent, &name).map(drop)
     }
 
@@ -42,7 +42,7 @@ impl MountPoints<'_> {
     }
 
     /// Whether `zone` is mounted at `dir`. Fails if another zone is.
-    pub fn is_at(&self, zone: ZoneId, dir: NodeId) -> Result<bool> {
+    pub fn is_at(&self, zone: ZoneId, dir: FileId) -> Result<bool> {
         match self.engine.fs.mounted_at(dir).map_err(|error| self.engine.error("mount a zone in", error))? {
             None => Ok(false),
             Some(target) if target.zone == zone.0 => Ok(true),
@@ -84,7 +84,7 @@ impl MountPoints<'_> {
     }
 
     /// The mount points in one zone.
-    pub fn list(&self, zone: ZoneIndex) -> Result<Vec<(NodeId, MountTarget)>> {
+    pub fn list(&self, zone: ZoneIndex) -> Result<Vec<(FileId, MountTarget)>> {
         let mounts = self.engine.fs.zone_mounts(zone).map_err(|error| self.engine.error("list the zones of", error))?;
         Ok(mounts.into_iter().map(|mount| (mount.node, mount.target)).collect())
     }

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::{Interest, NodeId, Zone};
-use nexus_zone::net::ZoneId;
-use nexus_zone::node::{JoinedZone, ZoneNode};
+use nexus_kernel::{FileId, ReadSet, Zone};
+use nexus_zone::cluster::node::{JoinedZone, ZoneNode};
+use nexus_zone::cluster::pki::ZoneId;
 
 use super::membership::Membership;
 use crate::error::{Error, Result};
@@ -21,7 +21,7 @@ fn refused(problem: String) -> Error {
 impl Membership<'_> {
     /// Joins the zone that stands where these names lead, from the root of a zone of this node that has a member at
     /// `address`, and mounts it on the empty directory `dir`. All zones on the way must be open.
-    pub fn join_by_path(&self, address: &str, names: &[Vec<u8>], dir: NodeId) -> Result<Arc<JoinedZone>> {
+    pub fn join_by_path(&self, address: &str, names: &[Vec<u8>], dir: FileId) -> Result<Arc<JoinedZone>> {
         let node = self.zones.node()?;
         let is_there = |joined: &&Arc<JoinedZone>| {
             let members = joined.zone().group().status().membership.members;
@@ -53,12 +53,12 @@ impl Membership<'_> {
         start: Arc<JoinedZone>,
         address: &str,
         names: &[Vec<u8>],
-        dir: NodeId,
+        dir: FileId,
     ) -> Result<Arc<JoinedZone>> {
         let failed = |error| self.join_failed(error);
         let (mut outer, mut left) = (start, names);
         for _ in 0..MOST_HOPS {
-            outer.zone().be_current(Interest::Anything).map_err(failed)?;
+            outer.zone().be_current(ReadSet::Anything).map_err(failed)?;
             let places = self.engine.fs.zone_mounts(outer.index()).map_err(failed)?;
             let place = places.into_iter().find(|place| {
                 place.path.len() <= left.len() && place.path.iter().zip(left).all(|(one, other)| one == other)

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use nexus_content::OthersContent;
 use nexus_kernel::{BlobId, Result, ZoneIndex};
-use nexus_zone::mirror::Ranges;
-use nexus_zone::node::SharedContent;
+use nexus_zone::cluster::replication::Ranges;
+use nexus_zone::cluster::replication::SharedContent;
 
 /// The copies that belong to one zone.
 pub(super) struct Replicas<'a> {

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus_kernel::failpoint::reach;
-use nexus_kernel::metastore::Table;
 use nexus_kernel::model::{self, MountTarget};
-use nexus_kernel::scan::zone_blobs;
-use nexus_kernel::{BlobId, Command, Ino, MetaRead, NodeId, Result as KernelResult, Zone};
-use nexus_zone::node::{JoinedZone, NewRoot, ZoneNode};
-use nexus_zone::raft::Pause;
+use nexus_kernel::ports::metastore::Table;
+use nexus_kernel::query::scan::zone_blobs;
+use nexus_kernel::util::failpoint::reach;
+use nexus_kernel::{BlobId, Command, FileId, Ino, MetaRead, Result as KernelResult, Zone};
+use nexus_zone::cluster::node::{JoinedZone, NewRoot, ZoneNode};
+use nexus_zone::cluster::raft::Pause;
 use nexus_zone::{ExportError, export};
 
 use super::ZoneManager;
@@ -44,7 +44,7 @@ impl From<ExportError> for Refused {
     fn from(error: ExportError) -> Refused {
         match error {
             ExportError::Failed(error) => Refused::Failed(error),
-            ExportError::Linked { name, .. } => Refused::Linked(nexus_kernel::text::Printable(&name).to_string()),
+            ExportError::Linked { name, .. } => Refused::Linked(nexus_kernel::util::text::Printable(&name).to_string()),
         }
     }
 }
@@ -53,7 +53,7 @@ impl From<ExportError> for Refused {
 struct Conversion<'a> {
     engine: &'a Engine,
     node: Arc<ZoneNode>,
-    dir: NodeId,
+    dir: FileId,
     joined: Arc<JoinedZone>,
     /// Has programs find the zone in the directory's place.
     show: &'a dyn Fn(&Arc<JoinedZone>),
@@ -68,7 +68,7 @@ pub struct Sharing<'a> {
 impl Sharing<'_> {
     /// Makes the directory `dir`, with all that is in it, a zone of its own. `show` is called once
     /// that is filled, right before it is put in place, to have programs see it there.
-    pub fn share(&self, dir: NodeId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
+    pub fn share(&self, dir: FileId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
         self.engine.check_writable()?;
         let refused = |problem: String| Error::Setting { place: name.to_owned(), problem };
         let failed = |error| self.engine.error("share a directory of", error);
@@ -95,7 +95,7 @@ impl Sharing<'_> {
             gid: inode.gid,
             within: Some(info.id),
         };
-        let joined = node.found(name, root).map_err(failed)?;
+        let joined = node.create_zone(name, root).map_err(failed)?;
         // Before files of the zone refer to content, so that none of it is taken for garbage.
         self.engine.zones.add(joined.zone().clone());
         let conversion = Conversion { engine: self.engine, node: node.clone(), dir, joined: joined.clone(), show };
@@ -125,7 +125,7 @@ impl Sharing<'_> {
                 )),
             });
         }
-        node.made(&joined).map_err(failed)?;
+        node.finish_import(&joined).map_err(failed)?;
         if let Err(error) = self.engine.fs.empty_detached(dir.zone()) {
             tracing::warn!("what was shared is not removed from its old place yet: {error}");
         }
@@ -150,7 +150,7 @@ impl Conversion<'_> {
         let root = &self.engine.root;
         let mut why = None;
         let mut inner = None;
-        let done = root.give_away(|| {
+        let done = root.replace_subtree(|| {
             let mut filled = Ok(());
             root.read(&mut |state| {
                 filled = self.fill(state);
@@ -215,7 +215,7 @@ impl Conversion<'_> {
                 reach("share.mounted");
                 Ok(())
             }
-            Err(error) if error.is_unclear() => Err(Refused::Unclear(error)),
+            Err(error) if error.is_indeterminate() => Err(Refused::Unclear(error)),
             Err(error) => Err(Refused::Failed(error)),
         }
     }
@@ -237,7 +237,7 @@ impl Conversion<'_> {
     /// Has programs find the zone where the directory is. Its changes wait as long as what this
     /// answers is kept, so that none is made before it is known that the zone stays there.
     fn put_up(&self, around: &dyn Zone) -> KernelResult<Pause> {
-        self.joined.disclose_filled(around)?;
+        self.joined.grant_imported(around)?;
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
         self.engine.fs.attach_at(self.joined.index(), self.joined.zone().clone())?;
         (self.show)(&self.joined);
@@ -246,7 +246,7 @@ impl Conversion<'_> {
 
     /// Where the mount entry is to stand, and what it says.
     fn place(&self) -> KernelResult<(Ino, nexus_kernel::command::SmallBytes, Vec<u8>)> {
-        let (parent, entry) = self.engine.fs.place_of(self.dir)?;
+        let (parent, entry) = self.engine.fs.parent_and_name(self.dir)?;
         let joined = &self.joined;
         let target =
             MountTarget { zone: joined.id().0, name: joined.name().to_owned(), addresses: self.node.addresses() };
@@ -257,7 +257,7 @@ impl Conversion<'_> {
     fn wait_unused(&self, outer: &JoinedZone) -> std::result::Result<(), Refused> {
         let inodes = inodes_below_root(&**self.joined.zone())?;
         let until = Instant::now() + OPEN_ELSEWHERE;
-        let is_open_here = || inodes.iter().any(|ino| self.engine.fs.is_open(NodeId::new(outer.index(), *ino)));
+        let is_open_here = || inodes.iter().any(|ino| self.engine.fs.is_open(FileId::new(outer.index(), *ino)));
         let here = || is_open_here().then(|| "this node".to_owned());
         while let Some(whom) = here().or_else(|| self.node.held_elsewhere(outer, &inodes)) {
             if Instant::now() >= until {

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use nexus_kernel::zone::SETTLED_KEY;
-use nexus_kernel::{Command, Interest, Result as KernelResult};
-use nexus_zone::node::JoinedZone;
-use nexus_zone::raft::Role;
+use nexus_kernel::ports::zone::SETTLED_KEY;
+use nexus_kernel::{Command, ReadSet, Result as KernelResult};
+use nexus_zone::cluster::node::JoinedZone;
+use nexus_zone::cluster::raft::Role;
 
 use super::share::Sharing;
 
@@ -50,11 +50,11 @@ impl Sharing<'_> {
         // Behind this, none that was proposed before is applied any more: who has given up an answer
         // says so with the next proposal.
         let settled = Command::SetSys { key: SETTLED_KEY.into(), value: None };
-        if around.propose(&settled).is_err() || around.be_current(Interest::Anything).is_err() {
+        if around.propose(&settled).is_err() || around.be_current(ReadSet::Anything).is_err() {
             return Ok(false);
         }
         if self.engine.fs.zone_mounts(index)?.iter().any(|place| place.target.zone == joined.id().0) {
-            node.made(joined)?;
+            node.finish_import(joined)?;
             return Ok(true);
         }
         tracing::info!("zone {} was never put in place, as a share was cut short: it is removed", joined.name());

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use nexus_content::{Held, SegmentStore, ZoneSet};
 use nexus_drivers::disk::RealDisk;
-use nexus_kernel::disk::Disk;
+use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, ContentStore, Error, NexusFs, Result, Zone};
-use nexus_zone::NodeLog;
-use nexus_zone::node::{ClosedZone, JoinedZone, NodeParts, SharedContent, ZoneNode};
-use nexus_zone::raft::{GroupConfig, Patience, RaftZoneConfig, ReplicaConfig};
+use nexus_zone::Wal;
+use nexus_zone::cluster::node::{FailedZone, JoinedZone, NodeParts, ZoneNode};
+use nexus_zone::cluster::raft::{GroupConfig, QuorumTimeout, RaftZoneConfig, ReplicaConfig};
+use nexus_zone::cluster::replication::SharedContent;
 use parking_lot::Mutex;
 
 use super::ZoneManager;
@@ -29,10 +30,10 @@ const ZONE_MEMORY_DIVISOR: u64 = 16;
 /// What is needed to start the node, at any time.
 pub(super) struct NodeDeps {
     pub events: Arc<ZoneEvents>,
-    pub quorum_timeout: Arc<Patience>,
+    pub quorum_timeout: Arc<QuorumTimeout>,
     pub may_delegate: Arc<AtomicBool>,
     pub shared: Arc<SharedContent>,
-    wal: Arc<NodeLog>,
+    wal: Arc<Wal>,
     content: Arc<SegmentStore>,
     clock: Arc<dyn Clock>,
     path: PathBuf,
@@ -77,7 +78,7 @@ pub(in crate::volume) struct ZoneStartup {
     node: Option<Arc<ZoneNode>>,
     /// The open zones, except those of which this node is a witness: those have no files or content here.
     joined: Vec<Arc<JoinedZone>>,
-    failed: Vec<ClosedZone>,
+    failed: Vec<FailedZone>,
     deps: NodeDeps,
 }
 
@@ -85,7 +86,7 @@ impl ZoneStartup {
     pub fn new(
         dir: &DataDir,
         config: &Config,
-        wal: &Arc<NodeLog>,
+        wal: &Arc<Wal>,
         content: &Arc<SegmentStore>,
         clock: &Arc<dyn Clock>,
     ) -> ZoneStartup {
@@ -112,7 +113,7 @@ impl ZoneStartup {
         if has_zones(&self.deps.path) {
             let node = self.deps.start_node()?;
             self.joined = node.open().into_iter().filter(|zone| !zone.is_witness()).collect();
-            self.failed = node.closed();
+            self.failed = node.failed_zones();
             self.node = Some(node);
         }
         Ok(())
@@ -155,11 +156,11 @@ impl ZoneStartup {
 }
 
 /// Gives the file system the list of zones that failed to open.
-pub(super) fn publish_failed(fs: &NexusFs, failed: &[ClosedZone]) {
+pub(super) fn publish_failed(fs: &NexusFs, failed: &[FailedZone]) {
     fs.router().set_closed(failed.iter().map(|zone| zone.id.map(|id| id.0)).collect());
 }
 
 /// The name under which a zone that failed to open holds content.
-pub(super) fn hold_name(zone: &ClosedZone) -> String {
+pub(super) fn hold_name(zone: &FailedZone) -> String {
     format!("closed {}", zone.index.map_or_else(String::new, |index| index.to_string()))
 }

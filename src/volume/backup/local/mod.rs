@@ -4,7 +4,7 @@
 //!
 //! What must hold:
 //!
-//! - The log keeps every record after the state that the newest copy has ([`NodeLog::keep_after`]). Where a full disk
+//! - The log keeps every record after the state that the newest copy has ([`Wal::keep_after`]). Where a full disk
 //!   ends that, the next copy begins it anew.
 //! - All changes of the metastore are in the log. A repair makes others, and so removes the copies first ([`forget`]).
 
@@ -20,10 +20,10 @@ use std::time::Duration;
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::object_store::LocalDiskStore;
 use nexus_kernel::model::{decode, keys};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, MetaRead, Metastore, Result, Table, Zone};
 use nexus_zone::backup::{Changes, Header, Recorder, read_header};
-use nexus_zone::{LocalZone, NodeLog};
+use nexus_zone::{LocalZone, Wal};
 use parking_lot::Mutex;
 
 use super::chain_state::{Chain, look_up, remember, write_whole};
@@ -50,7 +50,7 @@ const APPLIED: &str = "applied";
 pub(crate) struct LocalBackups {
     parts: Parts,
     root: Arc<LocalZone>,
-    log: Arc<NodeLog>,
+    log: Arc<Wal>,
     chain: Mutex<Chain>,
     /// The newest copy and the log together have everything.
     is_whole: AtomicBool,
@@ -81,7 +81,7 @@ impl Parts {
 
 impl LocalBackups {
     /// For a volume whose log has been opened, and changed by nobody.
-    pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<NodeLog>) -> LocalBackups {
+    pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<Wal>) -> LocalBackups {
         let (chain, is_whole) = (Mutex::new(parts.chain), AtomicBool::new(log.keeps_more()));
         LocalBackups { parts, root, log, chain, is_whole }
     }
@@ -203,7 +203,7 @@ impl LocalBackups {
 }
 
 /// Has the log of a volume that is being opened keep what the newest copy lacks, if it has all of that still.
-pub(crate) fn keep(layout: &Layout, log: &NodeLog) -> Result<()> {
+pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
     if layout.rescue.exists() {
         let (first, newest) = (log.first()?, newest(&open_repository(layout)?));
         log.keep_after(newest.map(|(_, applied)| applied).filter(|applied| first.0 <= applied.0 + 1));

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
-use nexus_kernel::disk::Disk;
-use nexus_kernel::metastore::{Durability, WriteBatch};
 use nexus_kernel::model::{encode, keys};
-use nexus_kernel::zone::APPLIED_KEY;
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::metastore::{Durability, WriteBatch};
+use nexus_kernel::ports::zone::APPLIED_KEY;
 use nexus_kernel::{Error, Lsn, Metastore, Result, Table, Timestamp};
-use nexus_zone::NodeLog;
+use nexus_zone::Wal;
 use nexus_zone::backup::apply;
 
 use super::{applied_of, open_repository};
@@ -53,7 +53,7 @@ pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     let Some(newest) = repository.numbers()?.last().copied() else { return Err(error) };
     let (copies, header) = chain_of(&repository, newest)?;
     let Some(applied) = applied_of(&header) else { return Err(error) };
-    let first = NodeLog::first_of(&RealDisk::new(), &layout.log)?;
+    let first = Wal::first_of(&RealDisk::new(), &layout.log)?;
     let is_whole = first.is_some_and(|first| first.0 <= applied.0 + 1);
     Ok(Some(Damage { problem, copied: header.taken, is_whole, copies, applied }))
 }

@@ -4,7 +4,7 @@ use std::fs::OpenOptions as FileOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use nexus_kernel::{NodeId, ZoneIndex};
+use nexus_kernel::{FileId, ZoneIndex};
 
 use super::*;
 use crate::data_dir::DataDir;
@@ -70,7 +70,7 @@ fn nothing_is_lost_with_the_metastore() {
         let volume = open(&config);
         assert!(rescue(&volume).is_whole.load(Ordering::Relaxed), "what was used once can be used again");
         for name in ["first", "second", "third", "fourth"] {
-            volume.fs().lookup(NodeId::ROOT, name.as_bytes()).unwrap();
+            volume.fs().lookup(FileId::ROOT, name.as_bytes()).unwrap();
         }
         if is_crash {
             assert_eq!(volume.engine.root.digest().unwrap(), digest);
@@ -131,8 +131,8 @@ fn without_the_log_since_a_copy_its_state_is_what_there_is() {
     let (report, _) = repair::repair(&config, true).unwrap();
     assert!(report.repairs[0].contains("is lost"), "{report:?}");
     let volume = open(&config);
-    volume.fs().lookup(NodeId::ROOT, b"kept").unwrap();
-    assert!(volume.fs().lookup(NodeId::ROOT, b"lost").is_err());
+    volume.fs().lookup(FileId::ROOT, b"kept").unwrap();
+    assert!(volume.fs().lookup(FileId::ROOT, b"lost").is_err());
     assert!(!rescue(&volume).is_whole.load(Ordering::Relaxed), "the next copy is due at once");
     write(&volume, "new", b"more");
     volume.close().unwrap();
@@ -161,7 +161,7 @@ fn what_a_repair_changes_past_the_log_ends_the_copies() {
     let (report, _) = repair::repair(&config, false).unwrap();
     assert!(report.lossy.is_empty(), "what was lost is known still: {report:?}");
     let volume = open(&config);
-    assert_eq!(volume.fs().lookup(NodeId::ROOT, b"gone").unwrap().inode.size, 100_000);
+    assert_eq!(volume.fs().lookup(FileId::ROOT, b"gone").unwrap().inode.size, 100_000);
     assert_eq!(volume.engine.root.info().id, volume.identity().id);
     assert_eq!(volume.fs().router().zone(ZoneIndex(0)).unwrap().usage().unwrap().inodes, 2);
     volume.close().unwrap();
@@ -191,7 +191,7 @@ fn what_tells_what_a_volume_is_has_a_copy_too() {
     assert_eq!(repair::repair(&config, false).unwrap().0.repairs.len(), 2);
     let volume = open(&config);
     assert_eq!(volume.identity().id, id);
-    volume.fs().lookup(NodeId::ROOT, b"file").unwrap();
+    volume.fs().lookup(FileId::ROOT, b"file").unwrap();
     volume.close().unwrap();
 }
 

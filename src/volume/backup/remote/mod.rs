@@ -21,9 +21,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nexus_content::{SegmentStore, Sent};
-use nexus_kernel::metastore::MetaSnapshot;
 use nexus_kernel::model::{Blob, BlobState, decode};
-use nexus_kernel::scan::find_blob;
+use nexus_kernel::ports::metastore::MetaSnapshot;
+use nexus_kernel::query::scan::find_blob;
 use nexus_kernel::{BlobId, ContentStore, Error, MetaRead, Result, StoreId, Table, Timestamp, Zone};
 use nexus_zone::LocalZone;
 use nexus_zone::backup::{Changes, Header};
@@ -185,7 +185,7 @@ impl Backups {
             if self.make_of_drained(chain, stop, state == MOST_STATES)? {
                 self.stored.store(number, Ordering::SeqCst);
                 *self.failure.lock() = None;
-                self.content.let_go(free);
+                self.content.release_retained(free);
                 return Ok(());
             }
             if stop.wait(LOOK) {

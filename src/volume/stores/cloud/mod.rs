@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_content::KnownObjects;
+use nexus_content::StaleCopyCheck;
 use nexus_drivers::disk::RealDisk;
 use nexus_drivers::object_store::{
     Bucket, CacheLimits, CachedStore, Claimant, CloudOptions, CloudStore, Limiter, Precondition, ProbeStep, StoreMemory,
@@ -219,12 +219,12 @@ fn no_strangers(
     code: impl Fn(Arc<dyn ObjectStore>) -> std::result::Result<Arc<dyn ObjectStore>, String> + Send + Sync + 'static,
 ) -> Result<Precondition> {
     let (writer, restored_below) = (folder.identity().writer, layout.restored_below()?);
-    let known = KnownObjects::read(&RealDisk::new(), folder.path(), writer, id, restored_below)
+    let known = StaleCopyCheck::read(&RealDisk::new(), folder.path(), writer, id, restored_below)
         .map_err(|error| failed_at(folder.path(), place, error))?;
     let (url, options) = (place.url.clone(), options(place)?);
     Ok(Arc::new(move || {
         let objects = code(Arc::new(CloudStore::open(&url, &options)?)).map_err(nexus_kernel::Error::Io)?;
-        let Some(blob) = known.stranger(&*objects)? else { return Ok(()) };
+        let Some(blob) = known.find_foreign_object(&*objects)? else { return Ok(()) };
         tracing::error!("{url} has blob {:016x}, which this data folder has not sent", blob.0);
         Err(nexus_kernel::Error::Corrupt(remote::USED_SINCE.to_owned()))
     }))
@@ -248,7 +248,7 @@ pub fn check_new(config: &Config) -> Result<()> {
             problem: format!(
                 "volume {} has its content there. If its data folder is lost, `nexus-fuse restore {}` brings it back \
                  (with the same --data or --volume, --endpoint and --store-key); for a new volume, choose a prefix of its own",
-                nexus_kernel::text::printable(&volume),
+                nexus_kernel::util::text::printable(&volume),
                 place.url
             ),
         }),

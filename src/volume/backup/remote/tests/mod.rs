@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use nexus_kernel::NodeId;
+use nexus_kernel::FileId;
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::model::FsyncLevel;
 
@@ -85,13 +85,13 @@ impl Place {
 
 fn write(volume: &Volume, name: &str, data: &[u8]) {
     let (fs, name) = (volume.fs(), name.as_bytes());
-    let (attr, handle) = fs.create(&Caller::ROOT, NodeId::ROOT, name, 0o644, OpenOptions::default()).unwrap();
+    let (attr, handle) = fs.create(&Caller::ROOT, FileId::ROOT, name, 0o644, OpenOptions::default()).unwrap();
     assert_eq!(fs.write(attr.node, handle, 0, data, false).unwrap(), data.len());
     fs.release(attr.node, handle).unwrap();
 }
 
 fn read(volume: &Volume, name: &str) -> Option<Vec<u8>> {
-    let attr = volume.fs().lookup(NodeId::ROOT, name.as_bytes()).ok()?;
+    let attr = volume.fs().lookup(FileId::ROOT, name.as_bytes()).ok()?;
     let mut data = vec![0; 1 << 20];
     let len = volume.fs().read(attr.node, 0, 0, &mut data).unwrap();
     data.truncate(len);
@@ -99,7 +99,7 @@ fn read(volume: &Volume, name: &str) -> Option<Vec<u8>> {
 }
 
 fn remove(volume: &Volume, name: &str) {
-    volume.fs().unlink(NodeId::ROOT, name.as_bytes()).unwrap();
+    volume.fs().unlink(FileId::ROOT, name.as_bytes()).unwrap();
 }
 
 /// Sends all, as `nexus-fuse flush` does, which ends with a backup.
@@ -142,7 +142,7 @@ fn comes_back(place: &Place) {
     let collector =
         volume.engine.reclaimer(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() });
     for _ in 0..5 {
-        collector.make_room().unwrap();
+        collector.collect_all().unwrap();
     }
     assert!(before.iter().all(|object| object.exists()), "content that a backup refers to is gone");
     write(&volume, "late", b"never sent");
@@ -259,7 +259,7 @@ fn a_disk_that_is_missing_when_a_volume_is_restored_is_used_once_it_is_back() {
     let place = Place::new();
     let volume = place.open("first");
     let disk = add_other(&place, &volume);
-    volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
+    volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
@@ -315,7 +315,7 @@ fn after_a_repair_the_next_one_has_everything() {
 
 /// The blobs that files have content in, with their bytes.
 fn blobs(volume: &Volume) -> Vec<(BlobId, u64)> {
-    let known = nexus_kernel::scan::zone_blobs(&*volume.engine.root).unwrap();
+    let known = nexus_kernel::query::scan::zone_blobs(&*volume.engine.root).unwrap();
     known.into_iter().map(|(id, blob)| (id, blob.len)).collect()
 }
 
@@ -339,7 +339,7 @@ fn it_is_told_which_store_the_next_one_waits_for() {
     let volume = place.open("data");
     let folder = add_other(&place, &volume);
     write(&volume, "f", b"content");
-    let node = volume.fs().lookup(NodeId::ROOT, b"f").unwrap().node;
+    let node = volume.fs().lookup(FileId::ROOT, b"f").unwrap().node;
     flush(&volume).unwrap();
     let backups = volume.backups().unwrap();
     assert_eq!(backups.late(Duration::ZERO), []);
@@ -363,7 +363,7 @@ fn back_up_without(place: &Place) -> (Volume, PathBuf, PathBuf) {
     write(&volume, "there", &[1; 10_000]);
     write(&volume, "deleted", &[2; 10_000]);
     flush(&volume).unwrap();
-    volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
+    volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
     write(&volume, "sent", &[3; 10_000]);
     flush(&volume).unwrap();
     std::fs::rename(&folder, &away).unwrap();
@@ -418,7 +418,7 @@ fn what_was_never_sent_is_told_of_once_its_store_is_back() {
     std::fs::rename(&away, &folder).unwrap();
     let volume = place.open("second");
     assert_eq!((read(&volume, "there"), read(&volume, "sent")), (Some(vec![1; 10_000]), Some(vec![3; 10_000])));
-    let node = volume.fs().lookup(NodeId::ROOT, b"lost").unwrap().node;
+    let node = volume.fs().lookup(FileId::ROOT, b"lost").unwrap().node;
     let error = volume.fs().read(node, 0, 0, &mut [0; 10]).unwrap_err();
     assert!(!matches!(error, Error::NotFound), "{error}");
     let problems = volume.state().problems;
@@ -438,7 +438,7 @@ fn a_silent_store_does_not_keep_others_from_what_fsync_waits_for() {
     let (volume, ..) = back_up_without(&place);
     let backups = volume.backups().unwrap();
     backups.late.lock().clear();
-    volume.placement_manager().set(&[NodeId::ROOT], Some("default"), None).unwrap();
+    volume.placement_manager().set(&[FileId::ROOT], Some("default"), None).unwrap();
     for name in ["one", "two"] {
         write(&volume, name, &[6; 10_000]);
         backups.ensure().unwrap();

@@ -49,7 +49,7 @@ fn an_old_copy_deletes_nothing_in_a_store_that_has_no_backups() {
         let config = |data| Config { store_backup: BackupTimes::Never, ..place.config(data) };
         let volume = place.try_open(&config("first")).unwrap();
         let other = add_other(&place, &volume);
-        volume.placement_manager().set(&[NodeId::ROOT], Some("other"), None).unwrap();
+        volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
         write(&volume, "file", &[1; 10_000]);
         flush(&volume).unwrap();
         place.copy(snapshots, "first", "copy");
