@@ -1,105 +1,105 @@
-//! Why a volume could not be configured, opened or closed, told for the person who asked.
+//! [`Error`]: why a volume could not be configured, opened, administered or closed.
 
 use std::path::PathBuf;
 
-/// What went wrong. Every text says what, on what, and what to do about it.
+/// An error of this crate. Each message is written for the user: what failed, on what, and what to do next.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting is wrong; `place` is where it was given.
+    /// A setting or an argument is invalid, or a request was refused.
     #[error("{place}: {problem}")]
     Setting {
-        /// Environment variable, flag, or file and line.
+        /// The subject: an environment variable, a flag, a file and line, a store or a zone.
         place: String,
         /// What is wrong with it.
         problem: String,
     },
-    /// The folder holds something else.
+    /// The directory is not empty, and is not a volume.
     #[error(
-        "{} is neither empty nor a Nexus volume (it holds {found:?}): choose another folder with --data",
+        "{} is neither empty nor a Nexus volume (it holds {found:?}): choose another directory with --data",
         path.display()
     )]
     NotAVolume {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
-        /// One of the names in it.
+        /// One of the directory's entries.
         found: String,
     },
-    /// The folder holds no volume, and none was to be made.
+    /// The directory holds no volume, and the caller did not ask to create one.
     #[error("{} holds no Nexus volume", .0.display())]
     NoVolume(PathBuf),
     /// The volume was written by another version of Nexus.
     #[error(
-        "{} has volume format {found:?}, but this nexus-fuse reads format {known}: use the version of Nexus that made it",
+        "{} has volume format {found:?}, but this nexus-fuse reads format {known}: use the version of Nexus that created it",
         path.display()
     )]
     OtherVersion {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// Its format, as written there.
+        /// The format version recorded in it.
         found: String,
-        /// The format of this build.
+        /// The format version that this build reads.
         known: u32,
     },
-    /// A living process has the volume open.
+    /// Another process has the volume open.
     #[error("{}", in_use(path, *pid, mounts))]
     InUse {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// The process, if it said.
+        /// The id of that process, if it has recorded it.
         pid: Option<u32>,
-        /// Where it is mounted.
+        /// The volume's mount points.
         mounts: Vec<PathBuf>,
     },
-    /// The volume was to be opened with other drivers than it was made with.
+    /// The configured drivers differ from those that the volume was created with.
     #[error(
-        "{} was made with {made}, not {wanted}: leave the drivers as they are, or choose another folder with --data",
+        "{} was created with {made}, not {wanted}: leave the drivers as they are, or choose another directory with --data",
         path.display()
     )]
     OtherDrivers {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// What it was made with.
+        /// The drivers that the volume was created with.
         made: String,
-        /// What was asked for.
+        /// The configured drivers.
         wanted: String,
     },
     /// Part of the volume is damaged.
     #[error("{}: {problem}. Nothing was changed. `nexus-fuse fsck {}` lists all damage, and with \
              --repair --dry-run what could be saved", path.display(), path.display())]
     Damaged {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// Where and what.
+        /// What is damaged, and where.
         problem: String,
     },
     /// The volume is mounted read-only.
-    #[error("{} is mounted read-only: `nexus-fuse mount MOUNTPOINT -o remount,rw` has it take changes", .0.display())]
+    #[error("{} is mounted read-only: `nexus-fuse mount MOUNTPOINT -o remount,rw` makes it writable", .0.display())]
     ReadOnly(PathBuf),
-    /// The operating system said no.
+    /// A system call failed.
     #[error("cannot {what}: {error}{}", hint(error))]
     Io {
-        /// What was tried, on what.
+        /// The action that failed, and its object.
         what: String,
-        /// Its answer.
+        /// The operating system's error.
         error: std::io::Error,
     },
-    /// The kernel tier said no.
+    /// An operation of `nexus-kernel` or a driver failed.
     #[error("cannot {what}: {error}")]
     Kernel {
-        /// What was tried.
+        /// The action that failed, and its object.
         what: String,
-        /// Its answer.
+        /// The underlying error.
         error: nexus_kernel::Error,
     },
 }
 
-/// Result of this package's operations.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
 fn hint(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::ReadOnlyFilesystem => {
-            ": the disk has to be mounted for writing, even where a volume is only read or checked"
+            ": the disk has to be mounted for writing, even to read or check a volume"
         }
         _ => "",
     }
@@ -109,11 +109,11 @@ fn in_use(path: &std::path::Path, pid: Option<u32>, mounts: &[PathBuf]) -> Strin
     let mut text = format!("{} is in use by ", path.display());
     text.push_str(&pid.map_or("another process".to_owned(), |pid| format!("process {pid}")));
     match mounts {
-        [] => text.push_str(": wait until it is done, or choose another folder with --data"),
+        [] => text.push_str(": wait until it is done, or choose another directory with --data"),
         [first, ..] => {
             let list: Vec<String> = mounts.iter().map(|mount| mount.display().to_string()).collect();
             text.push_str(&format!(
-                ", mounted at {}: unmount it first (nexus-fuse umount {}), or choose another folder with --data",
+                ", mounted at {}: unmount it first (nexus-fuse umount {}), or choose another directory with --data",
                 list.join(", "),
                 first.display()
             ));
@@ -134,13 +134,13 @@ impl Error {
         Error::setting(subject, format!("it needs {need}, which {remedy}"))
     }
 
-    /// Wraps an answer of the operating system.
+    /// Wraps the error of a system call.
     pub fn io(what: impl Into<String>, error: std::io::Error) -> Error {
         Error::Io { what: what.into(), error }
     }
 
-    /// Wraps an answer of the kernel tier for the volume at `path`: damage keeps apart from
-    /// what may work another time.
+    /// Wraps a kernel error for the volume at `path`. Corruption becomes [`Error::Damaged`], to set it apart from
+    /// errors that a retry may fix.
     pub fn kernel(path: &std::path::Path, what: impl Into<String>, error: nexus_kernel::Error) -> Error {
         match error {
             nexus_kernel::Error::Corrupt(problem) | nexus_kernel::Error::UnknownVersion(problem) => {

@@ -1,4 +1,4 @@
-//! Volumes for tests: in a folder of their own, on a real disk.
+//! Test helpers for volumes in a temporary directory on a real disk.
 
 use std::path::Path;
 
@@ -8,18 +8,18 @@ use nexus_kernel::{FileId, Ino};
 use crate::config::{ByteSize, Config, Environment, Settings};
 use crate::{Volume, VolumeBuilder};
 
-/// Settings of a volume in `path`.
+/// The configuration of a small volume at `path`.
 pub fn config(path: &Path) -> Config {
     let settings = Settings { data: Some(path.to_owned()), memory: Some(ByteSize(64 << 20)), ..Settings::default() };
     settings.resolve(&Environment::default()).unwrap()
 }
 
-/// Opens the volume, or makes it.
+/// Opens or creates the volume.
 pub fn open(config: &Config) -> Volume {
     VolumeBuilder::with_config(config.clone()).open().unwrap()
 }
 
-/// Makes a file in the root directory.
+/// Creates a file in the root directory.
 pub fn write(volume: &Volume, name: &[u8], data: &[u8]) -> Ino {
     let fs = volume.fs();
     let (attr, handle) = fs.create(&Caller::ROOT, FileId::ROOT, name, 0o644, OpenOptions::default()).unwrap();

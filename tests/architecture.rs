@@ -1,13 +1,13 @@
-//! The dependency law: imports point one way, from the daemon down to the kernel, and the
-//! kernel builds with no driver and no server library in its tree.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests, outside their functions")]
+//! Checks the dependency rules: crates import only downwards, from the daemon to the kernel; the kernel needs no driver
+//! and no server library; and the root crate's modules have no import cycles.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers fail by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What each crate of the workspace may import of the others.
-const LAW: [(&str, &[&str]); 12] = [
+/// The workspace crates that each crate may import.
+const ALLOWED_IMPORTS: [(&str, &[&str]); 12] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
@@ -18,10 +18,10 @@ const LAW: [(&str, &[&str]); 12] = [
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport"]),
-    // Programs that meet the daemon only through its command line and its mount.
+    // These use the daemon only through its command line and its mounts.
     ("nexus-integration", &[]),
     ("nexus-s3-server", &[]),
-    // The floor is served by the same transports.
+    // The benchmark's no-op file system uses the same transports.
     ("nexus-bench", &["nexus-fuse-transport"]),
 ];
 
@@ -47,9 +47,9 @@ fn the_kernel_builds_alone() {
     let crates = tree("nexus-kernel");
     assert!(crates.contains("nexus-kernel") && crates.contains("serde"), "not a tree of the kernel: {crates:?}");
     let foreign: Vec<_> = FOREIGN_TO_KERNEL.iter().filter(|name| crates.contains(**name)).collect();
-    assert!(foreign.is_empty(), "the kernel tier needs {foreign:?}");
+    assert!(foreign.is_empty(), "the kernel crate needs {foreign:?}");
     let others: Vec<_> = crates.iter().filter(|name| name.starts_with("nexus") && *name != "nexus-kernel").collect();
-    assert!(others.is_empty(), "the kernel tier needs {others:?}");
+    assert!(others.is_empty(), "the kernel crate needs {others:?}");
 }
 
 /// The manifest of every member of the workspace, by package name.
@@ -61,7 +61,7 @@ fn members() -> BTreeMap<String, toml::Table> {
     manifests.map(|manifest| (manifest["package"]["name"].as_str().unwrap().to_owned(), manifest)).collect()
 }
 
-/// Crates named `nexus…` among a manifest's dependencies of all kinds but those for tests.
+/// The `nexus…` crates among a manifest's normal and build dependencies.
 fn imports(manifest: &toml::Table) -> BTreeSet<String> {
     let targets = manifest.get("target").and_then(toml::Value::as_table);
     let tables =
@@ -76,19 +76,20 @@ fn imports(manifest: &toml::Table) -> BTreeSet<String> {
 #[test]
 fn imports_point_one_way() {
     let members = members();
-    let law: BTreeMap<&str, &[&str]> = LAW.into_iter().collect();
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_IMPORTS.into_iter().collect();
     let known: BTreeSet<&str> = members.keys().map(String::as_str).collect();
-    assert_eq!(known, law.keys().copied().collect(), "every crate has its line in the law");
+    assert_eq!(known, allowed.keys().copied().collect(), "every crate needs an entry in ALLOWED_IMPORTS");
     for (name, manifest) in &members {
-        let against: Vec<_> = imports(manifest).into_iter().filter(|to| !law[name.as_str()].contains(&&**to)).collect();
-        assert!(against.is_empty(), "{name} imports {against:?}, against the tiers");
+        let forbidden: Vec<_> =
+            imports(manifest).into_iter().filter(|to| !allowed[name.as_str()].contains(&&**to)).collect();
+        assert!(forbidden.is_empty(), "{name} imports {forbidden:?}, which ALLOWED_IMPORTS forbids");
     }
     assert!(imports(&members["nexus"]).len() >= 5, "the check reads manifests");
 }
 
-/// Only the composition root may choose drivers: everything above it sees traits.
+/// Only the root crate may choose drivers. The crates above it see only traits.
 #[test]
-fn nobody_above_the_root_reaches_for_a_driver() {
+fn only_the_root_crate_imports_drivers() {
     for (name, manifest) in members() {
         let reaches =
             ["nexus-drivers", "nexus-content", "nexus-zone"].iter().any(|driver| imports(&manifest).contains(*driver));

@@ -1,13 +1,13 @@
-//! A whole node on a disk that is full, or fails: what was refused changed nothing, what was
-//! acknowledged stays, and once there is space the node works again.
+//! Tests of the whole storage stack on a full or failing disk: a refused operation changes nothing, acknowledged
+//! changes survive, and the node works again once there is space.
 //!
-//! `NEXUS_TEST_SEED` chooses the run.
+//! `NEXUS_TEST_SEED` selects one seed.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "helpers of tests, outside their functions"
+    reason = "test helpers fail by panicking"
 )]
 
 mod common;
@@ -22,7 +22,7 @@ use common::operation::Operation;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::{Error, FileId, NexusFs};
 
-/// A node, and what it should hold.
+/// A node and the model of its expected state.
 struct Subject {
     seed: u64,
     random: Random,
@@ -41,7 +41,7 @@ impl Subject {
         Subject { seed, random: Random::new(seed), disk, clock, node, model: Model::new(), nodes }
     }
 
-    /// One operation; an error leaves the model as it was.
+    /// Runs one random operation. An error leaves the model unchanged.
     fn operate(&mut self) -> Result<(), Error> {
         let operation = Operation::random(&mut self.random, &self.model);
         operation.run(&self.node.fs, &mut self.nodes, self.model.next)?;
@@ -50,29 +50,29 @@ impl Subject {
         Ok(())
     }
 
-    /// Lets go of what has no name any more, as the kernel's client does.
+    /// Forgets unlinked inodes, as Linux does through FUSE.
     fn forget(&mut self) {
         let gone: Vec<Id> = self.nodes.keys().filter(|id| !self.model.inodes.contains_key(id)).copied().collect();
         let gone: Vec<FileId> = gone.iter().filter_map(|id| self.nodes.remove(id)).collect();
         self.node.fs.forget(&gone);
     }
 
-    fn assert_holds(&self, fs: &NexusFs, when: &str) {
+    fn assert_matches_model(&self, fs: &NexusFs, when: &str) {
         let tree = tree_of(fs).unwrap_or_else(|e| panic!("seed {}, {when}: {e}", self.seed)).0;
         let expected = self.model.tree();
         assert!(tree == expected, "seed {}, {when}:\n{}", self.seed, difference(&expected, &tree));
     }
 
-    /// Starts another node on `disk` and compares.
+    /// Starts another node on `disk` and compares it with the model.
     fn assert_recovers(&self, disk: &SimDisk, when: &str) {
         let node = Node::open(disk, Arc::default()).unwrap_or_else(|e| panic!("seed {}, {when}: {e}", self.seed));
         node.fs.reap_now().unwrap_or_else(|e| panic!("seed {}, {when}: {e}", self.seed));
-        self.assert_holds(&node.fs, when);
+        self.assert_matches_model(&node.fs, when);
         assert_eq!(node.damage().unwrap(), Vec::<String>::new(), "seed {}, {when}", self.seed);
     }
 }
 
-/// Bytes of files that hold content.
+/// The total size of the segment and blob files.
 fn content_bytes(disk: &SimDisk) -> u64 {
     let files = disk.files();
     let content =
@@ -88,7 +88,7 @@ fn seeds(count: u64) -> Vec<u64> {
 }
 
 #[test]
-fn a_full_disk_refuses_and_loses_nothing_and_works_again_with_space() {
+fn a_full_disk_refuses_writes_loses_nothing_and_recovers() {
     for seed in seeds(4) {
         let mut subject = Subject::new(seed);
         for _ in 0..100 {
@@ -110,7 +110,7 @@ fn a_full_disk_refuses_and_loses_nothing_and_works_again_with_space() {
                 }
             }
             refused += refused_now;
-            subject.assert_holds(&subject.node.fs, "while the disk is full");
+            subject.assert_matches_model(&subject.node.fs, "while the disk is full");
             let killed = subject.disk.fork();
             killed.set_capacity(None);
             subject.assert_recovers(&killed, "killed while the disk was full");
@@ -119,7 +119,7 @@ fn a_full_disk_refuses_and_loses_nothing_and_works_again_with_space() {
                 subject.operate().unwrap_or_else(|e| panic!("seed {seed}: with space again: {e}"));
             }
             subject.node.zone.checkpoint().unwrap();
-            subject.assert_holds(&subject.node.fs, "with space again");
+            subject.assert_matches_model(&subject.node.fs, "with space again");
         }
         subject.node.zone.sync().unwrap();
         subject.assert_recovers(&subject.disk.power_cut(seed), "after a power cut");
@@ -128,9 +128,9 @@ fn a_full_disk_refuses_and_loses_nothing_and_works_again_with_space() {
     }
 }
 
-/// On a full disk, files can be deleted, and that makes room.
+/// Files can be deleted on a full disk, and that frees space.
 #[test]
-fn deleting_makes_room_on_a_full_disk() {
+fn deleting_frees_space_on_a_full_disk() {
     for seed in seeds(4) {
         let mut subject = Subject::new(seed);
         for _ in 0..250 {
@@ -153,9 +153,9 @@ fn deleting_makes_room_on_a_full_disk() {
             removal.apply(&mut subject.model);
             subject.forget();
         }
-        subject.assert_holds(&subject.node.fs, "with everything deleted");
+        subject.assert_matches_model(&subject.node.fs, "with everything deleted");
         for round in 0..20 {
-            // What finds no room for its command stays queued until there is some.
+            // An inode whose command does not fit on the disk stays queued until it does.
             match subject.node.fs.reap_now() {
                 Err(Error::NoSpace) if round < 10 => {}
                 reaped => reaped.unwrap(),
@@ -166,14 +166,14 @@ fn deleting_makes_room_on_a_full_disk() {
         let after = content_bytes(&subject.disk);
         assert!(after < before / 4, "seed {seed}: {before} bytes of content before, {after} after");
         for _ in 0..10 {
-            subject.operate().unwrap_or_else(|e| panic!("seed {seed}: with room again: {e}"));
+            subject.operate().unwrap_or_else(|e| panic!("seed {seed}: with space again: {e}"));
         }
         subject.assert_recovers(&subject.disk.fork(), "killed after that");
     }
 }
 
-/// The disk fails for good at some operation: from then on errors, and after a restart on a
-/// disk that works all that was acknowledged.
+/// The disk fails permanently at a random operation. Later operations return errors, and a restart on a working disk
+/// recovers everything that was acknowledged.
 #[test]
 fn a_failing_disk_never_loses_what_was_acknowledged() {
     for seed in seeds(12) {
@@ -198,8 +198,8 @@ fn a_failing_disk_never_loses_what_was_acknowledged() {
                 break;
             }
         }
-        assert_eq!(failed, 20, "seed {seed}: the failure was not met");
-        subject.assert_holds(&subject.node.fs, "while the disk fails");
+        assert_eq!(failed, 20, "seed {seed}: the injected failure was not reached");
+        subject.assert_matches_model(&subject.node.fs, "while the disk fails");
         let left = subject.disk.fork();
         subject.assert_recovers(&left, "started again");
     }

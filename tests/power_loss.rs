@@ -1,14 +1,16 @@
-//! I2 and I3 on a whole node: power is cut at every sync point of a long random run, and the
-//! node is started on what that leaves. I1 by killing it between operations. The metastore,
-//! log, segments and blobs all lie on one simulated disk that records writes and syncs.
+//! Crash-consistency tests of the whole storage stack, on one simulated disk that records writes and syncs.
 //!
-//! `NEXUS_TEST_SEED` chooses the run, `NEXUS_TEST_OPERATIONS` its length.
+//! Power is cut at every sync point of a long random run, and a node is started on the resulting image: synced changes
+//! must survive, and the rest must be a prefix of the history (invariants I2 and I3). Killing the node between
+//! operations must lose nothing that was acknowledged (I1).
+//!
+//! `NEXUS_TEST_SEED` selects one seed, and `NEXUS_TEST_OPERATIONS` the length of the run.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "helpers of tests, outside their functions"
+    reason = "test helpers fail by panicking"
 )]
 
 mod common;
@@ -17,27 +19,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use common::Random;
-use common::model::{Id, Model, difference, print, tree_of};
+use common::model::{Id, Model, difference, fingerprint, tree_of};
 use common::node::{Node, StepClock};
 use common::operation::Operation;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::FileId;
 use parking_lot::Mutex;
 
-/// Operations between two starts from a cut.
+/// Operations between two restarts.
 const ROUND: u64 = 150;
 
-/// Of how many cuts one is recovered from with the power cut again.
-const AGAIN: u64 = 16;
-/// How many syncs of that recovery it is cut at, at the most.
-const AGAIN_AT: usize = 4;
+/// One in this many power cuts is followed by further cuts during recovery.
+const DOUBLE_CUT_ONE_IN: u64 = 16;
+/// The maximum number of sync points at which such a recovery is cut.
+const MAX_RECOVERY_CUTS: usize = 4;
 
-/// What is known of the run so far; shared with the disk's hook.
+/// The history of the run so far, shared with the disk's sync hook.
 #[derive(Default)]
 struct Progress {
-    /// State after each operation; the last one may be under way.
+    /// The state after each operation. The last operation may still be in progress.
     states: Vec<Model>,
-    prints: Vec<u64>,
+    fingerprints: Vec<u64>,
     /// Operations that returned.
     done: usize,
     /// Operations that an fsync has made durable.
@@ -48,29 +50,29 @@ struct Progress {
 
 impl Progress {
     fn push(&mut self, state: Model) {
-        self.prints.push(print(&state.tree()));
+        self.fingerprints.push(fingerprint(&state.tree()));
         self.states.push(state);
     }
 
-    /// Starts a node on `image`; answers after how many operations its state is, which must
-    /// lie in `from..`.
+    /// Starts a node on `image`. Returns the index of the recovered state, which must be at least `from`.
     fn recover(&self, image: &SimDisk, from: usize) -> Result<(Node, BTreeMap<String, FileId>, usize), String> {
         let failed = |what: &str, error: nexus_kernel::Error| format!("{what}: {error}");
         let node = Node::open(image, Arc::default()).map_err(|e| failed("the node does not start", e))?;
         node.fs.reap_now().map_err(|e| failed("orphans can't be freed", e))?;
         let (tree, nodes) = tree_of(&node.fs).map_err(|e| failed("the tree can't be read", e))?;
-        let found = print(&tree);
-        let Some(at) = (from..self.prints.len()).rev().find(|at| self.prints[*at] == found) else {
-            let differences = (from..self.prints.len()).map(|at| (at, difference(&self.states[at].tree(), &tree)));
+        let found = fingerprint(&tree);
+        let Some(at) = (from..self.fingerprints.len()).rev().find(|at| self.fingerprints[*at] == found) else {
+            let differences =
+                (from..self.fingerprints.len()).map(|at| (at, difference(&self.states[at].tree(), &tree)));
             let (at, nearest) = differences.min_by_key(|(_, text)| text.len()).unwrap();
-            let earlier = (0..from).rev().find(|at| self.prints[*at] == found);
+            let earlier = (0..from).rev().find(|at| self.fingerprints[*at] == found);
             return Err(format!(
-                "what is found is not the state after any of the operations {from} to {}{}; the nearest is the one after {at}:\n{nearest}",
-                self.prints.len() - 1,
+                "the recovered tree is not the state after any of the operations {from} to {}{}; the nearest is the one after {at}:\n{nearest}",
+                self.fingerprints.len() - 1,
                 earlier.map_or(String::new(), |at| format!(", but the one after {at}, so something synced is lost")),
             ));
         };
-        let damage = node.damage().map_err(|e| failed("the check can't be done", e))?;
+        let damage = node.damage().map_err(|e| failed("the check failed", e))?;
         if !damage.is_empty() {
             return Err(format!("after operation {at} the check finds:\n{}", damage.join("\n")));
         }
@@ -79,13 +81,13 @@ impl Progress {
 }
 
 impl Progress {
-    /// As `recover`, with the power cut again while it recovers: the state is the same.
+    /// Recovers from `image` while cutting power again during recovery, and checks that the state is the same.
     fn recover_twice(&mut self, image: &SimDisk, from: usize) -> Result<(), String> {
         let cuts = Arc::new(Mutex::new(Vec::new()));
         let sink = cuts.clone();
         image.on_sync(move |disk, point| {
             let mut cuts = sink.lock();
-            if cuts.len() < AGAIN_AT {
+            if cuts.len() < MAX_RECOVERY_CUTS {
                 cuts.push((point.clone(), disk.power_cut(point.number)));
             }
         });
@@ -95,7 +97,7 @@ impl Progress {
         for (point, again) in cuts.lock().drain(..) {
             self.images += 1;
             match self.recover(&again, from) {
-                Ok((_, _, found)) if self.prints[found] == self.prints[at] => {}
+                Ok((_, _, found)) if self.fingerprints[found] == self.fingerprints[at] => {}
                 Ok((_, _, found)) => {
                     return Err(format!("the state after {at}, cut again at {point:?}, after {found}"));
                 }
@@ -106,7 +108,7 @@ impl Progress {
     }
 }
 
-/// A run on one disk, with an image taken and tried at each sync.
+/// A run on one disk, which tests a power-cut image at each sync.
 struct Run {
     seed: u64,
     random: Random,
@@ -121,7 +123,7 @@ impl Run {
         Run { seed, random: Random::new(seed), clock: Arc::default(), progress }
     }
 
-    /// Tries `cuts` images at each `every`th sync of `disk` from now on.
+    /// From now on, tests `cuts` images at every `every`th sync of `disk`.
     fn watch(&self, disk: &SimDisk, every: u64, cuts: u64) {
         let (progress, seed) = (self.progress.clone(), self.seed);
         disk.on_sync(move |disk, point| {
@@ -133,7 +135,7 @@ impl Run {
                 let cut_seed = seed ^ (point.number * 16 + cut);
                 progress.images += 1;
                 let (left, synced) = (disk.power_cut(cut_seed), progress.synced);
-                let tried = match cut_seed % AGAIN {
+                let tried = match cut_seed % DOUBLE_CUT_ONE_IN {
                     0 => progress.recover_twice(&left, synced),
                     _ => progress.recover(&left, synced).map(drop),
                 };
@@ -163,13 +165,13 @@ impl Run {
             panic!("NEXUS_TEST_SEED={}: {operation:?} failed: {error}", self.seed);
         }
         let mut progress = self.progress.lock();
-        progress.done = progress.prints.len() - 1;
+        progress.done = progress.fingerprints.len() - 1;
         if matches!(operation, Operation::Fsync { .. }) {
             progress.synced = progress.done;
         }
     }
 
-    /// What a daemon does behind its callers' backs.
+    /// Randomly runs the daemon's background work: checkpoints, GC and freeing unlinked inodes.
     fn housekeeping(&mut self, node: &Node, nodes: &BTreeMap<Id, FileId>) {
         match self.random.below(40) {
             0 => node.zone.checkpoint().unwrap(),
@@ -197,7 +199,7 @@ impl Run {
         }
     }
 
-    /// Cuts power for good, and goes on with what that leaves.
+    /// Cuts power, and continues the run on the resulting image.
     fn restart(&mut self, disk: &SimDisk) -> SimDisk {
         let cut_seed = self.random.next();
         let left = disk.power_cut(cut_seed);
@@ -213,7 +215,7 @@ impl Run {
         left
     }
 
-    /// The nodes of the model's inodes, by their paths.
+    /// Maps the model's inodes to the node's file ids, by path.
     fn nodes(&self, node: &Node) -> BTreeMap<Id, FileId> {
         let by_path = tree_of(&node.fs).unwrap().1;
         let state = self.progress.lock().states.last().unwrap().clone();
@@ -256,7 +258,7 @@ fn run(seed: u64, operations: u64, every: u64, cuts: u64) {
 }
 
 #[test]
-fn what_was_synced_survives_a_power_cut_at_every_sync_and_the_rest_is_a_prefix() {
+fn synced_changes_survive_any_power_cut_and_the_rest_is_a_prefix() {
     match number("NEXUS_TEST_SEED") {
         Some(seed) => run(seed, number("NEXUS_TEST_OPERATIONS").unwrap_or(1500), 1, 2),
         None => {

@@ -1,5 +1,5 @@
-//! How content is stored in a bucket beside its place: compressed, and encrypted with a key
-//! that comes from a file, the environment or a command, and is never written down here.
+//! [`Codec`]: the compression and encryption settings of a store. Keys come from a file, an environment variable or a
+//! command, and Nexus never saves them.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -13,49 +13,49 @@ use nexus_kernel::ObjectStore;
 
 use super::input;
 
-/// Longest keys that are read.
-const MOST_KEY_BYTES: usize = 64 << 10;
-/// Level of zstd if nobody says.
-const ZSTD_LEVEL: u8 = 3;
-/// How long a command may take to print keys if nobody says, and at the most.
-const COMMAND_SECONDS: u32 = 30;
-const MOST_COMMAND_SECONDS: u32 = 3600;
+/// The maximum size of a key file.
+const MAX_KEY_BYTES: usize = 64 << 10;
+/// The default zstd level.
+const DEFAULT_ZSTD_LEVEL: u8 = 3;
+/// The default and the maximum timeout of a key command.
+const DEFAULT_COMMAND_SECONDS: u32 = 30;
+const MAX_COMMAND_SECONDS: u32 = 3600;
 
-/// How content is coded on its way to a store.
+/// How content is compressed and encrypted in a store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Codec {
-    /// How new content is compressed.
+    /// The compression of new content.
     pub compression: Compression,
-    /// What it is encrypted with, if it is.
+    /// The encryption key; `None` for an unencrypted store.
     pub key: Option<KeyUse>,
 }
 
-/// Where a store's keys come from, and what tells them from others.
+/// A reference to a store's keys: their source and their fingerprint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyUse {
-    /// Where from.
+    /// Where the keys are loaded from.
     pub source: KeySource,
-    /// The mark of the key that hides names, in hex; empty until the store is first used.
+    /// The fingerprint, in hex, of the key that encrypts object names. Empty until the store is first used.
     pub mark: String,
 }
 
-/// Where keys come from.
+/// Where encryption keys are loaded from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeySource {
     /// A file.
     File(PathBuf),
     /// An environment variable of the daemon.
     Environment(String),
-    /// What a command prints.
+    /// The output of a command.
     Command(KeyCommand),
 }
 
-/// A command that prints keys, run by `sh -c`. It is ended, with all that it started, if it takes too long.
+/// A command that prints keys, run by `sh -c`. On timeout, it and its child processes are killed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyCommand {
-    /// What the shell is given.
+    /// The command line.
     pub line: String,
-    /// How long it may take.
+    /// The timeout.
     pub seconds: u32,
 }
 
@@ -72,7 +72,7 @@ impl fmt::Display for KeySource {
         match self {
             KeySource::File(path) => write!(f, "file:{}", path.display()),
             KeySource::Environment(name) => write!(f, "env:{name}"),
-            KeySource::Command(KeyCommand { line, seconds: COMMAND_SECONDS }) => write!(f, "command:{line}"),
+            KeySource::Command(KeyCommand { line, seconds: DEFAULT_COMMAND_SECONDS }) => write!(f, "command:{line}"),
             KeySource::Command(KeyCommand { line, seconds }) => write!(f, "command+{seconds}s:{line}"),
         }
     }
@@ -85,8 +85,8 @@ impl KeySource {
             // A key that was given in place of its source must not end up in a log.
             let what = if KeyRing::parse(text).is_ok() { "the key itself".to_owned() } else { format!("{text:?}") };
             format!(
-                "{what} is no source of keys: use file:/PATH, env:NAME, command:COMMAND, or command+60s:COMMAND for \
-                 one that may take longer than {COMMAND_SECONDS} seconds"
+                "invalid key source ({what}): use file:/PATH, env:NAME, command:COMMAND, or command+60s:COMMAND for \
+                 one that may take longer than {DEFAULT_COMMAND_SECONDS} seconds"
             )
         };
         let file = |path: &str| input::path_from(Path::new(path), base).map(KeySource::File);
@@ -114,20 +114,19 @@ impl KeySource {
             },
             kind => {
                 let seconds = match kind.strip_prefix("command").ok_or_else(bad)? {
-                    "" => COMMAND_SECONDS.into(),
+                    "" => DEFAULT_COMMAND_SECONDS.into(),
                     limit => {
                         let limit = limit.strip_prefix('+').ok_or_else(bad)?;
                         input::whole_seconds(limit, input::duration_with_unit(limit)?)?
                     }
                 };
-                let seconds =
-                    u32::try_from(seconds).ok().filter(|seconds| (1..=MOST_COMMAND_SECONDS).contains(seconds));
+                let seconds = u32::try_from(seconds).ok().filter(|seconds| (1..=MAX_COMMAND_SECONDS).contains(seconds));
                 Ok(KeySource::Command(KeyCommand { line: rest.to_owned(), seconds: seconds.ok_or_else(bad)? }))
             }
         }
     }
 
-    /// Reads the keys.
+    /// Loads the keys.
     pub fn load(&self) -> Result<KeyRing, String> {
         let text = match self {
             KeySource::File(path) => read_bounded(path).map_err(|error| error.to_string()),
@@ -137,7 +136,7 @@ impl KeySource {
             KeySource::Command(command) => run(command),
         };
         let text = text.map_err(|problem| format!("the key from {self} can't be read: {problem}"))?;
-        let text = input::decode(&text).ok().filter(|_| text.len() <= MOST_KEY_BYTES);
+        let text = input::decode(&text).ok().filter(|_| text.len() <= MAX_KEY_BYTES);
         let text =
             text.ok_or_else(|| format!("the key from {self} is not text: write it as 64 hex digits or in base64"))?;
         KeyRing::parse(&text).map_err(|problem| format!("the key from {self}: {problem}"))
@@ -147,51 +146,51 @@ impl KeySource {
 /// Reads one byte more than keys may have, so that a source such as /dev/urandom is refused.
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(MOST_KEY_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    std::fs::File::open(path)?.take(MAX_KEY_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 fn run(command: &KeyCommand) -> Result<Vec<u8>, String> {
     let limit = Duration::from_secs(command.seconds.into());
-    nexus_drivers::command::output(&command.line, limit, MOST_KEY_BYTES as u64 + 1)?.ok_or_else(|| {
+    nexus_drivers::command::output(&command.line, limit, MAX_KEY_BYTES as u64 + 1)?.ok_or_else(|| {
         format!(
-            "it took longer than {} seconds and was ended: see that it asks nobody for anything, or give it more time \
+            "it took longer than {} seconds and was killed: check that it does not prompt for input, or give it more time \
              with command+{}s:COMMAND",
             command.seconds,
-            command.seconds.saturating_mul(4).min(MOST_COMMAND_SECONDS)
+            command.seconds.saturating_mul(4).min(MAX_COMMAND_SECONDS)
         )
     })
 }
 
 impl Codec {
-    /// Whether content is stored as it is.
+    /// Whether content is neither compressed nor encrypted.
     pub fn is_plain(&self) -> bool {
         *self == Codec::default()
     }
 
-    /// These with the mark of the keys as they are now, for a store that is used for the first time.
+    /// Loads the keys and records their fingerprint. Called when a store is first used.
     pub fn with_key_fingerprint(mut self) -> Result<Codec, String> {
         if let Some(key) = &mut self.key {
-            key.mark = mark(&key.source.load()?);
+            key.mark = fingerprint(&key.source.load()?);
         }
         Ok(self)
     }
 
-    /// The keys, if they are those that the store was first used with.
+    /// Loads the keys, and checks them against the recorded fingerprint.
     pub fn keys(&self) -> Result<Option<KeyRing>, String> {
         let Some(key) = &self.key else { return Ok(None) };
         let ring = key.source.load()?;
-        if mark(&ring) != key.mark {
+        if fingerprint(&ring) != key.mark {
             return Err(format!(
-                "the last key from {} is not the one that this store was first used with (mark {})",
+                "the last key from {} is not the one that this store was first used with (fingerprint {})",
                 key.source, key.mark
             ));
         }
         Ok(Some(ring))
     }
 
-    /// `store`, which is not a plain one, with this coding and its `keys` before it. `scratch` is a
-    /// folder for content on its way.
+    /// Wraps `store` in a layer that compresses content and encrypts it with `keys`. `scratch` is a directory for
+    /// temporary files.
     pub fn wrap(
         &self,
         store: Arc<dyn ObjectStore>,
@@ -203,18 +202,18 @@ impl Codec {
     }
 }
 
-fn mark(ring: &KeyRing) -> String {
+fn fingerprint(ring: &KeyRing) -> String {
     ring.names_id().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A compression by its name: none, lz4, zstd, zstd:LEVEL.
+/// Parses a compression: `none`, `lz4`, `zstd` or `zstd:LEVEL`.
 pub fn parse_compression(text: &str) -> Result<Compression, String> {
-    let bad = || format!("{text:?} is no compression: use none, lz4, zstd or zstd:LEVEL, with a level of 1 to 19");
+    let bad = || format!("invalid compression {text:?}: use none, lz4, zstd or zstd:LEVEL, with a level of 1 to 19");
     let name = input::keyword(text);
     match (name.as_str(), name.strip_prefix("zstd")) {
         _ if input::is_none(text) || name == "none:" => Ok(Compression::None),
         ("lz4" | "lz4:", _) => Ok(Compression::Lz4),
-        (_, Some("" | ":")) => Ok(Compression::Zstd(ZSTD_LEVEL)),
+        (_, Some("" | ":")) => Ok(Compression::Zstd(DEFAULT_ZSTD_LEVEL)),
         // zstd:-3 is one of zstd's fast levels, not level 3.
         (_, Some(level)) if !text.contains(":-") => {
             let level = level.trim_start_matches([':', '_', '=']).parse().ok().filter(|level| (1..=19).contains(level));
@@ -224,7 +223,7 @@ pub fn parse_compression(text: &str) -> Result<Compression, String> {
     }
 }
 
-/// As [`parse_compression`] takes it.
+/// Formats a compression in the form that [`parse_compression`] accepts.
 pub fn compression_name(compression: Compression) -> String {
     match compression {
         Compression::None => "none".to_owned(),
@@ -257,31 +256,31 @@ mod tests {
 
     #[test]
     fn sources_and_compressions_are_read_as_typed() {
-        for (text, meant) in [
+        for (text, expected) in [
             (" FILE:///etc/key\n", "file:/etc/key"),
             ("'/etc/key'", "file:/etc/key"),
             ("file:key", "file:/etc/nexus/key"),
             ("Env: NAME", "env:NAME"),
             ("command+2min:echo 'A'", "command+120s:echo 'A'"),
         ] {
-            assert_eq!(KeySource::parse_from(text, Some(Path::new("/etc/nexus"))).unwrap().to_string(), meant);
+            assert_eq!(KeySource::parse_from(text, Some(Path::new("/etc/nexus"))).unwrap().to_string(), expected);
         }
         let home = std::env::home_dir().unwrap();
         assert_eq!("file:~/key".parse(), Ok(KeySource::File(home.join("key"))));
         assert!(!"0f".repeat(32).parse::<KeySource>().unwrap_err().contains("0f0f"));
-        for (text, meant) in [("LZ4 ", "lz4"), ("off", "none"), ("zstd-9", "zstd:9"), ("Zstd: 9", "zstd:9")] {
-            assert_eq!(compression_name(parse_compression(text).unwrap()), meant);
+        for (text, expected) in [("LZ4 ", "lz4"), ("off", "none"), ("zstd-9", "zstd:9"), ("Zstd: 9", "zstd:9")] {
+            assert_eq!(compression_name(parse_compression(text).unwrap()), expected);
         }
         assert!(parse_compression("zstd:-3").is_err());
     }
 
     #[test]
     fn a_key_is_the_same_in_every_notation() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         let load = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            KeySource::File(path.clone()).load().map(|ring| mark(&ring))
+            KeySource::File(path.clone()).load().map(|ring| fingerprint(&ring))
         };
         let (hex, base64) = ("fb".repeat(32), format!("{}+/s=", "+/v7".repeat(10)));
         let expected = load(format!("k:{hex}").as_bytes()).unwrap();
@@ -310,39 +309,39 @@ mod tests {
         KeySource::Command(KeyCommand { line: line.to_owned(), seconds })
     }
 
-    /// Also what it has started, and that it still holds the pipe.
+    /// The command's child, which keeps the pipe open, is killed too.
     #[test]
-    fn a_command_that_takes_too_long_is_ended() {
-        let folder = tempfile::tempdir().unwrap();
-        let pid = folder.path().join("pid");
-        let began = std::time::Instant::now();
+    fn a_key_command_is_killed_on_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let pid = dir.path().join("pid");
+        let start = std::time::Instant::now();
         let slow = command(&format!("sleep 1000 & echo $! > '{}'; wait; echo x", pid.display()), 1);
         let problem = slow.load().unwrap_err();
         assert!(problem.contains("longer than 1 seconds") && problem.contains("command+4s:"), "{problem}");
-        assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+        assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
         let pid: i32 = std::fs::read_to_string(&pid).unwrap().trim().parse().unwrap();
         let state = || {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             stat.rsplit(") ").next().map(|rest| rest.starts_with(|c| "RSD".contains(c))).unwrap_or(false)
         };
         while state() {
-            assert!(began.elapsed() < Duration::from_secs(60), "process {pid} lives on");
+            assert!(start.elapsed() < Duration::from_secs(60), "process {pid} is still running");
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn keys_come_from_all_sources_and_wrong_ones_are_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+    fn keys_load_from_all_sources_and_wrong_keys_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         let line = format!("k:{}", "0f".repeat(32));
         std::fs::write(&path, &line).unwrap();
         let from_file = KeySource::File(path.clone());
         let from_command = command(&format!("cat '{}'", path.display()), 30);
-        let of = |source: &KeySource| mark(&source.load().unwrap());
+        let of = |source: &KeySource| fingerprint(&source.load().unwrap());
         assert_eq!(of(&from_file), of(&from_command));
         assert_eq!(of(&from_file).len(), 16);
-        for (source, says) in [
+        for (source, message) in [
             (KeySource::File("/nowhere/key".into()), "can't be read"),
             (KeySource::Environment("NEXUS_NO_SUCH_KEY".to_owned()), "not set"),
             (command("exit 3", 30), "exit status: 3"),
@@ -350,14 +349,14 @@ mod tests {
             (command("yes", 30), "ended with"),
         ] {
             let problem = source.load().unwrap_err();
-            assert!(problem.contains(says), "{problem}");
+            assert!(problem.contains(message), "{problem}");
         }
         let store: Arc<dyn ObjectStore> = Arc::new(nexus_drivers::object_store::MemoryStore::new());
         let key = KeyUse { source: from_file, mark: String::new() };
-        let coding = Codec { compression: Compression::Lz4, key: Some(key) }.with_key_fingerprint().unwrap();
-        assert!(coding.wrap(store, coding.keys().unwrap(), folder.path()).is_ok());
+        let codec = Codec { compression: Compression::Lz4, key: Some(key) }.with_key_fingerprint().unwrap();
+        assert!(codec.wrap(store, codec.keys().unwrap(), dir.path()).is_ok());
         std::fs::write(&path, format!("k:{}", "1f".repeat(32))).unwrap();
-        let problem = coding.keys().err().unwrap();
+        let problem = codec.keys().err().unwrap();
         assert!(problem.contains("is not the one"), "{problem}");
     }
 }

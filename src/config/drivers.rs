@@ -5,17 +5,17 @@ use std::str::FromStr;
 
 use super::input;
 
-/// The drivers that a volume was made with. They never change.
+/// The drivers that a volume was created with. They never change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Drivers {
-    /// Of its metadata.
+    /// The driver for metadata.
     pub metastore: MetastoreKind,
-    /// Of its sealed content.
+    /// The driver for sealed content.
     pub object_store: ObjectStoreKind,
 }
 
 impl Drivers {
-    /// Whether nothing of the volume outlives its daemon.
+    /// Whether the volume is lost when its process exits.
     pub fn are_ephemeral(self) -> bool {
         self.metastore == MetastoreKind::Memory || self.object_store == ObjectStoreKind::Memory
     }
@@ -27,25 +27,25 @@ impl fmt::Display for Drivers {
     }
 }
 
-/// Which metastore keeps the metadata.
+/// The driver that stores a volume's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum MetastoreKind {
-    /// redb, in the data folder.
+    /// redb files in the data directory.
     #[default]
     Redb,
-    /// Memory: gone when the daemon ends.
+    /// Memory; lost when the process exits.
     Memory,
 }
 
-/// Which object store keeps sealed content.
+/// The driver that stores a volume's sealed content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ObjectStoreKind {
-    /// Files in the data folder.
+    /// Files in the data directory.
     #[default]
     Local,
-    /// Memory: gone when the daemon ends.
+    /// Memory; lost when the process exits.
     Memory,
-    /// A bucket of S3, Google Cloud Storage or Azure; see [`StoreLocation`](super::StoreLocation).
+    /// A store outside the data directory, such as a bucket; see [`StoreLocation`](super::StoreLocation).
     Cloud,
 }
 
@@ -56,7 +56,7 @@ impl FromStr for MetastoreKind {
         match input::keyword(text).as_str() {
             "redb" => Ok(MetastoreKind::Redb),
             "memory" => Ok(MetastoreKind::Memory),
-            _ => Err(format!("{text:?} is no metastore: use redb or memory")),
+            _ => Err(format!("unknown metastore {text:?}: use redb or memory")),
         }
     }
 }
@@ -78,7 +78,7 @@ impl FromStr for ObjectStoreKind {
             "local" => Ok(ObjectStoreKind::Local),
             "memory" => Ok(ObjectStoreKind::Memory),
             "cloud" => Ok(ObjectStoreKind::Cloud),
-            _ => Err(format!("{text:?} is no object store: use local or memory, or --store for one in the cloud")),
+            _ => Err(format!("unknown object store {text:?}: use local or memory, or --store for a bucket")),
         }
     }
 }

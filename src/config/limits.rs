@@ -1,4 +1,4 @@
-//! Limits of stores as people write them, and what a volume does with them.
+//! Request and bandwidth limits of stores, as settings.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,34 +7,34 @@ use nexus_drivers::object_store::StoreLimits;
 
 use super::input;
 
-/// Slowest rate that is taken: below it, requests would wait for hours.
+/// The lowest accepted rate. Below it, requests would wait for hours.
 const MIN_RATE: u64 = 1 << 10;
-/// Fastest rate that the list of stores, a TOML file, can hold.
+/// The highest rate that the store list, a TOML file, can hold.
 const MAX_RATE: u64 = i64::MAX as u64;
-/// How no limit is written.
+/// The text for "no limit".
 const NONE: &str = "none";
 
-/// Bytes a second, as people write it: `10M`, `512K/s`, `100Mbit/s`, or `none` for no limit.
+/// A bandwidth limit in bytes per second: `10M`, `512K/s`, `100Mbit/s`, or `none` for no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rate(pub Option<u64>);
 
-/// Requests at once, or `none` for no limit.
+/// A limit on requests in flight, or `none` for no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Count(pub Option<u32>);
 
-/// Limits of which some are said anew.
+/// A partial update of a store's limits. `None` leaves a limit unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LimitsChange {
-    /// Requests at once.
+    /// The limit on requests in flight.
     pub max_requests: Option<Count>,
-    /// Bytes sent a second.
+    /// The upload bandwidth limit.
     pub upload: Option<Rate>,
-    /// Bytes fetched a second.
+    /// The download bandwidth limit.
     pub download: Option<Rate>,
 }
 
 impl LimitsChange {
-    /// What holds after the change.
+    /// Returns the limits after the update.
     pub fn apply_to(self, before: StoreLimits) -> StoreLimits {
         StoreLimits {
             max_requests: self.max_requests.map_or(before.max_requests, |count| count.0),
@@ -43,7 +43,7 @@ impl LimitsChange {
         }
     }
 
-    /// Whether nothing is said.
+    /// Whether the update changes nothing.
     pub fn is_empty(self) -> bool {
         self == LimitsChange::default()
     }
@@ -67,7 +67,7 @@ impl FromStr for Rate {
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            // Exactly, so that it can be read back.
+            // Not rounded, so that it parses back to the same value.
             Some(rate) => write!(f, "{rate}"),
             None => f.write_str(NONE),
         }
@@ -78,12 +78,12 @@ impl FromStr for Count {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Count, String> {
-        // As `store ls` prints it.
+        // Accepts the form that `store ls` prints.
         let number = input::clean(text).trim_end_matches(" at once").trim_end_matches(" requests");
         match input::count(number) {
             _ if input::is_unlimited(text) => Ok(Count(None)),
             Ok(count @ 1..=10_000) => Ok(Count(Some(count as u32))),
-            _ => Err(format!("{text:?} is no number of requests: give 1 to 10000, or none for no limit")),
+            _ => Err(format!("invalid number of requests {text:?}: give 1 to 10000, or none for no limit")),
         }
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_and_written() {
+    fn limits_are_parsed_and_formatted() {
         for (text, rate) in [("none", None), ("1K", Some(1024)), ("10M/s", Some(10 << 20)), ("2000", Some(2000))] {
             assert_eq!(text.parse(), Ok(Rate(rate)), "{text}");
             assert_eq!(Rate(rate).to_string().parse(), Ok(Rate(rate)));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_leaves_what_it_does_not_say() {
+    fn an_update_keeps_the_limits_that_it_omits() {
         let before = StoreLimits { max_requests: Some(4), upload: Some(5000), download: None };
         assert_eq!(LimitsChange::default().apply_to(before), before);
         let change = LimitsChange { upload: Some(Rate(None)), download: Some(Rate(Some(9000))), max_requests: None };

@@ -5,23 +5,23 @@ use nexus_drivers::object_store::{CredentialsFile, StoreUrl};
 use super::codec::Codec;
 use crate::error::{Error, Result};
 
-/// The mount option that turns fencing off for the volume's first store.
+/// The mount option that turns fencing off for the default store.
 pub const NO_FENCING: &str = "x-nexus.no-fencing";
-/// The mount option that turns it on again.
+/// The mount option that turns fencing on for the default store.
 pub const FENCING: &str = "x-nexus.fencing";
 
-/// Where in the cloud a volume's sealed content lies. Credentials are no part of it.
+/// The location of a store and the settings for using it. It holds no secrets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreLocation {
-    /// How content is coded there.
+    /// The store's compression and encryption.
     pub coding: Codec,
-    /// Bucket and prefix.
+    /// The bucket and prefix, or the directory.
     pub url: StoreUrl,
-    /// Where the service answers, if not at its usual address.
+    /// The address of the service, if it is not the provider's default.
     pub endpoint: Option<String>,
-    /// The bucket's region, where that counts.
+    /// The bucket's region, for services that need one.
     pub region: Option<String>,
-    /// Its own credentials, by the file that has them; else those of the daemon.
+    /// The file with the store's own credentials; `None` uses those of the process.
     pub credentials: Option<CredentialsFile>,
 }
 
@@ -34,13 +34,14 @@ impl StoreLocation {
     }
 }
 
-/// Refuses what is no address, or holds a password that would be written down.
+/// Rejects an endpoint that is not an HTTP URL, or that contains a password, which would be saved to disk.
 pub(crate) fn check_endpoint(endpoint: &str) -> std::result::Result<(), String> {
     let host = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
     match host {
-        None | Some("") => Err(format!("{endpoint:?} is no address: write it like https://host:port")),
+        None | Some("") => Err(format!("invalid endpoint {endpoint:?}: expected an address such as https://host:port")),
         Some(host) if host.contains(['@', '\n', ' ']) => {
-            Err("an address has no user and no password; credentials come from the environment or files".to_owned())
+            Err("an endpoint must have no user and no password; credentials come from the environment or files"
+                .to_owned())
         }
         Some(_) => Ok(()),
     }

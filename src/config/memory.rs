@@ -1,39 +1,39 @@
-//! How the memory limit of a volume is divided among those that keep things in memory.
+//! [`MemoryPlan`]: how a volume's memory limit is divided among its components.
 
-/// Smallest limit that a volume works with.
+/// The smallest memory limit that a volume accepts.
 pub const MIN_BYTES: u64 = 32 << 20;
-/// The limit when nobody sets one.
+/// The default memory limit.
 pub const DEFAULT_BYTES: u64 = 256 << 20;
 
-/// Largest part of the limit that caches may have: one in this many.
-const CACHE_PART: u64 = 2;
+/// Caches may use at most the limit divided by this.
+const MAX_CACHE_DIVISOR: u64 = 2;
 
-/// Shares of one limit, in bytes; together they are the limit. The caches have 3/8 of it
-/// unless another share is asked for; the others divide the rest.
+/// The shares of a memory limit, in bytes, which add up to the limit. The caches get 3/8 by default, and the other
+/// components divide the rest.
 ///
-/// | Share | By default | Holds |
+/// | Share | Default | Holds |
 /// |---|---|---|
-/// | `metastore_cache` | 2/8 | pages of redb's B-trees |
-/// | `inode_cache` | 1/8 | inodes and directory entries that were used last |
-/// | `pending` | 2/8 | changes that the log has and redb has not; writers wait beyond it |
-/// | `content` | 1/8 | content on its way to stores that are far away and from them; 8 MiB may go up to each however little it is |
+/// | `metastore_cache` | 2/8 | redb's B-tree pages |
+/// | `inode_cache` | 1/8 | recently used inodes and directory entries |
+/// | `pending` | 2/8 | changes that are in the WAL but not yet in redb; writers wait when it is full |
+/// | `content` | 1/8 | uploads and downloads in flight; each store can always upload 8 MiB |
 /// | `process` | 2/8 | the program, its threads and the buffers of FUSE requests |
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryPlan {
-    /// Cache of the metastore.
+    /// The metastore's page cache.
     pub metastore_cache: u64,
     /// Cached inodes.
     pub inode_cache: u64,
     /// Changes not yet in the metastore.
     pub pending: u64,
-    /// Content on its way.
+    /// Uploads and downloads in flight.
     pub content: u64,
     /// Everything that has no limit of its own.
     pub process: u64,
 }
 
 impl MemoryPlan {
-    /// Divides `limit` bytes, of which `cache` are for caches; 3/8 if that is left open.
+    /// Divides `limit` bytes, of which `cache` go to the caches (3/8 if `None`).
     pub fn divide(limit: u64, cache: Option<u64>) -> MemoryPlan {
         let cache = cache.unwrap_or(limit / 8 * 3).min(Self::most_cache(limit));
         let inode_cache = cache / 3;
@@ -43,9 +43,9 @@ impl MemoryPlan {
         MemoryPlan { metastore_cache: cache - inode_cache, inode_cache, pending, content, process }
     }
 
-    /// Most bytes of `limit` that caches may have.
+    /// The most that the caches may use of `limit`.
     pub fn most_cache(limit: u64) -> u64 {
-        limit / CACHE_PART
+        limit / MAX_CACHE_DIVISOR
     }
 }
 

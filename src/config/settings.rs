@@ -22,54 +22,54 @@ use super::units::{BackupTimes, ByteSize};
 use super::values::{compression, fsync_level, level, list, parse_fsync, parse_level, parsed, store_url};
 use crate::error::{Error, Result};
 
-/// Longest configuration file that is read, in bytes.
+/// The maximum size of a configuration file.
 pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The volume that is meant when nobody names one.
+/// The name of the default volume.
 pub const DEFAULT_VOLUME: &str = "default";
 
-/// How much of a cloud's content is kept on this disk if nobody says.
+/// The default size of a store's cache on the local disk, in bytes.
 pub const DEFAULT_STORE_CACHE: u64 = 10 << 30;
 
-/// What to open, with every setting decided.
+/// The complete configuration of a volume, with defaults filled in.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// The data folder.
+    /// The data directory.
     pub data: PathBuf,
-    /// Where the volume keeps what.
+    /// The metadata and content drivers.
     pub drivers: Drivers,
-    /// Where in the cloud a new volume's content goes; a volume that is there knows itself.
+    /// The default store of a new volume. An existing volume has recorded its own.
     pub cloud: Option<StoreLocation>,
-    /// Where the cloud answers this time, in place of what the volume remembers.
+    /// Overrides the recorded endpoint of the default store.
     pub endpoint: Option<String>,
-    /// Its region, likewise.
+    /// Overrides the recorded region of the default store.
     pub region: Option<String>,
-    /// Whether a new volume may have its content in memory, and so be gone with its daemon.
+    /// Whether a new volume may keep its content in memory, where it is lost when the process exits.
     pub volatile: bool,
-    /// Whether to go on with a data folder that is older than what its stores have, which is then deleted.
+    /// Whether to open a data directory that is older than its stores. The newer content in the stores is then deleted.
     pub accept_outdated: bool,
-    /// Bytes of the cloud's content that are kept on this disk at the most.
+    /// The size limit of a store's cache on the local disk, in bytes.
     pub store_cache: u64,
-    /// What fsync of content in the cloud waits for, where a directory's placement leaves that open.
+    /// What fsync waits for in the default store, unless a file's placement says otherwise.
     pub store_fsync: FsyncLevel,
-    /// When the metadata is backed up in the volume's first store; see [`crate::backup`].
+    /// When the metadata is backed up to the default store; see [`crate::backup`].
     pub store_backup: BackupTimes,
-    /// Limits of the volume's first store that are said anew.
+    /// Changes to the recorded limits of the default store.
     pub store_limits: LimitsChange,
-    /// How new content is compressed this time, in a store whose content is coded.
+    /// Overrides the compression of new content, if the default store was created with compression or encryption.
     pub store_compression: Option<Compression>,
-    /// Where its keys are this time.
+    /// Overrides the recorded key source of the default store.
     pub store_key: Option<KeySource>,
-    /// Memory limit in bytes.
+    /// The memory limit in bytes.
     pub memory: u64,
-    /// How much of that is for caches; a share if left open.
+    /// The part of the memory limit that caches use; `None` for the default share.
     pub cache: Option<u64>,
-    /// How much is logged.
+    /// The log level.
     pub log: log::LevelFilter,
-    /// Mount options that are always on, comma-separated.
+    /// Mount options for every mount, comma-separated.
     pub options: String,
 }
 
-/// Settings from one source; `None` leaves the decision to another.
+/// The settings from one source. `None` leaves a value to another source or to the default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -94,7 +94,7 @@ pub struct Settings {
     /// See [`Config::region`].
     #[serde(default)]
     pub region: Option<String>,
-    /// Whether the first store does without conditional writes. It becomes one of [`Config::options`].
+    /// Whether the default store is used without conditional writes. It becomes one of [`Config::options`].
     #[serde(default)]
     pub no_fencing: Option<bool>,
     /// See [`Config::volatile`]; a flag only.
@@ -142,7 +142,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Settings from environment variables, through `get`. Blank ones count as unset.
+    /// Reads settings from environment variables through `get`. Blank values count as unset.
     pub fn from_environment(get: impl Fn(&str) -> Option<OsString>) -> Result<Settings> {
         let get = |name: &str| get(name).filter(|value| !value.to_str().is_some_and(|v| input::clean(v).is_empty()));
         let text = |name: &str| -> Result<Option<String>> {
@@ -192,7 +192,7 @@ impl Settings {
         })
     }
 
-    /// Settings from a configuration file, which must be there.
+    /// Reads settings from a configuration file, which must exist.
     pub fn from_file(path: &Path) -> Result<Settings> {
         let mut bytes = Vec::new();
         File::open(path)
@@ -200,7 +200,7 @@ impl Settings {
             .map_err(|error| Error::io(format!("read the configuration file {}", path.display()), error))?;
         let place = |line: usize| format!("{}, line {line}", path.display());
         if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(setting(path.display(), "a configuration file is never longer than 1 MiB".to_owned()));
+            return Err(setting(path.display(), "a configuration file must not be longer than 1 MiB".to_owned()));
         }
         let text = input::decode(&bytes).map_err(|line| setting(place(line), "this is not UTF-8 text".to_owned()))?;
         let refused = |error: toml::de::Error| {
@@ -220,7 +220,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// The configuration file where it is looked for; no settings if there is none.
+    /// Reads the default configuration file. If there is none, no value is set.
     pub fn from_default_file(environment: &Environment) -> Result<Settings> {
         match environment.config_file().map(|path| Settings::from_file(&path)) {
             None => Ok(Settings::default()),
@@ -233,8 +233,7 @@ impl Settings {
         }
     }
 
-    /// `flags` over the file (`file`, or the one where it is looked for) over the environment
-    /// of this process.
+    /// Layers `flags` over the configuration file (`file`, or the default one) over the environment of this process.
     pub fn layered(file: Option<&Path>, flags: Settings) -> Result<Settings> {
         let (environment, from_file) = Settings::sources(file)?;
         Ok(environment.overridden_by(from_file).overridden_by(flags))
@@ -250,38 +249,38 @@ impl Settings {
         Ok((environment, from_file))
     }
 
-    /// These settings, where `stronger` leaves them open. Mount options add up.
-    pub fn overridden_by(self, stronger: Settings) -> Settings {
+    /// Returns these settings with the values that `overrides` sets replaced. Mount options accumulate.
+    pub fn overridden_by(self, overrides: Settings) -> Settings {
         Settings {
-            data_base: if stronger.data.is_some() { stronger.data_base } else { self.data_base },
-            data: stronger.data.or(self.data),
-            metastore: stronger.metastore.or(self.metastore),
-            object_store: stronger.object_store.or(self.object_store),
-            store: stronger.store.or(self.store),
-            endpoint: stronger.endpoint.or(self.endpoint),
-            region: stronger.region.or(self.region),
-            no_fencing: stronger.no_fencing.or(self.no_fencing),
-            volatile: stronger.volatile || self.volatile,
-            accept_outdated: stronger.accept_outdated || self.accept_outdated,
-            store_cache: stronger.store_cache.or(self.store_cache),
-            store_fsync: stronger.store_fsync.or(self.store_fsync),
-            store_backup: stronger.store_backup.or(self.store_backup),
-            store_max_requests: stronger.store_max_requests.or(self.store_max_requests),
-            store_upload_limit: stronger.store_upload_limit.or(self.store_upload_limit),
-            store_download_limit: stronger.store_download_limit.or(self.store_download_limit),
-            store_compression: stronger.store_compression.or(self.store_compression),
-            store_key: stronger.store_key.or(self.store_key),
-            memory: stronger.memory.or(self.memory),
-            cache: stronger.cache.or(self.cache),
-            log: stronger.log.or(self.log),
-            options: match (self.options, stronger.options) {
+            data_base: if overrides.data.is_some() { overrides.data_base } else { self.data_base },
+            data: overrides.data.or(self.data),
+            metastore: overrides.metastore.or(self.metastore),
+            object_store: overrides.object_store.or(self.object_store),
+            store: overrides.store.or(self.store),
+            endpoint: overrides.endpoint.or(self.endpoint),
+            region: overrides.region.or(self.region),
+            no_fencing: overrides.no_fencing.or(self.no_fencing),
+            volatile: overrides.volatile || self.volatile,
+            accept_outdated: overrides.accept_outdated || self.accept_outdated,
+            store_cache: overrides.store_cache.or(self.store_cache),
+            store_fsync: overrides.store_fsync.or(self.store_fsync),
+            store_backup: overrides.store_backup.or(self.store_backup),
+            store_max_requests: overrides.store_max_requests.or(self.store_max_requests),
+            store_upload_limit: overrides.store_upload_limit.or(self.store_upload_limit),
+            store_download_limit: overrides.store_download_limit.or(self.store_download_limit),
+            store_compression: overrides.store_compression.or(self.store_compression),
+            store_key: overrides.store_key.or(self.store_key),
+            memory: overrides.memory.or(self.memory),
+            cache: overrides.cache.or(self.cache),
+            log: overrides.log.or(self.log),
+            options: match (self.options, overrides.options) {
                 (Some(weak), Some(strong)) => Some(format!("{weak},{strong}")),
                 (weak, strong) => strong.or(weak),
             },
         }
     }
 
-    /// The data folder that these settings name, or that of the default volume.
+    /// The data directory that these settings name, or that of the default volume.
     pub fn data_path(&self, environment: &Environment) -> Result<DataPath> {
         match &self.data {
             Some(data) => input::data_path(data, self.data_base.as_deref(), environment)
@@ -290,7 +289,7 @@ impl Settings {
         }
     }
 
-    /// Decides what is still open, and checks the whole.
+    /// Fills in the defaults and validates the result.
     pub fn resolve(self, environment: &Environment) -> Result<Config> {
         let data = self.data_path(environment)?.path;
         let memory = self.memory.map_or(memory::DEFAULT_BYTES, |size| size.0);
@@ -301,19 +300,19 @@ impl Settings {
             ));
         }
         let cache = self.cache.map(|size| size.0);
-        let most = MemoryPlan::most_cache(memory);
-        if let Some(cache) = cache.filter(|cache| *cache > most) {
+        let max_cache = MemoryPlan::most_cache(memory);
+        if let Some(cache) = cache.filter(|cache| *cache > max_cache) {
             let problem = format!(
-                "{} is too much for caches: of {} of memory they may have {}",
+                "{} is too much for caches: with a memory limit of {}, the maximum is {}",
                 ByteSize(cache),
                 ByteSize(memory),
-                ByteSize(most)
+                ByteSize(max_cache)
             );
             return Err(setting("cache", problem));
         }
         let metastore = self.metastore.unwrap_or_default();
         let store: Option<StoreUrl> = match self.store {
-            // The flag alone says where, too, unless the rest of the volume is gone with its daemon anyhow.
+            // `--volatile` alone implies a store in memory, unless the metastore already makes the volume ephemeral.
             None if self.volatile && self.object_store.is_none() && metastore != MetastoreKind::Memory => {
                 "memory://".parse().ok()
             }
@@ -322,18 +321,19 @@ impl Settings {
         let object_store = match (&store, self.object_store) {
             (Some(_), _) => ObjectStoreKind::Cloud,
             (None, Some(ObjectStoreKind::Cloud)) => {
-                return Err(setting("object_store", "which one in the cloud, --store tells".to_owned()));
+                return Err(setting("object_store", "cloud needs a location: give --store".to_owned()));
             }
             (None, kind) => kind.unwrap_or_default(),
         };
         if store.is_some() && metastore == MetastoreKind::Memory {
-            let problem = "content in the cloud needs metadata that stays: leave the metastore as it is".to_owned();
+            let problem = "a store needs persistent metadata: use the default metastore".to_owned();
             return Err(setting("store", problem));
         }
         if store.as_ref().is_some_and(StoreUrl::is_volatile) && !self.volatile {
-            let problem = "all of the volume would be gone when the daemon ends, as its content is in memory: give \
-                           --volatile if that is what you want, or a store that lasts"
-                .to_owned();
+            let problem =
+                "the whole volume would be lost when the daemon exits, because its content is in memory: give \
+                           --volatile if that is what you want, or a persistent store"
+                    .to_owned();
             return Err(setting("store", problem));
         }
         let endpoint = self.endpoint.as_deref().map(input::endpoint).transpose();
@@ -361,7 +361,7 @@ impl Settings {
             accept_outdated: self.accept_outdated,
             store_cache: self.store_cache.map_or(DEFAULT_STORE_CACHE, |size| size.0),
             store_fsync: self.store_fsync.unwrap_or_default(),
-            // Those that are there are of the other copy, and name content that is about to be deleted.
+            // The existing backups belong to the other copy, and refer to content that is about to be deleted.
             store_backup: if self.accept_outdated { BackupTimes::Never } else { self.store_backup.unwrap_or_default() },
             store_limits: LimitsChange {
                 max_requests: self.store_max_requests,
@@ -382,13 +382,13 @@ impl Settings {
 }
 
 impl Config {
-    /// What other nodes are told that this one is called: the machine's name.
+    /// The name by which other nodes know this one: the host name.
     pub fn node_name(&self) -> String {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         if name.is_empty() { "node".to_owned() } else { name }
     }
 
-    /// Decides all settings; see [`Settings::layered`].
+    /// Reads and resolves all settings; see [`Settings::layered`].
     pub fn load(file: Option<&Path>, flags: Settings) -> Result<Config> {
         Settings::layered(file, flags)?.resolve(&Environment::of_process())
     }
@@ -398,7 +398,7 @@ fn setting(place: impl fmt::Display, problem: String) -> Error {
     Error::Setting { place: place.to_string(), problem }
 }
 
-/// Number of the line that the byte at `offset` stands in, from 1.
+/// The number, from 1, of the line that contains the byte at `offset`.
 fn line_at(text: &[u8], offset: usize) -> usize {
     1 + text.iter().take(offset).filter(|byte| **byte == b'\n').count()
 }

@@ -1,9 +1,10 @@
-//! Tests of [`super`]: which source wins, and what is said about bad values.
+//! Tests of the precedence of sources, and of the errors for invalid values.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use nexus_kernel::model::FsyncLevel;
+use proptest::prelude::*;
 
 use super::settings::MAX_FILE_BYTES;
 use super::*;
@@ -20,7 +21,7 @@ fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn flags_beat_the_file_and_the_file_beats_the_environment() {
+fn flags_override_the_file_and_the_file_overrides_the_environment() {
     let environment = Settings::from_environment(|name| match name {
         "NEXUS_METASTORE" | "NEXUS_OBJECT_STORE" => Some("memory".into()),
         "NEXUS_MEMORY" => Some("64M".into()),
@@ -61,11 +62,11 @@ fn flags_beat_the_file_and_the_file_beats_the_environment() {
 fn a_bad_file_is_refused_with_its_line() {
     let cases: [(&str, &str, &[&str]); 9] = [
         ("unknown key", "memory = 67108864\n\ncolour = 'red'\n", &["line 3", "unknown field `colour`", "`metastore`"]),
-        ("bad metastore", "metastore = 'sled'\n", &["line 1", "\"sled\" is no metastore", "redb or memory"]),
-        ("bad object store", "\nobject_store = 's4'\n", &["line 2", "\"s4\" is no object store"]),
+        ("bad metastore", "metastore = 'sled'\n", &["line 1", "unknown metastore \"sled\"", "redb or memory"]),
+        ("bad object store", "\nobject_store = 's4'\n", &["line 2", "unknown object store \"s4\""]),
         ("bad size", "memory = 'lots'\n", &["line 1", "invalid size \"lots\""]),
         ("negative size", "memory = -1\n", &["line 1", "cannot be negative"]),
-        ("bad level", "log = 'loud'\n", &["line 1", "\"loud\" is no log level"]),
+        ("bad level", "log = 'loud'\n", &["line 1", "unknown log level \"loud\""]),
         ("wrong type", "data = 7\n", &["line 1", "invalid type"]),
         ("twice", "log = 'info'\nlog = 'info'\n", &["line 2", "duplicate key"]),
         ("no toml", "data = \"/srv\n", &["line 1"]),
@@ -82,7 +83,7 @@ fn a_bad_file_is_refused_with_its_line() {
 }
 
 #[test]
-fn a_file_of_bytes_or_of_any_length_is_refused() {
+fn a_binary_oversized_or_missing_file_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.toml");
     std::fs::write(&path, b"log = 'info'\ndata = '\xff'\n").unwrap();
@@ -100,13 +101,14 @@ fn bad_variables_are_refused_by_name() {
     for (name, value) in
         [("NEXUS_METASTORE", "sled"), ("NEXUS_OBJECT_STORE", "tape"), ("NEXUS_MEMORY", "12X"), ("NEXUS_LOG", "loud")]
     {
-        let error = Settings::from_environment(|asked| (asked == name).then(|| value.into())).unwrap_err().to_string();
+        let error =
+            Settings::from_environment(|variable| (variable == name).then(|| value.into())).unwrap_err().to_string();
         assert!(error.starts_with(name) && error.contains(value), "{error}");
     }
 }
 
 #[test]
-fn sizes_are_read_and_written_as_people_do() {
+fn sizes_are_parsed_and_formatted_with_units() {
     for (text, bytes) in
         [("0", 0), ("1048576", 1 << 20), ("64M", 64 << 20), ("1GiB", 1 << 30), ("3k", 3072), ("2tb", 2 << 40)]
     {
@@ -151,26 +153,26 @@ fn volumes_are_found_by_name_or_path() {
 }
 
 #[test]
-fn a_store_in_the_cloud_is_a_place_without_secrets() {
+fn a_store_location_is_validated_and_holds_no_secrets() {
     let (_dir, path) =
         file("store = 's3://b/p'\nendpoint = 'https://h:9000'\nregion = 'eu-west-1'\nstore_cache = '1G'\n");
     let config = Settings::from_file(&path).unwrap().resolve(&root()).unwrap();
     assert_eq!(config.drivers.object_store, ObjectStoreKind::Cloud);
     assert_eq!(config.store_cache, 1 << 30);
-    let place = config.cloud.unwrap();
-    assert_eq!((place.url.to_string().as_str(), place.region.as_deref()), ("s3://b/p", Some("eu-west-1")));
-    for (text, says) in [
+    let location = config.cloud.unwrap();
+    assert_eq!((location.url.to_string().as_str(), location.region.as_deref()), ("s3://b/p", Some("eu-west-1")));
+    for (text, message) in [
         ("store = 's3://'\n", "names no bucket"),
-        ("store = 's3://b'\nmetastore = 'memory'\n", "needs metadata that stays"),
-        ("object_store = 'cloud'\n", "--store tells"),
+        ("store = 's3://b'\nmetastore = 'memory'\n", "needs persistent metadata"),
+        ("object_store = 'cloud'\n", "give --store"),
         ("store = 's3://b'\nendpoint = 'host:9000'\n", "it has no scheme"),
         ("store = 's3://b'\nendpoint = 'http://me:secret@h'\n", "no user and no password"),
-        ("store = 's3://b'\nregion = 'a b'\n", "is no region"),
+        ("store = 's3://b'\nregion = 'a b'\n", "invalid region"),
     ] {
         let (_dir, path) = file(text);
         let refused =
             Settings::from_file(&path).and_then(|settings| settings.resolve(&root())).unwrap_err().to_string();
-        assert!(refused.contains(says) && !refused.contains("secret@"), "{text}: {refused}");
+        assert!(refused.contains(message) && !refused.contains("secret@"), "{text}: {refused}");
     }
 }
 
@@ -180,8 +182,8 @@ fn volatile_alone_keeps_content_in_memory() {
         let settings = Settings { volatile: true, metastore, ..Settings::default() };
         settings.resolve(&root()).unwrap().cloud
     };
-    assert!(volatile(None).is_some_and(|place| place.url.is_volatile()));
-    assert!(volatile(Some(MetastoreKind::Memory)).is_none(), "all of that is in memory anyhow");
+    assert!(volatile(None).is_some_and(|location| location.url.is_volatile()));
+    assert!(volatile(Some(MetastoreKind::Memory)).is_none(), "the volume is already ephemeral");
 }
 
 #[test]
@@ -204,9 +206,35 @@ fn the_file_takes_numbers_arrays_and_a_byte_order_mark() {
 }
 
 #[test]
-fn a_relative_flag_does_not_start_at_the_file() {
+fn a_relative_flag_is_not_relative_to_the_file() {
     let (_dir, path) = file("data = 'one'\n");
     let flags = Settings { data: Some("two".into()), ..Settings::default() };
     let config = Settings::from_file(&path).unwrap().overridden_by(flags).resolve(&root()).unwrap();
     assert_eq!(config.data, std::env::current_dir().unwrap().join("two"));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_parser_panics(text in "\\PC{0,20}|[0-9 .,eE+-]{0,25}[a-zA-Z/µ]{0,6}|(file:|s3:|command\\+|zstd|http:)\\PC{0,12}") {
+        let _ = (text.parse::<ByteSize>(), text.parse::<Rate>(), text.parse::<Count>(), text.parse::<BackupTimes>());
+        let _ = (text.parse::<KeySource>(), parse_compression(&text), input::duration(&text), input::region(&text));
+        let _ = (input::store_url(&text), input::endpoint(&text), input::HostPort::parse(&text));
+    }
+
+    #[test]
+    fn limits_and_intervals_round_trip(rate in 1024..=i64::MAX as u64, count in 1..=10_000u32, seconds in 1..=2_592_000u64) {
+        let (rate, count) = (Rate(Some(rate)), Count(Some(count)));
+        let interval = BackupTimes::Every(std::time::Duration::from_secs(seconds));
+        prop_assert_eq!(rate.to_string().parse(), Ok(rate));
+        prop_assert_eq!(count.to_string().parse(), Ok(count));
+        prop_assert_eq!(interval.to_string().parse(), Ok(interval));
+    }
+
+    #[test]
+    fn a_formatted_size_parses_to_within_its_rounding(bytes in 0..1u64 << 50) {
+        let parsed: ByteSize = ByteSize(bytes).to_string().parse().unwrap();
+        prop_assert!(parsed.0.abs_diff(bytes) <= bytes / 16, "{bytes} became {}", parsed.0);
+    }
 }

@@ -1,4 +1,4 @@
-//! Sizes and times as people write them: `64M`, `5m`.
+//! Sizes and intervals with units, such as `64M` and `5m`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,26 +8,26 @@ use super::input;
 
 /// The default interval between metadata backups.
 pub const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest time between two backups, in seconds.
+/// The longest accepted backup interval.
 const MAX_BACKUP_SECONDS: u64 = 30 * 24 * 3600;
 
-/// When the metadata is backed up, as people write it: `30s`, `5m`, `1h` for so often, `fsync`, or `none`.
+/// When the metadata is backed up: at an interval such as `30s`, `5m` or `1h`, on every `fsync`, or `none`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackupTimes {
     /// Never.
     Never,
-    /// This often, if it has changed.
+    /// At this interval, if the metadata has changed.
     Every(Duration),
-    /// Before fsync returns, too.
+    /// Before each fsync returns, and also at the default interval.
     Fsync,
 }
 
-/// A number of bytes, as people write it: `64M`, `1.5 GiB`, `1048576`. Units are binary.
+/// A number of bytes, written as `64M`, `1.5 GiB` or `1048576`. Units are binary.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ByteSize(pub u64);
 
 impl BackupTimes {
-    /// How often it is done whatever happens, if at all.
+    /// The interval of periodic backups; `None` if there are none.
     pub fn every(self) -> Option<Duration> {
         match self {
             BackupTimes::Never => None,

@@ -94,29 +94,27 @@ pub(super) fn list<'de, D: Deserializer<'de>>(value: D) -> Value<String, D::Erro
     value.deserialize_any(List).map(Some)
 }
 
-/// A level by its name: off, error, warn, info, debug, trace.
+/// Parses a log level: `off`, `error`, `warn`, `info`, `debug` or `trace`.
 pub fn parse_level(text: &str) -> Result<log::LevelFilter, String> {
     let level = match input::keyword(text).as_str() {
         _ if input::is_none(text) => Ok(log::LevelFilter::Off),
         "warning" => Ok(log::LevelFilter::Warn),
         name => name.parse(),
     };
-    level.map_err(|_| format!("{text:?} is no log level: use off, error, warn, info, debug or trace"))
+    level.map_err(|_| format!("unknown log level {text:?}: use off, error, warn, info, debug or trace"))
 }
 
-/// What fsync waits for, by the name that the command line has for it.
+/// Parses an fsync level: `local`, `remote` or `store`.
 pub fn parse_fsync(text: &str) -> Result<FsyncLevel, String> {
     match input::keyword(text).as_str() {
         "store" => Ok(FsyncLevel::Store),
         "local" => Ok(FsyncLevel::Local),
         "remote" => Ok(FsyncLevel::Remote),
-        _ => Err(format!(
-            "{text:?} is nothing that fsync can wait for: use local, remote, or store for what the store says"
-        )),
+        _ => Err(format!("unknown fsync level {text:?}: use local, remote, or store for the store's own setting")),
     }
 }
 
-/// As [`parse_fsync`] takes it.
+/// Formats an fsync level in the form that [`parse_fsync`] accepts.
 pub fn fsync_name(level: FsyncLevel) -> &'static str {
     match level {
         FsyncLevel::Store => "store",

@@ -1,5 +1,5 @@
-//! Services: parts that are loaded and unloaded while the system runs. They see the kernel
-//! tier and nothing else; drivers and zones of a certain kind are none of their business.
+//! Services: optional components that are loaded and unloaded while a volume is open. They depend only on the kernel
+//! crate, never on a particular driver or kind of zone.
 
 mod registry;
 mod usage_log;

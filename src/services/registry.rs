@@ -1,45 +1,48 @@
-//! The registry: which services run, in which order they came.
+//! [`ServiceRegistry`]: starts, stops and lists services.
 
 use std::sync::Arc;
 
 use nexus_kernel::{Error, Result, VfsRouter};
 use parking_lot::Mutex;
 
-/// What a service gets of the system.
+/// The parts of the system that a service can use.
 #[derive(Clone)]
 pub struct Context {
-    /// The zones.
+    /// The router, which gives access to the zones.
     pub router: Arc<VfsRouter>,
 }
 
-/// Something that runs beside the kernel.
+/// A background component of an open volume.
 ///
-/// Implementors guarantee: `start` returns soon (work goes to threads of the service's own);
-/// after `stop` returned, nothing of the service runs any more; `stop` of a service that is
-/// not running does nothing; a stopped service can be started again.
+/// Implementors guarantee that:
+///
+/// - `start` returns quickly, leaving the work to the service's own threads;
+/// - nothing of the service is running once `stop` returns;
+/// - `stop` does nothing if the service is not running;
+/// - a stopped service can be started again.
 pub trait Service: Send + Sync {
-    /// Its name; one service of a name can be loaded at a time.
+    /// The service's name, which is unique among the loaded services.
     fn name(&self) -> &str;
-    /// Begins to work. On an error nothing of it runs.
+    /// Starts the service. After an error, nothing of it is running.
     fn start(&self, context: &Context) -> Result<()>;
-    /// Ends its work.
+    /// Stops the service and waits for it.
     fn stop(&self);
 }
 
-/// The services that are loaded. Dropping it unloads them, last one first.
+/// The loaded services. Dropping the registry unloads them in reverse order.
 pub struct ServiceRegistry {
     context: Context,
     loaded: Mutex<Vec<Arc<dyn Service>>>,
 }
 
 impl ServiceRegistry {
-    /// A registry without services.
+    /// Creates an empty registry.
     pub fn new(context: Context) -> ServiceRegistry {
         ServiceRegistry { context, loaded: Mutex::new(Vec::new()) }
     }
 
-    /// Starts `service` and keeps it. [`Error::Exists`] if one of its name is loaded. A
-    /// service must not load or unload others from `start` or `stop`.
+    /// Starts `service` and registers it. Fails with [`Error::Exists`] if its name is taken. A service must not load or
+    /// unload others from `start` or `stop`.
     pub fn load(&self, service: Arc<dyn Service>) -> Result<()> {
         let mut loaded = self.loaded.lock();
         if loaded.iter().any(|other| other.name() == service.name()) {
@@ -51,17 +54,17 @@ impl ServiceRegistry {
         Ok(())
     }
 
-    /// Stops the service of this name and forgets it. [`Error::NotFound`] if there is none.
+    /// Stops a service and unregisters it. Fails with [`Error::NotFound`] if it is not loaded.
     pub fn unload(&self, name: &str) -> Result<()> {
         let mut loaded = self.loaded.lock();
-        let place = loaded.iter().position(|service| service.name() == name).ok_or(Error::NotFound)?;
-        let service = loaded.remove(place);
+        let position = loaded.iter().position(|service| service.name() == name).ok_or(Error::NotFound)?;
+        let service = loaded.remove(position);
         service.stop();
         tracing::info!("service {name} is unloaded");
         Ok(())
     }
 
-    /// Stops all services, last one first.
+    /// Stops all services, in reverse order of loading.
     pub fn unload_all(&self) {
         let mut loaded = self.loaded.lock();
         while let Some(service) = loaded.pop() {
@@ -69,7 +72,7 @@ impl ServiceRegistry {
         }
     }
 
-    /// Names of the services, in the order of loading.
+    /// The names of the services, in the order of loading.
     pub fn list(&self) -> Vec<String> {
         self.loaded.lock().iter().map(|service| service.name().to_owned()).collect()
     }
@@ -88,7 +91,7 @@ pub(crate) mod tests {
     use nexus_kernel::ports::zone::ZoneStats;
     use nexus_kernel::{Command, Ino, MetaRead, Name, Outcome, Timestamp, Zone};
 
-    /// A zone that only counts.
+    /// A zone that only reports its usage.
     #[derive(Default)]
     pub(crate) struct CountingZone {
         pub(crate) usage: Mutex<Usage>,
@@ -154,7 +157,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn services_come_and_go_while_it_runs() {
+    fn services_are_loaded_and_unloaded_at_run_time() {
         let events = Arc::new(Mutex::new(Vec::new()));
         let service = |name, fails| Arc::new(Recorder { name, fails, events: events.clone() });
         let registry = ServiceRegistry::new(context(Arc::new(CountingZone::default())));

@@ -1,4 +1,4 @@
-//! A service that tells now and then what the zones hold, when it has changed.
+//! [`UsageLog`]: a service that logs each zone's usage when it changes.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 
 use crate::registry::{Context, Service};
 
-/// Takes a line of the report.
+/// Receives each line of the report.
 type Sink = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// See the file's head.
+/// A service that periodically reports the inodes and bytes of each zone whose usage has changed.
 pub struct UsageLog {
     interval: Duration,
     sink: Sink,
@@ -22,12 +22,12 @@ pub struct UsageLog {
 }
 
 impl UsageLog {
-    /// Looks every `interval`, and tells the log.
+    /// Checks every `interval`, and reports to the log.
     pub fn new(interval: Duration) -> UsageLog {
         Self::with_sink(interval, Arc::new(|line| tracing::info!("{line}")))
     }
 
-    /// Looks every `interval`, and tells `sink`.
+    /// Checks every `interval`, and reports to `sink`.
     pub fn with_sink(interval: Duration, sink: Sink) -> UsageLog {
         UsageLog { interval, sink, running: Mutex::new(None) }
     }
@@ -48,9 +48,9 @@ impl Service for UsageLog {
         let thread = std::thread::Builder::new()
             .name(self.name().to_owned())
             .spawn(move || {
-                let mut told = Vec::new();
+                let mut reported = Vec::new();
                 while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                    report(&router, &mut told, &sink);
+                    report(&router, &mut reported, &sink);
                 }
             })
             .map_err(|error| Error::from_io("start the usage log's thread", &error))?;
@@ -66,14 +66,14 @@ impl Service for UsageLog {
     }
 }
 
-/// Tells what differs from what was `told` before.
-fn report(router: &VfsRouter, told: &mut Vec<(ZoneIndex, Usage)>, sink: &Sink) {
+/// Reports the zones whose usage differs from `reported`, and updates it.
+fn report(router: &VfsRouter, reported: &mut Vec<(ZoneIndex, Usage)>, sink: &Sink) {
     let now: Vec<(ZoneIndex, Usage)> =
         router.zones().into_iter().filter_map(|(index, zone)| Some((index, zone.usage().ok()?))).collect();
-    for (index, usage) in now.iter().filter(|entry| !told.contains(entry)) {
+    for (index, usage) in now.iter().filter(|entry| !reported.contains(entry)) {
         sink(&format!("zone {index} holds {} inodes and {} bytes of content", usage.inodes, usage.allocated));
     }
-    *told = now;
+    *reported = now;
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     use crate::registry::tests::{CountingZone, context};
 
     #[test]
-    fn it_tells_each_change_once_and_stops() {
+    fn each_change_is_reported_once_until_the_service_stops() {
         let zone = Arc::new(CountingZone::default());
         let (sender, lines) = mpsc::channel::<String>();
         let sender = Mutex::new(sender);
@@ -99,7 +99,7 @@ mod tests {
         zone.usage.lock().inodes = 3;
         assert_eq!(lines.recv().unwrap(), "zone 0 holds 3 inodes and 0 bytes of content");
         registry.unload("usage-log").unwrap();
-        // The service, and with it the sender, is gone: the channel has ended.
+        // Dropping the service dropped the sender, which closes the channel.
         assert!(lines.recv().is_err());
     }
 }

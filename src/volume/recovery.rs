@@ -109,7 +109,7 @@ pub(super) fn recover(dir: &DataDir, config: &Config, purpose: Purpose) -> Resul
     }
     .map_err(failed(path, "open the WAL"))?;
     if purpose == Purpose::Repair && truncation.is_some() {
-        keep_log(&layout.log)?;
+        copy_damaged_wal(&layout.log)?;
     }
     let is_writable = matches!(purpose, Purpose::Serve | Purpose::Repair);
     if has_local_backup && is_writable {
@@ -133,8 +133,8 @@ pub(super) fn failed(path: &Path, step: &str) -> impl FnOnce(nexus_kernel::Error
 }
 
 /// Copies a damaged log beside itself, before it is cut.
-fn keep_log(log: &Path) -> Result<()> {
-    let copy = free_name(log);
+fn copy_damaged_wal(log: &Path) -> Result<()> {
+    let copy = unused_name(log);
     let copied = || -> std::io::Result<()> {
         fs::create_dir(&copy)?;
         for entry in fs::read_dir(log)? {
@@ -156,7 +156,7 @@ fn keep_log(log: &Path) -> Result<()> {
 }
 
 /// Where the copy of what is to be repaired goes.
-pub(super) fn free_name(original: &Path) -> PathBuf {
+pub(super) fn unused_name(original: &Path) -> PathBuf {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let base = format!("{}.before-repair-{seconds}", original.display());
     let names = (1u32..).map(|number| PathBuf::from(format!("{base}.{number}")));

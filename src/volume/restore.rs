@@ -1,7 +1,7 @@
-//! Bringing a volume back from the backups of its metadata.
+//! Restores a volume from the metadata backups in its default store.
 //!
-//! It is made in the folder `restoring` of its data folder, which no mount takes for a volume, and moved up whole at
-//! the end, `FORMAT` last.
+//! The volume is assembled in `restoring/` inside the data directory, where no mount takes it for a volume. Its files
+//! then move up one level, `FORMAT` last.
 
 use std::fs;
 use std::io::BufReader;
@@ -18,7 +18,7 @@ use nexus_kernel::{BlobId, Metastore, StoreId, Table, Timestamp};
 use nexus_zone::backup::{Header, apply};
 
 use super::Volume;
-use super::backup::chain_state::{know_last, write_whole};
+use super::backup::chain_state::{record_last_number, write_atomically};
 use super::backup::repository::{BackupRepository, chain_of};
 use super::data_dir::{DataDir, Found, Identity, Layout, id_text, parse_format};
 use super::repair::repair_metadata;
@@ -26,32 +26,33 @@ use super::stores::{StoreList, cloud};
 use crate::config::{BackupTimes, Config, StoreLocation};
 use crate::error::{Error, Result};
 
-/// Folder in the data folder that is filled first.
-const WORK: &str = "restoring";
-/// Blobs that the volume may have sent, or begun to send, since its newest backup, at the most.
-const SENT_SINCE: u64 = 1 << 20;
+/// The subdirectory in which the volume is assembled.
+const WORK_DIR: &str = "restoring";
+/// An upper bound on the blobs that the volume may have uploaded, or begun to, since its newest backup. The blob
+/// counter skips this many ids.
+const MAX_BLOBS_SINCE_BACKUP: u64 = 1 << 20;
 
-/// A volume that was restored.
+/// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// When it was as it is again.
+    /// The time of the restored state.
     pub taken: Timestamp,
-    /// Files and directories.
+    /// The number of files and directories.
     pub inodes: u64,
-    /// Files that have lost bytes, which had not been sent; reading those gives EIO.
+    /// The paths of files with content that was never uploaded. Reading that content fails with EIO.
     pub lossy: Vec<String>,
-    /// What did not work, a sentence each.
+    /// Warnings for the user, one sentence each.
     pub notes: Vec<String>,
 }
 
-/// Restores the volume that has its content at `config.cloud` into the data folder, which has none yet. Whoever had
-/// the volume open may not change its store any more.
-pub fn restore(config: &Config, told: &mut dyn FnMut(&str)) -> Result<Restored> {
-    let Some(place) = &config.cloud else {
-        return Err(Error::setting("restore", "say where the volume has its content: s3://BUCKET/PREFIX".to_owned()));
+/// Restores the volume whose default store is `config.cloud` into `config.data`, which must not hold a volume. This
+/// fences any process that still has the volume open. `progress` receives messages for the user.
+pub fn restore(config: &Config, progress: &mut dyn FnMut(&str)) -> Result<Restored> {
+    let Some(location) = &config.cloud else {
+        return Err(Error::setting("restore", "give the volume's store, such as s3://BUCKET/PREFIX"));
     };
-    let work = config.data.join(WORK);
-    // What is left of a try that was cut short.
+    let work = config.data.join(WORK_DIR);
+    // Remove the remains of an interrupted attempt.
     if let Err(error) = fs::remove_dir_all(&work)
         && error.kind() != std::io::ErrorKind::NotFound
     {
@@ -59,94 +60,98 @@ pub fn restore(config: &Config, told: &mut dyn FnMut(&str)) -> Result<Restored> 
     }
     if DataDir::inspect(&config.data)? != Found::Nothing {
         let problem = format!(
-            "{} has a volume already: choose another name with --volume, or another folder with --data",
+            "{} already has a volume: choose another name with --volume, or another directory with --data",
             config.data.display()
         );
         return Err(Error::setting("restore", problem));
     }
-    let was_there = config.data.exists();
-    let made = begin(config, place, &work, told);
-    if made.is_err() {
+    let existed = config.data.exists();
+    let restored = restore_into(config, location, &work, progress);
+    if restored.is_err() {
         let _ = fs::remove_dir_all(&work);
-        if !was_there {
+        if !existed {
             let _ = fs::remove_dir(&config.data);
         }
     }
-    made
+    restored
 }
 
-fn begin(config: &Config, place: &StoreLocation, work: &Path, told: &mut dyn FnMut(&str)) -> Result<Restored> {
-    let place = place.clone().with_key_fingerprint()?;
-    let store = cloud::store_to_read(&config.data, &place)?;
-    let at = |problem: String| Error::setting(format!("store {}", place.url), problem);
-    let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &place, error))? else {
-        return Err(at("no volume has its content there".to_owned()));
+fn restore_into(
+    config: &Config,
+    location: &StoreLocation,
+    work: &Path,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Restored> {
+    let location = location.clone().with_key_fingerprint()?;
+    let store = cloud::store_to_read(&config.data, &location)?;
+    let store_error = |problem: String| Error::setting(format!("store {}", location.url), problem);
+    let Some(owner) = store.owner().map_err(|error| cloud::failed_at(&config.data, &location, error))? else {
+        return Err(store_error("no volume has its content there".to_owned()));
     };
-    make_folder(work)?;
+    create_dir(work)?;
     let layout = Layout::of(work);
-    let repository = open_repository(Arc::new(store), &place, &layout.cache).map_err(at)?;
+    let repository = open_repository(Arc::new(store), &location, &layout.cache).map_err(store_error)?;
     let failed = |error| match error {
-        // There is no volume here yet that could be looked at.
-        nexus_kernel::Error::Corrupt(problem) => at(problem),
-        other => cloud::failed_at(&config.data, &place, other),
+        // Not `Error::Damaged`, which would suggest running fsck on a volume that does not exist yet.
+        nexus_kernel::Error::Corrupt(problem) => store_error(problem),
+        other => cloud::failed_at(&config.data, &location, other),
     };
     let numbers = repository.numbers().map_err(failed)?;
     let Some(newest) = numbers.last() else {
-        let key = match place.coding.key {
-            Some(_) => " that this key opens: its last line has to be that of the volume's own",
+        let key = match location.coding.key {
+            Some(_) => " that this key opens: the last key in the key source must be the volume's own",
             None => "; if its content is encrypted, give --store-key",
         };
-        return Err(at(format!("volume {owner} has no backup of its metadata there{key}")));
+        return Err(store_error(format!("volume {owner} has no backup of its metadata there{key}")));
     };
     let (chain, header) = chain_of(&repository, *newest).map_err(failed)?;
-    let identity = identity_of(&header, &place, work)?;
+    let identity = identity_of(&header, &location, work)?;
     if id_text(&identity.id) != owner {
-        return Err(at(format!("the backup there is of volume {}, not of {owner}", id_text(&identity.id))));
+        return Err(store_error(format!("the backup there is of volume {}, not of {owner}", id_text(&identity.id))));
     }
     for (name, bytes) in header.files.iter().filter(|(name, _)| name != "FORMAT") {
         let path = work.join(Path::new(name).file_name().unwrap_or_default());
-        write_whole(&path, bytes).map_err(failed)?;
+        write_atomically(&path, bytes).map_err(failed)?;
     }
-    let folder = DataDir::make_as(work, identity)?;
-    told(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
+    let dir = DataDir::create_as(work, identity)?;
+    progress(&format!("{} files and directories, in {} backups", header.inodes, chain.len()));
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    fill(&disk, &layout, &repository, &chain, folder.identity().writer).map_err(failed)?;
-    know_last(&layout.last_backup, *newest).map_err(failed)?;
-    follow_claims(&folder, &place, &layout)?;
+    apply_chain(&disk, &layout, &repository, &chain, dir.identity().writer).map_err(failed)?;
+    record_last_number(&layout.last_backup, *newest).map_err(failed)?;
+    adopt_claims(&dir, &location, &layout)?;
     let mut lossy = Vec::new();
-    // Whatever is set: without backups, a restoring that is cut short could not be begun again.
+    // Backups stay on whatever the setting: turning them off deletes them, and an interrupted restore could not be
+    // repeated.
     let store_backup = BackupTimes::default();
     let config = Config { data: work.to_owned(), cloud: None, store_backup, ..config.clone() };
-    let open = |folder| Volume::open(folder, &config, FsOptions::default());
+    let open = |dir| Volume::open(dir, &config, FsOptions::default());
     let mut notes = Vec::new();
-    let opened = open(folder);
-    let is_whole = match &opened {
+    let opened = open(dir);
+    let is_complete = match &opened {
         Ok(volume) => volume.engine.content.never_sent().is_empty(),
         Err(error) => !matches!(error, Error::Damaged { .. }),
     };
-    let volume = if is_whole {
+    let volume = if is_complete {
         opened?
     } else {
-        told("some content is missing; looking for what can be saved");
-        let can_go_on = opened.is_ok();
+        progress("some content is missing; looking for what can be saved");
+        let is_usable = opened.is_ok();
         drop(opened);
-        let folder = DataDir::open(work)?;
-        match repair_metadata(&folder, &config, Some(&mut |_| Ok(()))) {
+        let dir = DataDir::open(work)?;
+        match repair_metadata(&dir, &config, Some(&mut |_| Ok(()))) {
             Ok(plan) => lossy = plan.lossy,
-            Err(error) if can_go_on => notes.push(format!(
-                "some files lack content that was never sent; `nexus-fuse fsck --repair` tells which, once all stores \
-                 answer: {error}"
+            Err(error) if is_usable => notes.push(format!(
+                "some files lack content that was never uploaded; `nexus-fuse fsck --repair` lists them, once all stores \
+                 are reachable: {error}"
             )),
             Err(error) => return Err(error),
         }
-        open(folder)?
+        open(dir)?
     };
     notes.extend_from_slice(volume.store_manager().startup_warnings());
-    // Nobody else can make one from here on.
+    // The store is fenced now, so no other process can add a backup.
     if repository.numbers().map_err(failed)?.last() != Some(newest) {
-        notes.push(
-            "another daemon still had the volume open: what it changed in the last moments is not there".to_owned(),
-        );
+        notes.push("another daemon still had the volume open: its most recent changes are not restored".to_owned());
     }
     volume.close()?;
     drop(volume);
@@ -154,42 +159,42 @@ fn begin(config: &Config, place: &StoreLocation, work: &Path, told: &mut dyn FnM
     Ok(Restored { taken: header.taken, inodes: header.inodes, lossy, notes })
 }
 
-fn make_folder(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).map_err(|error| Error::io(format!("make {}", path.display()), error))
+fn create_dir(path: &Path) -> Result<()> {
+    fs::create_dir_all(path).map_err(|error| Error::io(format!("create {}", path.display()), error))
 }
 
 fn open_repository(
     store: Arc<CloudStore>,
-    place: &StoreLocation,
+    location: &StoreLocation,
     scratch: &Path,
 ) -> std::result::Result<BackupRepository, String> {
-    match place.coding.keys()? {
-        Some(keys) => BackupRepository::new(place.coding.wrap(store, Some(keys), scratch)?, false, scratch),
-        // One that compresses only codes as backups themselves are coded.
+    match location.coding.keys()? {
+        Some(keys) => BackupRepository::new(location.coding.wrap(store, Some(keys), scratch)?, false, scratch),
+        // An unencrypted store compresses backups in the same format as the repository itself does.
         None => BackupRepository::new(store, true, scratch),
     }
 }
 
-/// Who the volume is, and where its content is now.
-fn identity_of(header: &Header, place: &StoreLocation, work: &Path) -> Result<Identity> {
+/// The identity recorded in the backup, updated with the store's current location.
+fn identity_of(header: &Header, location: &StoreLocation, work: &Path) -> Result<Identity> {
     let format = header.files.iter().find(|(name, _)| name == "FORMAT");
     let Some((_, text)) = format else {
         return Err(Error::Damaged { path: work.to_owned(), problem: "the backup has no FORMAT".to_owned() });
     };
     let mut identity = parse_format(work, text)?;
-    if let Some(was) = &mut identity.cloud {
-        was.url = place.url.clone();
-        was.endpoint = place.endpoint.clone().or(was.endpoint.take());
-        was.region = place.region.clone().or(was.region.take());
-        if let (Some(key), Some(now)) = (&mut was.coding.key, &place.coding.key) {
+    if let Some(recorded) = &mut identity.cloud {
+        recorded.url = location.url.clone();
+        recorded.endpoint = location.endpoint.clone().or(recorded.endpoint.take());
+        recorded.region = location.region.clone().or(recorded.region.take());
+        if let (Some(key), Some(now)) = (&mut recorded.coding.key, &location.coding.key) {
             key.source = now.source.clone();
         }
     }
     Ok(identity)
 }
 
-/// Brings the backups into a new metastore, and has blobs counted from where none was before.
-fn fill(
+/// Applies the backup chain to a new metastore, and sets the blob counter above every id that may have been used.
+fn apply_chain(
     disk: &Arc<dyn Disk>,
     layout: &Layout,
     repository: &BackupRepository,
@@ -207,27 +212,29 @@ fn fill(
         highest = if by == writer { counter.max(highest) } else { highest };
         std::ops::ControlFlow::Continue(())
     })?;
-    nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + SENT_SINCE)?;
-    write_whole(&layout.restored, format!("{}\n", highest + SENT_SINCE).as_bytes())
+    nexus_content::init_blob_counter(disk.clone(), &layout.folder, writer, highest + MAX_BLOBS_SINCE_BACKUP)?;
+    write_atomically(&layout.restored, format!("{}\n", highest + MAX_BLOBS_SINCE_BACKUP).as_bytes())
 }
 
-/// Has the folder follow the claims that its stores have, as if it had made them; those that are away, once they answer.
-fn follow_claims(folder: &DataDir, place: &StoreLocation, layout: &Layout) -> Result<()> {
-    let list = StoreList::load(folder.path())?;
+/// Adopts the claims that the stores currently hold, as if this directory had made them. For an unreachable store, that
+/// happens once it responds.
+fn adopt_claims(dir: &DataDir, location: &StoreLocation, layout: &Layout) -> Result<()> {
+    let list = StoreList::load(dir.path())?;
     let others = list.stores().iter().filter(|store| !store.place.url.is_volatile());
-    for (id, place) in others.map(|store| (store.id, &store.place)).chain([(StoreId(0), place)]) {
-        // One that was emptied begins anew. In place of a folder that is empty, a disk may be missing.
-        if place.url.is_bucket() && matches!(cloud::owner(folder.path(), place), Ok(None)) {
+    for (id, location) in others.map(|store| (store.id, &store.place)).chain([(StoreId(0), location)]) {
+        // A bucket that was emptied starts afresh. An empty directory does not, since it may be a disk that is not
+        // mounted.
+        if location.url.is_bucket() && matches!(cloud::owner(dir.path(), location), Ok(None)) {
             continue;
         }
-        let (volume, file) = (id_text(&folder.identity().id), layout.claim_of(id));
+        let (volume, file) = (id_text(&dir.identity().id), layout.claim_of(id));
         let followed = Claimant { volume, word: String::new(), file }.follow_any();
-        followed.map_err(|error| cloud::failed_at(folder.path(), place, error))?;
+        followed.map_err(|error| cloud::failed_at(dir.path(), location, error))?;
     }
     Ok(())
 }
 
-/// Moves what is in `work` into the folder above, which is for its owner only from then on.
+/// Moves the contents of `work` into its parent directory, and restricts that to its owner.
 fn move_up(work: &Path) -> Result<()> {
     let data = work.parent().unwrap_or(work);
     let failed = |path: &Path, error| Error::io(format!("move {}", path.display()), error);
@@ -239,15 +246,15 @@ fn move_up(work: &Path) -> Result<()> {
         .iter()
         .map(|e| e.path())
         .collect();
-    // The volume is there once this is.
+    // The volume exists once FORMAT does.
     paths.sort_unstable_by_key(|path| path.ends_with("FORMAT"));
     for path in paths {
         let target = data.join(path.file_name().unwrap_or_default());
         if path.ends_with("FORMAT") {
-            fs::File::open(data).and_then(|folder| folder.sync_all()).map_err(|error| failed(&path, error))?;
+            fs::File::open(data).and_then(|dir| dir.sync_all()).map_err(|error| failed(&path, error))?;
         }
         fs::rename(&path, &target).map_err(|error| failed(&path, error))?;
     }
     fs::remove_dir(work).map_err(|error| failed(work, error))?;
-    fs::File::open(data).and_then(|folder| folder.sync_all()).map_err(|error| failed(data, error))
+    fs::File::open(data).and_then(|dir| dir.sync_all()).map_err(|error| failed(data, error))
 }

@@ -1,4 +1,4 @@
-//! Opening the root zone of a data folder: its metastore, then the zone over that and the log.
+//! Opens or creates a volume's root zone and its metastore.
 
 use std::sync::Arc;
 
@@ -12,16 +12,16 @@ use crate::config::MetastoreKind;
 use crate::config::memory::MemoryPlan;
 use crate::error::{Error, Result};
 
-/// Mode of the root directory of a new volume.
+/// The mode of a new volume's root directory.
 const ROOT_MODE: u32 = 0o755;
 
-/// Removes what an earlier run of a throwaway volume left.
+/// Deletes the files that an earlier run of an ephemeral volume left behind.
 pub fn clear(layout: &Layout) -> Result<()> {
     let cache = layout.cache_of(StoreId(0));
-    for folder in [&layout.log, &layout.meta, &layout.segments, &layout.sums, &layout.blobs, &cache] {
-        match std::fs::remove_dir_all(folder) {
+    for dir in [&layout.log, &layout.meta, &layout.segments, &layout.sums, &layout.blobs, &cache] {
+        match std::fs::remove_dir_all(dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(Error::io(format!("clear {}", folder.display()), error));
+                return Err(Error::io(format!("clear {}", dir.display()), error));
             }
             _ => {}
         }
@@ -29,15 +29,16 @@ pub fn clear(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Opens the root zone's metastore. Only a volume that is still being made may have none.
+/// Opens the root zone's metastore. It is created only for a new or ephemeral volume; otherwise a missing one is
+/// damage.
 pub fn open_metastore(
-    folder: &DataDir,
+    dir: &DataDir,
     layout: &Layout,
     disk: &Arc<dyn Disk>,
     plan: &MemoryPlan,
 ) -> Result<Arc<dyn Metastore>> {
-    let failed = |error| Error::kernel(folder.path(), format!("open {}", layout.root_meta.display()), error);
-    let drivers = folder.identity().drivers;
+    let failed = |error| Error::kernel(dir.path(), format!("open {}", layout.root_meta.display()), error);
+    let drivers = dir.identity().drivers;
     match drivers.metastore {
         MetastoreKind::Memory => Ok(Arc::new(MemoryMetastore::new())),
         MetastoreKind::Redb => {
@@ -45,11 +46,11 @@ pub fn open_metastore(
                 cache_bytes: usize::try_from(plan.metastore_cache).unwrap_or(usize::MAX),
                 ..RedbOptions::default()
             };
-            if !may_be_new(folder) {
+            if !may_be_new(dir) {
                 return match RedbMetastore::open(disk.clone(), &layout.root_meta, options) {
                     Ok(metastore) => Ok(Arc::new(metastore)),
                     Err(nexus_kernel::Error::NotFound) => Err(Error::Damaged {
-                        path: folder.path().to_owned(),
+                        path: dir.path().to_owned(),
                         problem: format!("{} is missing", layout.root_meta.display()),
                     }),
                     Err(error) => Err(failed(error)),
@@ -62,15 +63,13 @@ pub fn open_metastore(
     }
 }
 
-/// Opens the root zone over its log and metastore. Only a volume that is still being made,
-/// or that begins anew each time, may have none.
-pub fn open_zone(folder: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
-    let failed =
-        |error| Error::kernel(folder.path(), format!("open the root zone of {}", folder.path().display()), error);
+/// Opens the root zone on its WAL and metastore. It is created only for a new or ephemeral volume.
+pub fn open_zone(dir: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
+    let failed = |error| Error::kernel(dir.path(), format!("open the root zone of {}", dir.path().display()), error);
     match LocalZone::open(parts.clone(), config.clone()) {
-        Err(nexus_kernel::Error::NotFound) if may_be_new(folder) => {
+        Err(nexus_kernel::Error::NotFound) if may_be_new(dir) => {
             let new = NewZone {
-                id: folder.identity().id,
+                id: dir.identity().id,
                 hash_seed: random_u64().map_err(|error| Error::io("read random numbers", error))?,
                 mode: ROOT_MODE,
                 uid: rustix::process::geteuid().as_raw(),
@@ -79,13 +78,13 @@ pub fn open_zone(folder: &DataDir, parts: ZoneParts, config: ZoneConfig) -> Resu
             LocalZone::create(parts, config, &new).map_err(failed)
         }
         Err(nexus_kernel::Error::NotFound) => {
-            Err(Error::Damaged { path: folder.path().to_owned(), problem: "the metastore has no root zone".to_owned() })
+            Err(Error::Damaged { path: dir.path().to_owned(), problem: "the metastore has no root zone".to_owned() })
         }
         other => other.map_err(failed),
     }
 }
 
-/// Whether what is missing is to be made.
-fn may_be_new(folder: &DataDir) -> bool {
-    !folder.is_finished() || folder.identity().is_ephemeral()
+/// Whether missing parts are created, and not reported as damage.
+fn may_be_new(dir: &DataDir) -> bool {
+    !dir.is_finished() || dir.identity().is_ephemeral()
 }

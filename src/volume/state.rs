@@ -1,4 +1,4 @@
-//! How an open volume is: what `status` tells of its zones, its content and its disk.
+//! [`VolumeState`]: the usage and health that `status` reports for an open volume.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -21,48 +21,48 @@ use super::zones::{ZoneManager, ZoneReport};
 /// a burst of writes takes time to upload.
 const UPLOAD_OVERDUE: Duration = Duration::from_secs(24 * 3600);
 
-/// How a volume is.
+/// The usage and health of a volume.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeState {
-    /// Its zones.
+    /// The open zones, including the root zone.
     pub zones: Vec<ZoneState>,
-    /// Its content.
+    /// The content of all zones.
     pub content: ContentState,
-    /// The disk below.
+    /// The space on the disk of the data directory.
     pub space: DiskSpace,
     /// The messages of the conditions that are errors.
     pub problems: Vec<String>,
     /// Everything that is wrong. Covers the members of zones only after `ZoneManager::probe_members`.
     pub conditions: Vec<Condition>,
-    /// The replicated zones, as the conditions saw them.
+    /// The reports of the replicated zones, from which their conditions were derived.
     pub zone_reports: Vec<ZoneReport>,
 }
 
-/// How a zone is.
+/// The usage of one zone.
 #[derive(Clone, Debug)]
 pub struct ZoneState {
-    /// Its place in the mount table.
+    /// Its index in the router.
     pub index: ZoneIndex,
-    /// What never changes.
+    /// Its immutable properties.
     pub info: ZoneInfo,
-    /// What it holds.
+    /// Its inode and byte counts.
     pub usage: Usage,
-    /// Its log and metastore.
+    /// The statistics of its WAL and metastore.
     pub stats: ZoneStats,
 }
 
-/// What content takes on disk.
+/// The amount of stored content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ContentState {
-    /// Segments that are not sealed yet.
+    /// Open segments.
     pub segments: u64,
-    /// Bytes that they take.
+    /// Bytes in open segments.
     pub segment_bytes: u64,
     /// Sealed blobs.
     pub blobs: u64,
-    /// Bytes in them.
+    /// Bytes in sealed blobs.
     pub blob_bytes: u64,
-    /// Bytes of both that files refer to.
+    /// Bytes in segments and blobs that files refer to.
     pub live_bytes: u64,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn collect(
         }
     }
     if let Err(error) = engine.wal.check() {
-        errors.push(format!("log: {error}"));
+        errors.push(format!("WAL: {error}"));
     }
     match engine.content.space() {
         Ok(space) => state.space = space,
@@ -97,7 +97,7 @@ pub(super) fn collect(
     let missing = [missing_blobs(engine), never_uploaded(engine, stores), lost_ranges(engine)];
     state.conditions.extend(missing.into_iter().flatten().map(|problem| Condition::new(ContentMissing, problem)));
     if engine.content.check_space(1).is_err() {
-        let problem = "the disk below is full, so writes are refused until there is space";
+        let problem = "the disk of the data directory is full, so writes are refused until space is freed";
         state.conditions.push(Condition::new(DiskFull, problem));
     }
     state.conditions.extend(store_conditions(stores, backups.remote()));
@@ -109,17 +109,16 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
     let mut conditions = Vec::new();
     let backup = backups.and_then(Backups::problem).map(str::to_owned).or_else(|| {
         let why = backups?.failure()?;
-        Some(format!("the metadata could not be backed up, which is retried: {why}"))
+        Some(format!("the metadata could not be backed up (retrying): {why}"))
     });
     conditions.extend(backup.map(|why| Condition::new(ConditionKind::BackupFailing, why).of_store(DEFAULT_STORE)));
     if let Some(store) = stores.lagging_for(UPLOAD_OVERDUE) {
         let meanwhile = match store == DEFAULT_STORE {
-            true => "the metadata is not backed up, and what was deleted takes up space in every store",
-            false => "that is lost if this disk is",
+            true => "the metadata is not backed up, and deleted content takes up space in every store",
+            false => "that content exists only on this disk",
         };
-        let message = format!(
-            "store {store} has not taken all that was written for it since yesterday: until it has, {meanwhile}"
-        );
+        let message =
+            format!("content has waited more than a day for store {store}: until it is uploaded, {meanwhile}");
         conditions.push(Condition::new(ConditionKind::StoreBehind, message).of_store(&store));
     } else if let Some(store) = stores.lagging_store() {
         let message = format!("content has waited more than a minute for store {store}, and is only on this disk");
@@ -130,8 +129,8 @@ fn store_conditions(stores: &StoreManager, backups: Option<&Backups>) -> Vec<Con
     for (name, traffic) in traffic.chain(stores.default_traffic().map(|traffic| (DEFAULT_STORE, traffic))) {
         if traffic.is_taken_over {
             let message = format!(
-                "store {name} was taken over by another copy of this volume: nothing more gets there from here. \
-                     Unmount it; if the other is gone for good, `nexus-fuse restore` brings back the newest backup"
+                "store {name} was taken over by another copy of this volume: this copy can no longer write to it. \
+                     Unmount it; if the other copy is gone for good, `nexus-fuse restore` brings back the newest backup"
             );
             conditions.push(Condition::new(ConditionKind::StoreFenced, message).of_store(name));
         }

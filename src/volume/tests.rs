@@ -1,4 +1,4 @@
-//! Tests of [`super`]: what an open volume keeps, and what it leaves behind.
+//! Tests of opening, closing and checking a volume.
 
 use nexus_kernel::fs::{Caller, FsOptions, OpenOptions};
 use nexus_kernel::{FileId, Zone};
@@ -31,12 +31,12 @@ fn a_closed_volume_can_be_opened_again_at_once_by_this_process() {
         write(&volume, b"file", &vec![round; 5000]);
         assert!(volume.state().problems.is_empty(), "{:?}", volume.state());
         volume.close().unwrap();
-        assert!(volume.fs().unlink(FileId::ROOT, b"file").is_err(), "a closed volume takes no changes");
+        assert!(volume.fs().unlink(FileId::ROOT, b"file").is_err(), "a closed volume accepts no changes");
     }
 }
 
 #[test]
-fn what_was_acknowledged_is_there_without_a_close() {
+fn acknowledged_writes_survive_without_a_close() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -68,15 +68,15 @@ fn a_volume_without_its_metastore_is_not_taken_for_a_new_one() {
     open(&config).close().unwrap();
     let root_meta = Layout::of(&config.data).root_meta;
     std::fs::remove_file(&root_meta).unwrap();
-    let folder = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
-    let error = Volume::open(folder, &config, FsOptions::default()).err().unwrap();
+    let data_dir = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
+    let error = Volume::open(data_dir, &config, FsOptions::default()).err().unwrap();
     assert!(matches!(&error, Error::Damaged { problem, .. } if problem.contains("root.redb is missing")), "{error}");
     assert!(!root_meta.exists());
 }
 
-/// Sharing was cut short after the zone had its place, and before what was there was gone.
+/// A share was interrupted after the zone was mounted, but before the directory's old contents were removed.
 #[test]
-fn what_a_zone_was_put_in_place_of_goes_at_the_next_start() {
+fn the_old_contents_of_a_shared_directory_are_removed_at_the_next_start() {
     use nexus_kernel::command::NewKind;
     use nexus_kernel::model::MountTarget;
     let dir = tempfile::tempdir().unwrap();
@@ -94,7 +94,7 @@ fn what_a_zone_was_put_in_place_of_goes_at_the_next_start() {
     volume.fs().reap_now().unwrap();
     assert_eq!(volume.engine.root.usage().unwrap().inodes, before - 1);
     assert!(volume.check(false).unwrap().findings.is_empty(), "{:?}", volume.check(false));
-    // Nothing is in the way of the directory any more.
+    // The directory is empty again.
     volume.fs().unmount_zone(FileId::ROOT, b"shared").unwrap();
     volume.fs().rmdir(FileId::ROOT, b"shared").unwrap();
 }

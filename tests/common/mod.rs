@@ -1,45 +1,41 @@
-//! What the tests across crates share: a whole node on a simulated disk, a model of a file
-//! tree, and random operations that are done to both.
+//! Shared test helpers: the whole storage stack on a simulated disk, a model of a file tree, and random operations that
+//! are applied to both.
 #![allow(dead_code, reason = "each test uses a part of it")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "helpers of tests, outside their functions"
+    reason = "test helpers fail by panicking"
 )]
 
 pub mod model;
 pub mod node;
 pub mod operation;
 
-/// SplitMix64: the same seed gives the same run on every machine.
-pub struct Random(u64);
+/// A seeded generator: the same seed gives the same run on every machine.
+pub struct Random(fastrand::Rng);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random(seed)
+        Random(fastrand::Rng::with_seed(seed))
     }
 
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.u64(..)
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.0.u64(..bound)
     }
 
     pub fn one_of<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
-        let count = choices.len() as u64;
-        if count == 0 { None } else { choices.get(self.below(count) as usize) }
+        self.0.choice(choices)
     }
 
     pub fn bytes(&mut self, len: u64) -> Vec<u8> {
-        let words = (0..len.div_ceil(8)).flat_map(|_| self.next().to_le_bytes());
-        words.take(len as usize).collect()
+        let mut bytes = vec![0; len as usize];
+        self.0.fill(&mut bytes);
+        bytes
     }
 }

@@ -1,4 +1,4 @@
-//! A file tree as a plain value, and what a file system shows, in the same terms.
+//! An in-memory model of a file tree, and a form in which it can be compared with a real file system.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,10 +9,10 @@ use nexus_kernel::fs::Caller;
 use nexus_kernel::model::FileKind;
 use nexus_kernel::{FileId, NexusFs, Result};
 
-/// Number of an inode in the model; the root is 0.
+/// The number of an inode in the model. The root is 0.
 pub type Id = usize;
 
-/// What one inode is.
+/// An inode's type and content.
 #[derive(Clone)]
 pub enum Kind {
     File(Arc<Vec<u8>>),
@@ -35,22 +35,22 @@ pub struct Model {
     pub next: Id,
 }
 
-/// What can be seen of one path.
+/// The observable state of one path.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
-pub struct Seen {
+pub struct Observed {
     pub kind: char,
     pub mode: u32,
-    /// Names of the inode; for a directory 0.
+    /// The link count; 0 for a directory.
     pub links: u32,
-    /// The first path, in order, of the same inode.
+    /// The inode's first path in sort order, which identifies hard links.
     pub first: String,
     pub len: u64,
     pub content: u64,
     pub xattrs: BTreeMap<String, Vec<u8>>,
 }
 
-/// Everything that can be seen, by path.
-pub type Tree = BTreeMap<String, Seen>;
+/// The observable state of every path.
+pub type Tree = BTreeMap<String, Observed>;
 
 impl Model {
     /// A tree with a root directory only.
@@ -62,28 +62,28 @@ impl Model {
     pub fn dir(&self, id: Id) -> &BTreeMap<String, Id> {
         match &self.inodes[&id].kind {
             Kind::Dir(names) => names,
-            Kind::File(_) | Kind::Symlink(_) => panic!("inode {id} is no directory"),
+            Kind::File(_) | Kind::Symlink(_) => panic!("inode {id} is not a directory"),
         }
     }
 
     pub fn dir_mut(&mut self, id: Id) -> &mut BTreeMap<String, Id> {
         match &mut self.inodes.get_mut(&id).unwrap().kind {
             Kind::Dir(names) => names,
-            Kind::File(_) | Kind::Symlink(_) => panic!("inode {id} is no directory"),
+            Kind::File(_) | Kind::Symlink(_) => panic!("inode {id} is not a directory"),
         }
     }
 
     pub fn content(&self, id: Id) -> &Arc<Vec<u8>> {
         match &self.inodes[&id].kind {
             Kind::File(bytes) => bytes,
-            Kind::Dir(_) | Kind::Symlink(_) => panic!("inode {id} is no file"),
+            Kind::Dir(_) | Kind::Symlink(_) => panic!("inode {id} is not a file"),
         }
     }
 
     pub fn content_mut(&mut self, id: Id) -> &mut Vec<u8> {
         match &mut self.inodes.get_mut(&id).unwrap().kind {
             Kind::File(bytes) => Arc::make_mut(bytes),
-            Kind::Dir(_) | Kind::Symlink(_) => panic!("inode {id} is no file"),
+            Kind::Dir(_) | Kind::Symlink(_) => panic!("inode {id} is not a file"),
         }
     }
 
@@ -105,7 +105,7 @@ impl Model {
         paths
     }
 
-    /// Forgets inodes that no path leads to.
+    /// Removes unreachable inodes.
     pub fn collect(&mut self) {
         let live: std::collections::BTreeSet<Id> = self.paths().into_iter().map(|(_, id)| id).collect();
         self.inodes.retain(|id, _| live.contains(id));
@@ -125,13 +125,13 @@ impl Model {
                 Kind::Dir(_) => ('d', 0, 0, 0),
                 Kind::Symlink(target) => ('l', links, target.len() as u64, hash(target.as_bytes())),
             };
-            (path, Seen { kind, mode: inode.mode, links, first, len, content, xattrs: inode.xattrs.clone() })
+            (path, Observed { kind, mode: inode.mode, links, first, len, content, xattrs: inode.xattrs.clone() })
         };
         paths.into_iter().map(entry).collect()
     }
 }
 
-/// What `fs` shows, and the node of each path. Reads every byte.
+/// Reads the whole tree of `fs`, including all content. Also returns the file id of each path.
 pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, FileId>)> {
     let mut nodes = BTreeMap::new();
     let mut work = vec![(String::new(), FileId::ROOT)];
@@ -163,7 +163,7 @@ pub fn tree_of(fs: &NexusFs) -> Result<(Tree, BTreeMap<String, FileId>)> {
             xattrs.insert(String::from_utf8_lossy(name).into_owned(), fs.getxattr(*node, name)?.to_vec());
         }
         let first = first[node].clone();
-        tree.insert(path.clone(), Seen { kind, mode: inode.mode, links, first, len, content, xattrs });
+        tree.insert(path.clone(), Observed { kind, mode: inode.mode, links, first, len, content, xattrs });
     }
     Ok((tree, nodes))
 }
@@ -187,12 +187,12 @@ fn names_in(fs: &NexusFs, dir: FileId) -> Result<Vec<(String, FileId)>> {
     }
 }
 
-/// One number for a tree.
-pub fn print(tree: &Tree) -> u64 {
+/// A hash of a tree.
+pub fn fingerprint(tree: &Tree) -> u64 {
     hash(tree)
 }
 
-/// What differs between two trees, a line each.
+/// Describes the differences between two trees, one per line.
 pub fn difference(expected: &Tree, found: &Tree) -> String {
     let paths: std::collections::BTreeSet<&String> = expected.keys().chain(found.keys()).collect();
     let lines = paths.into_iter().filter(|path| expected.get(*path) != found.get(*path));

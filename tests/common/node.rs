@@ -1,4 +1,4 @@
-//! A whole node, metastore, log, zone, content and syscalls, on a simulated disk.
+//! The whole storage stack (metastore, WAL, zone, content store and file system) on a simulated disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use nexus_kernel::ports::disk::Disk;
 use nexus_kernel::{Clock, Error, Metastore, NexusFs, ObjectStore, Result, Timestamp, Zone, ZoneIndex};
 use nexus_zone::{Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
-/// A clock that goes on by a millisecond each time it is read, and otherwise as tests say.
+/// A clock that advances by a millisecond on each read, and when a test advances it.
 #[derive(Default)]
 pub struct StepClock(AtomicI64);
 
@@ -30,8 +30,8 @@ impl Clock for StepClock {
     }
 }
 
-/// A node that does everything in the caller's thread, but for reaping. Sizes are so small
-/// that segments fill, logs roll over and memory tables drain all the time.
+/// A node that does everything on the caller's thread, except freeing unlinked inodes. Its sizes are so small that
+/// segments fill, the WAL rolls over and memtables flush constantly.
 pub struct Node {
     pub fs: NexusFs,
     pub zone: Arc<dyn Zone>,
@@ -40,7 +40,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the node on `disk`, making it if the disk is empty.
+    /// Opens the node on `disk`, or creates it if the disk is empty.
     pub fn open(disk: &SimDisk, clock: Arc<StepClock>) -> Result<Node> {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let root = Path::new("/data");
@@ -58,7 +58,7 @@ impl Node {
         let options = RedbOptions { cache_bytes: 1 << 20, verify_up_to_bytes: 0, reserve_bytes: 512 << 10 };
         let metastore = Arc::new(RedbMetastore::open_or_create(disk.clone(), &root.join("meta.redb"), options)?);
         let zone = open_zone(&disk, root, metastore, content.clone(), clock.clone())?;
-        content.attach(std::slice::from_ref(&zone))?;
+        content.recover(std::slice::from_ref(&zone))?;
         let options = FsOptions { caching_client: true, ..FsOptions::default() };
         let fs = NexusFs::with_zone(zone.clone(), content.clone(), options)?;
         let config = ReclaimConfig {
@@ -72,7 +72,7 @@ impl Node {
         Ok(Node { fs, zone, content, reclaimer })
     }
 
-    /// Holds metadata against itself and against content; answers what is damaged.
+    /// Runs a deep consistency check, and returns the damage that it finds.
     pub fn damage(&self) -> Result<Vec<String>> {
         let mut found = Vec::new();
         nexus_content::check(&*self.zone, &self.content, true, &mut |finding| {

@@ -1,5 +1,4 @@
-//! Operations on a file tree: made up at random so that they succeed, done to the model and
-//! to a file system.
+//! Random valid operations on a file tree, which are applied to the model and to a file system.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,12 +10,12 @@ use nexus_kernel::{FileId, NexusFs, Result};
 use super::Random;
 use super::model::{Id, Inode, Kind, Model};
 
-/// Longest file in bytes.
+/// The maximum file size in bytes.
 const MAX_FILE: u64 = 300_000;
 const MAX_DIRS: usize = 8;
 const NAMES: u64 = 12;
 
-/// One operation. Inodes are the model's.
+/// One operation. Inodes are identified by their numbers in the model.
 #[derive(Clone, Debug)]
 pub enum Operation {
     Create {
@@ -158,7 +157,7 @@ impl Operation {
                 let (id, new_parent) = (child?, *random.one_of(&dirs)?);
                 let new_name = format!("n{}", random.below(NAMES));
                 let target = model.dir(new_parent).get(&new_name).copied();
-                // Directories move within their parent only, so that no loop can come to be.
+                // Directories move only within their parent, so that no cycle can form.
                 let sound = |id: Id| !model.is_dir(id) || parent == new_parent;
                 let exchange = random.below(4) == 0;
                 let legal = match target {
@@ -201,7 +200,7 @@ impl Operation {
         }
     }
 
-    /// Does it to the model.
+    /// Applies the operation to the model.
     pub fn apply(&self, model: &mut Model) {
         let add = |model: &mut Model, parent: Id, name: &String, kind: Kind, mode: u32| {
             let id = model.next;
@@ -251,8 +250,7 @@ impl Operation {
         model.collect();
     }
 
-    /// Does it to `fs`; `nodes` holds the nodes of the model's inodes, and gets the new one,
-    /// which will be `next` in the model.
+    /// Runs the operation on `fs`. `nodes` maps the model's inodes to file ids; a new inode is added to it as `next`.
     pub fn run(&self, fs: &NexusFs, nodes: &mut BTreeMap<Id, FileId>, next: Id) -> Result<()> {
         let caller = Caller::ROOT;
         let at = |nodes: &BTreeMap<Id, FileId>, id: &Id| nodes[id];

@@ -52,7 +52,7 @@ pub fn path_from(typed: &Path, base: Option<&Path>) -> Result<PathBuf, String> {
 pub fn data_path(typed: &Path, base: Option<&Path>, environment: &Environment) -> Result<DataPath, String> {
     let cleaned = if typed.is_absolute() && cleaned(typed) != typed && typed.is_dir() { typed } else { cleaned(typed) };
     if cleaned.as_os_str().is_empty() {
-        return Err("the data folder has no name".to_owned());
+        return Err("the path of the data directory is empty".to_owned());
     }
     let meant = expand_home(cleaned, environment);
     let meant = meant.and_then(|path| absolute(&base.unwrap_or(Path::new("")).join(path)));

@@ -32,7 +32,7 @@ pub fn url_text(text: &str) -> Result<String, String> {
         None => return Ok(cleaned.to_owned()),
     };
     let scheme = match scheme.as_str() {
-        "file" => return folder_url(text, rest),
+        "file" => return directory_url(text, rest),
         "s3" | "s3a" | "s3n" => "s3",
         "gs" | "gcs" => "gs",
         "az" | "azure" => "az",
@@ -49,15 +49,15 @@ pub fn url_text(text: &str) -> Result<String, String> {
     Ok(format!("{scheme}://{rest}"))
 }
 
-/// The URL of the folder that `rest`, the part of `text` after `file:`, names.
-fn folder_url(text: &str, rest: &str) -> Result<String, String> {
+/// The URL of the directory that `rest`, the part of `text` after `file:`, names.
+fn directory_url(text: &str, rest: &str) -> Result<String, String> {
     let path = match rest.strip_prefix("//") {
         Some(after) if text.contains(':') => {
             after.strip_prefix("localhost").filter(|p| p.starts_with('/')).unwrap_or(after)
         }
         _ => rest,
     };
-    // Stores in folders whose names end in a blank keep working.
+    // Stores in directories whose names end in a blank keep working.
     let literal =
         text.strip_prefix("file://").filter(|literal| literal.starts_with('/') && Path::new(literal).is_dir());
     let path = expand_home(Path::new(literal.unwrap_or(path)), &Environment::of_process())?;
@@ -72,7 +72,9 @@ fn folder_url(text: &str, rest: &str) -> Result<String, String> {
 pub fn endpoint(text: &str) -> Result<String, String> {
     if text.contains('@') {
         // The text is not repeated: it may hold a password.
-        return Err("an address has no user and no password; credentials come from the environment or files".to_owned());
+        return Err(
+            "an endpoint must have no user and no password; credentials come from the environment or files".to_owned()
+        );
     }
     let invalid = |why: &str| format!("invalid endpoint {text:?}: {why}");
     let cleaned = clean(text);
@@ -101,7 +103,7 @@ pub fn endpoint(text: &str) -> Result<String, String> {
 pub fn region(text: &str) -> Result<String, String> {
     let name = clean(text);
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-        return Err(format!("{text:?} is no region: write it like eu-west-1"));
+        return Err(format!("invalid region {text:?}: expected a name such as eu-west-1"));
     }
     Ok(name.to_owned())
 }

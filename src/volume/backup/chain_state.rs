@@ -1,5 +1,5 @@
-//! What is remembered of backups while nobody has the volume open, so that the next one has only what changed: file
-//! `backup` of the data folder, which counts once. A crash leaves none, and the next backup has everything.
+//! The state of a backup chain, and the file that preserves it while the volume is closed, so that the next backup can
+//! be incremental. The saved state is valid for one start only: after a crash, the next backup is a full one.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,49 +11,58 @@ use nexus_kernel::{Error, Lsn, Metastore, Result, Table, Timestamp, model::keys}
 use nexus_zone::backup::Changes;
 use serde::{Deserialize, Serialize};
 
-/// Backups that build on each other.
+/// A full backup and the incremental backups that build on it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Chain {
-    /// The newest one, and when its state was taken.
+    /// The number of the newest backup, and the time of its state.
     pub newest: Option<(u64, Timestamp)>,
-    /// Bytes of the first one, which has everything.
+    /// The size of the full backup.
     pub full_bytes: u64,
-    /// Bytes of those after it.
-    pub more_bytes: u64,
-    /// How many those are.
-    pub more: u32,
-    /// Tells the small files in the newest one from others.
+    /// The total size of the incremental backups.
+    pub increments_bytes: u64,
+    /// The number of incremental backups.
+    pub increments: u32,
+    /// A hash of the configuration files in the newest backup.
     pub files: u64,
 }
 
-/// A chain ends when what was added to its first backup is as long as that, but not below this many bytes...
-const LEAST_MORE_BYTES: u64 = 1 << 20;
-/// ...or after so many backups; where the first one is long, after one for each so many bytes of it.
-const MOST_MORE: u64 = 500;
-const BYTES_FOR_MORE: u64 = 64 << 10;
+/// A chain ends when its incremental backups are larger than both its full backup and this.
+const MIN_INCREMENTS_BYTES: u64 = 1 << 20;
+/// A chain also ends after this many incremental backups, or after one per `FULL_BYTES_PER_INCREMENT` of the full
+/// backup if that is more.
+const MAX_INCREMENTS: u64 = 500;
+const FULL_BYTES_PER_INCREMENT: u64 = 64 << 10;
 
 impl Chain {
-    /// The number of the backup that the next one builds on; `None` if that is to have everything.
+    /// The number of the backup that the next one builds on; `None` if the next one must be full.
     pub fn base(&self) -> Option<u64> {
-        let most = MOST_MORE.max(self.full_bytes / BYTES_FOR_MORE);
-        let is_long = u64::from(self.more) >= most || self.more_bytes > self.full_bytes.max(LEAST_MORE_BYTES);
+        let most = MAX_INCREMENTS.max(self.full_bytes / FULL_BYTES_PER_INCREMENT);
+        let is_long =
+            u64::from(self.increments) >= most || self.increments_bytes > self.full_bytes.max(MIN_INCREMENTS_BYTES);
         self.newest.map(|(number, _)| number).filter(|_| !is_long)
     }
 
-    /// With one more, which builds on [`Chain::base`] if `is_more`, and of which `files` tells the small files.
-    pub fn with(self, newest: (u64, Timestamp), bytes: u64, files: u64, is_more: bool) -> Chain {
+    /// Returns the chain with one more backup. A full backup starts a new chain. `files` is the hash of its
+    /// configuration files.
+    pub fn with(self, newest: (u64, Timestamp), bytes: u64, files: u64, is_incremental: bool) -> Chain {
         let newest = Some(newest);
-        match is_more {
-            true => Chain { newest, files, more_bytes: self.more_bytes + bytes, more: self.more + 1, ..self },
+        match is_incremental {
+            true => Chain {
+                newest,
+                files,
+                increments_bytes: self.increments_bytes + bytes,
+                increments: self.increments + 1,
+                ..self
+            },
             false => Chain { newest, files, full_bytes: bytes, ..Chain::default() },
         }
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Remembered {
+struct SavedState {
     chain: Chain,
-    /// What the metastore had then.
+    /// The last LSN that the metastore had applied.
     applied: Option<Lsn>,
     changes: Vec<u8>,
 }
@@ -63,23 +72,25 @@ fn applied(metastore: &dyn Metastore) -> Result<Option<Lsn>> {
     value.map(|bytes| decode("applied", &bytes)).transpose()
 }
 
-/// The number of the last backup that this data folder knows of; 0 before the first one.
-pub fn last_known(path: &Path) -> Result<u64> {
+/// The number of the last backup that this data directory knows of; 0 before the first.
+pub fn last_number(path: &Path) -> Result<u64> {
     match fs::read_to_string(path) {
-        Ok(text) => text.trim().parse().map_err(|_| Error::Corrupt(format!("{} has no number in it", path.display()))),
+        Ok(text) => {
+            text.trim().parse().map_err(|_| Error::Corrupt(format!("{} does not contain a number", path.display())))
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(Error::from_io(format!("read {}", path.display()), &error)),
     }
 }
 
-/// Notes that number, durably, before the backup is stored: whoever finds a newer one there has an old copy of the
-/// folder.
-pub fn know_last(path: &Path, number: u64) -> Result<()> {
-    write_whole(path, format!("{number}\n").as_bytes())
+/// Durably records a backup's number, before the backup is stored. A data directory that finds a higher number in the
+/// store is therefore an outdated copy.
+pub fn record_last_number(path: &Path, number: u64) -> Result<()> {
+    write_atomically(path, format!("{number}\n").as_bytes())
 }
 
-/// Writes a file durably, whole or not at all.
-pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
+/// Writes a file atomically and durably.
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = path.with_extension("tmp");
     let write = || -> std::io::Result<()> {
         let mut file = File::create(&temporary)?;
@@ -91,13 +102,13 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<()> {
     write().map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
 }
 
-/// Writes it down; nothing changes after that.
-pub fn remember(path: &Path, metastore: &dyn Metastore, chain: Chain, changes: &Changes) -> Result<()> {
-    let remembered = Remembered { chain, applied: applied(metastore)?, changes: changes.encode()? };
-    write_whole(path, &encode(&remembered)?)
+/// Saves the chain and the changes since its newest backup. The metastore must not change afterwards.
+pub fn save_state(path: &Path, metastore: &dyn Metastore, chain: Chain, changes: &Changes) -> Result<()> {
+    let saved = SavedState { chain, applied: applied(metastore)?, changes: changes.encode()? };
+    write_atomically(path, &encode(&saved)?)
 }
 
-/// Forgets it, durably: the next backup has everything.
+/// Durably deletes the saved state, so that the next backup is a full one.
 pub fn forget(path: &Path) -> Result<()> {
     let removed = match fs::remove_file(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -107,19 +118,18 @@ pub fn forget(path: &Path) -> Result<()> {
     removed.map_err(|error| Error::from_io(format!("remove {}", path.display()), &error))
 }
 
-/// What was remembered, and is forgotten by this.
-pub fn recall(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
-    let remembered = look_up(path, metastore)?;
+/// Loads the saved state and deletes it.
+pub fn take_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
+    let saved = load_state(path, metastore)?;
     forget(path)?;
-    Ok(remembered)
+    Ok(saved)
 }
 
-/// What was remembered: the backups so far, and where the metastore has changed since. No backups, and everything, where
-/// that is not known, as after a crash: the metastore has more of the log then.
-pub fn look_up(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
-    let remembered: Option<Remembered> =
-        fs::read(path).ok().and_then(|bytes| decode("what is known of backups", &bytes).ok());
-    if let Some(Remembered { chain, applied: then, changes }) = remembered
+/// Loads the chain and the changes since its newest backup. Returns an empty chain and "everything changed" if there is
+/// no saved state, or if the metastore has applied more of the WAL since, as after a crash.
+pub fn load_state(path: &Path, metastore: &dyn Metastore) -> Result<(Chain, Changes)> {
+    let saved: Option<SavedState> = fs::read(path).ok().and_then(|bytes| decode("backup chain state", &bytes).ok());
+    if let Some(SavedState { chain, applied: then, changes }) = saved
         && then == applied(metastore)?
         && let Ok(changes) = Changes::decode(&changes)
     {

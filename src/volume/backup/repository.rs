@@ -1,4 +1,5 @@
-//! [`BackupRepository`]: where a volume's backups lie: in its first store, as blobs of writer 0, whose numbers are the backups'.
+//! [`BackupRepository`]: numbered metadata backups in an object store. Each is a blob of writer 0, whose id is the
+//! backup's number.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -9,76 +10,77 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nexus_drivers::object_store::Compression;
 use nexus_kernel::ports::object_store::BlobSource;
-use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result, block_on};
+use nexus_kernel::util::block_on::block_on;
+use nexus_kernel::{BlobId, Error, MetaRead, ObjectStore, Result};
 use nexus_zone::backup::{Changes, Header, read_header};
 
 use crate::config::Codec;
 
-/// Backups that are listed at a time.
-const LIST: usize = 1000;
-/// Bytes of a backup that are fetched at a time.
-const PIECE: u64 = 4 << 20;
-/// Metadata is full of what is alike.
-const CODING: Codec = Codec { compression: Compression::Zstd(3), key: None };
+/// Backups per list or delete request.
+const BATCH_SIZE: usize = 1000;
+/// Bytes of a backup per read request.
+const READ_BYTES: u64 = 4 << 20;
+/// Metadata compresses well.
+const CODEC: Codec = Codec { compression: Compression::Zstd(3), key: None };
 
-/// A volume's backups.
+/// The backups of one volume in one store.
 #[derive(Clone)]
 pub struct BackupRepository {
-    /// Lists them without a look at all content, where that is possible.
+    /// The store without the compression that is added here, so that backups can be listed without reading all objects.
     list: Arc<dyn ObjectStore>,
     objects: Arc<dyn ObjectStore>,
 }
 
 impl BackupRepository {
-    /// In `store`, which codes what it is given unless `is_plain`; then backups are compressed here.
+    /// A repository in `store`. If the store `is_plain`, backups are compressed here; otherwise its own codec applies.
     pub fn new(
         store: Arc<dyn ObjectStore>,
         is_plain: bool,
         scratch: &Path,
     ) -> std::result::Result<BackupRepository, String> {
-        let objects = if is_plain { CODING.wrap(store.clone(), None, scratch)? } else { store.clone() };
+        let objects = if is_plain { CODEC.wrap(store.clone(), None, scratch)? } else { store.clone() };
         Ok(BackupRepository { list: store, objects })
     }
 
-    /// Numbers of those that are there, in order.
+    /// The numbers of the backups, in ascending order.
     pub fn numbers(&self) -> Result<Vec<u64>> {
         numbers(&*self.list)
     }
 
-    /// Stores one, whole or not at all; answers its bytes. [`Error::Exists`] if the number is taken.
+    /// Stores a backup atomically and returns its size. Fails with [`Error::Exists`] if the number is taken.
     pub fn put(&self, number: u64, file: File) -> Result<u64> {
-        let len = file.metadata().map_err(|error| Error::from_io("look at a backup", &error))?.len();
-        block_on(self.objects.put(BlobId(number), &mut Written { file, len, at: 0 }))?;
+        let len = file.metadata().map_err(|error| Error::from_io("stat a backup", &error))?.len();
+        block_on(self.objects.put(BlobId(number), &mut BackupSource { file, len, at: 0 }))?;
         Ok(len)
     }
 
-    /// To be read from its first byte on.
+    /// Opens a backup for sequential reading.
     pub fn open(&self, number: u64) -> Result<impl Read> {
         let id = BlobId(number);
         let len = block_on(self.objects.head(id))?.len;
-        Ok(Stored { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new() })
+        Ok(BackupReader { objects: self.objects.clone(), id, len, at: 0, piece: Bytes::new() })
     }
 
-    /// Removes those before the first one of a chain.
-    pub fn forget_before(&self, number: u64) {
+    /// Deletes the backups before `number`, which starts a new chain.
+    pub fn delete_before(&self, number: u64) {
         let old = self.numbers().map(|all| all.into_iter().filter(|old| *old < number).collect::<Vec<_>>());
         if let Err(error) = old.and_then(|old| self.delete(&old)) {
-            tracing::warn!("old backups of the metadata stay for now: {error}");
+            tracing::warn!("cannot delete old metadata backups yet: {error}");
         }
     }
 
-    /// Removes some.
+    /// Deletes backups.
     pub fn delete(&self, numbers: &[u64]) -> Result<()> {
         let ids: Vec<BlobId> = numbers.iter().map(|number| BlobId(*number)).collect();
-        ids.chunks(LIST).try_for_each(|some| block_on(self.objects.delete_all(some)))
+        ids.chunks(BATCH_SIZE).try_for_each(|some| block_on(self.objects.delete_all(some)))
     }
 }
 
-/// Numbers of the backups in `store`, in order.
+/// The numbers of the backups in `store`, in ascending order.
 pub fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
     let (mut found, mut after) = (Vec::new(), BlobId::NONE);
     loop {
-        let page = block_on(store.list(after, LIST))?;
+        let page = block_on(store.list(after, BATCH_SIZE))?;
         found.extend(page.iter().filter(|line| line.id <= BlobId::BEFORE_CONTENT).map(|line| line.id.0));
         match page.last() {
             Some(last) if last.id <= BlobId::BEFORE_CONTENT => after = last.id,
@@ -87,14 +89,14 @@ pub fn numbers(store: &dyn ObjectStore) -> Result<Vec<u64>> {
     }
 }
 
-/// A backup on its way into the store.
-struct Written {
+/// A backup file that is being uploaded.
+struct BackupSource {
     file: File,
     len: u64,
     at: u64,
 }
 
-impl BlobSource for Written {
+impl BlobSource for BackupSource {
     fn len(&self) -> u64 {
         self.len
     }
@@ -108,8 +110,8 @@ impl BlobSource for Written {
     }
 }
 
-/// One that is read from the store.
-struct Stored {
+/// A backup that is being read from the store.
+struct BackupReader {
     objects: Arc<dyn ObjectStore>,
     id: BlobId,
     len: u64,
@@ -117,10 +119,10 @@ struct Stored {
     piece: Bytes,
 }
 
-impl Read for Stored {
+impl Read for BackupReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() && self.at < self.len {
-            let end = self.len.min(self.at + PIECE);
+            let end = self.len.min(self.at + READ_BYTES);
             self.piece = block_on(self.objects.get(self.id, self.at..end)).map_err(io::Error::other)?;
             self.at = end;
         }
@@ -130,7 +132,7 @@ impl Read for Stored {
     }
 }
 
-/// The backups that make up a state, the first one first, and the last one's header.
+/// Returns the numbers of the chain that ends with `newest`, oldest first, and the header of `newest`.
 pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Vec<u64>, Header)> {
     let header = read_header(&mut repository.open(newest)?)?;
     let (mut chain, mut base) = (vec![newest], header.base);
@@ -142,14 +144,14 @@ pub(crate) fn chain_of(repository: &BackupRepository, newest: u64) -> Result<(Ve
     Ok((chain, header))
 }
 
-/// Writes a backup into a file without a name, which has the one at `path` for a moment. Without a base it has everything.
+/// Writes a backup to an unlinked temporary file, which is briefly named `path`. Without a base, it is a full backup.
 pub(crate) fn write_file(path: &Path, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<File> {
     let make = || {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         std::fs::remove_file(path)?;
         Ok(file)
     };
-    let file = make().map_err(|error: std::io::Error| Error::from_io(format!("make {}", path.display()), &error))?;
+    let file = make().map_err(|error: std::io::Error| Error::from_io(format!("create {}", path.display()), &error))?;
     let mut out = BufWriter::new(&file);
     match header.base {
         Some(_) => nexus_zone::backup::write(&mut out, header, changes, state)?,

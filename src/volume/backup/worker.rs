@@ -1,4 +1,4 @@
-//! The threads that make backups.
+//! [`Worker`]: a backup thread, and the [`Stop`] signal that cancels it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// How long the end of a volume waits for a backup that is being made.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long dropping a worker waits for a backup in progress.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tells whoever waits that it is to stop.
+/// A cancellation signal, with an optional deadline.
 #[derive(Default)]
 pub struct Stop {
     is_on: Mutex<bool>,
@@ -19,12 +19,12 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// One that comes by itself.
+    /// A signal that fires after `time`.
     pub fn after(time: Duration) -> Stop {
         Stop { until: Some(Instant::now() + time), ..Stop::default() }
     }
 
-    /// Waits for so long, or until it is time to stop; answers whether it is.
+    /// Waits for `time`, or until the signal is raised. Returns whether the caller must stop.
     pub fn wait(&self, time: Duration) -> bool {
         let mut is_on = self.is_on.lock();
         let end = Instant::now() + time;
@@ -38,7 +38,7 @@ impl Stop {
     }
 }
 
-/// The thread, until this is dropped.
+/// A thread that is stopped on drop.
 pub struct Worker {
     stop: Arc<Stop>,
     is_done: Arc<AtomicBool>,
@@ -46,7 +46,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Has a thread do this until it is to stop.
+    /// Starts a thread that runs `work`, which must return once its signal fires.
     pub fn spawn(name: &str, work: impl FnOnce(&Stop) + Send + 'static) -> std::io::Result<Worker> {
         let (stop, is_done) = (Arc::<Stop>::default(), Arc::<AtomicBool>::default());
         let (stops, done) = (stop.clone(), is_done.clone());
@@ -61,15 +61,15 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.stop.now();
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + STOP_TIMEOUT;
         while !self.is_done.load(Ordering::Acquire) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // One that waits for a store that is silent ends with the process.
+        // A thread that is stuck on an unresponsive store is left to end with the process.
         if let Some(thread) = self.thread.take().filter(|_| self.is_done.load(Ordering::Acquire))
             && thread.join().is_err()
         {
-            tracing::error!("the thread that makes backups has panicked");
+            tracing::error!("a backup thread panicked");
         }
     }
 }

@@ -15,21 +15,21 @@ pub(crate) const FORMAT: &str = "FORMAT";
 pub(super) const FORMAT_NEW: &str = "FORMAT.new";
 const FORMAT_TITLE: &str = "nexus volume format ";
 
-/// What FORMAT says.
+/// The contents of the `FORMAT` file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// Random name of the volume.
+    /// The volume's random id.
     pub id: [u8; 16],
-    /// This writer's part of blob ids: 24 bits, never zero.
+    /// The writer id, which is part of every blob id that this volume allocates: 24 bits, never zero.
     pub writer: u32,
-    /// Where it keeps what.
+    /// The metadata and content drivers.
     pub drivers: Drivers,
-    /// Where in the cloud, if that is where its sealed content lies.
+    /// The default store, if it is outside the data directory.
     pub cloud: Option<StoreLocation>,
 }
 
 impl Identity {
-    /// Whether nothing of the volume outlives its daemon.
+    /// Whether the volume is lost when its process exits.
     pub fn is_ephemeral(&self) -> bool {
         self.drivers.are_ephemeral() || self.cloud.as_ref().is_some_and(|place| place.url.is_volatile())
     }
@@ -60,7 +60,7 @@ pub(super) fn format_text(identity: &Identity) -> String {
     text
 }
 
-/// An id as the 36 characters of a UUID.
+/// Formats an id as a 36-character UUID.
 pub fn id_text(id: &[u8; 16]) -> String {
     let mut text = String::with_capacity(36);
     for (place, byte) in id.iter().enumerate() {
@@ -87,7 +87,7 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
         let line = lines.next().and_then(|line| line.strip_prefix(name));
         line.and_then(|line| line.strip_prefix(' ')).ok_or_else(|| damaged(&format!("has no {name} line")))
     };
-    let id = parse_id(field("id")?).ok_or_else(|| damaged("has an id that is none"))?;
+    let id = parse_id(field("id")?).ok_or_else(|| damaged("has an invalid id"))?;
     let writer = field("writer")?
         .parse::<u32>()
         .ok()
@@ -96,16 +96,17 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
     let drivers = Drivers {
         metastore: field("metastore")?
             .parse()
-            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
+            .map_err(|problem: String| damaged(&format!("has an invalid driver: {problem}")))?,
         object_store: field("object_store")?
             .parse()
-            .map_err(|problem: String| damaged(&format!("names a driver: {problem}")))?,
+            .map_err(|problem: String| damaged(&format!("has an invalid driver: {problem}")))?,
     };
     let cloud = match drivers.object_store {
         ObjectStoreKind::Local | ObjectStoreKind::Memory => None,
         ObjectStoreKind::Cloud => {
-            let url =
-                field("store")?.parse().map_err(|problem: String| damaged(&format!("names a store: {problem}")))?;
+            let url = field("store")?
+                .parse()
+                .map_err(|problem: String| damaged(&format!("has an invalid store: {problem}")))?;
             let mut rest = lines.clone().peekable();
             let mut optional = |name: &str| {
                 let value = rest.peek().and_then(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned);
@@ -119,13 +120,13 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
             let given = [&endpoint, &region, &compression, &key];
             let taken = given.into_iter().filter(|value| value.is_some()).count();
             if let Some(endpoint) = &endpoint {
-                check_endpoint(endpoint).map_err(|problem| damaged(&format!("names an endpoint: {problem}")))?;
+                check_endpoint(endpoint).map_err(|problem| damaged(&format!("has a bad endpoint line: {problem}")))?;
             }
             for _ in 0..taken {
                 lines.next();
             }
-            let coding = parse_coding(compression.as_deref(), key.as_deref())
-                .map_err(|problem| damaged(&format!("names a coding: {problem}")))?;
+            let coding = parse_codec(compression.as_deref(), key.as_deref())
+                .map_err(|problem| damaged(&format!("has an invalid compression or key: {problem}")))?;
             Some(StoreLocation { coding, url, endpoint, region, credentials: None })
         }
     };
@@ -135,10 +136,10 @@ pub(crate) fn parse_format(path: &Path, text: &[u8]) -> Result<Identity> {
     Ok(Identity { id, writer, drivers, cloud })
 }
 
-/// How content is coded, from FORMAT's lines on it.
-fn parse_coding(compression: Option<&str>, key: Option<&str>) -> std::result::Result<Codec, String> {
+/// Parses the `compression` and `key` lines.
+fn parse_codec(compression: Option<&str>, key: Option<&str>) -> std::result::Result<Codec, String> {
     let key = key.map(|text| {
-        let (mark, source) = text.split_once(' ').ok_or("a key has a mark and a source")?;
+        let (mark, source) = text.split_once(' ').ok_or("expected a fingerprint and a key source")?;
         Ok::<_, String>(KeyUse { source: source.parse()?, mark: mark.to_owned() })
     });
     let compression = compression.map_or(Ok(Compression::None), parse_compression)?;

@@ -1,4 +1,4 @@
-//! [`Layout`]: the paths of what lies in a data folder. [`crate::data_dir`] tells what each is.
+//! [`Layout`]: the paths in a data directory. [`crate::data_dir`] describes each.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use nexus_kernel::StoreId;
 use super::format::FORMAT;
 use crate::error::{Error, Result};
 
-/// Places in a data folder.
+/// The paths in a data directory.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// The zone log.
+    /// The WAL.
     pub log: PathBuf,
     /// The metastore files.
     pub meta: PathBuf,
@@ -22,19 +22,19 @@ pub struct Layout {
     pub sums: PathBuf,
     /// Sealed blobs.
     pub blobs: PathBuf,
-    /// The folder itself.
+    /// The data directory itself.
     pub folder: PathBuf,
-    /// Parts of blobs in the cloud.
+    /// The cache of the default store.
     pub cache: PathBuf,
-    /// What the cloud was last told of this folder.
+    /// The claim (fencing token) that this directory last wrote to the default store.
     pub claim: PathBuf,
-    /// What is known of backups while the volume is closed.
+    /// The state of the backup chain, saved while the volume is closed.
     pub backup: PathBuf,
-    /// The number of the last backup that was made from here, or brought here.
+    /// The number of the last backup that was made from, or restored to, this directory.
     pub last_backup: PathBuf,
-    /// Copies of the metadata.
+    /// The local metadata backups.
     pub rescue: PathBuf,
-    /// Below which number blobs were sent before the volume was restored; there if it was.
+    /// Exists only in a restored volume, and holds the blob counter below which blobs predate the restore.
     pub restored: PathBuf,
     /// The control socket.
     pub socket: PathBuf,
@@ -43,7 +43,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The places of the volume at `path`.
+    /// The paths of the volume at `path`.
     pub fn of(path: &Path) -> Layout {
         let meta = path.join("meta");
         Layout {
@@ -70,24 +70,24 @@ impl Layout {
         self.rescue.join(FORMAT)
     }
 
-    /// Below which number blobs were sent before the volume was restored; 0 if it was not.
+    /// The blob counter below which blobs predate a restore; 0 if the volume was never restored.
     pub(crate) fn restored_below(&self) -> Result<u64> {
         match std::fs::read_to_string(&self.restored) {
             Ok(text) => text.trim().parse().map_err(|_| Error::Damaged {
                 path: self.folder.clone(),
-                problem: format!("{} has no number in it", self.restored.display()),
+                problem: format!("{} does not contain a number", self.restored.display()),
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(Error::io(format!("read {}", self.restored.display()), error)),
         }
     }
 
-    /// Parts of blobs in one of the stores.
+    /// The cache directory of a store.
     pub fn cache_of(&self, store: StoreId) -> PathBuf {
         if store == StoreId(0) { self.cache.clone() } else { self.folder.join(format!("cache.{store}")) }
     }
 
-    /// What one of the stores was last told of this folder.
+    /// The file with the claim that this directory last wrote to a store.
     pub fn claim_of(&self, store: StoreId) -> PathBuf {
         if store == StoreId(0) { self.claim.clone() } else { self.folder.join(format!("store.{store}.claim")) }
     }

@@ -1,28 +1,29 @@
-//! The data folder: what lies where in it, whose it is, and that only one process has it.
+//! [`DataDir`]: creates, identifies and locks a volume's data directory.
 //!
 //! ```text
-//! FORMAT        "nexus volume format 1", the volume's id, its writer id, its drivers and, if its
-//!               sealed content is in the cloud, where
-//! LOCK          flock(2)ed by the process that has the volume open; its pid and mounts
-//! log/          the zone log
+//! FORMAT        "nexus volume format 1", the volume id, the writer id, the drivers and the default store
+//! LOCK          locked with flock(2) by the process that has the volume open; holds its pid and mount points
+//! log/          the WAL
 //! meta/         a redb file for each zone
 //! segments/     content that is being written
 //! sums/         checksums of sealed content
-//! blobs/        sealed content
-//! cache/        sealed content from the cloud
-//! store.claim   what this folder last said to the cloud
-//! stores        stores beside the one that the volume was made with; see [`crate::stores`]
-//! cache.N       sealed content from store N, and store.N.claim what it was last told
-//! backup        what is known of backups of the metadata while nobody has the volume open
-//! backup.last   number of the last one that this folder made, or was about to make
-//! restored      which blobs were sent before the volume was restored from one, if it was
-//! control.sock  where the command line talks to the daemon
-//! daemon.log    what the daemon has to say, and daemon.log.1 before it
+//! blobs/        sealed content, if the default store is local
+//! cache/        the cache of the default store, if it is remote
+//! store.claim   the claim (fencing token) last written to the default store
+//! stores        the list of added stores; see `StoreList`
+//! cache.N       the cache of store N; store.N.claim is its claim
+//! backup        the state of the backup chain, saved while the volume is closed
+//! backup.last   the number of the last backup that was started from this directory
+//! rescue/       local metadata backups, and a copy of FORMAT
+//! restored      in a restored volume, the blob counter below which blobs predate the restore
+//! zones/        this node's membership in replicated zones
+//! mirror/       copies of other members' content
+//! control.sock  the socket on which the daemon takes commands
+//! daemon.log    the daemon's log; daemon.log.1 is the previous one
 //! ```
 //!
-//! `FORMAT.new` stands in for `FORMAT` from the first moment of a volume's making until all
-//! of it is durable: a making that was cut short is taken up again, and a volume that has
-//! lost its log is never taken for a new one.
+//! While a volume is being created, `FORMAT` is called `FORMAT.new`, until everything else is durable. An interrupted
+//! creation is therefore resumed, and a volume that has lost its WAL is never mistaken for a new one.
 
 mod format;
 mod layout;
@@ -44,35 +45,35 @@ use crate::config::{Drivers, ObjectStoreKind, StoreLocation};
 use crate::error::{Error, Result};
 
 const LOCK: &str = "LOCK";
-/// Longest FORMAT or LOCK that is read.
+/// The maximum size of `FORMAT` and `LOCK`.
 const MAX_TEXT_BYTES: u64 = 64 << 10;
-/// How often, and how long apart, a lock is tried that nobody living claims.
+/// Retries, and the delay between them, for a lock whose holder is not known to be alive.
 const LOCK_TRIES: u32 = 40;
-const LOCK_PAUSE: Duration = Duration::from_millis(25);
-/// Names that a folder may have and still count as empty.
-const NOT_CONTENT: [&str; 6] = [LOCK, "control.sock", "daemon.log", "daemon.log.1", "lost+found", "FORMAT.tmp"];
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Entries that a directory may have and still count as empty.
+const IGNORED_ENTRIES: [&str; 6] = [LOCK, "control.sock", "daemon.log", "daemon.log.1", "lost+found", "FORMAT.tmp"];
 
-/// What stands at a path, found out without changing anything.
+/// What [`DataDir::inspect`] found at a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// Nothing, or an empty folder.
+    /// Nothing, or an empty directory.
     Nothing,
-    /// A volume whose making was cut short.
+    /// A volume whose creation was interrupted.
     Unfinished(Identity),
-    /// A volume.
+    /// A complete volume.
     Volume(Identity),
 }
 
-/// Who has a volume open.
+/// The process that has a volume open.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Holder {
-    /// The process, if it got as far as saying so.
+    /// Its id, if it has recorded it yet.
     pub pid: Option<u32>,
-    /// Where the volume is mounted.
+    /// The volume's mount points.
     pub mounts: Vec<PathBuf>,
 }
 
-/// A data folder that this process has locked. Dropping it lets go of the lock.
+/// A data directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -82,12 +83,12 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Looks at what stands at `path`, and changes nothing.
+    /// Determines what is at `path`, without changing anything.
     pub fn inspect(path: &Path) -> Result<Found> {
         let entries = match fs::read_dir(path) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
-            Err(error) => return Err(Error::io(format!("read the data folder {}", path.display()), error)),
+            Err(error) => return Err(Error::io(format!("read the data directory {}", path.display()), error)),
         };
         if let Some(text) = read_text(&path.join(FORMAT))? {
             return Ok(Found::Volume(parse_format(path, &text)?));
@@ -100,14 +101,14 @@ impl DataDir {
         }
         for entry in entries {
             let name = entry.map_err(|error| Error::io(format!("read {}", path.display()), error))?.file_name();
-            if !NOT_CONTENT.iter().any(|known| name == *known) {
+            if !IGNORED_ENTRIES.iter().any(|known| name == *known) {
                 return Err(Error::NotAVolume { path: path.to_owned(), found: name.to_string_lossy().into_owned() });
             }
         }
         Ok(Found::Nothing)
     }
 
-    /// Locks the volume at `path`, which must be there.
+    /// Locks the volume at `path`, which must exist.
     pub fn open(path: &Path) -> Result<DataDir> {
         match Self::inspect(path)? {
             Found::Nothing => Err(Error::NoVolume(path.to_owned())),
@@ -119,19 +120,19 @@ impl DataDir {
     /// default store of a new volume; an existing volume has recorded its own, so it may be omitted.
     pub fn open_or_create(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<DataDir> {
         check_drivers(path, &Self::inspect(path)?, drivers, cloud.as_ref())?;
-        make_folders(path)?;
+        create_directories(path)?;
         Self::lock(path, drivers, cloud)
     }
 
-    /// Begins to make the volume that `identity` is in the empty folder `path`, and locks it.
+    /// Starts creating a volume with a given identity in the empty directory `path`, and locks it.
     #[cfg(feature = "cloud")]
-    pub(crate) fn make_as(path: &Path, identity: Identity) -> Result<DataDir> {
-        let identity = begin_as(path, identity)?;
+    pub(crate) fn create_as(path: &Path, identity: Identity) -> Result<DataDir> {
+        let identity = begin_creation_as(path, identity)?;
         Self::lock(path, identity.drivers, identity.cloud)
     }
 
     fn lock(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<DataDir> {
-        let path = fs::canonicalize(path).map_err(|error| Error::io(format!("reach {}", path.display()), error))?;
+        let path = fs::canonicalize(path).map_err(|error| Error::io(format!("resolve {}", path.display()), error))?;
         let lock_path = path.join(LOCK);
         let lock = OpenOptions::new()
             .read(true)
@@ -141,26 +142,26 @@ impl DataDir {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|error| Error::io(format!("open {}", lock_path.display()), error))?;
-        take(&lock, &lock_path, &path)?;
-        // Again, now that nobody else can be making it.
+        acquire_lock(&lock, &lock_path, &path)?;
+        // Inspect again under the lock, since another process may have created the volume meanwhile.
         let found = Self::inspect(&path)?;
         check_drivers(&path, &found, drivers, cloud.as_ref())?;
         let (identity, finished) = match found {
             Found::Volume(identity) => (identity, true),
             Found::Unfinished(identity) => (identity, false),
-            Found::Nothing => (begin(&path, drivers, cloud)?, false),
+            Found::Nothing => (begin_creation(&path, drivers, cloud)?, false),
         };
-        let folder = DataDir { path, lock, identity, finished };
-        folder.record_mounts(&[])?;
-        Ok(folder)
+        let dir = DataDir { path, lock, identity, finished };
+        dir.record_mounts(&[])?;
+        Ok(dir)
     }
 
-    /// Whether everything in the volume has been there before: what is missing is damage.
+    /// Whether the volume's creation is complete. From then on, a missing file is damage.
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// Makes a volume of what was begun; everything in it must be durable.
+    /// Marks the volume's creation as complete. Everything in the directory must be durable.
     pub fn finish(&mut self) -> Result<()> {
         if !self.finished {
             let what = || format!("finish the volume in {}", self.path.display());
@@ -171,7 +172,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Tells others who has the volume, and where it is mounted.
+    /// Records this process and the volume's mount points in the lock file, where other processes can read them.
     pub fn record_mounts(&self, mounts: &[PathBuf]) -> Result<()> {
         let mut text = format!("pid {}\n", std::process::id()).into_bytes();
         for mount in mounts {
@@ -202,12 +203,12 @@ impl DataDir {
         }
     }
 
-    /// The folder, as an absolute path without symlinks.
+    /// The absolute path of the directory, with symlinks resolved.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Who this volume is.
+    /// The volume's id and drivers.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -215,7 +216,7 @@ impl DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // What LOCK says is only a hint to others; the lock itself goes with the descriptor.
+        // The content of LOCK is only advisory. Closing the descriptor releases the lock itself.
         let _ = self.lock.set_len(0);
     }
 }
@@ -228,12 +229,12 @@ pub fn has_zones(path: &Path) -> bool {
 fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&StoreLocation>) -> Result<()> {
     let (Found::Volume(identity) | Found::Unfinished(identity)) = found else { return Ok(()) };
     let same = match (&identity.cloud, cloud) {
-        // Nobody has to say again where it is.
+        // The store need not be named again.
         (Some(_), None) => {
             identity.drivers.metastore == wanted.metastore && wanted.object_store != ObjectStoreKind::Memory
         }
-        (Some(made), Some(wanted_place)) => {
-            identity.drivers.metastore == wanted.metastore && made.url == wanted_place.url
+        (Some(made), Some(wanted_location)) => {
+            identity.drivers.metastore == wanted.metastore && made.url == wanted_location.url
         }
         (None, Some(_)) => false,
         (None, None) => identity.drivers == wanted,
@@ -242,7 +243,7 @@ fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&Sto
         return Ok(());
     }
     let text = |drivers: Drivers, cloud: Option<&StoreLocation>| match cloud {
-        Some(place) => format!("metastore {} and store {}", drivers.metastore, place.url),
+        Some(location) => format!("metastore {} and store {}", drivers.metastore, location.url),
         None => drivers.to_string(),
     };
     Err(Error::OtherDrivers {
@@ -252,9 +253,9 @@ fn check_drivers(path: &Path, found: &Found, wanted: Drivers, cloud: Option<&Sto
     })
 }
 
-/// Locks, or tells who has the lock. Somebody who only asks for the holder has it for a
-/// moment too, so a lock whose holder is not known to live is tried again for a while.
-fn take(lock: &File, lock_path: &Path, path: &Path) -> Result<()> {
+/// Takes the lock, or reports its holder. [`DataDir::holder`] also takes the lock briefly, so this retries for a while
+/// unless the holder is known to be alive.
+fn acquire_lock(lock: &File, lock_path: &Path, path: &Path) -> Result<()> {
     let mut tries = 0;
     loop {
         match lock.try_lock() {
@@ -266,43 +267,44 @@ fn take(lock: &File, lock_path: &Path, path: &Path) -> Result<()> {
                 if alive || tries > LOCK_TRIES {
                     return Err(Error::InUse { path: path.to_owned(), pid: holder.pid, mounts: holder.mounts });
                 }
-                std::thread::sleep(LOCK_PAUSE);
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             Err(TryLockError::Error(error)) => return Err(Error::io(format!("lock {}", lock_path.display()), error)),
         }
     }
 }
 
-/// Makes the folder, for its owner only, and those above it.
-fn make_folders(path: &Path) -> Result<()> {
+/// Creates the directory with mode 0700, and its missing parents.
+fn create_directories(path: &Path) -> Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    if let Some(above) = path.parent().filter(|above| !above.as_os_str().is_empty()) {
-        fs::create_dir_all(above).map_err(|error| Error::io(format!("make the folder {}", above.display()), error))?;
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        fs::create_dir_all(parent)
+            .map_err(|error| Error::io(format!("create the directory {}", parent.display()), error))?;
     }
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
-        Err(error) => Err(Error::io(format!("make the data folder {}", path.display()), error)),
+        Err(error) => Err(Error::io(format!("create the data directory {}", path.display()), error)),
     }
 }
 
-/// Writes FORMAT.new for a new volume, durably.
-fn begin(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<Identity> {
+/// Chooses an identity for a new volume, and durably writes it to `FORMAT.new`.
+fn begin_creation(path: &Path, drivers: Drivers, cloud: Option<StoreLocation>) -> Result<Identity> {
     let make = || -> io::Result<Identity> {
         let id = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
         let writer = (random_u64()? as u32 & 0x00ff_ffff).max(1);
         Ok(Identity { id: id.to_be_bytes(), writer, drivers, cloud })
     };
-    begin_as(path, make().map_err(|error| Error::io("read random numbers", error))?)
+    begin_creation_as(path, make().map_err(|error| Error::io("read random numbers", error))?)
 }
 
-/// The same for one that has an identity.
-fn begin_as(path: &Path, identity: Identity) -> Result<Identity> {
-    let what = || format!("begin a volume in {}", path.display());
+/// Durably writes `identity` to `FORMAT.new`.
+fn begin_creation_as(path: &Path, identity: Identity) -> Result<Identity> {
+    let what = || format!("create a volume in {}", path.display());
     let write = move || -> io::Result<Identity> {
-        // The folder may have been there, open to others.
+        // The directory may have existed with wider permissions.
         fs::set_permissions(path, Permissions::from_mode(0o700))?;
         let temporary = path.join("FORMAT.tmp");
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
@@ -310,16 +312,16 @@ fn begin_as(path: &Path, identity: Identity) -> Result<Identity> {
         file.sync_all()?;
         fs::rename(&temporary, path.join(FORMAT_NEW))?;
         sync_dir(path)?;
-        // The folder's own name must not be lost either.
-        if let Some(above) = path.parent() {
-            sync_dir(above)?;
+        // The directory's own entry must be durable too.
+        if let Some(parent) = path.parent() {
+            sync_dir(parent)?;
         }
         Ok(identity)
     };
     write().map_err(|error| Error::io(what(), error))
 }
 
-/// A random number, from the system.
+/// A random number from the operating system.
 pub(crate) fn random_u64() -> io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -330,7 +332,7 @@ fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// A small file's bytes; `None` if it is not there.
+/// Reads a small file; `None` if it does not exist.
 fn read_text(path: &Path) -> Result<Option<Vec<u8>>> {
     let read = || -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -356,7 +358,7 @@ fn parse_holder(text: &[u8]) -> Holder {
     holder
 }
 
-/// Undoes `escape_ascii`, for the escapes that a path can hold.
+/// Reverses `escape_ascii`, for the escapes that a path can contain.
 fn unescape(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;

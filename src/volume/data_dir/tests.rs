@@ -1,19 +1,21 @@
-//! Tests of [`super`]: making, locking, refusing.
+//! Tests of creating, locking and refusing data directories.
+
+use proptest::prelude::*;
 
 use super::*;
 use crate::config::MetastoreKind;
 
 #[test]
-fn a_volume_is_made_finished_and_found_again() {
+fn a_volume_is_created_finished_and_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a/b");
     assert_eq!(DataDir::inspect(&path).unwrap(), Found::Nothing);
-    let mut folder = DataDir::open_or_create(&path, Drivers::default(), None).unwrap();
-    let identity = folder.identity().clone();
-    assert!(!folder.is_finished());
+    let mut data_dir = DataDir::open_or_create(&path, Drivers::default(), None).unwrap();
+    let identity = data_dir.identity().clone();
+    assert!(!data_dir.is_finished());
     assert_eq!(DataDir::inspect(&path).unwrap(), Found::Unfinished(identity.clone()));
-    folder.finish().unwrap();
-    drop(folder);
+    data_dir.finish().unwrap();
+    drop(data_dir);
     assert_eq!(DataDir::inspect(&path).unwrap(), Found::Volume(identity.clone()));
     let again = DataDir::open(&path).unwrap();
     assert!(again.is_finished());
@@ -22,7 +24,7 @@ fn a_volume_is_made_finished_and_found_again() {
 }
 
 #[test]
-fn a_making_that_was_cut_short_keeps_its_identity() {
+fn an_interrupted_creation_keeps_its_identity() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
     let first = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap().identity().clone();
@@ -33,11 +35,11 @@ fn a_making_that_was_cut_short_keeps_its_identity() {
 }
 
 #[test]
-fn a_second_opener_is_told_who_has_it() {
+fn a_second_open_reports_the_lock_holder() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
+    let data_dir = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
     let mount = PathBuf::from(OsString::from_vec(b"/mnt/a\nb\\ \xff".to_vec()));
-    folder.record_mounts(std::slice::from_ref(&mount)).unwrap();
+    data_dir.record_mounts(std::slice::from_ref(&mount)).unwrap();
     match DataDir::open_or_create(dir.path(), Drivers::default(), None) {
         Err(Error::InUse { pid, mounts, .. }) => {
             assert_eq!(pid, Some(std::process::id()));
@@ -47,12 +49,12 @@ fn a_second_opener_is_told_who_has_it() {
     }
     let holder = DataDir::holder(dir.path()).unwrap().unwrap();
     assert_eq!(holder.mounts, vec![mount]);
-    drop(folder);
+    drop(data_dir);
     assert_eq!(DataDir::holder(dir.path()).unwrap(), None);
 }
 
 #[test]
-fn a_folder_of_other_things_is_refused_and_left_alone() {
+fn a_directory_with_other_files_is_refused_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("letter.txt"), "dear").unwrap();
     let error = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap_err();
@@ -67,11 +69,11 @@ fn other_versions_and_damage_are_refused_and_left_alone() {
         ("newer", good.replace("format 1", "format 2"), "volume format \"2\""),
         ("no number", good.replace("format 1", "format one"), "volume format \"one\""),
         ("empty", String::new(), "does not begin"),
-        ("cut in the id", good.get(..40).unwrap().to_owned(), "an id that is none"),
+        ("cut in the id", good.get(..40).unwrap().to_owned(), "an invalid id"),
         ("cut after the id", good.get(..63).unwrap().to_owned(), "no writer line"),
         ("cut at the end", good.trim_end().to_owned(), "does not end"),
         ("writer too large", good.replace("writer 9", "writer 16777216"), "writer id out of range"),
-        ("unknown driver", good.replace("redb", "sled"), "\"sled\" is no metastore"),
+        ("unknown driver", good.replace("redb", "sled"), "unknown metastore \"sled\""),
         ("more", format!("{good}more\n"), "does not end"),
     ];
     for (case, text, expected) in cases {
@@ -85,12 +87,12 @@ fn other_versions_and_damage_are_refused_and_left_alone() {
 }
 
 #[test]
-fn a_volume_keeps_the_drivers_it_was_made_with() {
+fn a_volume_keeps_the_drivers_it_was_created_with() {
     let dir = tempfile::tempdir().unwrap();
     drop(DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap());
     let memory = Drivers { metastore: MetastoreKind::Memory, ..Drivers::default() };
     let error = DataDir::open_or_create(dir.path(), memory, None).unwrap_err().to_string();
-    assert!(error.contains("made with metastore redb") && error.contains("not metastore memory"), "{error}");
+    assert!(error.contains("created with metastore redb") && error.contains("not metastore memory"), "{error}");
     assert_eq!(DataDir::open(dir.path()).unwrap().identity().drivers, Drivers::default());
 }
 
@@ -103,10 +105,10 @@ fn opening_needs_a_volume() {
 }
 
 #[test]
-fn a_volume_knows_where_in_the_cloud_its_content_is() {
+fn a_volume_records_its_default_store() {
     let key = crate::config::KeyUse { source: "command:pass show x".parse().unwrap(), mark: "00ff".to_owned() };
     let coding = crate::config::Codec { compression: crate::config::Compression::Zstd(3), key: Some(key) };
-    let place = |url: &str| StoreLocation {
+    let location = |url: &str| StoreLocation {
         coding: Default::default(),
         url: url.parse().unwrap(),
         endpoint: Some("http://127.0.0.1:9000".to_owned()),
@@ -114,20 +116,20 @@ fn a_volume_knows_where_in_the_cloud_its_content_is() {
         credentials: None,
     };
     let cloud = Drivers { object_store: ObjectStoreKind::Cloud, ..Drivers::default() };
-    for place in [
-        place("s3://b/p"),
-        StoreLocation { endpoint: None, ..place("gs://b") },
-        StoreLocation { coding: coding.clone(), ..place("s3://b/coded") },
-        StoreLocation { endpoint: None, region: None, coding, ..place("s3://b/coded") },
-        StoreLocation { region: None, ..place("az://b/x/y") },
+    for location in [
+        location("s3://b/p"),
+        StoreLocation { endpoint: None, ..location("gs://b") },
+        StoreLocation { coding: coding.clone(), ..location("s3://b/coded") },
+        StoreLocation { endpoint: None, region: None, coding, ..location("s3://b/coded") },
+        StoreLocation { region: None, ..location("az://b/x/y") },
     ] {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::open_or_create(dir.path(), cloud, Some(place.clone())).unwrap());
-        // Nobody has to say it again, but nobody may say something else.
+        drop(DataDir::open_or_create(dir.path(), cloud, Some(location.clone())).unwrap());
+        // The store may be omitted, but a different one is refused.
         let again = DataDir::open_or_create(dir.path(), Drivers::default(), None).unwrap();
-        assert_eq!(again.identity().cloud.as_ref(), Some(&place));
+        assert_eq!(again.identity().cloud.as_ref(), Some(&location));
         drop(again);
-        let other = StoreLocation { url: "s3://other".parse().unwrap(), ..place };
+        let other = StoreLocation { url: "s3://other".parse().unwrap(), ..location };
         let refused = DataDir::open_or_create(dir.path(), cloud, Some(other)).unwrap_err().to_string();
         assert!(refused.contains("s3://other") && refused.contains("leave the drivers"), "{refused}");
         let memory = Drivers { object_store: ObjectStoreKind::Memory, ..Drivers::default() };
@@ -135,11 +137,11 @@ fn a_volume_knows_where_in_the_cloud_its_content_is() {
     }
     let local = tempfile::tempdir().unwrap();
     drop(DataDir::open_or_create(local.path(), Drivers::default(), None).unwrap());
-    assert!(DataDir::open_or_create(local.path(), cloud, Some(place("s3://b"))).is_err());
+    assert!(DataDir::open_or_create(local.path(), cloud, Some(location("s3://b"))).is_err());
 }
 
 #[test]
-fn a_damaged_place_in_the_cloud_is_refused() {
+fn a_damaged_store_location_is_refused() {
     let path = Path::new("/v");
     let good = "nexus volume format 1\nid 07070707-0707-0707-0707-070707070707\nwriter 9\nmetastore redb\n\
                 object_store cloud\nstore s3://b/p\nregion x\n";
@@ -152,5 +154,22 @@ fn a_damaged_place_in_the_cloud_is_refused() {
         good.replace("object_store cloud", "object_store local"),
     ] {
         assert!(matches!(parse_format(path, bad.as_bytes()), Err(Error::Damaged { .. })), "{bad}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn format_round_trips_and_no_prefix_of_it_parses(id: [u8; 16], writer in 1..1u32 << 24, cut: prop::sample::Index) {
+        let identity = Identity { id, writer, drivers: Drivers::default(), cloud: None };
+        let text = format_text(&identity).into_bytes();
+        prop_assert_eq!(parse_format(Path::new("/v"), &text).unwrap(), identity);
+        prop_assert!(parse_format(Path::new("/v"), &text[..cut.index(text.len())]).is_err());
+    }
+
+    #[test]
+    fn any_mount_path_survives_escaping(path: Vec<u8>) {
+        prop_assert_eq!(unescape(&path.escape_ascii().collect::<Vec<_>>()), path);
     }
 }

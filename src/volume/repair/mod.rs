@@ -1,5 +1,5 @@
-//! Repairing a volume that no daemon has open: a copy of the metastore first, then what
-//! [`nexus_content::plan_repair`] says, in one commit, with a line for each thing in `repair.log`.
+//! Repairs a volume that is not open. The metastore is copied first, each repair is recorded in `repair.log`, and the
+//! plan from [`nexus_content::plan_repair`] is applied in one commit.
 
 mod check;
 
@@ -14,75 +14,75 @@ use nexus_kernel::ports::metastore::{Durability, WriteBatch};
 use nexus_zone::Truncation;
 
 pub use self::check::offline;
-use super::backup::chain_state::{self, write_whole};
+use super::backup::chain_state::{self, write_atomically};
 use super::backup::local::{self, Damage};
 use super::check::CheckReport;
 use super::data_dir::{DataDir, FORMAT, Layout, has_zones, parse_format};
-use super::recovery::{self, Purpose, free_name};
+use super::recovery::{self, Purpose, unused_name};
 use crate::config::{Config, MetastoreKind};
 use crate::error::{Error, Result};
 
-/// Name, in the data folder, of the file that tells what repairs did.
+/// The file in the data directory that records repairs.
 pub const LOG: &str = "repair.log";
 
-/// What is said of a repair that has to be made before more is known.
-const MORE: &str = "; what else there is to repair is known after that";
+/// Appended, in a dry run, to a repair that must be made before the rest can be planned.
+const MORE_TO_COME: &str = "; further repairs can be planned only after that";
 
 /// What a repair did, or would do.
 #[derive(Clone, Debug, Default)]
 pub struct RepairReport {
-    /// A sentence for each thing that was put right.
+    /// One sentence for each repair.
     pub repairs: Vec<String>,
-    /// Paths of files that have lost bytes; reading those gives EIO.
+    /// The paths of files that have lost content. Reading the lost ranges fails with EIO.
     pub lossy: Vec<String>,
-    /// The copy of the metastore as it was before, which is not there if it was missing; `None` if nothing was changed.
+    /// The path of the copy of the metastore from before the repair; `None` if nothing was changed. The copy does not
+    /// exist if the metastore was missing.
     pub backup: Option<PathBuf>,
 }
 
-/// What would be done for the volume at `config.data`. Changes nothing.
+/// Reports what [`repair`] would do to the volume at `config.data`, without changing anything.
 pub fn dry_run(config: &Config) -> Result<RepairReport> {
     if let Some((line, _)) = lost_format(&config.data) {
-        return Ok(RepairReport { repairs: vec![line + MORE], ..RepairReport::default() });
+        return Ok(RepairReport { repairs: vec![line + MORE_TO_COME], ..RepairReport::default() });
     }
-    let folder = folder_of(config)?;
-    if let Some(damage) = damage(&folder)? {
-        return Ok(RepairReport { repairs: vec![rebuilt(&damage) + MORE], ..RepairReport::default() });
+    let dir = open_data_dir(config)?;
+    if let Some(damage) = damage(&dir)? {
+        return Ok(RepairReport { repairs: vec![describe_rebuild(&damage) + MORE_TO_COME], ..RepairReport::default() });
     }
-    let plan = repair_metadata(&folder, config, None)?;
+    let plan = repair_metadata(&dir, config, None)?;
     Ok(RepairReport { repairs: plan.repairs, lossy: plan.lossy, backup: None })
 }
 
-/// Repairs the volume at `config.data`, and checks it again; `deep` as in [`crate::check::offline`].
-/// [`Error::Damaged`] if it can't even be opened for that; a store that does not answer is an error,
-/// too, before anything is changed.
+/// Repairs the volume at `config.data`, then checks it; `deep` is as for [`offline`]. Returns [`Error::Damaged`] if the
+/// volume cannot even be opened for repair. An unreachable store is also an error, returned before anything is changed.
 pub fn repair(config: &Config, deep: bool) -> Result<(RepairReport, CheckReport)> {
     let (mut backup, mut first) = (None, Vec::new());
     if let Some((line, text)) = lost_format(&config.data) {
         let failed = |error| Error::kernel(&config.data, "write FORMAT", error);
-        write_whole(&config.data.join(FORMAT), &text).map_err(failed)?;
+        write_atomically(&config.data.join(FORMAT), &text).map_err(failed)?;
         first.push(line);
     }
-    let folder = folder_of(config)?;
-    if let Some(damage) = damage(&folder)? {
-        let (layout, line) = (Layout::of(folder.path()), rebuilt(&damage));
-        let aside = free_name(&layout.root_meta);
-        note(folder.path(), &aside, std::slice::from_ref(&line), &[])?;
+    let dir = open_data_dir(config)?;
+    if let Some(damage) = damage(&dir)? {
+        let (layout, line) = (Layout::of(dir.path()), describe_rebuild(&damage));
+        let aside = unused_name(&layout.root_meta);
+        append_to_log(dir.path(), &aside, std::slice::from_ref(&line), &[])?;
         local::rebuild(&layout, &damage, &aside)
-            .map_err(|error| Error::kernel(folder.path(), "rebuild the metadata", error))?;
+            .map_err(|error| Error::kernel(dir.path(), "rebuild the metadata", error))?;
         backup = Some(aside);
         first.push(line);
     }
     let plan = repair_metadata(
-        &folder,
+        &dir,
         config,
         Some(&mut |plan| {
-            let copy = back_up(folder.path())?;
-            note(folder.path(), &copy, &plan.repairs, &plan.lossy)?;
+            let copy = copy_metastore(dir.path())?;
+            append_to_log(dir.path(), &copy, &plan.repairs, &plan.lossy)?;
             backup.get_or_insert(copy);
             Ok(())
         }),
     )?;
-    drop(folder);
+    drop(dir);
     let checked = offline(config, deep)?;
     let repairs = first.into_iter().chain(plan.repairs).collect();
     Ok((RepairReport { repairs, lossy: plan.lossy, backup }, checked))
@@ -105,7 +105,7 @@ pub(super) fn repair_metadata(
     }
     let mut plan = nexus_content::plan_repair(&*storage.root, &storage.content).map_err(failed)?;
     if let Some(truncation) = &storage.truncation {
-        plan.repairs.insert(0, told(truncation));
+        plan.repairs.insert(0, describe_truncation(truncation));
     }
     let Some(before_apply) = before_apply else { return Ok(plan) };
     storage.root.close().map_err(failed)?;
@@ -121,73 +121,74 @@ pub(super) fn repair_metadata(
     Ok(plan)
 }
 
-/// A sentence about FORMAT if it is damaged or missing, and what was in it.
+/// If `FORMAT` is damaged or missing and its copy is valid, returns a description of the repair and the copy.
 fn lost_format(data: &Path) -> Option<(String, Vec<u8>)> {
     let Err(Error::Damaged { .. }) = DataDir::inspect(data) else { return None };
     let text = fs::read(Layout::of(data).format_copy()).ok()?;
     parse_format(data, &text).ok()?;
-    Some((format!("{} is damaged or missing, and is written again from its copy", data.join(FORMAT).display()), text))
+    Some((format!("{} is damaged or missing, and is restored from its copy", data.join(FORMAT).display()), text))
 }
 
-/// What is wrong with the metastore itself.
-fn damage(folder: &DataDir) -> Result<Option<Damage>> {
-    if folder.identity().drivers.metastore != MetastoreKind::Redb {
+/// Looks for damage to the metastore file itself.
+fn damage(dir: &DataDir) -> Result<Option<Damage>> {
+    if dir.identity().drivers.metastore != MetastoreKind::Redb {
         return Ok(None);
     }
-    let found = local::damage(&Layout::of(folder.path()))
-        .map_err(|error| Error::kernel(folder.path(), "read the metadata", error))?;
+    let found = local::damage(&Layout::of(dir.path()))
+        .map_err(|error| Error::kernel(dir.path(), "read the metadata", error))?;
     match found {
-        // The others count on what this node has confirmed in the same log, which would have to begin anew.
-        Some(Damage { problem, is_whole: false, .. }) if has_zones(folder.path()) => {
-            Err(Error::Damaged { path: folder.path().to_owned(), problem })
+        // Rebuilding would restart the WAL, but other zone members rely on the entries that this node acknowledged in
+        // it.
+        Some(Damage { problem, is_whole: false, .. }) if has_zones(dir.path()) => {
+            Err(Error::Damaged { path: dir.path().to_owned(), problem })
         }
         found => Ok(found),
     }
 }
 
-/// A sentence about a metastore that is rebuilt.
-fn rebuilt(damage: &Damage) -> String {
+/// Describes the rebuilding of a metastore.
+fn describe_rebuild(damage: &Damage) -> String {
     let Damage { problem, copied, is_whole, .. } = damage;
     let since = match is_whole {
-        true => "the log, which has all changes since".to_owned(),
+        true => "the WAL, which has all changes since".to_owned(),
         false => {
             let minutes = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .map_or(0, |now| now.as_secs().saturating_sub(copied.sec.unsigned_abs()) / 60);
-            format!("nothing else: what was changed since, {minutes} minutes ago, is lost")
+            format!("nothing else: everything that changed since that backup, {minutes} minutes ago, is lost")
         }
     };
-    format!("{problem}; the metadata is put together again from its copy and {since}")
+    format!("{problem}; the metadata is rebuilt from its local backup and {since}")
 }
 
-fn folder_of(config: &Config) -> Result<DataDir> {
-    let folder = DataDir::open(&config.data)?;
-    recovery::check_features(&folder)?;
+fn open_data_dir(config: &Config) -> Result<DataDir> {
+    let dir = DataDir::open(&config.data)?;
+    recovery::check_features(&dir)?;
     let refused = |problem: &str| Error::Setting { place: "--repair".to_owned(), problem: problem.to_owned() };
-    if !folder.is_finished() {
-        return Err(refused("the volume was never finished, so there is nothing in it: mount it"));
+    if !dir.is_finished() {
+        return Err(refused("the volume's creation was interrupted, so it is empty: mount it to finish"));
     }
-    if folder.identity().is_ephemeral() {
+    if dir.identity().is_ephemeral() {
         return Err(refused("the volume was in memory, so nothing of it is left"));
     }
-    Ok(folder)
+    Ok(dir)
 }
 
-/// A sentence about what was cut off a damaged log.
-fn told(cut: &Truncation) -> String {
-    let lost = match cut.changes {
+/// Describes the truncation of a damaged WAL.
+fn describe_truncation(truncation: &Truncation) -> String {
+    let lost = match truncation.changes {
         Some(0) => "all changes in it are in the metastore, so nothing is lost".to_owned(),
         Some(1) => "the newest change is lost".to_owned(),
-        Some(changes) => format!("up to {changes} changes are lost, the newest"),
-        None => "what was changed last may be lost".to_owned(),
+        Some(changes) => format!("up to {changes} of the newest changes are lost"),
+        None => "the newest changes may be lost".to_owned(),
     };
-    format!("{}; the log ends before that now: {lost}", cut.problem)
+    format!("{}; the WAL is truncated before that point: {lost}", truncation.problem)
 }
 
-/// Copies the metastore beside itself, durably.
-fn back_up(folder: &Path) -> Result<PathBuf> {
-    let original = Layout::of(folder).root_meta;
-    let copy = free_name(&original);
+/// Makes a durable copy of the metastore in the same directory.
+fn copy_metastore(dir: &Path) -> Result<PathBuf> {
+    let original = Layout::of(dir).root_meta;
+    let copy = unused_name(&original);
     let copied = fs::copy(&original, &copy).and_then(|_| File::open(&copy)?.sync_all());
     let synced = copied.and_then(|()| copy.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()));
     synced.map_err(|error| {
@@ -197,15 +198,15 @@ fn back_up(folder: &Path) -> Result<PathBuf> {
     Ok(copy)
 }
 
-/// Says in the data folder what is about to be done.
-fn note(folder: &Path, backup: &Path, repairs: &[String], lossy: &[String]) -> Result<()> {
-    let path = folder.join(LOG);
-    let mut text = format!("-- metastore as it was before: {}\n", backup.display());
+/// Appends the repairs that are about to be made to the repair log.
+fn append_to_log(dir: &Path, backup: &Path, repairs: &[String], lossy: &[String]) -> Result<()> {
+    let path = dir.join(LOG);
+    let mut text = format!("-- metastore before the repair: {}\n", backup.display());
     for line in repairs {
         text.push_str(&format!("{line}\n"));
     }
     for file in lossy {
-        text.push_str(&format!("bytes are lost of {file}\n"));
+        text.push_str(&format!("content lost: {file}\n"));
     }
     let write = || -> std::io::Result<()> {
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;

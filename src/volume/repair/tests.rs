@@ -1,4 +1,4 @@
-//! Tests of [`super`]: on a volume on a real disk, with its log and its metastore.
+//! Tests of repairing a volume on a real disk.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ fn read(volume: &Volume, parent: FileId, name: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Takes the file's name away in the metastore of a volume that is closed.
-fn take_name(config: &Config, ino: Ino) {
+/// Deletes a file's directory entry from the metastore of a closed volume, and adds an orphan record without an inode.
+fn remove_dentry(config: &Config, ino: Ino) {
     let path = Layout::of(&config.data).root_meta;
     let metastore = RedbMetastore::open(Arc::new(RealDisk::new()), &path, RedbOptions::default()).unwrap();
     let mut key = None;
@@ -40,7 +40,7 @@ fn take_name(config: &Config, ino: Ino) {
 }
 
 #[test]
-fn a_volume_is_sound_after_a_repair_and_its_backup_is_as_before() {
+fn a_repair_fixes_the_volume_and_keeps_the_old_metastore() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -48,8 +48,8 @@ fn a_volume_is_sound_after_a_repair_and_its_backup_is_as_before() {
     write(&volume, b"kept", b"other content");
     volume.close().unwrap();
     drop(volume);
-    take_name(&config, lost);
-    // What the log has on top of the damage is not lost either, as after a crash.
+    remove_dentry(&config, lost);
+    // Changes that are only in the WAL, as after a crash, must survive the repair too.
     let volume = open(&config);
     write(&volume, b"later", b"only in the log");
     volume.sync().unwrap();
@@ -63,13 +63,13 @@ fn a_volume_is_sound_after_a_repair_and_its_backup_is_as_before() {
     assert_eq!(crate::check::offline(&config, true).unwrap().findings, before.findings, "a dry run changes nothing");
 
     let (report, after) = repair(&config, true).unwrap();
-    assert_eq!(report.repairs, planned.repairs, "a dry run tells what a repair does");
+    assert_eq!(report.repairs, planned.repairs, "a dry run reports what a repair does");
     assert_eq!(after.findings, Vec::<String>::new());
     let backup = report.backup.unwrap();
-    let noted = fs::read_to_string(dir.path().join(LOG)).unwrap();
-    assert!(noted.contains(&*backup.to_string_lossy()) && report.repairs.iter().all(|line| noted.contains(line)));
+    let logged = fs::read_to_string(dir.path().join(LOG)).unwrap();
+    assert!(logged.contains(&*backup.to_string_lossy()) && report.repairs.iter().all(|line| logged.contains(line)));
 
-    // Put back before the next mount, the copy is the damaged metastore that it was.
+    // Restoring the copy before the next mount brings the same damage back.
     let original = Layout::of(dir.path()).root_meta;
     let repaired = fs::read(&original).unwrap();
     fs::copy(&backup, &original).unwrap();
@@ -85,13 +85,13 @@ fn a_volume_is_sound_after_a_repair_and_its_backup_is_as_before() {
     volume.close().unwrap();
     drop(volume);
 
-    // A second one has nothing to do, and makes no backup.
+    // A second repair has nothing to do, and makes no copy.
     let (second, _) = repair(&config, false).unwrap();
     assert!(second.repairs.is_empty() && second.backup.is_none(), "{second:?}");
 }
 
 #[test]
-fn content_that_is_gone_is_named_and_the_rest_is_there() {
+fn a_repair_lists_files_with_lost_content_and_keeps_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -102,8 +102,8 @@ fn content_that_is_gone_is_named_and_the_rest_is_there() {
     volume.close().unwrap();
     drop(volume);
     let mut blobs = Vec::new();
-    for folder in fs::read_dir(Layout::of(dir.path()).blobs).unwrap() {
-        blobs.extend(fs::read_dir(folder.unwrap().path()).unwrap().map(|entry| entry.unwrap().path()));
+    for shard in fs::read_dir(Layout::of(dir.path()).blobs).unwrap() {
+        blobs.extend(fs::read_dir(shard.unwrap().path()).unwrap().map(|entry| entry.unwrap().path()));
     }
     blobs.sort();
     assert_eq!(blobs.len(), 2, "{blobs:?}");
@@ -111,11 +111,11 @@ fn content_that_is_gone_is_named_and_the_rest_is_there() {
     fs::remove_file(&blobs[0]).unwrap();
     assert!(matches!(crate::check::offline(&config, false), Err(Error::Damaged { .. })));
     let (report, after) = repair(&config, true).unwrap();
-    let (gone, there) = if content[0] == 1 { ("first", "second") } else { ("second", "first") };
+    let (gone, kept) = if content[0] == 1 { ("first", "second") } else { ("second", "first") };
     assert_eq!(report.lossy, [format!("/{gone}")]);
     assert!(after.findings.iter().all(|line| line.starts_with("note: ")), "{:?}", after.findings);
     let volume = open(&config);
-    assert!(read(&volume, FileId::ROOT, there.as_bytes()).iter().all(|byte| *byte != 0));
+    assert!(read(&volume, FileId::ROOT, kept.as_bytes()).iter().all(|byte| *byte != 0));
     let attr = volume.fs().lookup(FileId::ROOT, gone.as_bytes()).unwrap();
     assert_eq!(attr.inode.size, 100_000);
     let read = volume.fs().read(attr.node, 0, 0, &mut [0; 4096]);
@@ -124,7 +124,7 @@ fn content_that_is_gone_is_named_and_the_rest_is_there() {
     volume.close().unwrap();
 }
 
-/// Flips a bit in the newest segment of the log, where `text` stands.
+/// Flips a bit of `text` in the newest WAL segment.
 fn damage_log(config: &Config, text: &[u8]) {
     let files = fs::read_dir(Layout::of(&config.data).log).unwrap().map(|entry| entry.unwrap().path());
     let newest = files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max().unwrap();
@@ -135,7 +135,7 @@ fn damage_log(config: &Config, text: &[u8]) {
 }
 
 #[test]
-fn a_damaged_log_loses_no_more_than_what_came_after() {
+fn a_damaged_wal_loses_only_the_changes_after_the_damage() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -154,7 +154,7 @@ fn a_damaged_log_loses_no_more_than_what_came_after() {
         write(&volume, name, b"other content");
         volume.sync().unwrap();
     }
-    // As after a crash: the metastore has none of them.
+    // Simulate a crash: none of these files is in the metastore.
     drop(volume);
     damage_log(&config, b"third");
     assert!(crate::check::offline(&config, false).is_err());

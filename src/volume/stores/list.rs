@@ -1,24 +1,23 @@
-//! The stores that a volume has beside the one that it was made with: added and taken away
-//! while it is mounted, and remembered in the data folder's file `stores`.
+//! [`StoreList`]: the file `stores` in the data directory, which records the stores that were added to a volume.
 //!
 //! ```toml
 //! [[store]]
-//! id = 1                       # part of the ids of blobs; never given to another store
+//! id = 1                       # part of blob ids; never reused
 //! name = "archive"
 //! url = "s3://bucket/prefix"
-//! endpoint = "http://h:9000"   # if not at the usual address
+//! endpoint = "http://h:9000"   # if not the provider's default
 //! region = "eu-west-1"
-//! compression = "zstd:3"       # if content is compressed there
-//! key = "file:/path"           # if it is encrypted: where the key is, and its mark
-//! mark = "0123456789abcdef"
-//! credentials = "/path"        # the file with its own credentials, if it has them,
-//! profile = "work"             # and the profile in that
+//! compression = "zstd:3"       # if content is compressed
+//! key = "file:/path"           # if content is encrypted: the key source
+//! mark = "0123456789abcdef"    # and the key's fingerprint
+//! credentials = "/path"        # if the store has its own credentials: their file
+//! profile = "work"             # and the profile in it
 //! fsync = "local"              # if fsync does not wait for the store
-//! max_requests = 8             # limits, where there are any: requests at once,
-//! upload = 1048576             # bytes sent a second,
-//! download = 1048576           # and bytes fetched
+//! max_requests = 8             # optional limits: requests in flight,
+//! upload = 1048576             # bytes uploaded per second,
+//! download = 1048576           # and bytes downloaded per second
 //!
-//! [default]                    # limits of the store that the volume was made with
+//! [default]                    # the limits of the default store
 //! upload = 1048576
 //! ```
 
@@ -37,56 +36,56 @@ use crate::config::{
 };
 use crate::error::{Error, Result};
 
-/// What the store that a volume was made with is called.
+/// The name of the store that a volume was created with.
 pub const DEFAULT_STORE: &str = "default";
 
 const FILE: &str = "stores";
 const FILE_NEW: &str = "stores.new";
-/// Longest file that is read.
+/// The maximum size of the file.
 const MAX_BYTES: u64 = 1 << 20;
-/// Longest name.
+/// The maximum length of a store name.
 const MAX_NAME_BYTES: usize = 64;
 
-/// A store with a name.
+/// A store that was added to a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedStore {
-    /// Its number.
+    /// Its id, which is part of the ids of its blobs.
     pub id: StoreId,
-    /// What it is called.
+    /// Its name.
     pub name: String,
-    /// Where it is.
+    /// Its location.
     pub place: StoreLocation,
-    /// Whether fsync waits for it, where a directory's placement leaves that open.
+    /// What fsync waits for, unless a file's placement says otherwise.
     pub fsync: FsyncLevel,
-    /// What it may be asked for.
+    /// Its request and bandwidth limits.
     pub limits: StoreLimits,
 }
 
-/// The stores of a volume, as its data folder remembers them.
+/// A volume's added stores, as recorded in its data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreList {
-    folder: PathBuf,
+    dir: PathBuf,
     stores: Vec<NamedStore>,
-    /// Numbers up to this one were given away, some of them maybe to stores that are gone.
+    /// The highest id ever assigned, including to stores that were removed.
     last_id: u16,
-    /// Limits of the store that the volume was made with.
+    /// The limits of the default store.
     default: StoreLimits,
 }
 
 #[derive(Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct ListFile {
     #[serde(default)]
     last_id: u16,
     #[serde(default)]
-    store: Vec<WrittenStore>,
-    #[serde(default, skip_serializing_if = "WrittenLimits::is_empty")]
-    default: WrittenLimits,
+    store: Vec<StoreEntry>,
+    #[serde(default, skip_serializing_if = "LimitsEntry::is_empty")]
+    default: LimitsEntry,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
-struct WrittenLimits {
+struct LimitsEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     max_requests: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -97,7 +96,7 @@ struct WrittenLimits {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenStore {
+struct StoreEntry {
     id: u16,
     name: String,
     url: String,
@@ -126,21 +125,20 @@ struct WrittenStore {
 }
 
 impl StoreList {
-    /// Reads the list of the volume in `folder`; empty if there is none.
-    pub fn load(folder: &Path) -> Result<StoreList> {
-        let path = folder.join(FILE);
+    /// Reads the list from the data directory `dir`. A missing file is an empty list.
+    pub fn load(dir: &Path) -> Result<StoreList> {
+        let path = dir.join(FILE);
         let mut bytes = Vec::new();
         match File::open(&path).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io(format!("read {}", path.display()), error)),
             Ok(_) => {}
         }
-        let damaged =
-            |problem: String| Error::Damaged { path: folder.to_owned(), problem: format!("{FILE}: {problem}") };
+        let damaged = |problem: String| Error::Damaged { path: dir.to_owned(), problem: format!("{FILE}: {problem}") };
         let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text".to_owned()))?;
-        let written: Written = toml::from_str(&text).map_err(|error| damaged(error.message().replace('\n', ", ")))?;
+        let written: ListFile = toml::from_str(&text).map_err(|error| damaged(error.message().replace('\n', ", ")))?;
         let mut list = StoreList {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             stores: Vec::new(),
             last_id: written.last_id,
             default: written.default.limits(),
@@ -148,7 +146,7 @@ impl StoreList {
         for store in written.store {
             let store = store.checked().map_err(damaged)?;
             if list.stores.iter().any(|other| other.id == store.id || other.name == store.name) {
-                return Err(damaged(format!("store {} is there twice", store.name)));
+                return Err(damaged(format!("store {} is listed twice", store.name)));
             }
             list.last_id = list.last_id.max(store.id.0);
             list.stores.push(store);
@@ -161,7 +159,7 @@ impl StoreList {
         &self.stores
     }
 
-    /// A store's number by its name.
+    /// Looks up a store's id.
     pub fn id(&self, name: &str) -> Option<StoreId> {
         if name == DEFAULT_STORE {
             return Some(StoreId(0));
@@ -185,7 +183,7 @@ impl StoreList {
         std::iter::once(StoreId(0)).chain(self.stores.iter().map(|store| store.id)).collect()
     }
 
-    /// A store's name by its number.
+    /// Looks up a store's name.
     pub fn name(&self, id: StoreId) -> Option<&str> {
         if id == StoreId(0) {
             return Some(DEFAULT_STORE);
@@ -193,12 +191,12 @@ impl StoreList {
         self.stores.iter().find(|store| store.id == id).map(|store| store.name.as_str())
     }
 
-    /// Limits of the store that the volume was made with.
+    /// The limits of the default store.
     pub fn default_limits(&self) -> StoreLimits {
         self.default
     }
 
-    /// The store that would be added; a sentence if it can't be.
+    /// Validates a new store and assigns its id, without adding it. The error is a message for the user.
     pub fn propose(
         &self,
         name: &str,
@@ -210,10 +208,10 @@ impl StoreList {
         if self.id(name).is_some() {
             return Err(format!("there is a store {name} already: choose another name"));
         }
-        self.stores.iter().try_for_each(|other| check_apart(&place, &other.name, &other.place))?;
+        self.stores.iter().try_for_each(|other| check_no_overlap(&place, &other.name, &other.place))?;
         let id = self.last_id.saturating_add(1);
         if id > StoreId::MAX.0 {
-            return Err(format!("a volume can have {} stores in its life, and has had them all", StoreId::MAX.0));
+            return Err(format!("the volume has used all of its {} store ids, which are never reused", StoreId::MAX.0));
         }
         Ok(NamedStore { id: StoreId(id), name: name.to_owned(), place, fsync, limits })
     }
@@ -228,7 +226,7 @@ impl StoreList {
         Ok(())
     }
 
-    /// Forgets a store, durably. Its number is not used again.
+    /// Removes a store, durably. Its id is never reused.
     pub fn remove(&mut self, id: StoreId) -> Result<()> {
         let mut next = self.clone();
         next.stores.retain(|store| store.id != id);
@@ -237,7 +235,7 @@ impl StoreList {
         Ok(())
     }
 
-    /// Remembers limits of a store, durably; of one that is not there, nothing.
+    /// Records a store's limits, durably. Does nothing for an unknown store.
     pub fn set_limits(&mut self, id: StoreId, limits: StoreLimits) -> Result<()> {
         let mut next = self.clone();
         match next.stores.iter_mut().find(|store| store.id == id) {
@@ -253,45 +251,45 @@ impl StoreList {
     }
 
     fn save(&self) -> Result<()> {
-        let written = Written {
+        let written = ListFile {
             last_id: self.last_id,
-            store: self.stores.iter().map(WrittenStore::of).collect(),
-            default: WrittenLimits::of(self.default),
+            store: self.stores.iter().map(StoreEntry::of).collect(),
+            default: LimitsEntry::of(self.default),
         };
-        let failed = |error: io::Error| Error::io(format!("write {}", self.folder.join(FILE).display()), error);
+        let failed = |error: io::Error| Error::io(format!("write {}", self.dir.join(FILE).display()), error);
         let text = toml::to_string(&written).map_err(|error| failed(io::Error::other(error)))?;
-        let new = self.folder.join(FILE_NEW);
+        let new = self.dir.join(FILE_NEW);
         let write = || -> io::Result<()> {
             let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            fs::rename(&new, self.folder.join(FILE))?;
-            File::open(&self.folder)?.sync_all()
+            fs::rename(&new, self.dir.join(FILE))?;
+            File::open(&self.dir)?.sync_all()
         };
         write().map_err(failed)
     }
 }
 
-impl WrittenLimits {
-    fn of(limits: StoreLimits) -> WrittenLimits {
+impl LimitsEntry {
+    fn of(limits: StoreLimits) -> LimitsEntry {
         let StoreLimits { max_requests, upload, download } = limits;
-        WrittenLimits { max_requests, upload, download }
+        LimitsEntry { max_requests, upload, download }
     }
 
     fn limits(self) -> StoreLimits {
-        let WrittenLimits { max_requests, upload, download } = self;
+        let LimitsEntry { max_requests, upload, download } = self;
         StoreLimits { max_requests, upload, download }
     }
 
     fn is_empty(&self) -> bool {
-        *self == WrittenLimits::default()
+        *self == LimitsEntry::default()
     }
 }
 
-impl WrittenStore {
-    fn of(store: &NamedStore) -> WrittenStore {
+impl StoreEntry {
+    fn of(store: &NamedStore) -> StoreEntry {
         let coding = &store.place.coding;
-        WrittenStore {
+        StoreEntry {
             id: store.id.0,
             name: store.name.clone(),
             url: store.place.url.to_string(),
@@ -312,7 +310,7 @@ impl WrittenStore {
     fn checked(self) -> std::result::Result<NamedStore, String> {
         check_name(&self.name)?;
         if self.id == 0 || self.id > StoreId::MAX.0 {
-            return Err(format!("store {} has number {}", self.name, self.id));
+            return Err(format!("store {} has the invalid id {}", self.name, self.id));
         }
         if let Some(endpoint) = &self.endpoint {
             check_endpoint(endpoint)?;
@@ -331,16 +329,20 @@ impl WrittenStore {
     }
 }
 
-/// Refuses a place that is store `name` already, or where objects of the two could be taken for each other's.
-pub(crate) fn check_apart(place: &StoreLocation, name: &str, other: &StoreLocation) -> std::result::Result<(), String> {
-    let (url, there) = (&place.url, &other.url);
-    // Buckets of one name at two services have nothing in common.
-    if !url.overlaps(there) || url.is_bucket() && place.endpoint != other.endpoint {
+/// Rejects a location that equals or overlaps that of store `name`, since their objects could be confused.
+pub(crate) fn check_no_overlap(
+    place: &StoreLocation,
+    name: &str,
+    other: &StoreLocation,
+) -> std::result::Result<(), String> {
+    let (url, other_url) = (&place.url, &other.url);
+    // Buckets with the same name at different endpoints are unrelated.
+    if !url.overlaps(other_url) || url.is_bucket() && place.endpoint != other.endpoint {
         return Ok(());
     }
-    Err(match url == there {
+    Err(match url == other_url {
         true => format!("{url} is store {name} already"),
-        false => format!("it and store {name} ({there}) must not lie in each other: choose a place beside it"),
+        false => format!("it and store {name} ({other_url}) must not contain each other: choose a separate location"),
     })
 }
 
@@ -348,7 +350,7 @@ fn check_name(name: &str) -> std::result::Result<(), String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(plain) {
         return Err(format!(
-            "{name:?} is no name for a store: use up to {MAX_NAME_BYTES} letters, digits, dots, dashes"
+            "invalid store name {name:?}: use up to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"
         ));
     }
     Ok(())
@@ -368,9 +370,9 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_it_was_written_and_numbers_are_never_used_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut list = StoreList::load(folder.path()).unwrap();
+    fn a_list_round_trips_and_ids_are_never_reused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut list = StoreList::load(dir.path()).unwrap();
         assert!(list.stores().is_empty());
         assert_eq!(list.id(DEFAULT_STORE), Some(StoreId(0)));
         let far = list.propose("far", place("s3://b/p/q"), FsyncLevel::Local, LIMITS).unwrap();
@@ -381,10 +383,10 @@ mod tests {
         list.set_limits(StoreId(2), LIMITS).unwrap();
         list.set_limits(StoreId(0), StoreLimits { download: Some(5000), ..LIMITS }).unwrap();
         list.set_limits(StoreId(9), LIMITS).unwrap();
-        assert_eq!(StoreList::load(folder.path()).unwrap(), list);
+        assert_eq!(StoreList::load(dir.path()).unwrap(), list);
         assert_eq!((list.stores()[1].limits, list.default_limits().download), (LIMITS, Some(5000)));
         list.remove(StoreId(2)).unwrap();
-        let mut again = StoreList::load(folder.path()).unwrap();
+        let mut again = StoreList::load(dir.path()).unwrap();
         assert_eq!(again, list);
         let third = again.propose("other", place("gs://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
         assert_eq!(third.id, StoreId(3));
@@ -394,26 +396,26 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_added_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut list = StoreList::load(folder.path()).unwrap();
+    fn invalid_duplicate_and_overlapping_stores_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut list = StoreList::load(dir.path()).unwrap();
         for bad in ["", "default", "a b", "a/b", &"x".repeat(65)] {
             assert!(list.propose(bad, place("s3://b"), FsyncLevel::Store, LIMITS).is_err(), "{bad}");
         }
         let far = list.propose("far", place("s3://b"), FsyncLevel::Store, StoreLimits::default()).unwrap();
         list.add(far).unwrap();
         assert!(list.propose("far", place("s3://c"), FsyncLevel::Store, LIMITS).is_err());
-        for (url, says) in [("s3://b", "is store far already"), ("s3://b/in/it", "must not lie in each other")] {
+        for (url, message) in [("s3://b", "is store far already"), ("s3://b/in/it", "must not contain each other")] {
             let refused = list.propose("near", place(url), FsyncLevel::Store, LIMITS).unwrap_err();
-            assert!(refused.contains(says), "{refused}");
+            assert!(refused.contains(message), "{refused}");
         }
         let elsewhere = StoreLocation { endpoint: Some("http://other:9000".to_owned()), ..place("s3://b") };
         assert!(list.propose("near", elsewhere, FsyncLevel::Store, LIMITS).is_ok());
     }
 
     #[test]
-    fn a_damaged_list_is_told() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_damaged_list_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
         let good = "last_id = 1\n\n[[store]]\nid = 1\nname = \"far\"\nurl = \"s3://b\"\n";
         for bad in [
             "x",
@@ -425,10 +427,10 @@ mod tests {
             &format!("{good}\n[[store]]\nid = 1\nname = \"b\"\nurl = \"s3://c\"\n"),
             &format!("{good}unknown = 1\n"),
         ] {
-            std::fs::write(folder.path().join(FILE), bad).unwrap();
-            assert!(matches!(StoreList::load(folder.path()), Err(Error::Damaged { .. })), "{bad}");
+            std::fs::write(dir.path().join(FILE), bad).unwrap();
+            assert!(matches!(StoreList::load(dir.path()), Err(Error::Damaged { .. })), "{bad}");
         }
-        std::fs::write(folder.path().join(FILE), good).unwrap();
-        assert_eq!(StoreList::load(folder.path()).unwrap().id("far"), Some(StoreId(1)));
+        std::fs::write(dir.path().join(FILE), good).unwrap();
+        assert_eq!(StoreList::load(dir.path()).unwrap().id("far"), Some(StoreId(1)));
     }
 }

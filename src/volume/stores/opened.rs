@@ -8,29 +8,29 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::volume::backup::remote::UncachedStore;
 
-/// What a store is opened for.
+/// The mode in which a store is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// Only to be read.
+    /// Read-only: the store is neither claimed nor cached.
     Look,
-    /// To be written to; for a `new` volume it has to answer at once.
+    /// Read-write: the store is claimed.
     Change {
-        /// Whether the volume is being made.
+        /// Whether the store is being used for the first time, in which case it must be reachable.
         new: bool,
     },
 }
 
-/// A store that was opened.
+/// An open store.
 pub struct OpenedStore {
-    /// It.
+    /// The store, behind its cache.
     pub objects: Arc<dyn ObjectStore>,
-    /// It without its cache.
+    /// The store without its cache.
     pub below: UncachedStore,
-    /// What is to be told if it does not answer now.
+    /// A warning for the user if the store is unreachable.
     pub away: Option<String>,
 }
 
-/// Refuses a key for a volume whose content stays on this disk, where nothing is encrypted.
+/// Rejects an encryption key for a volume whose content stays in the data directory, which is never encrypted.
 pub fn check_local(config: &Config) -> Result<()> {
     let Some(source) = &config.store_key else { return Ok(()) };
     Err(Error::Setting {

@@ -1,4 +1,4 @@
-//! Content of zones that this node has lost, whole files or parts of them: it is taken from other members' copies.
+//! [`ContentRepair`]: restores zone content that this node has lost, whole blobs or ranges, from other members' copies.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use nexus_kernel::{BlobId, Command, ReadSet, Result as KernelResult, Zone};
 use super::ZoneManager;
 use crate::volume::engine::Engine;
 
-/// Extents of a blob that are looked at.
-const EXTENTS: usize = 1 << 18;
-/// How long is spent on what can't be mended now.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The maximum number of a blob's extents that are scanned.
+const MAX_EXTENTS: usize = 1 << 18;
+/// Once a range has failed, a round of repairs stops after this long.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Repairs of lost zone content; see [`ZoneManager::content_repair`].
 pub struct ContentRepair<'a> {
@@ -22,65 +22,64 @@ pub struct ContentRepair<'a> {
 }
 
 impl ContentRepair<'_> {
-    /// Writes anew what zones' files have in content files that are missing here, from other members'
-    /// copies, as far as there are any.
+    /// Rewrites the live content of missing blobs from other members' copies, as far as copies exist.
     pub fn missing_blobs(&self) {
         for blob in self.engine.content.missing() {
-            match self.mend_blob(blob) {
+            match self.repair_blob(blob) {
                 Ok(true) => {
-                    tracing::info!("no file has anything in blob {:016x} any more, which was missing", blob.0);
+                    tracing::info!("missing blob {:016x} is no longer referenced", blob.0);
                     self.engine.content.forget_missing(blob);
                 }
                 Ok(false) => {}
-                Err(error) => tracing::debug!("blob {:016x} is missing, and not made up for yet: {error}", blob.0),
+                Err(error) => tracing::debug!("missing blob {:016x} is not repaired yet: {error}", blob.0),
             }
         }
     }
 
-    /// Takes from other members' copies what this disk has lost with its power, after they were told of it. Whether that
-    /// is all of it; the rest is to be tried later.
+    /// Restores the ranges that this disk lost in a power failure after they were published to other members. Returns
+    /// `false` if some remain and the call should be repeated later.
     pub fn damaged_ranges(&self) -> bool {
-        let (began, mut is_whole) = (Instant::now(), true);
-        for piece in self.engine.content.damaged() {
-            match self.mend_piece(&piece) {
-                Ok(()) => tracing::info!("{} bytes of blob {:016x} are whole again", piece.len, piece.blob.0),
+        let (start, mut is_complete) = (Instant::now(), true);
+        for slice in self.engine.content.damaged() {
+            match self.repair_range(&slice) {
+                Ok(()) => tracing::info!("{} bytes of blob {:016x} are restored", slice.len, slice.blob.0),
                 Err(error) => {
-                    tracing::debug!("blob {:016x} is damaged, and not mended yet: {error}", piece.blob.0);
-                    is_whole = false;
-                    // A member that does not answer would be waited for once for each piece.
-                    if began.elapsed() >= PATIENCE {
+                    tracing::debug!("damaged blob {:016x} is not repaired yet: {error}", slice.blob.0);
+                    is_complete = false;
+                    // An unreachable member would otherwise cost one timeout per range.
+                    if start.elapsed() >= ROUND_TIMEOUT {
                         break;
                     }
                 }
             }
         }
-        is_whole
+        is_complete
     }
 
-    fn mend_piece(&self, piece: &BlobSlice) -> KernelResult<()> {
-        if !self.may_need(piece)? {
-            return self.engine.content.restore_damaged(piece, None);
+    fn repair_range(&self, slice: &BlobSlice) -> KernelResult<()> {
+        if !self.may_need(slice)? {
+            return self.engine.content.restore_damaged(slice, None);
         }
-        let mut bytes = vec![0; piece.len as usize];
-        self.engine.all_content.read(piece.blob, piece.blob_offset, &mut bytes)?;
-        self.engine.content.restore_damaged(piece, Some(&bytes))
+        let mut bytes = vec![0; slice.len as usize];
+        self.engine.all_content.read(slice.blob, slice.blob_offset, &mut bytes)?;
+        self.engine.content.restore_damaged(slice, Some(&bytes))
     }
 
-    /// Whether a file of a zone may have any of these bytes.
-    fn may_need(&self, piece: &BlobSlice) -> KernelResult<bool> {
+    /// Whether a file in any zone may refer to part of the range.
+    fn may_need(&self, slice: &BlobSlice) -> KernelResult<bool> {
         let Some(node) = self.zones.running_node() else { return Ok(false) };
         let has_any = |zone: &dyn Zone| -> KernelResult<bool> {
-            let (extents, all) = blob_extents(zone, piece.blob, EXTENTS)?;
-            let (start, end) = (piece.blob_offset, piece.blob_offset + piece.len);
-            let is_in = |from: u64, len: u64| from < end && start < from + len;
-            Ok(!all || extents.iter().any(|extent| is_in(extent.blob_offset, extent.len)))
+            let (extents, all) = blob_extents(zone, slice.blob, MAX_EXTENTS)?;
+            let (start, end) = (slice.blob_offset, slice.blob_offset + slice.len);
+            let overlaps = |from: u64, len: u64| from < end && start < from + len;
+            Ok(!all || extents.iter().any(|extent| overlaps(extent.blob_offset, extent.len)))
         };
         for joined in node.zones() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
             if has_any(&*zone)? {
                 return Ok(true);
             }
-            // A file may have them that is not known here yet.
+            // The replica may be behind, so check again after a read barrier.
             zone.be_current(ReadSet::Anything)?;
             if has_any(&*zone)? {
                 return Ok(true);
@@ -89,8 +88,8 @@ impl ContentRepair<'_> {
         Ok(!node.failed_zones().is_empty())
     }
 
-    /// Whether no file needs the blob any more.
-    fn mend_blob(&self, blob: BlobId) -> KernelResult<bool> {
+    /// Rewrites a blob's live content. Returns whether no file refers to the blob any more.
+    fn repair_blob(&self, blob: BlobId) -> KernelResult<bool> {
         let mut done = true;
         for joined in self.zones.joined() {
             let zone: Arc<dyn Zone> = joined.zone().clone();
@@ -98,11 +97,11 @@ impl ContentRepair<'_> {
             zone.be_current(ReadSet::Anything)?;
             if known.live > 0 {
                 let bytes = self.engine.rewriter().take_over(&zone, &[blob])?;
-                tracing::info!("{bytes} bytes of zone {} were written anew from other members' copies", joined.name());
+                tracing::info!("{bytes} bytes of zone {} were rewritten from other members' copies", joined.name());
             }
             let Some(known) = find_blob(&*zone, blob)? else { continue };
             if known.live == 0 && known.state == BlobState::Open {
-                // Nothing is sealed any more, but then it can be dropped.
+                // There is no content left to seal, but only a sealed blob can be dropped.
                 zone.propose(&Command::SealBlob { blob, len: known.len })?;
             }
             done &= known.live == 0;

@@ -10,16 +10,16 @@ use nexus_zone::cluster::node::Listeners;
 use nexus_zone::cluster::raft::{Change, Listener};
 use parking_lot::RwLock;
 
-/// What other nodes change, for whoever shows files to programs.
+/// Receives the changes that other nodes make, so that a front end can invalidate its caches and update its mounts.
 pub trait Watcher: Send + Sync {
-    /// These inodes of a zone were changed by another node.
+    /// Another node changed these inodes of a zone.
     fn changed(&self, index: ZoneIndex, inodes: &[Ino]);
 
-    /// Zones were mounted or unmounted by another node.
+    /// Another node may have mounted, unmounted, moved or destroyed a zone.
     fn mounts_changed(&self);
 }
 
-/// Brings changes to the watcher that there is.
+/// The receivers of zone events. They are set one by one, because zones open before the file system exists.
 #[derive(Default)]
 pub struct ZoneEvents {
     watcher: RwLock<Option<Arc<dyn Watcher>>>,
@@ -28,7 +28,7 @@ pub struct ZoneEvents {
     content: OnceLock<Arc<dyn ContentSync>>,
 }
 
-/// Takes over a zone's content from the writer that is named.
+/// Rewrites the content that the given writer has in a zone into this node's blobs.
 type Adopter = Arc<dyn Fn(ZoneIndex, u32) -> KernelResult<()> + Send + Sync>;
 
 struct ZoneListener {
@@ -45,10 +45,10 @@ impl Listener for ZoneListener {
         }
         let Some(watcher) = events.watcher.read().clone().filter(|_| !ours) else { return };
         watcher.changed(self.index, inodes);
-        // A directory takes the zones below it along.
+        // Renaming a directory moves the mount points below it.
         let moves_dir =
             matches!(command, Command::Rename { .. }) && outcome.inode.is_some_and(|(_, inode)| inode.is_dir());
-        // Settings tell of zones that are to be deleted, too.
+        // A change of zone settings can announce that the zone is destroyed.
         if moves_dir
             || matches!(
                 command,
@@ -67,7 +67,7 @@ impl Listener for ZoneListener {
         let Some(content) = events.content.get() else { return };
         for piece in command.pieces() {
             if let Err(error) = content.doubt(piece) {
-                tracing::warn!("what was written to blob {:016x} can't be looked at: {error}", piece.blob.0);
+                tracing::warn!("cannot verify the recovered content of blob {:016x}: {error}", piece.blob.0);
             }
         }
     }
@@ -105,7 +105,7 @@ impl Listener for ZoneListener {
     }
 }
 
-/// The watch as the zones see it.
+/// Adapts [`ZoneEvents`] to the node's [`Listeners`] trait.
 pub struct ZoneListeners(pub Arc<ZoneEvents>);
 
 impl Listeners for ZoneListeners {
@@ -139,17 +139,17 @@ impl ZoneEvents {
         *self.watcher.write() = Some(watcher);
     }
 
-    /// Says who takes content over.
+    /// Sets the function that takes over another writer's content.
     pub(super) fn set_adopter(&self, adopter: Adopter) {
         *self.adopter.write() = Some(adopter);
     }
 
-    /// Says where this node's content is. To be called before zones are opened.
+    /// Sets this node's content store. Must be called before any zone opens.
     pub(super) fn set_content(&self, content: Arc<dyn ContentSync>) {
         let _ = self.content.set(content);
     }
 
-    /// Says whose files are open.
+    /// Sets the file system that receives events and is asked for open files.
     pub fn set_fs(&self, fs: &Arc<NexusFs>) {
         let _ = self.fs.set(Arc::downgrade(fs));
     }

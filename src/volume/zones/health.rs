@@ -26,8 +26,8 @@ pub(super) fn collect(node: &ZoneNode) -> (Vec<ZoneReport>, Vec<Condition>) {
     conditions.extend(reports.iter().flat_map(zone_conditions));
     for zone in node.failed_zones() {
         let message = format!(
-            "zone {} can't be opened: {}. Until then no content is deleted, since it may be that zone's; space is \
-                 not given back",
+            "zone {} can't be opened: {}. Until it opens, no content is deleted and no space is freed, since the \
+             content may be that zone's",
             zone.title(),
             zone.why
         );

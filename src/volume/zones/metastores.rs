@@ -1,4 +1,4 @@
-//! [`RedbZones`]: the metastores of a volume's zones, and what is read of them alone.
+//! [`RedbZones`]: the metastore files of a volume's replicated zones.
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,48 +15,48 @@ use nexus_zone::cluster::node::ZoneMetastores;
 use nexus_zone::cluster::raft::Metastores;
 use parking_lot::Mutex;
 
-/// Metastores that somebody still has, by zone and generation: a zone that is closed and opened anew while
-/// readers of the old one are at work goes on in the same.
-type Open = HashMap<(ZoneIndex, u64), Weak<dyn Metastore>>;
+/// The metastores that are in use, by zone and generation. A zone that is reopened while readers still use its
+/// metastore gets the same instance.
+type OpenMetastores = HashMap<(ZoneIndex, u64), Weak<dyn Metastore>>;
 
-/// Metastores of zones: `zone-<index>-<generation>.redb` in the folder of metastores, of which
-/// `zone-<index>.current` says which counts.
+/// The metastores of zones, as files named `zone-<index>-<generation>.redb`. Installing a Raft snapshot creates a new
+/// generation, and `zone-<index>.current` names the current one.
 pub struct RedbZones {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     cache_bytes: usize,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenMetastores>>,
 }
 
 impl RedbZones {
-    /// In `folder`, each with a cache of that size.
-    pub fn new(disk: Arc<dyn Disk>, folder: PathBuf, cache_bytes: u64) -> RedbZones {
+    /// Keeps the metastores in `dir`, each with a cache of `cache_bytes`.
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64) -> RedbZones {
         let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
-        RedbZones { disk, folder, cache_bytes, open: Arc::default() }
+        RedbZones { disk, dir, cache_bytes, open: Arc::default() }
     }
 
     fn slot(&self, index: ZoneIndex) -> Slot {
-        let RedbZones { disk, folder, cache_bytes, open } = self;
-        Slot { disk: disk.clone(), folder: folder.clone(), cache_bytes: *cache_bytes, open: open.clone(), index }
+        let RedbZones { disk, dir, cache_bytes, open } = self;
+        Slot { disk: disk.clone(), dir: dir.clone(), cache_bytes: *cache_bytes, open: open.clone(), index }
     }
 }
 
-/// One zone's files.
+/// The metastore files of one zone.
 struct Slot {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     cache_bytes: usize,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenMetastores>>,
     index: ZoneIndex,
 }
 
 impl Slot {
     fn current_path(&self) -> PathBuf {
-        self.folder.join(format!("zone-{}.current", self.index))
+        self.dir.join(format!("zone-{}.current", self.index))
     }
 
     fn path(&self, generation: u64) -> PathBuf {
-        self.folder.join(format!("zone-{}-{generation}.redb", self.index))
+        self.dir.join(format!("zone-{}-{generation}.redb", self.index))
     }
 
     fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> nexus_kernel::Error {
@@ -70,7 +70,7 @@ impl Slot {
             Ok(text) => text
                 .trim()
                 .parse()
-                .map_err(|_| nexus_kernel::Error::Corrupt(format!("{} is no number", path.display()))),
+                .map_err(|_| nexus_kernel::Error::Corrupt(format!("{} does not contain a number", path.display()))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(nexus_kernel::Error::from_io(format_args!("read {}", path.display()), &error)),
         }
@@ -78,7 +78,7 @@ impl Slot {
 
     /// Generations that have a file.
     fn generations(&self) -> KernelResult<Vec<u64>> {
-        let names = match self.disk.list(&self.folder) {
+        let names = match self.disk.list(&self.dir) {
             Err(nexus_kernel::Error::NotFound) => return Ok(Vec::new()),
             other => other?,
         };
@@ -87,11 +87,11 @@ impl Slot {
         Ok(names.iter().filter_map(|(name, _)| generation(name)).collect())
     }
 
-    fn open(&self, open: &mut Open, generation: u64) -> KernelResult<Arc<dyn Metastore>> {
+    fn open(&self, open: &mut OpenMetastores, generation: u64) -> KernelResult<Arc<dyn Metastore>> {
         if let Some(metastore) = open.get(&(self.index, generation)).and_then(Weak::upgrade) {
             return Ok(metastore);
         }
-        self.disk.create_dir_all(&self.folder)?;
+        self.disk.create_dir_all(&self.dir)?;
         let options = RedbOptions { cache_bytes: self.cache_bytes, ..RedbOptions::default() };
         let metastore = RedbMetastore::open_or_create(self.disk.clone(), &self.path(generation), options)?;
         let metastore: Arc<dyn Metastore> = Arc::new(metastore);
@@ -100,7 +100,7 @@ impl Slot {
         Ok(metastore)
     }
 
-    fn remove(&self, open: &mut Open, generation: u64) -> KernelResult<()> {
+    fn remove(&self, open: &mut OpenMetastores, generation: u64) -> KernelResult<()> {
         open.remove(&(self.index, generation));
         match self.disk.remove(&self.path(generation)) {
             Err(nexus_kernel::Error::NotFound) => Ok(()),
@@ -127,8 +127,8 @@ impl Metastores for Slot {
 
     fn promote(&self, staged: &Arc<dyn Metastore>) -> KernelResult<()> {
         let mut open = self.open.lock();
-        let is_it = |other: &Weak<dyn Metastore>| other.upgrade().is_some_and(|other| Arc::ptr_eq(&other, staged));
-        let found = open.iter().find(|((index, _), other)| *index == self.index && is_it(other));
+        let is_staged = |other: &Weak<dyn Metastore>| other.upgrade().is_some_and(|other| Arc::ptr_eq(&other, staged));
+        let found = open.iter().find(|((index, _), other)| *index == self.index && is_staged(other));
         let next = found.map(|((_, generation), _)| *generation).ok_or(nexus_kernel::Error::Invalid)?;
         let (old, path) = (self.generation()?, self.current_path());
         if next == old {
@@ -137,7 +137,7 @@ impl Metastores for Slot {
         let new = path.with_extension("new");
         let written = fs::write(&new, format!("{next}\n")).and_then(|()| fs::File::open(&new)?.sync_all());
         written.and_then(|()| fs::rename(&new, &path)).map_err(Self::failed(&path))?;
-        self.disk.sync_dir(&self.folder)?;
+        self.disk.sync_dir(&self.dir)?;
         self.remove(&mut open, old)
     }
 }
@@ -155,7 +155,7 @@ impl ZoneMetastores for RedbZones {
             slot.remove(&mut self.open.lock(), generation)?;
         }
         match fs::remove_file(slot.current_path()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Self::gone(&error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Self::remove_failed(&error)),
             _ => Ok(()),
         }
     }
@@ -166,8 +166,8 @@ impl ZoneMetastores for RedbZones {
 }
 
 impl RedbZones {
-    /// A zone's metastore, to be looked at and no more; one that was never drained is empty. With
-    /// `deep`, its pages are held against their checksums first.
+    /// Opens a zone's metastore read-only. A zone that was never flushed gets an empty one. With `deep`, the page
+    /// checksums are verified first.
     pub(super) fn open_to_check(&self, index: ZoneIndex, deep: bool) -> KernelResult<Arc<dyn Metastore>> {
         let slot = self.slot(index);
         let path = slot.path(slot.generation()?);
@@ -181,12 +181,12 @@ impl RedbZones {
         Ok(Arc::new(RedbMetastore::open_read_only(self.disk.clone(), &path, options)?))
     }
 
-    fn gone(error: &std::io::Error) -> nexus_kernel::Error {
+    fn remove_failed(error: &std::io::Error) -> nexus_kernel::Error {
         nexus_kernel::Error::from_io("remove a zone's metastore", error)
     }
 }
 
-/// All files and directories of a zone but its root.
+/// All inodes of a zone except its root.
 pub(super) fn inodes_below_root(zone: &dyn Zone) -> KernelResult<Vec<Ino>> {
     let mut found = Vec::new();
     zone.read(&mut |state| {
@@ -207,29 +207,29 @@ mod tests {
 
     const NAMES: [&[u8]; 2] = [b"one", b"other"];
 
-    fn note(metastore: &Arc<dyn Metastore>, name: &'static [u8]) {
+    fn write_name(metastore: &Arc<dyn Metastore>, name: &'static [u8]) {
         let writes = vec![(Table::Sys, Key::from_slice(b"name"), Some(name.into()))];
         metastore.commit(&WriteBatch { writes, ..WriteBatch::default() }, Durability::Durable).unwrap();
     }
 
-    /// A leader that is replaced and its successor may both send their state.
+    /// A deposed leader and its successor may both send a Raft snapshot.
     #[test]
-    fn of_states_that_come_at_once_the_next_start_finds_the_one_that_was_taken_over() {
+    fn of_concurrent_raft_snapshots_the_last_promoted_survives_a_restart() {
         let index = ZoneIndex(3);
         for taken in 1..=2 {
             let dir = tempfile::tempdir().unwrap();
             let zones = || RedbZones::new(Arc::new(RealDisk::new()), dir.path().join("meta"), 1 << 20);
-            let (current, places) = zones().open(index).unwrap();
-            drop(places.stage().unwrap());
-            let staged = [places.stage().unwrap(), places.stage().unwrap()];
-            staged.iter().zip(NAMES).for_each(|(metastore, name)| note(metastore, name));
-            staged.iter().take(taken).for_each(|metastore| places.promote(metastore).unwrap());
-            drop((current, places, staged));
-            let (metastore, places) = zones().open(index).unwrap();
+            let (current, generations) = zones().open(index).unwrap();
+            drop(generations.stage().unwrap());
+            let staged = [generations.stage().unwrap(), generations.stage().unwrap()];
+            staged.iter().zip(NAMES).for_each(|(metastore, name)| write_name(metastore, name));
+            staged.iter().take(taken).for_each(|metastore| generations.promote(metastore).unwrap());
+            drop((current, generations, staged));
+            let (metastore, generations) = zones().open(index).unwrap();
             let found = metastore.snapshot().unwrap().get(Table::Sys, b"name").unwrap();
             assert_eq!(found.as_deref(), Some(NAMES[taken - 1]));
-            // What was not taken over goes with the next that comes.
-            let _next = places.stage().unwrap();
+            // A generation that was never promoted is deleted when the next one is staged.
+            let _next = generations.stage().unwrap();
             assert_eq!(zones().slot(index).generations().unwrap().len(), 2);
         }
     }

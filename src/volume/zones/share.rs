@@ -1,5 +1,7 @@
-//! Making a directory a zone of its own, in the volume itself or in another zone: its records are
-//! copied while nothing changes around it, then a mount entry takes its place, for all nodes at once.
+//! [`Sharing`]: turns a directory of the root zone, or of a replicated zone, into a zone of its own.
+//!
+//! Changes to the enclosing zone are paused while the directory's records are copied. One command then replaces the
+//! directory with a mount point, atomically for all members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,43 +21,45 @@ use super::metastores::inodes_below_root;
 use crate::error::{Error, Result};
 use crate::volume::engine::Engine;
 
-/// How long files of the directory may stay open on other nodes before it can't be shared.
-const OPEN_ELSEWHERE: Duration = Duration::from_secs(3);
+/// How long sharing waits for the directory's files to be closed on all members.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a directory was not shared.
-enum Refused {
-    /// A file of this name has another one outside.
+/// Why sharing failed.
+enum ShareError {
+    /// The named file has a hard link outside the directory.
     Linked(String),
-    /// A member of the zone around it has a file open.
+    /// The named member of the enclosing zone has a file open.
     InUse(String),
-    /// Something failed; nothing has changed.
+    /// An operation failed, and nothing has changed.
     Failed(nexus_kernel::Error),
-    /// It is not known whether the zone stands in the directory's place.
-    Unclear(nexus_kernel::Error),
+    /// It is unknown whether the mount point was committed.
+    Indeterminate(nexus_kernel::Error),
 }
 
-impl From<nexus_kernel::Error> for Refused {
-    fn from(error: nexus_kernel::Error) -> Refused {
-        Refused::Failed(error)
+impl From<nexus_kernel::Error> for ShareError {
+    fn from(error: nexus_kernel::Error) -> ShareError {
+        ShareError::Failed(error)
     }
 }
 
-impl From<ExportError> for Refused {
-    fn from(error: ExportError) -> Refused {
+impl From<ExportError> for ShareError {
+    fn from(error: ExportError) -> ShareError {
         match error {
-            ExportError::Failed(error) => Refused::Failed(error),
-            ExportError::Linked { name, .. } => Refused::Linked(nexus_kernel::util::text::Printable(&name).to_string()),
+            ExportError::Failed(error) => ShareError::Failed(error),
+            ExportError::Linked { name, .. } => {
+                ShareError::Linked(nexus_kernel::util::text::Printable(&name).to_string())
+            }
         }
     }
 }
 
-/// A directory on its way to be a zone.
+/// The conversion of one directory into a zone.
 struct Conversion<'a> {
     engine: &'a Engine,
     node: Arc<ZoneNode>,
     dir: FileId,
     joined: Arc<JoinedZone>,
-    /// Has programs find the zone in the directory's place.
+    /// Makes the zone visible to programs at the directory's path.
     show: &'a dyn Fn(&Arc<JoinedZone>),
 }
 
@@ -66,28 +70,28 @@ pub struct Sharing<'a> {
 }
 
 impl Sharing<'_> {
-    /// Makes the directory `dir`, with all that is in it, a zone of its own. `show` is called once
-    /// that is filled, right before it is put in place, to have programs see it there.
+    /// Turns the directory `dir` and its contents into a zone. `show` is called when the zone is filled, just before
+    /// the mount point is committed, and must make the zone visible to programs at that path.
     pub fn share(&self, dir: FileId, name: &str, show: &dyn Fn(&Arc<JoinedZone>)) -> Result<Arc<JoinedZone>> {
         self.engine.check_writable()?;
-        let refused = |problem: String| Error::Setting { place: name.to_owned(), problem };
+        let refused = |problem: String| Error::setting(name, problem);
         let failed = |error| self.engine.error("share a directory of", error);
         if dir.ino() == Ino::ROOT {
             return Err(refused(
                 "only a directory below the root of this volume, or of a zone, can be shared: give the directory \
-                 that is to be a zone"
+                 that should become a zone"
                     .to_owned(),
             ));
         }
-        let _alone = self.zones.share_lock.lock();
+        let _guard = self.zones.share_lock.lock();
         let inode = self.engine.fs.getattr(dir).map_err(failed)?.inode;
         if !inode.is_dir() {
-            return Err(refused("no directory".to_owned()));
+            return Err(refused("not a directory".to_owned()));
         }
-        let (around, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
+        let (enclosing, _) = self.engine.fs.router().resolve(dir).map_err(failed)?;
         let node = self.zones.node()?;
         let outer = node.zones().into_iter().find(|joined| joined.index() == dir.zone());
-        let info = around.info();
+        let info = enclosing.info();
         let root = NewRoot {
             hash_seed: info.hash_seed,
             mode: inode.mode,
@@ -96,44 +100,44 @@ impl Sharing<'_> {
             within: Some(info.id),
         };
         let joined = node.create_zone(name, root).map_err(failed)?;
-        // Before files of the zone refer to content, so that none of it is taken for garbage.
+        // Register the zone before its files refer to content, so that GC deletes none of it.
         self.engine.zones.add(joined.zone().clone());
         let conversion = Conversion { engine: self.engine, node: node.clone(), dir, joined: joined.clone(), show };
         let shared = match &outer {
-            Some(outer) => conversion.within_zone(outer, &around),
-            None => conversion.within_volume(),
+            Some(outer) => conversion.convert_in_replicated_zone(outer, &enclosing),
+            None => conversion.convert_in_root_zone(),
         };
-        if let Err(why) = shared {
-            if !matches!(why, Refused::Unclear(_))
-                && let Err(error) = self.take_back(&joined)
+        if let Err(failure) = shared {
+            if !matches!(failure, ShareError::Indeterminate(_))
+                && let Err(error) = self.roll_back(&joined)
             {
-                tracing::warn!("what was made of the zone can't be removed: {error}");
+                tracing::warn!("cannot remove the unfinished zone: {error}");
             }
-            return Err(match why {
-                Refused::Linked(file) => refused(format!(
+            return Err(match failure {
+                ShareError::Linked(file) => refused(format!(
                     "\"{file}\" has another name outside of the directory (a hard link), which a zone can't have: \
                      remove one of the two first"
                 )),
-                Refused::InUse(whom) => refused(format!(
-                    "a file of it is open on {whom}: end what uses it first, or what that writes from now on would \
+                ShareError::InUse(member) => refused(format!(
+                    "a file in it is open on {member}: stop the program that uses it first, or its later writes would \
                      be lost"
                 )),
-                Refused::Failed(error) => failed(error),
-                Refused::Unclear(error) => refused(format!(
-                    "it is not known whether the directory is a zone now ({error}): `nexus-fuse zone ls` tells, once \
-                     a majority of the zone around it is there"
+                ShareError::Failed(error) => failed(error),
+                ShareError::Indeterminate(error) => refused(format!(
+                    "it is not known whether the directory is a zone now ({error}): check `nexus-fuse zone ls` once \
+                     the enclosing zone has a quorum"
                 )),
             });
         }
         node.finish_import(&joined).map_err(failed)?;
         if let Err(error) = self.engine.fs.empty_detached(dir.zone()) {
-            tracing::warn!("what was shared is not removed from its old place yet: {error}");
+            tracing::warn!("cannot yet remove the old copy of the shared directory: {error}");
         }
         Ok(joined)
     }
 
-    /// Removes a zone that was made for a directory, and did not take its place.
-    pub(super) fn take_back(&self, joined: &Arc<JoinedZone>) -> KernelResult<()> {
+    /// Removes a zone that was created for a directory but never replaced it.
+    pub(super) fn roll_back(&self, joined: &Arc<JoinedZone>) -> KernelResult<()> {
         let _ = self.engine.fs.router().detach(joined.index());
         let zone: Arc<dyn Zone> = joined.zone().clone();
         self.engine.zones.remove(&zone);
@@ -145,10 +149,10 @@ impl Sharing<'_> {
 }
 
 impl Conversion<'_> {
-    /// A directory of the volume: no change of that is made meanwhile.
-    fn within_volume(&self) -> std::result::Result<(), Refused> {
+    /// Converts a directory of the root zone, which accepts no other changes meanwhile.
+    fn convert_in_root_zone(&self) -> std::result::Result<(), ShareError> {
         let root = &self.engine.root;
-        let mut why = None;
+        let mut failure = None;
         let mut inner = None;
         let done = root.replace_subtree(|| {
             let mut filled = Ok(());
@@ -156,31 +160,35 @@ impl Conversion<'_> {
                 filled = self.fill(state);
                 Ok(())
             })?;
-            let shown = filled.and_then(|()| Ok(self.put_up(&**root)?));
+            let shown = filled.and_then(|()| Ok(self.publish(&**root)?));
             match shown {
                 Ok(pause) => inner = Some(pause),
                 Err(error) => {
-                    why = Some(error);
+                    failure = Some(error);
                     return Err(nexus_kernel::Error::Invalid);
                 }
             }
-            let (parent, name, target) = self.place()?;
+            let (parent, name, target) = self.mount_point()?;
             let tree = nexus_zone::Subtree { top: self.dir.ino(), below: inodes_below_root(&**self.joined.zone())? };
             Ok((Command::MountZone { parent, name, replace: true, target, now: root.now() }, tree))
         });
-        if let Some(why) = why {
-            return Err(why);
+        if let Some(failure) = failure {
+            return Err(failure);
         }
         done?;
-        root.sync().map_err(Refused::Unclear)?;
+        root.sync().map_err(ShareError::Indeterminate)?;
         reach("share.mounted");
         Ok(())
     }
 
-    /// A directory of another zone: all its members pause, and what they wrote is copied, as they
-    /// need not take part in the new one.
-    fn within_zone(&self, outer: &Arc<JoinedZone>, around: &Arc<dyn Zone>) -> std::result::Result<(), Refused> {
-        // Most of it before changes have to wait.
+    /// Converts a directory of a replicated zone. All its members pause. Content that they wrote is copied to this
+    /// node, because they need not join the new zone.
+    fn convert_in_replicated_zone(
+        &self,
+        outer: &Arc<JoinedZone>,
+        enclosing: &Arc<dyn Zone>,
+    ) -> std::result::Result<(), ShareError> {
+        // Copy most of the content before pausing, to keep the pause short.
         let (_, state) = outer.zone().replica().snapshot(true)?;
         let mut foreign = BTreeSet::new();
         export(&*state, self.dir.ino(), &mut |pairs| {
@@ -190,7 +198,7 @@ impl Conversion<'_> {
             Ok(())
         })?;
         drop(state);
-        self.engine.rewriter().take_over(around, &foreign.into_iter().collect::<Vec<_>>())?;
+        self.engine.rewriter().take_over(enclosing, &foreign.into_iter().collect::<Vec<_>>())?;
         let pause = Pause::begin(outer.zone(), self.joined.id().0).map_err(|error| match error {
             nexus_kernel::Error::Busy => {
                 nexus_kernel::Error::Unavailable("another directory of the zone is being shared: try again".into())
@@ -205,8 +213,8 @@ impl Conversion<'_> {
         self.engine.rewriter().take_over(&inner, &foreign)?;
         self.wait_unused(outer)?;
         pause.check()?;
-        let (parent, name, target) = self.place()?;
-        let inner = self.put_up(&**around)?;
+        let (parent, name, target) = self.mount_point()?;
+        let inner = self.publish(&**enclosing)?;
         let now = outer.zone().now();
         let placed = pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now });
         drop(inner);
@@ -215,8 +223,8 @@ impl Conversion<'_> {
                 reach("share.mounted");
                 Ok(())
             }
-            Err(error) if error.is_indeterminate() => Err(Refused::Unclear(error)),
-            Err(error) => Err(Refused::Failed(error)),
+            Err(error) if error.is_indeterminate() => Err(ShareError::Indeterminate(error)),
+            Err(error) => Err(ShareError::Failed(error)),
         }
     }
 
@@ -226,7 +234,7 @@ impl Conversion<'_> {
     }
 
     /// Copies the directory's records into the zone.
-    fn fill(&self, state: &dyn MetaRead) -> std::result::Result<(), Refused> {
+    fn fill(&self, state: &dyn MetaRead) -> std::result::Result<(), ShareError> {
         let zone = self.joined.zone();
         export(state, self.dir.ino(), &mut |pairs| zone.propose(&Command::Import { pairs, done: false }).map(drop))?;
         zone.propose(&Command::Import { pairs: Vec::new(), done: true })?;
@@ -234,18 +242,18 @@ impl Conversion<'_> {
         Ok(())
     }
 
-    /// Has programs find the zone where the directory is. Its changes wait as long as what this
-    /// answers is kept, so that none is made before it is known that the zone stays there.
-    fn put_up(&self, around: &dyn Zone) -> KernelResult<Pause> {
-        self.joined.grant_imported(around)?;
+    /// Makes the zone visible at the directory's path. The zone is paused until the result is dropped, so that it
+    /// accepts no change before its mount point is committed.
+    fn publish(&self, enclosing: &dyn Zone) -> KernelResult<Pause> {
+        self.joined.grant_imported(enclosing)?;
         let pause = Pause::begin(self.joined.zone(), self.joined.id().0)?;
         self.engine.fs.attach_at(self.joined.index(), self.joined.zone().clone())?;
         (self.show)(&self.joined);
         Ok(pause)
     }
 
-    /// Where the mount entry is to stand, and what it says.
-    fn place(&self) -> KernelResult<(Ino, nexus_kernel::command::SmallBytes, Vec<u8>)> {
+    /// The parent, the name and the encoded target of the mount point.
+    fn mount_point(&self) -> KernelResult<(Ino, nexus_kernel::command::SmallBytes, Vec<u8>)> {
         let (parent, entry) = self.engine.fs.parent_and_name(self.dir)?;
         let joined = &self.joined;
         let target =
@@ -253,15 +261,15 @@ impl Conversion<'_> {
         Ok((parent.ino(), entry.as_ref().into(), model::encode(&target)?.to_vec()))
     }
 
-    /// Waits until no member has a file of the directory open. None is opened for writing during a pause.
-    fn wait_unused(&self, outer: &JoinedZone) -> std::result::Result<(), Refused> {
+    /// Waits until no member has a file of the directory open. No file can be opened for writing during a pause.
+    fn wait_unused(&self, outer: &JoinedZone) -> std::result::Result<(), ShareError> {
         let inodes = inodes_below_root(&**self.joined.zone())?;
-        let until = Instant::now() + OPEN_ELSEWHERE;
+        let until = Instant::now() + CLOSE_TIMEOUT;
         let is_open_here = || inodes.iter().any(|ino| self.engine.fs.is_open(FileId::new(outer.index(), *ino)));
         let here = || is_open_here().then(|| "this node".to_owned());
-        while let Some(whom) = here().or_else(|| self.node.held_elsewhere(outer, &inodes)) {
+        while let Some(member) = here().or_else(|| self.node.held_elsewhere(outer, &inodes)) {
             if Instant::now() >= until {
-                return Err(Refused::InUse(whom));
+                return Err(ShareError::InUse(member));
             }
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -1,4 +1,4 @@
-//! Zones that can't be opened, and those that a share which was cut short left behind.
+//! Completes or rolls back shares that were interrupted by a crash.
 
 use std::sync::Arc;
 
@@ -10,20 +10,20 @@ use nexus_zone::cluster::raft::Role;
 use super::share::Sharing;
 
 impl Sharing<'_> {
-    /// Ends what shares that were cut short have left: a zone that stands in its place stays, one
-    /// that does not goes, as the directory is still there. `false` if that can't be told yet of some.
-    /// What zones were put in place of is removed, by whoever leads.
+    /// Resolves interrupted shares. A zone whose mount point was committed is kept; any other is removed, since its
+    /// directory still exists. In zones that this node leads, it also removes the old contents of shared directories.
+    /// Returns `false` if the outcome of some share is not known yet.
     pub fn recover_interrupted(&self) -> bool {
         let Some(node) = self.zones.running_node() else { return true };
-        // One that is under way is no leftover.
-        let Some(_alone) = self.zones.share_lock.try_lock() else { return false };
-        let mut all = true;
+        // A share in progress must not be mistaken for an interrupted one.
+        let Some(_guard) = self.zones.share_lock.try_lock() else { return false };
+        let mut all_resolved = true;
         for (joined, outer) in node.unfinished() {
-            match self.mend_share(&joined, &outer) {
-                Ok(done) => all &= done,
+            match self.resolve_share(&joined, &outer) {
+                Ok(done) => all_resolved &= done,
                 Err(error) => {
-                    tracing::warn!("what a share that was cut short left of zone {} stays: {error}", joined.name());
-                    all = false;
+                    tracing::warn!("cannot resolve the interrupted share of zone {}: {error}", joined.name());
+                    all_resolved = false;
                 }
             }
         }
@@ -34,31 +34,31 @@ impl Sharing<'_> {
                 && let Err(error) = self.engine.fs.empty_detached(joined.index())
             {
                 tracing::warn!(
-                    "what was shared of zone {} is not removed from its old place yet: {error}",
+                    "cannot yet remove the old copy of a directory shared from zone {}: {error}",
                     joined.name()
                 );
             }
         }
-        all
+        all_resolved
     }
 
-    fn mend_share(&self, joined: &Arc<JoinedZone>, outer: &[u8; 16]) -> KernelResult<bool> {
+    fn resolve_share(&self, joined: &Arc<JoinedZone>, outer: &[u8; 16]) -> KernelResult<bool> {
         let Some(node) = self.zones.running_node() else { return Ok(true) };
-        let around = self.engine.fs.router().zones().into_iter().find(|(_, zone)| zone.info().id == *outer);
-        // Where the zone around it is not open, nobody knows whether it stands there.
-        let Some((index, around)) = around else { return Ok(false) };
-        // Behind this, none that was proposed before is applied any more: who has given up an answer
-        // says so with the next proposal.
+        let enclosing = self.engine.fs.router().zones().into_iter().find(|(_, zone)| zone.info().id == *outer);
+        // While the enclosing zone is not open, the outcome is unknown.
+        let Some((index, enclosing)) = enclosing else { return Ok(false) };
+        // This proposal is a barrier: it marks this node's earlier proposals as abandoned, so none of them can apply
+        // after it.
         let settled = Command::SetSys { key: SETTLED_KEY.into(), value: None };
-        if around.propose(&settled).is_err() || around.be_current(ReadSet::Anything).is_err() {
+        if enclosing.propose(&settled).is_err() || enclosing.be_current(ReadSet::Anything).is_err() {
             return Ok(false);
         }
-        if self.engine.fs.zone_mounts(index)?.iter().any(|place| place.target.zone == joined.id().0) {
+        if self.engine.fs.zone_mounts(index)?.iter().any(|mount_point| mount_point.target.zone == joined.id().0) {
             node.finish_import(joined)?;
             return Ok(true);
         }
-        tracing::info!("zone {} was never put in place, as a share was cut short: it is removed", joined.name());
-        self.take_back(joined)?;
+        tracing::info!("removing zone {}: its share was interrupted before it was mounted", joined.name());
+        self.roll_back(joined)?;
         Ok(true)
     }
 }

@@ -1,12 +1,15 @@
-//! A second copy of a volume's metadata in its own data folder, for when the metastore is damaged: backups as those in
-//! a bucket ([`crate::backup`]), and the log since the newest of them. So a rebuilt metastore lacks nothing, and
-//! a copy is only made when the log has grown, or the volume is closed. [`rebuild`] puts the two together.
+//! [`LocalBackups`]: a second copy of the metadata in the data directory (`rescue/`), from which a damaged metastore is
+//! rebuilt.
 //!
-//! What must hold:
+//! The copy consists of a backup chain, in the same format as the remote one, and the WAL since its newest backup. A
+//! rebuilt metastore therefore loses nothing, and a backup is needed only when the WAL has grown or the volume closes.
 //!
-//! - The log keeps every record after the state that the newest copy has ([`Wal::keep_after`]). Where a full disk
-//!   ends that, the next copy begins it anew.
-//! - All changes of the metastore are in the log. A repair makes others, and so removes the copies first ([`forget`]).
+//! Invariants:
+//!
+//! - The WAL retains every record after the newest backup ([`Wal::keep_after`]). If a full disk ends that retention,
+//!   the next backup restarts it.
+//! - Every change to the metastore goes through the WAL. A repair bypasses it, and so deletes the backups first
+//!   ([`forget`]).
 
 mod rebuild;
 
@@ -26,37 +29,37 @@ use nexus_zone::backup::{Changes, Header, Recorder, read_header};
 use nexus_zone::{LocalZone, Wal};
 use parking_lot::Mutex;
 
-use super::chain_state::{Chain, look_up, remember, write_whole};
+use super::chain_state::{Chain, load_state, save_state, write_atomically};
 use super::repository::{BackupRepository, chain_of, write_file};
 use super::worker::Worker;
 use crate::volume::data_dir::{FORMAT, Layout};
 
 pub(crate) use rebuild::{Damage, damage, problem, rebuild};
 
-/// Full segments of the log that are kept for a copy before the next one is made.
-const MOST_SEGMENTS: u64 = 4;
-/// How often that is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long after a copy that failed the next one is tried.
-const PAUSE: Duration = Duration::from_secs(60);
-/// How long closing a volume waits for a copy that is being made.
-const CLOSING: Duration = Duration::from_secs(1);
-/// Files of which the first copy takes a moment, so that closing a volume can wait for it.
-const FEW: u64 = 50_000;
-/// The small file of a copy that tells up to which record of the log it goes.
+/// A backup is due once the WAL retains this many full segments for the previous one.
+const MAX_RETAINED_SEGMENTS: u64 = 4;
+/// How often the thread checks whether a backup is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before a failed backup is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long closing the volume waits for a backup in progress.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Closing the volume makes a first, full backup only if it has at most this many inodes.
+const QUICK_BACKUP_INODES: u64 = 50_000;
+/// The name of the header entry that holds the last LSN that a backup covers.
 const APPLIED: &str = "applied";
 
-/// Makes the copies of an open volume.
+/// Makes the local backups of an open volume.
 pub(crate) struct LocalBackups {
     parts: Parts,
     root: Arc<LocalZone>,
     log: Arc<Wal>,
     chain: Mutex<Chain>,
-    /// The newest copy and the log together have everything.
+    /// Whether the newest backup and the WAL together cover every change.
     is_whole: AtomicBool,
 }
 
-/// What copies are made of.
+/// The parts of [`LocalBackups`] that are set up before the root zone opens.
 pub(crate) struct Parts {
     repository: BackupRepository,
     recorder: Arc<Recorder>,
@@ -66,13 +69,14 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    /// Of a volume whose metastore nobody has changed yet since it was opened. It notes its changes from then on.
+    /// Loads the chain state and wraps `metastore` in a change recorder. The metastore must be unchanged since it was
+    /// opened.
     pub fn open(layout: &Layout, volume: [u8; 16], metastore: &mut Arc<dyn Metastore>) -> Result<Parts> {
         let repository = open_repository(layout)?;
-        // Which stays: a volume that can't be opened is not changed.
-        let (chain, changes) = look_up(&layout.rescue.join("known"), &**metastore)?;
-        let is_there = newest(&repository).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
-        let (chain, changes) = if is_there { (chain, changes) } else { (Chain::default(), Changes::all()) };
+        // The saved state is not deleted, so that a volume that fails to open is left unchanged.
+        let (chain, changes) = load_state(&layout.rescue.join("known"), &**metastore)?;
+        let is_current = newest(&repository).map(|(number, _)| number) == chain.newest.map(|(number, _)| number);
+        let (chain, changes) = if is_current { (chain, changes) } else { (Chain::default(), Changes::all()) };
         let recorder = Arc::new(Recorder::new(metastore.clone(), changes));
         *metastore = recorder.clone();
         Ok(Parts { repository, recorder, layout: layout.clone(), volume, chain })
@@ -80,46 +84,46 @@ impl Parts {
 }
 
 impl LocalBackups {
-    /// For a volume whose log has been opened, and changed by nobody.
+    /// Takes over from `parts`. The WAL must be unchanged since it was opened.
     pub fn new(parts: Parts, root: Arc<LocalZone>, log: Arc<Wal>) -> LocalBackups {
         let (chain, is_whole) = (Mutex::new(parts.chain), AtomicBool::new(log.keeps_more()));
         LocalBackups { parts, root, log, chain, is_whole }
     }
 
-    /// Has copies made whenever it is time, until the answer is dropped.
+    /// Starts the thread that makes a backup whenever one is due.
     pub fn start(self: &Arc<Self>) -> std::io::Result<Worker> {
         let this = self.clone();
         Worker::spawn("nexus-rescue", move |stop| {
-            let mut pause = LOOK;
+            let mut pause = POLL_INTERVAL;
             while !stop.wait(pause) {
-                pause = LOOK;
-                if this.is_due(MOST_SEGMENTS)
+                pause = POLL_INTERVAL;
+                if this.is_due(MAX_RETAINED_SEGMENTS)
                     && let Err(error) = this.make()
                 {
-                    tracing::warn!("the metadata could not be copied, which is tried again: {error}");
-                    pause = PAUSE;
+                    tracing::warn!("the local metadata backup failed and will be retried: {error}");
+                    pause = RETRY_DELAY;
                 }
             }
         })
     }
 
-    /// Whether there is no use in the newest copy, or so many segments of the log are kept for it.
+    /// Whether the newest backup is unusable, or the WAL retains at least `segments` segments for it.
     fn is_due(&self, segments: u64) -> bool {
         if !self.log.keeps_more() {
-            // The disk was full.
+            // A full disk ended the retention.
             self.is_whole.store(false, Ordering::Relaxed);
         }
         !self.is_whole.load(Ordering::Relaxed) || self.log.kept_segments() >= segments
     }
 
-    /// Makes one of what the metastore has now.
+    /// Backs up the current contents of the metastore.
     pub fn make(&self) -> Result<()> {
         self.make_next(&mut self.chain.lock())
     }
 
     fn make_next(&self, chain: &mut Chain) -> Result<()> {
         if !self.log.keeps_more() {
-            // From what is there now on, as the state that is taken next may be just that.
+            // Restart retention at the current LSN, since the state taken below may be exactly this one.
             self.log.keep_after(Some(LocalZone::applied(&*self.parts.recorder)?));
         }
         let (changes, state) = self.parts.recorder.take()?;
@@ -158,7 +162,8 @@ impl LocalBackups {
             None => self.parts.repository.numbers()?.last().map_or(1, |last| last + 1),
         };
         let bytes = loop {
-            let again = file.try_clone().map_err(|error| Error::from_io("write a copy of the metadata", &error))?;
+            let again =
+                file.try_clone().map_err(|error| Error::from_io("write a local backup of the metadata", &error))?;
             match self.parts.repository.put(number, again) {
                 Err(Error::Exists) => number += 1,
                 stored => break stored?,
@@ -166,12 +171,12 @@ impl LocalBackups {
         };
         *chain = chain.with((number, header.taken), bytes, 0, header.base.is_some());
         if header.base.is_none() {
-            self.parts.repository.forget_before(number);
+            self.parts.repository.delete_before(number);
         }
         Ok(applied)
     }
 
-    /// Reads all copies that count. If one can't be read, the next has everything, and is made soon.
+    /// Reads the whole current chain. If that fails, a full backup becomes due.
     pub fn verify(&self) -> Result<()> {
         let mut chain = self.chain.lock();
         let read = verify_all(&self.parts.repository);
@@ -182,27 +187,30 @@ impl LocalBackups {
         read
     }
 
-    /// Makes the last one of a volume that is closed but for its log, if that takes a moment, and notes where to go on.
-    /// What does not work costs a copy of everything after the next start.
+    /// Makes a final backup if that is quick, and saves the chain state. The root zone must be closed and the WAL still
+    /// open. A failure only costs a full backup after the next start.
     pub fn close(&self) {
-        // One of everything may be on its way, which is made anew after the next start.
-        let Some(mut chain) = self.chain.try_lock_for(CLOSING) else { return };
-        let is_short = chain.newest.is_some() || self.root.usage().is_ok_and(|usage| usage.inodes <= FEW);
-        if is_short
+        // A full backup may be in progress. It is repeated after the next start.
+        let Some(mut chain) = self.chain.try_lock_for(CLOSE_TIMEOUT) else { return };
+        let is_quick =
+            chain.newest.is_some() || self.root.usage().is_ok_and(|usage| usage.inodes <= QUICK_BACKUP_INODES);
+        if is_quick
             && self.is_due(1)
             && let Err(error) = self.make_next(&mut chain)
         {
-            tracing::warn!("the newest changes of the metadata have no second copy but the log: {error}");
+            tracing::warn!(
+                "the final local backup failed, so only the WAL has a second copy of the newest changes: {error}"
+            );
         }
         let recorder = &*self.parts.recorder;
         let known = self.parts.layout.rescue.join("known");
-        if let Err(error) = remember(&known, recorder, *chain, &recorder.changes()) {
-            tracing::warn!("the next copy of the metadata will have all of it: {error}");
+        if let Err(error) = save_state(&known, recorder, *chain, &recorder.changes()) {
+            tracing::warn!("cannot save the local backup state, so the next backup will be a full one: {error}");
         }
     }
 }
 
-/// Has the log of a volume that is being opened keep what the newest copy lacks, if it has all of that still.
+/// Makes a newly opened WAL retain the records after the newest backup, if it still has all of them.
 pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
     if layout.rescue.exists() {
         let (first, newest) = (log.first()?, newest(&open_repository(layout)?));
@@ -211,7 +219,7 @@ pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
     Ok(())
 }
 
-/// Keeps a copy of the file that tells what the volume is.
+/// Keeps a copy of `FORMAT` with the backups.
 pub(crate) fn keep_format(folder: &Path) {
     let (format, copy) = (folder.join(FORMAT), Layout::of(folder).format_copy());
     let kept = || -> std::io::Result<()> {
@@ -220,14 +228,14 @@ pub(crate) fn keep_format(folder: &Path) {
             return Ok(());
         }
         fs::create_dir_all(copy.parent().unwrap_or(folder))?;
-        write_whole(&copy, &text).map_err(std::io::Error::other)
+        write_atomically(&copy, &text).map_err(std::io::Error::other)
     };
     if let Err(error) = kept() {
         tracing::warn!("{FORMAT} has no second copy until the next start: {error}");
     }
 }
 
-/// Reads all copies of a volume that nobody has open.
+/// Reads the whole current chain of a volume that makes no backups at present.
 pub(crate) fn verify(layout: &Layout) -> Result<()> {
     verify_all(&open_repository(layout)?)
 }
@@ -240,7 +248,7 @@ fn verify_all(repository: &BackupRepository) -> Result<()> {
         .try_for_each(|number| nexus_zone::backup::verify(&mut BufReader::new(repository.open(number)?)).map(drop))
 }
 
-/// Removes all copies, before the metastore is changed past the log.
+/// Deletes all local backups. Called before a change to the metastore that bypasses the WAL.
 pub(crate) fn forget(layout: &Layout) -> Result<()> {
     match fs::remove_dir_all(&layout.rescue) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -255,14 +263,14 @@ fn open_repository(layout: &Layout) -> Result<BackupRepository> {
     BackupRepository::new(Arc::new(store), true, &layout.rescue.join("tmp")).map_err(Error::Io)
 }
 
-/// The number of the newest copy, and up to which record of the log it goes; `None` where that can't be read.
+/// The number of the newest backup and the last LSN that it covers; `None` if it cannot be read.
 fn newest(repository: &BackupRepository) -> Option<(u64, Lsn)> {
     let number = repository.numbers().ok()?.last().copied()?;
     let header = read_header(&mut repository.open(number).ok()?).ok()?;
     Some((number, applied_of(&header)?))
 }
 
-/// Up to which record of the log a copy goes.
+/// The last LSN that a backup covers.
 fn applied_of(header: &Header) -> Option<Lsn> {
     let (_, text) = header.files.iter().find(|(name, _)| name == APPLIED)?;
     std::str::from_utf8(text).ok()?.parse().ok().map(Lsn)

@@ -1,4 +1,4 @@
-//! Putting a metastore together again from its copies; the log does the rest when the zone is opened.
+//! Rebuilds a damaged metastore from the local backups. Opening the zone then replays the WAL on top.
 
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -23,15 +23,15 @@ use crate::volume::data_dir::Layout;
 pub(crate) struct Damage {
     /// What is wrong with it.
     pub problem: String,
-    /// When its newest copy was made.
+    /// The time of the newest backup.
     pub copied: Timestamp,
-    /// Whether the log has all changes since.
+    /// Whether the WAL has all changes since that backup.
     pub is_whole: bool,
     copies: Vec<u64>,
     applied: Lsn,
 }
 
-/// What is wrong with the metastore of the root zone, if anything is; reads all of it.
+/// Reads the root zone's whole metastore, and describes its damage if there is any.
 pub(crate) fn problem(layout: &Layout) -> Result<Option<String>> {
     let path = &layout.root_meta;
     match RedbMetastore::check_integrity(&RealDisk::new(), path) {
@@ -42,7 +42,7 @@ pub(crate) fn problem(layout: &Layout) -> Result<Option<String>> {
     }
 }
 
-/// As [`problem`], with what there is to rebuild it from. Where there is nothing, the problem is the error.
+/// Looks for damage and for the backups to rebuild from. Damage without a usable backup is returned as an error.
 pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     let Some(problem) = problem(layout)? else { return Ok(None) };
     let error = Error::Corrupt(problem.clone());
@@ -58,14 +58,13 @@ pub(crate) fn damage(layout: &Layout) -> Result<Option<Damage>> {
     Ok(Some(Damage { problem, copied: header.taken, is_whole, copies, applied }))
 }
 
-/// Puts a metastore made of its copies in the place of a damaged one, which is kept as `aside`. The log's records go on from there
-/// when the zone is opened.
+/// Replaces a damaged metastore with one built from the backups. The damaged file is renamed to `aside`.
 pub(crate) fn rebuild(layout: &Layout, damage: &Damage, aside: &Path) -> Result<()> {
-    // A folder of its own, as a metastore has files beside it.
+    // Build in a separate directory, because a metastore has auxiliary files.
     let work = layout.meta.join("rebuilding");
     clear(&work)?;
     let rebuilt = rebuild_in(&work, layout, damage, aside);
-    // Also what could not be finished.
+    // Clean up after a failure too.
     clear(&work)?;
     rebuilt
 }
@@ -90,7 +89,7 @@ fn rebuild_in(work: &Path, layout: &Layout, damage: &Damage, aside: &Path) -> Re
         fs::rename(&made, &layout.root_meta)?;
         File::open(&layout.meta)?.sync_all()
     };
-    put().map_err(|error| Error::from_io(format!("put {} in its place", layout.root_meta.display()), &error))
+    put().map_err(|error| Error::from_io(format!("replace {}", layout.root_meta.display()), &error))
 }
 
 fn clear(work: &Path) -> Result<()> {

@@ -1,4 +1,4 @@
-//! A volume on a real disk whose metastore is lost or damaged at any moment, and what a repair makes of it.
+//! Tests of rebuilding a metastore that is lost or damaged at any moment, on a real disk.
 
 use std::fs::OpenOptions as FileOptions;
 use std::os::unix::fs::FileExt;
@@ -11,22 +11,22 @@ use crate::data_dir::DataDir;
 use crate::testing::{self, config, open};
 use crate::{Volume, repair};
 
-/// Makes a file, whose content goes through the log.
+/// Creates a file and syncs it, so that its content goes through the WAL.
 fn write(volume: &Volume, name: &str, data: &[u8]) {
     testing::write(volume, name.as_bytes(), data);
     volume.sync().unwrap();
 }
 
-fn rescue(volume: &Volume) -> &LocalBackups {
+fn backups(volume: &Volume) -> &LocalBackups {
     volume.backups.local.as_deref().unwrap()
 }
 
-/// Ways to lose a metastore.
+/// Ways to destroy a metastore.
 const LOSSES: [fn(&Path); 4] = [
     |path| fs::remove_file(path).unwrap(),
     |path| fs::write(path, vec![7; 10_000]).unwrap(),
     |path| FileOptions::new().write(true).open(path).unwrap().set_len(0).unwrap(),
-    // A few sectors, wherever there is something.
+    // Overwrite a few bytes of every page.
     |path| {
         let file = FileOptions::new().read(true).write(true).open(path).unwrap();
         let len = file.metadata().unwrap().len();
@@ -35,7 +35,7 @@ const LOSSES: [fn(&Path); 4] = [
 ];
 
 #[test]
-fn nothing_is_lost_with_the_metastore() {
+fn losing_the_metastore_loses_no_changes() {
     for (round, lose) in LOSSES.into_iter().enumerate() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
@@ -45,7 +45,7 @@ fn nothing_is_lost_with_the_metastore() {
         drop(volume);
         let volume = open(&config);
         write(&volume, "second", b"other content");
-        rescue(&volume).make().unwrap();
+        backups(&volume).make().unwrap();
         write(&volume, "third", b"in the metastore and the log");
         volume.checkpoint().unwrap();
         write(&volume, "fourth", b"in the log alone");
@@ -64,11 +64,11 @@ fn nothing_is_lost_with_the_metastore() {
         let (report, after) = repair::repair(&config, true).unwrap();
         assert!(report.repairs.len() == 1 && report.lossy.is_empty(), "{report:?}");
         assert_eq!(after.findings, Vec::<String>::new());
-        assert_eq!(report.backup.unwrap().exists(), round > 0, "what is left of it is kept");
-        assert!(repair::repair(&config, false).unwrap().0.repairs.is_empty(), "a second one has nothing to do");
+        assert_eq!(report.backup.unwrap().exists(), round > 0, "the damaged file is kept");
+        assert!(repair::repair(&config, false).unwrap().0.repairs.is_empty(), "a second repair has nothing to do");
 
         let volume = open(&config);
-        assert!(rescue(&volume).is_whole.load(Ordering::Relaxed), "what was used once can be used again");
+        assert!(backups(&volume).is_whole.load(Ordering::Relaxed), "the backups remain usable after a rebuild");
         for name in ["first", "second", "third", "fourth"] {
             volume.fs().lookup(FileId::ROOT, name.as_bytes()).unwrap();
         }
@@ -80,14 +80,14 @@ fn nothing_is_lost_with_the_metastore() {
 }
 
 #[test]
-fn the_log_is_kept_until_there_is_a_copy_and_no_longer() {
+fn the_wal_is_retained_only_until_the_next_backup() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
-    rescue(&volume).make().unwrap();
-    let newest_copy = || newest(&rescue(&volume).parts.repository).unwrap();
+    backups(&volume).make().unwrap();
+    let newest_copy = || newest(&backups(&volume).parts.repository).unwrap();
     let (first, _) = newest_copy();
-    // Content that is synced goes through the log.
+    // Synced content goes through the WAL.
     let data = vec![3; 200 << 10];
     let mut number = 0;
     while newest_copy().0 == first {
@@ -97,11 +97,11 @@ fn the_log_is_kept_until_there_is_a_copy_and_no_longer() {
         volume.checkpoint().unwrap();
     }
     let until = std::time::Instant::now() + Duration::from_secs(60);
-    while volume.engine.wal.stats().segments > MOST_SEGMENTS + 1 {
+    while volume.engine.wal.stats().segments > MAX_RETAINED_SEGMENTS + 1 {
         assert!(std::time::Instant::now() < until, "{:?}", volume.engine.wal.stats());
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert!(number as u64 * (200 << 10) > (MOST_SEGMENTS - 1) * (16 << 20), "a copy for {number} files");
+    assert!(number as u64 * (200 << 10) > (MAX_RETAINED_SEGMENTS - 1) * (16 << 20), "a copy for {number} files");
     volume.close().unwrap();
     drop(volume);
     let (newest, applied) = newest(&open_repository(&Layout::of(dir.path())).unwrap()).unwrap();
@@ -113,14 +113,14 @@ fn the_log_is_kept_until_there_is_a_copy_and_no_longer() {
 }
 
 #[test]
-fn without_the_log_since_a_copy_its_state_is_what_there_is() {
+fn without_the_wal_a_rebuild_recovers_the_state_of_the_backup() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
     write(&volume, "kept", b"its content");
     volume.checkpoint().unwrap();
-    rescue(&volume).make().unwrap();
-    // As on a full disk.
+    backups(&volume).make().unwrap();
+    // Retention ends, as on a full disk.
     volume.engine.wal.keep_after(None);
     write(&volume, "lost", b"other content");
     volume.checkpoint().unwrap();
@@ -133,7 +133,7 @@ fn without_the_log_since_a_copy_its_state_is_what_there_is() {
     let volume = open(&config);
     volume.fs().lookup(FileId::ROOT, b"kept").unwrap();
     assert!(volume.fs().lookup(FileId::ROOT, b"lost").is_err());
-    assert!(!rescue(&volume).is_whole.load(Ordering::Relaxed), "the next copy is due at once");
+    assert!(!backups(&volume).is_whole.load(Ordering::Relaxed), "the next copy is due at once");
     write(&volume, "new", b"more");
     volume.close().unwrap();
     drop(volume);
@@ -141,7 +141,7 @@ fn without_the_log_since_a_copy_its_state_is_what_there_is() {
 }
 
 #[test]
-fn what_a_repair_changes_past_the_log_ends_the_copies() {
+fn a_repair_that_bypasses_the_wal_deletes_the_backups() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -159,7 +159,7 @@ fn what_a_repair_changes_past_the_log_ends_the_copies() {
     drop(volume);
     fs::remove_file(&layout.root_meta).unwrap();
     let (report, _) = repair::repair(&config, false).unwrap();
-    assert!(report.lossy.is_empty(), "what was lost is known still: {report:?}");
+    assert!(report.lossy.is_empty(), "the earlier repair is preserved: {report:?}");
     let volume = open(&config);
     assert_eq!(volume.fs().lookup(FileId::ROOT, b"gone").unwrap().inode.size, 100_000);
     assert_eq!(volume.engine.root.info().id, volume.identity().id);
@@ -168,7 +168,7 @@ fn what_a_repair_changes_past_the_log_ends_the_copies() {
 }
 
 #[test]
-fn what_tells_what_a_volume_is_has_a_copy_too() {
+fn a_damaged_format_file_is_restored_from_its_copy() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
@@ -196,17 +196,17 @@ fn what_tells_what_a_volume_is_has_a_copy_too() {
 }
 
 #[test]
-fn a_damaged_copy_is_found_and_made_anew() {
+fn a_damaged_backup_is_detected_and_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let volume = open(&config);
     write(&volume, "file", b"its content");
     volume.close().unwrap();
     drop(volume);
-    let rescue_dir = Layout::of(dir.path()).rescue;
+    let backup_dir = Layout::of(dir.path()).rescue;
     let damage = || {
         let number = newest(&open_repository(&Layout::of(dir.path())).unwrap()).unwrap().0;
-        let path = rescue_dir.join(format!("{number:02x}/{number:016x}"));
+        let path = backup_dir.join(format!("{number:02x}/{number:016x}"));
         let mut bytes = fs::read(&path).unwrap();
         let middle = bytes.len() * 3 / 4;
         bytes[middle] ^= 1;
@@ -217,9 +217,9 @@ fn a_damaged_copy_is_found_and_made_anew() {
     assert!(found.len() == 1 && found[0].contains("second copy") && found[0].contains("remove"), "{found:?}");
     let volume = open(&config);
     let found = volume.check(true).unwrap().findings;
-    assert!(found.len() == 1 && found[0].contains("is made anew"), "{found:?}");
+    assert!(found.len() == 1 && found[0].contains("is being recreated"), "{found:?}");
     let until = std::time::Instant::now() + Duration::from_secs(60);
-    while rescue(&volume).is_due(MOST_SEGMENTS) {
+    while backups(&volume).is_due(MAX_RETAINED_SEGMENTS) {
         assert!(std::time::Instant::now() < until, "no copy is made");
         std::thread::sleep(Duration::from_millis(10));
     }

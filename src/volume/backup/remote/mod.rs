@@ -1,13 +1,13 @@
-//! Backups of a volume's metadata in the bucket that has its content, so that the loss of this machine is not the
-//! loss of the volume: [`Backups`] makes them while it is in use, [`restore`] brings a volume back.
+//! [`Backups`]: backs up a volume's metadata to its default store, so that the volume survives the loss of this
+//! machine.
 //!
-//! What must hold:
+//! Invariants:
 //!
-//! - A backup is one state of the metadata, and is stored only once all content that it refers to is; but for what an
-//!   added store has not taken for a minute, as that may be away for weeks.
-//! - Content that the newest backup refers to is not deleted before there is a newer one
-//!   (`SegmentStore::retain`).
-//! - Each backup but the first of a chain has what changed since the one before it.
+//! - A backup is one consistent state of the metadata, and is stored only after all the content that it refers to. The
+//!   exception is content that an added store has not accepted for a minute, since such a store may be offline for
+//!   weeks.
+//! - Content that the newest backup refers to is not deleted until there is a newer backup (`SegmentStore::retain`).
+//! - The first backup of a chain is full. Each later one holds the changes since its predecessor.
 
 mod parts;
 
@@ -32,88 +32,89 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use parts::Parts;
 pub use parts::UncachedStore;
 
-use super::chain_state::{Chain, know_last, last_known, remember};
+use super::chain_state::{Chain, last_number, record_last_number, save_state};
 use super::repository::{BackupRepository, write_file};
 use super::worker::{Stop, Worker};
 use crate::volume::data_dir::Layout;
 
-/// Small files of the data folder that a backup has, too.
+/// The configuration files of the data directory that each backup includes.
 const FILES: [&str; 3] = ["FORMAT", "stores", "attachments.json"];
-/// States that are taken until one has all of its content in the store, where files come and go all the time.
-const MOST_STATES: u32 = 10;
-/// How long closing a volume waits for its last backup.
-const CLOSING: Duration = Duration::from_secs(5);
-/// Files of which a whole backup takes a moment.
-const FEW: u64 = 50_000;
-/// How long fsync waits for a backup at the most.
-const FSYNC: Duration = Duration::from_secs(60);
-/// How long a backup waits for an added store's content, before it and those after it are made without.
-const OTHERS: Duration = Duration::from_secs(60);
-/// How often it is looked whether content has arrived.
-const LOOK: Duration = Duration::from_millis(100);
-/// The store that has the backups, too.
-const OWN: StoreId = StoreId(0);
-/// What is said of an old copy of a data folder.
-pub(crate) const USED_SINCE: &str = "the volume was used after this copy of its data folder was made, and going on with the \
+/// The maximum number of states that one backup tries. A state is discarded if it refers to content that was deleted
+/// before its upload, which can keep happening in a busy volume.
+const MAX_ATTEMPTS: u32 = 10;
+/// How long closing the volume waits for the final backup.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Closing the volume makes a full backup only if it has at most this many inodes.
+const QUICK_BACKUP_INODES: u64 = 50_000;
+/// How long fsync waits for a backup.
+const FSYNC_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a backup waits for content to reach an added store. After that, it and later backups go ahead without.
+const ADDED_STORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a backup checks whether content has been uploaded.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The default store, which also holds the backups.
+const DEFAULT_STORE_ID: StoreId = StoreId(0);
+/// The message for an outdated copy of a data directory.
+pub(crate) const OUTDATED_COPY: &str = "the volume was used after this copy of its data directory was made, and continuing with the \
     copy would delete what was written since. `nexus-fuse restore` brings back the newest backup, if the volume was made \
-    with --store; `mount --accept-outdated` goes on with this copy, if no other was mounted since it was made";
+    with --store; `mount --accept-outdated` continues with this copy, if no other was mounted since it was made";
 
-/// Makes backups of an open volume.
+/// Makes the remote metadata backups of an open volume.
 pub struct Backups {
     parts: Parts,
     root: Arc<LocalZone>,
     content: Arc<SegmentStore>,
-    /// Held by who makes one.
+    /// Locked while a backup is being made.
     chain: Mutex<Chain>,
     newest: Mutex<Option<Timestamp>>,
-    /// No copy of the data folder has made newer ones...
+    /// The store is known to hold no backup that is newer than this data directory.
     is_newest: AtomicBool,
-    /// ...or one has.
-    is_old: AtomicBool,
-    /// How many states were taken, and the last of them that is stored.
+    /// The store is known to hold such a backup: this data directory is an outdated copy.
+    is_outdated: AtomicBool,
+    /// The number of states taken so far, and the number of the last one that was stored.
     taken: AtomicU64,
     stored: AtomicU64,
-    /// Callers that wait for one now, so that content is not waited for until it is sent by itself.
+    /// The number of fsync calls that wait for a backup. While there are any, content is uploaded at once.
     urgent: AtomicUsize,
-    /// Stores that do not have all of the content yet.
-    late: Mutex<BTreeMap<StoreId, Late>>,
+    /// The stores that content is waiting for.
+    late: Mutex<BTreeMap<StoreId, Lag>>,
     /// Why the latest backup failed, if it did.
     failure: Mutex<Option<String>>,
 }
 
-/// A store that does not have all of the content yet.
+/// A store that content is waiting for.
 #[derive(Clone, Copy)]
-struct Late {
+struct Lag {
     since: Instant,
-    /// It did not answer when it was to take it.
-    is_silent: bool,
+    /// Whether the store failed to respond to an upload.
+    is_unreachable: bool,
 }
 
-impl Late {
-    fn now() -> Late {
-        Late { since: Instant::now(), is_silent: false }
+impl Lag {
+    fn now() -> Lag {
+        Lag { since: Instant::now(), is_unreachable: false }
     }
 }
 
 impl Backups {
-    /// For a volume whose collector has not begun.
+    /// Must be called before the volume's GC starts.
     pub(crate) fn new(parts: Parts, root: Arc<LocalZone>, content: Arc<SegmentStore>) -> Backups {
         content.retain();
         let (chain, newest) = (parts.chain, parts.chain.newest.map(|(_, taken)| taken));
         let is_newest = AtomicBool::new(parts.is_newest);
-        let (chain, newest, is_old) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
+        let (chain, newest, is_outdated) = (Mutex::new(chain), Mutex::new(newest), AtomicBool::new(false));
         let (taken, stored, urgent, late, failure) = Default::default();
-        Backups { parts, root, content, chain, newest, is_newest, is_old, taken, stored, urgent, late, failure }
+        Backups { parts, root, content, chain, newest, is_newest, is_outdated, taken, stored, urgent, late, failure }
     }
 
-    /// When the state was taken that would be restored now.
+    /// The time of the state that a restore would recover now.
     pub fn newest(&self) -> Option<Timestamp> {
         *self.newest.lock()
     }
 
-    /// What keeps any from being made until somebody decides.
+    /// A problem that blocks all backups until the user acts.
     pub fn problem(&self) -> Option<&'static str> {
-        self.is_old.load(Ordering::Relaxed).then_some(USED_SINCE)
+        self.is_outdated.load(Ordering::Relaxed).then_some(OUTDATED_COPY)
     }
 
     /// Why the latest backup failed, if it did.
@@ -121,31 +122,32 @@ impl Backups {
         self.failure.lock().clone()
     }
 
-    /// Stores that have lacked content for longer than that. The next one waits for the volume's own store, and is made
-    /// without what others lack.
+    /// The stores that content has been waiting for for over `longer`. Backups keep waiting for the default store, but
+    /// go ahead without the content of added stores.
     pub fn late(&self, longer: Duration) -> Vec<StoreId> {
         let late = self.late.lock();
         late.iter().filter(|(_, late)| late.since.elapsed() > longer).map(|(store, _)| *store).collect()
     }
 
-    /// Makes one of the state as it is now, once its content is in the store; nothing if it has not changed. Waits
-    /// until `stop` says so ([`Error::Interrupted`]).
+    /// Backs up the current state once its content is uploaded; does nothing if the state is unchanged. Fails with
+    /// [`Error::Interrupted`] when `stop` fires.
     pub fn make(&self, stop: &Stop) -> Result<()> {
-        let mut chain = self.turn(stop)?;
+        let mut chain = self.lock_chain(stop)?;
         self.make_next(&mut chain, stop)
     }
 
-    /// Has the state as it is now in the store, or a later one; callers that come while one is made share the next.
+    /// Ensures that the store has a backup of the current state or a later one. Callers that arrive during a backup
+    /// share the next one.
     pub fn ensure(&self) -> Result<()> {
         let before = self.taken.load(Ordering::SeqCst);
         self.urgent.fetch_add(1, Ordering::SeqCst);
-        let stop = Stop::after(FSYNC);
-        let made = self.turn(&stop).and_then(|mut chain| {
+        let stop = Stop::after(FSYNC_TIMEOUT);
+        let made = self.lock_chain(&stop).and_then(|mut chain| {
             if self.stored.load(Ordering::SeqCst) > before { Ok(()) } else { self.make_next(&mut chain, &stop) }
         });
         self.urgent.fetch_sub(1, Ordering::SeqCst);
         made.map_err(|error| match error {
-            Error::Interrupted => Error::Unavailable("the store is too slow to have the metadata now".to_owned()),
+            Error::Interrupted => Error::Unavailable("timed out backing up the metadata to the store".to_owned()),
             error => error,
         })
     }
@@ -167,9 +169,9 @@ impl Backups {
                 Ok(()) => seen = now,
                 Err(Error::Interrupted) => return,
                 Err(error) => {
-                    // Once, as the store may be away for long.
+                    // Log only the first failure, since an outage may be long.
                     if self.failure.lock().replace(error.to_string()).is_none() {
-                        tracing::warn!("the metadata could not be backed up, which is tried again: {error}");
+                        tracing::warn!("the metadata could not be backed up (retrying): {error}");
                     }
                 }
             }
@@ -177,28 +179,28 @@ impl Backups {
     }
 
     fn make_next(&self, chain: &mut Chain, stop: &Stop) -> Result<()> {
-        for state in 1..=MOST_STATES {
+        for state in 1..=MAX_ATTEMPTS {
             let number = self.taken.fetch_add(1, Ordering::SeqCst) + 1;
-            // No state that is taken from here on refers to these.
+            // No state taken from now on refers to these blobs.
             let free = self.content.retained();
             self.root.checkpoint()?;
-            if self.make_of_drained(chain, stop, state == MOST_STATES)? {
+            if self.back_up_metastore(chain, stop, state == MAX_ATTEMPTS)? {
                 self.stored.store(number, Ordering::SeqCst);
                 *self.failure.lock() = None;
                 self.content.release_retained(free);
                 return Ok(());
             }
-            if stop.wait(LOOK) {
+            if stop.wait(POLL_INTERVAL) {
                 return Err(Error::Interrupted);
             }
         }
         Ok(())
     }
 
-    /// Waits for whoever makes one now, and may wait for a store that is away.
-    fn turn(&self, stop: &Stop) -> Result<MutexGuard<'_, Chain>> {
+    /// Locks the chain. The wait can be cancelled, because the holder may be waiting for an unreachable store.
+    fn lock_chain(&self, stop: &Stop) -> Result<MutexGuard<'_, Chain>> {
         loop {
-            if let Some(chain) = self.chain.try_lock_for(LOOK) {
+            if let Some(chain) = self.chain.try_lock_for(POLL_INTERVAL) {
                 return Ok(chain);
             }
             if stop.wait(Duration::ZERO) {
@@ -207,20 +209,20 @@ impl Backups {
         }
     }
 
-    /// Makes the last one of a volume that is closed, if that takes a moment, and notes where to go on.
+    /// Makes a final backup of the closed volume if that is quick, and saves the chain state.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
         let (done, end) = std::sync::mpsc::channel();
         let this = self.clone();
-        // What a store that is silent keeps ends with the process.
+        // If the store does not respond, this thread is left to end with the process.
         let spawned = std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(move || {
-            // Nobody may listen any more.
+            // The receiver may have timed out.
             let _ = done.send(this.make_last());
         });
         spawned.map_err(|error| Error::from_io("start a thread", &error))?;
-        match end.recv_timeout(CLOSING) {
+        match end.recv_timeout(CLOSE_TIMEOUT) {
             Ok(made) => made,
             Err(_) => {
-                tracing::warn!("the store is too slow to have the newest changes of the metadata now");
+                tracing::warn!("the final metadata backup timed out, so the store lacks the newest changes");
                 Ok(())
             }
         }
@@ -228,31 +230,33 @@ impl Backups {
 
     fn make_last(&self) -> Result<()> {
         let mut chain = self.chain.lock();
-        let is_short = chain.newest.is_some() || self.root.usage()?.inodes <= FEW;
-        if is_short
+        let is_quick = chain.newest.is_some() || self.root.usage()?.inodes <= QUICK_BACKUP_INODES;
+        if is_quick
             && self.content.unsealed_bytes(u64::MAX) == 0
-            && let Err(error) = self.make_of_drained(&mut chain, &Stop::default(), true)
+            && let Err(error) = self.back_up_metastore(&mut chain, &Stop::default(), true)
         {
-            tracing::warn!("the newest changes of the metadata are not in the store: {error}");
+            tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
         }
         let path = Layout::of(&self.parts.folder).backup;
-        remember(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
+        save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
 
-    /// `false` if content of the state that was taken will never be in the store. With `is_last` it is stored even so.
-    fn make_of_drained(&self, chain: &mut Chain, stop: &Stop, is_last: bool) -> Result<bool> {
+    /// Backs up what the metastore holds. Returns `false` if that state refers to content that will never be uploaded;
+    /// with `is_last`, it is stored anyway.
+    fn back_up_metastore(&self, chain: &mut Chain, stop: &Stop, is_last: bool) -> Result<bool> {
         if !self.is_newest.load(Ordering::Relaxed) {
-            // The store was away when the volume was mounted.
-            if is_old(&self.parts.folder, &self.parts.repository.numbers()?)? {
-                self.is_old.store(true, Ordering::Relaxed);
-                return Err(Error::Unavailable(USED_SINCE.to_owned()));
+            // The store was unreachable when the volume was opened.
+            if is_outdated(&self.parts.folder, &self.parts.repository.numbers()?)? {
+                self.is_outdated.store(true, Ordering::Relaxed);
+                return Err(Error::Unavailable(OUTDATED_COPY.to_owned()));
             }
             self.is_newest.store(true, Ordering::Relaxed);
         }
         let (changes, state) = self.parts.recorder.take()?;
-        // After the state, so that no store is missing that has content of it.
+        // The files are read after the state is taken, so that the store list names every store that the state refers
+        // to.
         let made = self.files().and_then(|files| {
-            if changes.is_empty() && chain.newest.is_some() && chain.files == mark_of(&files) {
+            if changes.is_empty() && chain.newest.is_some() && chain.files == hash_files(&files) {
                 return Ok(true);
             }
             self.store(chain, files, &changes, state, stop, is_last)
@@ -277,32 +281,35 @@ impl Backups {
             Header { volume: self.parts.volume, taken: self.root.now(), base, inodes: state.usage()?.inodes, files };
         let file = write_file(&Layout::of(&self.parts.folder).backup.with_extension("new"), &header, changes, &*state)?;
         let blobs = open_blobs(&*state)?;
-        // As long as it is there, the metastore uses none of its space again, and a store may be away for long.
+        // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
         if !self.await_content(&blobs, stop, is_last)? {
             return Ok(false);
         }
         let (number, bytes) = self.put(chain, file)?;
-        *chain = chain.with((number, header.taken), bytes, mark_of(&header.files), base.is_some());
+        *chain = chain.with((number, header.taken), bytes, hash_files(&header.files), base.is_some());
         *self.newest.lock() = Some(header.taken);
         if base.is_none() && number > 1 {
-            self.parts.repository.forget_before(number);
+            self.parts.repository.delete_before(number);
         }
         Ok(true)
     }
 
-    /// Stores a backup under the next number that is free.
+    /// Stores a backup under the next free number. Returns the number and the size.
     fn put(&self, chain: &Chain, file: File) -> Result<(u64, u64)> {
-        let last_known_at = Layout::of(&self.parts.folder).last_backup;
+        let last_number_path = Layout::of(&self.parts.folder).last_backup;
         let mut number = match chain.newest {
             Some((number, _)) => number + 1,
-            None => self.parts.repository.numbers()?.last().copied().unwrap_or(0).max(last_known(&last_known_at)?) + 1,
+            None => {
+                self.parts.repository.numbers()?.last().copied().unwrap_or(0).max(last_number(&last_number_path)?) + 1
+            }
         };
         loop {
-            know_last(&last_known_at, number)?;
+            record_last_number(&last_number_path, number)?;
             let again = file.try_clone().map_err(|error| Error::from_io("write a backup of the metadata", &error))?;
             match self.parts.repository.put(number, again) {
-                // An earlier try has arrived after all; whoever restores finds the newest, and what that builds on.
+                // An earlier attempt succeeded after all. That is harmless: a restore follows the chain of the newest
+                // backup.
                 Err(Error::Exists) => number += 1,
                 stored => return stored.map(|bytes| (number, bytes)),
             }
@@ -321,63 +328,63 @@ impl Backups {
         Ok(files)
     }
 
-    /// Waits until these are in their stores; `false` if some never will be. Of the last state that is taken, the
-    /// others are waited for all the same.
+    /// Waits until `blobs` are in their stores. Returns `false` if one never will be, unless `is_last`, in which case
+    /// it is skipped.
     fn await_content(&self, blobs: &[(BlobId, u64)], stop: &Stop, is_last: bool) -> Result<bool> {
-        let (mut is_asked_for, mut passed_over) = (false, BTreeSet::new());
+        let (mut has_requested_upload, mut skipped) = (false, BTreeSet::new());
         for (blob, len) in blobs {
             let store = blob.store();
-            while !passed_over.contains(&store) {
-                let (sent, is_silent) = match self.content.sent(*blob, *len) {
-                    // Of a volume that was restored, only the store knows.
-                    Err(Error::Unavailable(_)) if store != OWN => (Sent::Waits, true),
+            while !skipped.contains(&store) {
+                let (sent, is_unreachable) = match self.content.sent(*blob, *len) {
+                    // In a restored volume, only the store knows whether it has the blob.
+                    Err(Error::Unavailable(_)) if store != DEFAULT_STORE_ID => (Sent::Waits, true),
                     sent => (sent?, false),
                 };
                 match sent {
                     Sent::Yes => break,
-                    Sent::Waits if !is_asked_for && self.urgent.load(Ordering::SeqCst) > 0 => {
-                        is_asked_for = true;
+                    Sent::Waits if !has_requested_upload && self.urgent.load(Ordering::SeqCst) > 0 => {
+                        has_requested_upload = true;
                         self.send(blobs)?;
                     }
                     Sent::Waits if self.is_in_use(*blob)? => {
-                        if self.is_passed_over(store, is_silent) {
-                            passed_over.insert(store);
-                        } else if stop.wait(LOOK) {
+                        if self.should_skip(store, is_unreachable) {
+                            skipped.insert(store);
+                        } else if stop.wait(POLL_INTERVAL) {
                             return Err(Error::Interrupted);
                         }
                     }
-                    // What no file has any more is not sent, also where it stays for a zone that is not open.
+                    // A blob that no file uses is not uploaded, even if it is held for a zone that failed to open.
                     Sent::Waits | Sent::Never if is_last => break,
                     Sent::Waits | Sent::Never => return Ok(false),
                 }
             }
         }
-        self.late.lock().retain(|store, _| passed_over.contains(store));
+        self.late.lock().retain(|store, _| skipped.contains(store));
         Ok(true)
     }
 
-    /// Notes that a store lacks content; whether it is not to be waited for any more.
-    fn is_passed_over(&self, store: StoreId, is_silent: bool) -> bool {
+    /// Records that content is waiting for a store. Returns whether the backup should go ahead without it.
+    fn should_skip(&self, store: StoreId, is_unreachable: bool) -> bool {
         let mut all = self.late.lock();
-        let late = all.entry(store).or_insert_with(Late::now);
-        late.is_silent |= is_silent;
-        store != OWN && (late.is_silent || late.since.elapsed() >= OTHERS)
+        let late = all.entry(store).or_insert_with(Lag::now);
+        late.is_unreachable |= is_unreachable;
+        store != DEFAULT_STORE_ID && (late.is_unreachable || late.since.elapsed() >= ADDED_STORE_TIMEOUT)
     }
 
-    /// Sends what is not in its store yet, now, but for stores that are late anyway.
+    /// Uploads the blobs now, except to added stores that are already lagging.
     fn send(&self, blobs: &[(BlobId, u64)]) -> Result<()> {
         let mut by_store: BTreeMap<StoreId, Vec<BlobId>> = BTreeMap::new();
         for (blob, _) in blobs {
             by_store.entry(blob.store()).or_default().push(*blob);
         }
         for (store, blobs) in by_store {
-            if store != OWN && self.late.lock().contains_key(&store) {
+            if store != DEFAULT_STORE_ID && self.late.lock().contains_key(&store) {
                 continue;
             }
             match self.content.upload(&blobs) {
-                Err(Error::Unavailable(why)) if store != OWN => {
-                    tracing::warn!("backups of the metadata go on without what was written for another store: {why}");
-                    self.late.lock().insert(store, Late { is_silent: true, ..Late::now() });
+                Err(Error::Unavailable(why)) if store != DEFAULT_STORE_ID => {
+                    tracing::warn!("metadata backups continue without the content for an added store: {why}");
+                    self.late.lock().insert(store, Lag { is_unreachable: true, ..Lag::now() });
                 }
                 sent => sent?,
             }
@@ -385,20 +392,20 @@ impl Backups {
         Ok(())
     }
 
-    /// Whether files have content in a blob now.
+    /// Whether any file currently has content in a blob.
     fn is_in_use(&self, blob: BlobId) -> Result<bool> {
         Ok(find_blob(&*self.root, blob)?.is_some_and(|blob| blob.live > 0))
     }
 }
 
-/// Tells small files from others; where another version tells them otherwise, there is one more backup.
-fn mark_of(files: &[(String, Vec<u8>)]) -> u64 {
+/// Hashes the configuration files. If another build hashes them differently, the only cost is one extra backup.
+fn hash_files(files: &[(String, Vec<u8>)]) -> u64 {
     let mut hasher = DefaultHasher::new();
     files.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Blobs that files have content in and that may not be in a store yet, with their bytes.
+/// The open blobs that files have content in, with their lengths. These may not be uploaded yet.
 fn open_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, u64)>> {
     let mut found = Vec::new();
     state.try_scan(Table::Blob, &[], &[0xff; 9], &mut |key, value| {
@@ -413,27 +420,28 @@ fn open_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, u64)>> {
     Ok(found)
 }
 
-/// Whether backups are there that the data folder does not know of.
-pub(crate) fn is_old(folder: &Path, numbers: &[u64]) -> Result<bool> {
-    let known = last_known(&Layout::of(folder).last_backup)?;
+/// Whether `numbers` includes a backup that is newer than the data directory.
+pub(crate) fn is_outdated(folder: &Path, numbers: &[u64]) -> Result<bool> {
+    let known = last_number(&Layout::of(folder).last_backup)?;
     Ok(numbers.last().is_some_and(|last| *last > known))
 }
 
-/// Removes the backups of a volume that is to have none: what they refer to is not kept any more. Nobody waits for it.
-pub(crate) fn forget_all(repository: BackupRepository) {
+/// Deletes a volume's backups in the background. Called when backups are turned off, since the content that they refer
+/// to is no longer retained.
+pub(crate) fn delete_in_background(repository: BackupRepository) {
     let forget = move || {
         let forgotten = repository.numbers().and_then(|numbers| {
             if !numbers.is_empty() {
-                tracing::info!("the backups of the metadata are removed from the store, as there are to be none");
+                tracing::info!("deleting the metadata backups from the store, because backups are turned off");
             }
             repository.delete(&numbers)
         });
         if let Err(error) = forgotten {
-            tracing::warn!("old backups of the metadata are still in the store: {error}");
+            tracing::warn!("cannot delete the old metadata backups: {error}");
         }
     };
     if let Err(error) = std::thread::Builder::new().name("nexus-backup".to_owned()).spawn(forget) {
-        tracing::warn!("old backups of the metadata are still in the store: {error}");
+        tracing::warn!("cannot delete the old metadata backups: {error}");
     }
 }
 

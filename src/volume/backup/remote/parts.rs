@@ -1,4 +1,4 @@
-//! [`Parts`]: what backups of a volume are made of, brought together when it is opened.
+//! [`Parts`]: the setup of remote backups that precedes opening the root zone.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,36 +6,37 @@ use std::sync::Arc;
 use nexus_kernel::{Metastore, ObjectStore};
 use nexus_zone::backup::Recorder;
 
-use super::forget_all;
+use super::delete_in_background;
 use crate::config::{BackupTimes, Config};
 use crate::error::{Error, Result};
-use crate::volume::backup::chain_state::{Chain, recall};
+use crate::volume::backup::chain_state::{Chain, take_state};
 use crate::volume::backup::repository::BackupRepository;
 use crate::volume::data_dir::{DataDir, Layout};
 
 /// A store without its cache.
 pub struct UncachedStore {
-    /// It.
+    /// The store.
     pub objects: Arc<dyn ObjectStore>,
-    /// Whether it stores blobs as they are.
+    /// Whether it stores blobs without compression or encryption.
     pub is_plain: bool,
-    /// Whether it has answered that no backup there is newer than the data folder.
+    /// Whether it is known to hold no backup that is newer than the data directory.
     pub is_newest: bool,
 }
 
-/// What backups are made of, beside the volume's own parts.
+/// The parts of the remote backups that are set up before the root zone opens.
 pub(crate) struct Parts {
     pub repository: BackupRepository,
     pub recorder: Arc<Recorder>,
     pub chain: Chain,
     pub folder: PathBuf,
     pub volume: [u8; 16],
-    /// The store has answered already that it has no newer ones than the folder knows of.
+    /// Whether the store is known to hold no backup that is newer than the data directory.
     pub is_newest: bool,
 }
 
 impl Parts {
-    /// Of a volume that has its backups in `below`, if it is to have any. The metastore notes its changes from then on.
+    /// Loads the chain state and wraps `metastore` in a change recorder. If backups are turned off, deletes the
+    /// existing ones and returns `None`.
     pub fn open(
         folder: &DataDir,
         config: &Config,
@@ -46,9 +47,9 @@ impl Parts {
         let failed = |error| Error::kernel(path, format!("read {}", layout.backup.display()), error);
         let repository = BackupRepository::new(objects, is_plain, &layout.cache);
         let repository = repository.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
-        let (chain, changes) = recall(&layout.backup, &**metastore).map_err(failed)?;
+        let (chain, changes) = take_state(&layout.backup, &**metastore).map_err(failed)?;
         if config.store_backup == BackupTimes::Never {
-            forget_all(repository);
+            delete_in_background(repository);
             return Ok(None);
         }
         let recorder = Arc::new(Recorder::new(metastore.clone(), changes));

@@ -11,7 +11,7 @@ use super::{TransferBudget, dir_store};
 use crate::config::{Config, FENCING, NO_FENCING, StoreLimits, StoreLocation};
 use crate::error::{Error, Result};
 use crate::volume::data_dir::{DataDir, Layout, id_text};
-use crate::volume::stores::list::{DEFAULT_STORE, NamedStore, StoreList, check_apart};
+use crate::volume::stores::list::{DEFAULT_STORE, NamedStore, StoreList, check_no_overlap};
 use crate::volume::stores::opened::{Access, OpenedStore};
 
 /// Everything that the store manager needs from the `cloud` feature.
@@ -46,7 +46,7 @@ impl Connector {
         let (layout, url) = (Layout::of(dir.path()), &store.place.url);
         if let Some(default) = &dir.identity().cloud {
             let endpoint = self.config.endpoint.clone().or_else(|| default.endpoint.clone());
-            check_apart(&store.place, DEFAULT_STORE, &StoreLocation { endpoint, ..default.clone() })
+            check_no_overlap(&store.place, DEFAULT_STORE, &StoreLocation { endpoint, ..default.clone() })
                 .map_err(refused)?;
         }
         let created = dir_store::prepare(&store.place, dir.path())?;

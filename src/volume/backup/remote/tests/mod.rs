@@ -1,4 +1,4 @@
-//! Volumes whose content is in a folder, which are lost and restored.
+//! Tests of losing and restoring volumes whose default store is a directory.
 
 use std::path::{Path, PathBuf};
 
@@ -18,23 +18,23 @@ use crate::error::Error as VolumeError;
 mod frozen_copy;
 mod outdated_copies;
 
-struct Place {
+struct Fixture {
     dir: tempfile::TempDir,
     key: Option<KeySource>,
 }
 
-impl Place {
-    fn new() -> Place {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("store")).unwrap();
-        Place { dir, key: None }
+        Fixture { dir, key: None }
     }
 
-    fn encrypted() -> Place {
-        let place = Place::new();
-        let path = place.dir.path().join("key");
+    fn encrypted() -> Fixture {
+        let fixture = Fixture::new();
+        let path = fixture.dir.path().join("key");
         std::fs::write(&path, format!("k:{}", "0f".repeat(32))).unwrap();
-        Place { key: Some(KeySource::File(path)), ..place }
+        Fixture { key: Some(KeySource::File(path)), ..fixture }
     }
 
     fn config(&self, data: &str) -> Config {
@@ -48,7 +48,7 @@ impl Place {
             store: Some(store.parse().unwrap()),
             store_key: self.key.clone(),
             store_compression: self.key.as_ref().map(|_| parse_compression("lz4").unwrap()),
-            // Made when a test says so.
+            // Long enough that only the test triggers backups.
             store_backup: Some(BackupTimes::Every(Duration::from_secs(3600))),
             memory: Some(ByteSize(64 << 20)),
             ..Settings::default()
@@ -61,8 +61,8 @@ impl Place {
 
     fn try_open(&self, config: &Config) -> crate::Result<Volume> {
         let cloud = crate::cloud::new_place(config)?;
-        let folder = DataDir::open_or_create(&config.data, config.drivers, cloud)?;
-        Volume::open(folder, config, FsOptions::default())
+        let dir = DataDir::open_or_create(&config.data, config.drivers, cloud)?;
+        Volume::open(dir, config, FsOptions::default())
     }
 
     fn restore(&self, data: &str) -> crate::Result<Restored> {
@@ -77,7 +77,7 @@ impl Place {
         found
     }
 
-    /// Objects that are backups, where names tell.
+    /// The number of backups in an unencrypted store.
     fn backups(&self) -> usize {
         self.objects().iter().filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("000000")).count()
     }
@@ -102,7 +102,7 @@ fn remove(volume: &Volume, name: &str) {
     volume.fs().unlink(FileId::ROOT, name.as_bytes()).unwrap();
 }
 
-/// Sends all, as `nexus-fuse flush` does, which ends with a backup.
+/// Uploads everything and makes a backup, as `nexus-fuse flush` does.
 fn flush(volume: &Volume) -> crate::Result<()> {
     let mut mark = None;
     loop {
@@ -114,13 +114,13 @@ fn flush(volume: &Volume) -> crate::Result<()> {
     }
 }
 
-/// Adds a store in the folder `other`.
-fn add_other(place: &Place, volume: &Volume) -> PathBuf {
-    let folder = place.dir.path().join("other");
-    let url = format!("file://{}", folder.display()).parse().unwrap();
+/// Adds a store in the directory `other`.
+fn add_other(fixture: &Fixture, volume: &Volume) -> PathBuf {
+    let dir = fixture.dir.path().join("other");
+    let url = format!("file://{}", dir.display()).parse().unwrap();
     let other = StoreLocation { coding: Codec::default(), url, endpoint: None, region: None, credentials: None };
     volume.store_manager().add("other", other, FsyncLevel::Store, StoreLimits::default(), true).unwrap();
-    folder
+    dir
 }
 
 fn lose(volume: Volume) {
@@ -129,16 +129,16 @@ fn lose(volume: Volume) {
     std::fs::remove_dir_all(path).unwrap();
 }
 
-fn comes_back(place: &Place) {
-    let volume = place.open("first");
+fn assert_restorable(fixture: &Fixture) {
+    let volume = fixture.open("first");
     write(&volume, "kept", &[1; 300_000]);
     write(&volume, "deleted", &[2; 200_000]);
     flush(&volume).unwrap();
     let taken = volume.backups().unwrap().newest().unwrap();
-    // What goes after the newest backup is there as long as that counts.
+    // Content that is deleted after the newest backup is retained until the next one.
     remove(&volume, "deleted");
     volume.sync().unwrap();
-    let before = place.objects();
+    let before = fixture.objects();
     let collector =
         volume.engine.reclaimer(nexus_content::ReclaimConfig { drop_grace_ms: 0, ..crate::cloud::reclaim_config() });
     for _ in 0..5 {
@@ -148,10 +148,10 @@ fn comes_back(place: &Place) {
     write(&volume, "late", b"never sent");
     lose(volume);
 
-    let restored = place.restore("second").unwrap();
+    let restored = fixture.restore("second").unwrap();
     assert_eq!((restored.taken, restored.inodes, restored.lossy.len()), (taken, 3, 0), "{restored:?}");
     assert!(restored.notes.is_empty(), "{:?}", restored.notes);
-    let volume = place.open("second");
+    let volume = fixture.open("second");
     assert_eq!(read(&volume, "kept"), Some(vec![1; 300_000]));
     assert_eq!(read(&volume, "deleted"), Some(vec![2; 200_000]));
     assert_eq!(read(&volume, "late"), None);
@@ -159,170 +159,170 @@ fn comes_back(place: &Place) {
     flush(&volume).unwrap();
     let report = volume.check(true).unwrap();
     assert!(report.findings.iter().all(|finding| !finding.starts_with("damage")), "{:?}", report.findings);
-    // A restored volume is one like any other.
+    // A restored volume can be restored again.
     lose(volume);
-    place.restore("third").unwrap();
-    let volume = place.open("third");
+    fixture.restore("third").unwrap();
+    let volume = fixture.open("third");
     assert_eq!(read(&volume, "new"), Some(vec![3; 100_000]));
     assert_eq!(read(&volume, "kept"), Some(vec![1; 300_000]));
     volume.close().unwrap();
 }
 
 #[test]
-fn a_lost_volume_comes_back_whole() {
-    comes_back(&Place::new());
+fn a_lost_volume_is_restored_completely() {
+    assert_restorable(&Fixture::new());
 }
 
 #[test]
-fn an_encrypted_one_comes_back_with_its_key_alone() {
-    let place = Place::encrypted();
-    comes_back(&place);
-    let path = place.dir.path().join("another key");
+fn an_encrypted_volume_is_restored_only_with_its_key() {
+    let fixture = Fixture::encrypted();
+    assert_restorable(&fixture);
+    let path = fixture.dir.path().join("another key");
     std::fs::write(&path, format!("k:{}", "f0".repeat(32))).unwrap();
-    let wrong = Place { dir: place.dir, key: Some(KeySource::File(path)) };
+    let wrong = Fixture { dir: fixture.dir, key: Some(KeySource::File(path)) };
     let error = wrong.restore("fourth").unwrap_err().to_string();
     assert!(error.contains("that this key opens"), "{error}");
-    let without = Place { dir: wrong.dir, key: None };
+    let without = Fixture { dir: wrong.dir, key: None };
     let error = without.restore("fourth").unwrap_err().to_string();
     assert!(error.contains("--store-key"), "{error}");
-    assert!(!without.dir.path().join("fourth").exists(), "a try that failed leaves nothing");
+    assert!(!without.dir.path().join("fourth").exists(), "a failed restore leaves nothing behind");
 }
 
 #[test]
-fn each_backup_has_what_changed_and_unmounting_makes_one() {
-    let place = Place::new();
+fn backups_are_incremental_and_closing_makes_one() {
+    let fixture = Fixture::new();
     for round in 0..4 {
-        let volume = place.open("first");
+        let volume = fixture.open("first");
         write(&volume, &format!("file{round}"), &[round; 50_000]);
         flush(&volume).unwrap();
         remove(&volume, &format!("file{round}"));
         write(&volume, &format!("empty{round}"), b"");
         volume.close().unwrap();
     }
-    assert_eq!(place.backups(), 8, "{:?}", place.objects());
-    std::fs::remove_dir_all(place.config("first").data).unwrap();
-    place.restore("second").unwrap();
-    let volume = place.open("second");
+    assert_eq!(fixture.backups(), 8, "{:?}", fixture.objects());
+    std::fs::remove_dir_all(fixture.config("first").data).unwrap();
+    fixture.restore("second").unwrap();
+    let volume = fixture.open("second");
     for round in 0..4 {
         assert_eq!(
             (read(&volume, &format!("file{round}")), read(&volume, &format!("empty{round}"))),
             (None, Some(vec![]))
         );
     }
-    // The first one of a new chain takes the place of the old one; what only that referred to goes.
-    assert_eq!(place.backups(), 1, "{:?}", place.objects());
+    // The full backup of a new chain replaces the old chain, and content that only the old one referred to is freed.
+    assert_eq!(fixture.backups(), 1, "{:?}", fixture.objects());
     volume.reclaim().unwrap();
-    assert_eq!(place.objects().len(), place.backups(), "{:?}", place.objects());
+    assert_eq!(fixture.objects().len(), fixture.backups(), "{:?}", fixture.objects());
 }
 
 #[test]
-fn after_a_crash_the_next_one_has_everything() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn the_backup_after_a_crash_is_full() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     write(&volume, "one", b"1");
     flush(&volume).unwrap();
     write(&volume, "two", b"2");
     volume.sync().unwrap();
     drop(volume);
-    let volume = place.open("first");
+    let volume = fixture.open("first");
     write(&volume, "three", b"3");
     flush(&volume).unwrap();
-    assert_eq!(place.backups(), 1);
+    assert_eq!(fixture.backups(), 1);
     lose(volume);
-    place.restore("second").unwrap();
-    let volume = place.open("second");
+    fixture.restore("second").unwrap();
+    let volume = fixture.open("second");
     assert_eq!(["one", "two", "three"].map(|name| read(&volume, name).is_some()), [true; 3]);
 }
 
 #[test]
-fn stores_that_come_and_go_are_backed_up_though_no_file_changes() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn a_change_of_the_store_list_alone_is_backed_up() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     write(&volume, "file", &[1; 10_000]);
     (0..3).for_each(|_| flush(&volume).unwrap());
-    add_other(&place, &volume);
+    add_other(&fixture, &volume);
     flush(&volume).unwrap();
     lose(volume);
-    place.restore("second").unwrap();
-    let volume = place.open("second");
+    fixture.restore("second").unwrap();
+    let volume = fixture.open("second");
     assert_eq!(volume.store_manager().added().len(), 1);
     (0..3).for_each(|_| flush(&volume).unwrap());
-    // Another volume may have its place now.
+    // Another volume may use the location after this.
     volume.store_manager().remove("other").unwrap();
     lose(volume);
-    place.restore("third").unwrap();
-    assert!(place.open("third").store_manager().added().is_empty());
+    fixture.restore("third").unwrap();
+    assert!(fixture.open("third").store_manager().added().is_empty());
 }
 
 #[test]
 fn a_disk_that_is_missing_when_a_volume_is_restored_is_used_once_it_is_back() {
-    let place = Place::new();
-    let volume = place.open("first");
-    let disk = add_other(&place, &volume);
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
+    let disk = add_other(&fixture, &volume);
     volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
-    let away = place.dir.path().join("away");
+    let away = fixture.dir.path().join("away");
     std::fs::rename(&disk, &away).unwrap();
-    // An empty mount point: what is on the disk must not count as lost.
+    // An empty mount point: the disk's content must not count as lost.
     std::fs::create_dir(&disk).unwrap();
-    let error = place.restore("second").unwrap_err().to_string();
+    let error = fixture.restore("second").unwrap_err().to_string();
     assert!(error.contains("not mounted"), "{error}");
     std::fs::remove_dir_all(&disk).unwrap();
-    let restored = place.restore("second").unwrap();
+    let restored = fixture.restore("second").unwrap();
     assert_eq!((restored.notes.len(), restored.lossy.len()), (1, 0), "{restored:?}");
     std::fs::rename(&away, &disk).unwrap();
-    assert_eq!(read(&place.open("second"), "file"), Some(vec![1; 10_000]));
+    assert_eq!(read(&fixture.open("second"), "file"), Some(vec![1; 10_000]));
 }
 
 #[test]
-fn who_had_the_volume_is_shut_out() {
-    let place = Place::new();
-    let old = place.open("first");
+fn a_restore_fences_the_previous_owner() {
+    let fixture = Fixture::new();
+    let old = fixture.open("first");
     write(&old, "file", &[1; 10_000]);
     flush(&old).unwrap();
-    place.restore("second").unwrap();
+    fixture.restore("second").unwrap();
     write(&old, "late", &[2; 10_000]);
     let error = flush(&old).unwrap_err().to_string();
     assert!(error.contains("taken over"), "{error}");
     drop(old);
-    let error = place.try_open(&place.config("first")).err().unwrap();
+    let error = fixture.try_open(&fixture.config("first")).err().unwrap();
     assert!(matches!(&error, VolumeError::Setting { problem, .. } if problem.contains("restore")), "{error}");
-    assert_eq!(read(&place.open("second"), "file"), Some(vec![1; 10_000]));
+    assert_eq!(read(&fixture.open("second"), "file"), Some(vec![1; 10_000]));
 }
 
 #[test]
-fn after_a_repair_the_next_one_has_everything() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn the_backup_after_a_repair_is_full() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     write(&volume, "gone", &[1; 10_000]);
     flush(&volume).unwrap();
     volume.close().unwrap();
     drop(volume);
     let is_backup = |path: &Path| path.file_name().unwrap().to_str().unwrap().starts_with("000000");
-    place.objects().iter().filter(|path| !is_backup(path)).for_each(|path| std::fs::remove_file(path).unwrap());
-    let (repaired, _) = crate::repair::repair(&place.config("first"), false).unwrap();
+    fixture.objects().iter().filter(|path| !is_backup(path)).for_each(|path| std::fs::remove_file(path).unwrap());
+    let (repaired, _) = crate::repair::repair(&fixture.config("first"), false).unwrap();
     assert_eq!(repaired.lossy, ["/gone"]);
-    let volume = place.open("first");
+    let volume = fixture.open("first");
     write(&volume, "new", &[2; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
-    let restored = place.restore("second").unwrap();
+    let restored = fixture.restore("second").unwrap();
     assert!(restored.lossy.is_empty(), "it was repaired before: {restored:?}");
-    assert_eq!(read(&place.open("second"), "new"), Some(vec![2; 10_000]));
+    assert_eq!(read(&fixture.open("second"), "new"), Some(vec![2; 10_000]));
 }
 
-/// The blobs that files have content in, with their bytes.
+/// The blobs of the root zone, with their lengths.
 fn blobs(volume: &Volume) -> Vec<(BlobId, u64)> {
     let known = nexus_kernel::query::scan::zone_blobs(&*volume.engine.root).unwrap();
     known.into_iter().map(|(id, blob)| (id, blob.len)).collect()
 }
 
 #[test]
-fn the_last_state_is_stored_once_all_is_sent_that_will_be() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn the_last_attempt_skips_content_that_will_never_be_uploaded() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     write(&volume, "file", &[1; 10_000]);
     let (backups, there) = (volume.backups().unwrap(), blobs(&volume));
     let never = (BlobId::new(volume.identity().writer, 1 << 30), 1);
@@ -332,91 +332,91 @@ fn the_last_state_is_stored_once_all_is_sent_that_will_be() {
     assert!(!there.is_empty() && there.iter().all(|(id, len)| volume.engine.content.sent(*id, *len) == Ok(Sent::Yes)));
 }
 
-/// A disk that was taken out.
+/// The added store is a disk that was removed.
 #[test]
-fn it_is_told_which_store_the_next_one_waits_for() {
-    let place = Place::new();
-    let volume = place.open("data");
-    let folder = add_other(&place, &volume);
+fn the_store_that_a_backup_waits_for_is_reported() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("data");
+    let dir = add_other(&fixture, &volume);
     write(&volume, "f", b"content");
     let node = volume.fs().lookup(FileId::ROOT, b"f").unwrap().node;
     flush(&volume).unwrap();
     let backups = volume.backups().unwrap();
     assert_eq!(backups.late(Duration::ZERO), []);
-    std::fs::rename(&folder, folder.with_extension("out")).unwrap();
+    std::fs::rename(&dir, dir.with_extension("out")).unwrap();
     volume.placement_manager().set(&[node], Some("other"), None).unwrap();
     assert_eq!(volume.fs().write(node, 0, 0, b"another", false), Ok(7));
     let waits = backups.make(&Stop::after(Duration::from_millis(300)));
     assert_eq!(waits, Err(Error::Interrupted));
-    assert_eq!((backups.late(Duration::ZERO), backups.late(OTHERS)), (vec![StoreId(1)], vec![]));
-    std::fs::rename(folder.with_extension("out"), &folder).unwrap();
+    assert_eq!((backups.late(Duration::ZERO), backups.late(ADDED_STORE_TIMEOUT)), (vec![StoreId(1)], vec![]));
+    std::fs::rename(dir.with_extension("out"), &dir).unwrap();
     flush(&volume).unwrap();
     assert_eq!(backups.late(Duration::ZERO), []);
 }
 
-/// A volume that has `lost` in a store that is taken away before it gets there, and a backup that was made so; answers
-/// where that store went.
-fn back_up_without(place: &Place) -> (Volume, PathBuf, PathBuf) {
-    let volume = place.open("first");
-    let folder = add_other(place, &volume);
-    let away = folder.with_extension("out");
+/// Creates a volume whose file `lost` is bound for a store that goes offline before the upload, and backs it up in that
+/// state. Returns the volume, the store's directory, and where that was moved to.
+fn back_up_without(fixture: &Fixture) -> (Volume, PathBuf, PathBuf) {
+    let volume = fixture.open("first");
+    let dir = add_other(fixture, &volume);
+    let away = dir.with_extension("out");
     write(&volume, "there", &[1; 10_000]);
     write(&volume, "deleted", &[2; 10_000]);
     flush(&volume).unwrap();
     volume.placement_manager().set(&[FileId::ROOT], Some("other"), None).unwrap();
     write(&volume, "sent", &[3; 10_000]);
     flush(&volume).unwrap();
-    std::fs::rename(&folder, &away).unwrap();
+    std::fs::rename(&dir, &away).unwrap();
     write(&volume, "lost", &[4; 10_000]);
     remove(&volume, "deleted");
     collect_without(&volume);
-    let since = Instant::now().checked_sub(OTHERS).unwrap();
+    let since = Instant::now().checked_sub(ADDED_STORE_TIMEOUT).unwrap();
     let backups = volume.backups().unwrap();
-    backups.late.lock().insert(StoreId(1), Late { since, is_silent: false });
+    backups.late.lock().insert(StoreId(1), Lag { since, is_unreachable: false });
     backups.make(&Stop::after(Duration::from_secs(60))).unwrap();
     assert_eq!(backups.late(Duration::ZERO), [StoreId(1)]);
-    (volume, folder, away)
+    (volume, dir, away)
 }
 
-/// Collects what there is, but for what a store has that is away.
+/// Runs GC, which frees what it can and fails on the offline store.
 fn collect_without(volume: &Volume) {
     let error = volume.reclaim().unwrap_err().to_string();
     assert!(error.contains("no such folder"), "{error}");
 }
 
 #[test]
-fn backups_and_deletions_go_on_without_an_added_store_that_is_away() {
-    let place = Place::new();
-    let (volume, folder, away) = back_up_without(&place);
-    let before = place.objects().len();
+fn backups_and_gc_continue_while_an_added_store_is_offline() {
+    let fixture = Fixture::new();
+    let (volume, dir, away) = back_up_without(&fixture);
+    let before = fixture.objects().len();
     collect_without(&volume);
-    assert!(place.objects().len() < before, "the deleted file's object is still there: {:?}", place.objects());
+    assert!(fixture.objects().len() < before, "the deleted file's object is still there: {:?}", fixture.objects());
     lose(volume);
-    std::fs::rename(&away, &folder).unwrap();
-    let restored = place.restore("second").unwrap();
+    std::fs::rename(&away, &dir).unwrap();
+    let restored = fixture.restore("second").unwrap();
     assert_eq!((restored.lossy, restored.notes), (vec!["/lost".to_owned()], vec![]));
-    let volume = place.open("second");
+    let volume = fixture.open("second");
     assert_eq!((read(&volume, "there"), read(&volume, "sent")), (Some(vec![1; 10_000]), Some(vec![3; 10_000])));
     assert_eq!(volume.state().problems, Vec::<String>::new());
 }
 
 #[test]
-fn what_was_never_sent_is_told_of_once_its_store_is_back() {
-    let place = Place::new();
-    let (volume, folder, away) = back_up_without(&place);
+fn content_that_was_never_uploaded_is_reported_once_its_store_is_back() {
+    let fixture = Fixture::new();
+    let (volume, dir, away) = back_up_without(&fixture);
     lose(volume);
-    let restored = place.restore("second").unwrap();
+    let restored = fixture.restore("second").unwrap();
     assert_eq!((restored.lossy.len(), restored.notes.len()), (0, 1), "{:?}", restored.notes);
-    // Backups of a volume that knows no checksums yet go on, too.
-    let volume = place.open("second");
+    // Backups also continue in a volume that has no checksums yet.
+    let volume = fixture.open("second");
     write(&volume, "new", &[5; 10_000]);
     let backups = volume.backups().unwrap();
-    backups.late.lock().insert(StoreId(1), Late { is_silent: true, ..Late::now() });
+    backups.late.lock().insert(StoreId(1), Lag { is_unreachable: true, ..Lag::now() });
     backups.make(&Stop::after(Duration::from_secs(60))).unwrap();
     volume.close().unwrap();
     drop(volume);
-    std::fs::rename(&away, &folder).unwrap();
-    let volume = place.open("second");
+    std::fs::rename(&away, &dir).unwrap();
+    let volume = fixture.open("second");
     assert_eq!((read(&volume, "there"), read(&volume, "sent")), (Some(vec![1; 10_000]), Some(vec![3; 10_000])));
     let node = volume.fs().lookup(FileId::ROOT, b"lost").unwrap().node;
     let error = volume.fs().read(node, 0, 0, &mut [0; 10]).unwrap_err();
@@ -425,17 +425,17 @@ fn what_was_never_sent_is_told_of_once_its_store_is_back() {
     assert!(problems.len() == 1 && problems[0].contains("store other lacks content"), "{problems:?}");
     volume.close().unwrap();
     drop(volume);
-    let (repaired, _) = crate::repair::repair(&place.config("second"), false).unwrap();
+    let (repaired, _) = crate::repair::repair(&fixture.config("second"), false).unwrap();
     assert_eq!(repaired.lossy, ["/lost"]);
-    let volume = place.open("second");
+    let volume = fixture.open("second");
     assert_eq!(volume.state().problems, Vec::<String>::new());
 }
 
-/// Who syncs a file waits once for a store that is silent, and no more then.
+/// Only the first fsync waits for an unresponsive added store.
 #[test]
-fn a_silent_store_does_not_keep_others_from_what_fsync_waits_for() {
-    let place = Place::new();
-    let (volume, ..) = back_up_without(&place);
+fn an_unreachable_added_store_does_not_block_fsync() {
+    let fixture = Fixture::new();
+    let (volume, ..) = back_up_without(&fixture);
     let backups = volume.backups().unwrap();
     backups.late.lock().clear();
     volume.placement_manager().set(&[FileId::ROOT], Some("default"), None).unwrap();
@@ -447,9 +447,9 @@ fn a_silent_store_does_not_keep_others_from_what_fsync_waits_for() {
 }
 
 #[test]
-fn nobody_waits_for_what_stays_for_a_zone_that_is_not_open() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn a_backup_does_not_wait_for_content_held_for_a_failed_zone() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     volume.engine.zones.hold("closed", nexus_content::Held::Everything);
     write(&volume, "file", &[1; 10_000]);
     let there = blobs(&volume);
@@ -465,54 +465,54 @@ fn nobody_waits_for_what_stays_for_a_zone_that_is_not_open() {
 }
 
 #[test]
-fn who_asks_for_a_backup_waits_no_longer_than_he_will_for_another_one() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn waiting_for_a_backup_in_progress_can_time_out() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     let backups = volume.backups().unwrap();
     let _under_way = backups.chain.lock();
     assert_eq!(backups.make(&Stop::after(Duration::from_millis(1))), Err(Error::Interrupted));
 }
 
 #[test]
-fn backups_stay_while_a_volume_is_restored_that_is_to_have_none() {
-    let place = Place::new();
-    let volume = place.open("first");
+fn a_restore_keeps_the_backups_even_if_they_are_turned_off() {
+    let fixture = Fixture::new();
+    let volume = fixture.open("first");
     write(&volume, "file", &[1; 10_000]);
     flush(&volume).unwrap();
     lose(volume);
     let restored =
-        restore(&Config { store_backup: BackupTimes::Never, ..place.config("second") }, &mut |_| {}).unwrap();
+        restore(&Config { store_backup: BackupTimes::Never, ..fixture.config("second") }, &mut |_| {}).unwrap();
     assert!(restored.notes.is_empty(), "{restored:?}");
-    assert!(place.backups() > 0);
+    assert!(fixture.backups() > 0);
 }
 
 #[test]
-fn nothing_is_restored_over_a_volume_or_from_nothing() {
-    let place = Place::new();
-    let says = |error: crate::Result<Restored>, what: &str| {
+fn a_restore_needs_a_backup_and_an_empty_directory() {
+    let fixture = Fixture::new();
+    let assert_fails = |error: crate::Result<Restored>, what: &str| {
         let error = error.unwrap_err().to_string();
         assert!(error.contains(what), "{error}");
     };
-    says(place.restore("first"), "no volume has its content there");
-    let volume = place.open("first");
-    says(place.restore("second"), "no backup");
+    assert_fails(fixture.restore("first"), "no volume has its content there");
+    let volume = fixture.open("first");
+    assert_fails(fixture.restore("second"), "no backup");
     volume.close().unwrap();
-    says(place.restore("first"), "has a volume already");
-    assert!(!place.dir.path().join("second").exists());
+    assert_fails(fixture.restore("first"), "already has a volume");
+    assert!(!fixture.dir.path().join("second").exists());
 }
 
 #[test]
-fn a_volume_that_is_to_have_none_has_none() {
-    let place = Place::new();
-    place.open("first").close().unwrap();
-    assert_eq!(place.backups(), 1);
-    let volume = place.try_open(&Config { store_backup: BackupTimes::Never, ..place.config("first") }).unwrap();
+fn turning_backups_off_deletes_them() {
+    let fixture = Fixture::new();
+    fixture.open("first").close().unwrap();
+    assert_eq!(fixture.backups(), 1);
+    let volume = fixture.try_open(&Config { store_backup: BackupTimes::Never, ..fixture.config("first") }).unwrap();
     let began = std::time::Instant::now();
-    while place.backups() > 0 {
-        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", place.objects());
+    while fixture.backups() > 0 {
+        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", fixture.objects());
         std::thread::yield_now();
     }
     assert!(volume.backups().is_none());
     volume.close().unwrap();
-    assert!(!Path::new(&Layout::of(&place.config("first").data).backup).exists());
+    assert!(!Path::new(&Layout::of(&fixture.config("first").data).backup).exists());
 }
