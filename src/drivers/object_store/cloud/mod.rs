@@ -17,14 +17,12 @@ mod folder;
 mod limits;
 mod moderation;
 mod probe;
-mod profile;
 mod renewal;
 mod sender;
 mod sieve;
 mod transport;
 mod unfinished;
 mod upload;
-mod url;
 
 use std::future::Future;
 use std::ops::Range;
@@ -44,10 +42,10 @@ use tokio::runtime::{Handle, Runtime};
 pub use bucket::{Bucket, ObjectInfo, PAGE_KEYS, Page, Properties};
 pub use connect::CloudOptions;
 pub use fence::{Claimant, Fence, Precondition};
-pub use limits::{Limiter, StoreLimits};
+pub use limits::Limiter;
 pub use probe::ProbeStep;
-pub use profile::CredentialsFile;
-pub use url::{Provider, StoreUrl};
+
+use super::{Provider, StoreLimits, StoreUrl, profile, url};
 
 use super::transfer::StoreMemory;
 use counters::Counters;

@@ -15,21 +15,11 @@ use tokio::sync::Notify;
 use pace::{Pace, Payer};
 use slots::{Slots, Ticket};
 
+pub use crate::object_store::StoreLimits;
 pub use limited::Limited;
 
 /// Requests at once where nobody has set a limit: each takes memory, and hundreds of programs may wait for a store.
 const USUAL_REQUESTS: u32 = 96;
-
-/// What of a store is limited; nothing where it is not said.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct StoreLimits {
-    /// Requests under way at once.
-    pub max_requests: Option<u32>,
-    /// Bytes sent a second.
-    pub upload: Option<u64>,
-    /// Bytes fetched a second.
-    pub download: Option<u64>,
-}
 
 /// Whether somebody waits for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
