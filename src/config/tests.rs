@@ -220,7 +220,7 @@ proptest! {
     fn no_parser_panics(text in "\\PC{0,20}|[0-9 .,eE+-]{0,25}[a-zA-Z/µ]{0,6}|(file:|s3:|command\\+|zstd|http:)\\PC{0,12}") {
         let _ = (text.parse::<ByteSize>(), text.parse::<Rate>(), text.parse::<Count>(), text.parse::<BackupTimes>());
         let _ = (text.parse::<KeySource>(), parse_compression(&text), input::duration(&text), input::region(&text));
-        let _ = (input::store_url(&text), input::endpoint(&text), input::HostPort::parse(&text));
+        let _ = (input::store_url(&text), input::endpoint(&text), input::peer_address(&text));
     }
 
     #[test]

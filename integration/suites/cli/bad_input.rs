@@ -127,7 +127,7 @@ fn bad_mount_points_and_settings_are_rejected() {
         Case {
             name: "hidden volume",
             words: &["mount", "m", "--volume", ".v"],
-            message: &["does not begin with a dot"],
+            message: &["must not be empty or begin with a dot"],
             ..DEFAULT
         },
         Case {

@@ -67,7 +67,7 @@ fn damaged_metadata_is_fully_restored() {
     assert_eq!(sandbox.script(hurt).status, 0);
     sandbox.run(&["mount", "m", "--data", "d"]).failed(1, &["root.redb is damaged", "--repair"]);
     let dry = sandbox.run(&["fsck", "--repair", "--dry-run", "d"]);
-    assert!(dry.status == 1 && dry.out.contains("put together again from its copy"), "{dry:?}");
+    assert!(dry.status == 1 && dry.out.contains("rebuilt from its local backup"), "{dry:?}");
     let repaired = sandbox.ok(&["fsck", "--repair", "d"]);
     assert!(repaired.contains("all changes since") && repaired.contains("no damage"), "{repaired}");
     sandbox.ok(&["mount", "m", "--data", "d"]);
@@ -84,7 +84,7 @@ fn damaged_metadata_is_fully_restored() {
         damage.map_or_else(|| fs::remove_file(&format), |text| fs::write(&format, text)).unwrap();
         sandbox.run(&["mount", "m", "--data", "d"]).failed(1, &["FORMAT", "--repair"]);
         let repaired = sandbox.ok(&["fsck", "--repair", "d"]);
-        assert!(repaired.contains("written again from its copy") && repaired.contains("1 repair\n"), "{repaired}");
+        assert!(repaired.contains("restored from its copy") && repaired.contains("1 repair\n"), "{repaired}");
     }
     sandbox.ok(&["mount", "m", "--data", "d"]);
     assert!(sandbox.at("m/eight").exists());

@@ -118,7 +118,7 @@ fn added(lab: &Lab) -> Check {
     beside.mount.stop()?;
     beside.mount.start()?;
     let words = beside.mount.log_tail();
-    ensure!(words.contains("Note:") && words.contains("going on with what is here"), "the mount printed {words}");
+    ensure!(words.contains("Note:") && words.contains("continuing with the local content"), "the mount printed {words}");
     beside.expect("dir/small", &small)?;
     ensure!(!store.exists(), "the missing directory was recreated");
     fs::rename(&elsewhere, &store)?;
@@ -182,7 +182,7 @@ fn first(lab: &Lab) -> Check {
     other.stop()?;
     ensure!(beside.mount.start().is_err(), "the older copy was mounted");
     let words = beside.mount.log_tail();
-    ensure!(words.contains("after this copy of its data folder was made"), "{words}");
+    ensure!(words.contains("after this copy of its data directory was made"), "{words}");
     Ok(())
 }
 
@@ -198,8 +198,8 @@ fn refusals(lab: &Lab) -> Check {
     for (path, says) in [
         (mount.join("inside"), "a mount of Nexus"),
         (disk.join("link/inside"), "a mount of Nexus"),
-        (data.to_owned(), "must not lie in each other"),
-        (data.join("blobs"), "must not lie in each other"),
+        (data.to_owned(), "must not contain each other"),
+        (data.join("blobs"), "must not contain each other"),
         (taken.clone(), "volume somebody has its content in"),
         (taken.join("below"), "is another store"),
         (disk.join("not/there"), "make it"),

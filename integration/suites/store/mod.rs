@@ -429,7 +429,7 @@ fn copied(lab: &Lab) -> Check {
     let mut other = far.server.credentials(lab.mount_on(&copy, &second)?);
     // The metadata backups reveal that first. Without backups, the claim object does.
     for (arguments, says) in [
-        (&[][..], "after this copy of its data folder was made"),
+        (&[][..], "after this copy of its data directory was made"),
         (&["--store-backup", "none"], "another copy of this"),
     ] {
         other = other.with_arguments(arguments);

@@ -193,8 +193,8 @@ fn taken(lab: &Lab) -> Check {
         Ok(())
     };
     refused("far", "is store far already")?;
-    refused("far/blobs", "must not lie in each other")?;
-    refused("", "must not lie in each other")?;
+    refused("far/blobs", "must not contain each other")?;
+    refused("", "must not contain each other")?;
     // This volume claims the prefix, but none of its stores uses it, so its content is unknown.
     let claim = near.server.claim("beside");
     fs::create_dir_all(claim.parent().unwrap_or(&claim))?;

@@ -54,7 +54,7 @@ fn mounting(lab: &Lab) -> Check {
         wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.log_tail()) > 0))?;
         let words = far.mount.log_tail();
         let told = notes(&words);
-        ensure!(told == 1 && words.contains("going on with what is here"), "the server {how}; output: {words}");
+        ensure!(told == 1 && words.contains("continuing with the local content"), "the server {how}; output: {words}");
         far.expect("file", &content)?;
         far.mount.stop()?;
         // A new volume cannot be created without its store.

@@ -14,5 +14,6 @@ pub use manager::{StoreManager, StoreState};
 pub(super) use opener::StoreOpener;
 pub use path::resolve_symlinks;
 
-#[cfg(all(test, feature = "cloud", feature = "cluster"))]
+#[cfg(test)]
+#[cfg(all(feature = "cloud", feature = "cluster"))]
 mod tests;

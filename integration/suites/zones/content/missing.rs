@@ -99,7 +99,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     }
     wait_until("the content is restored", TIMEOUT, || {
         let said = node.mount.log()?;
-        Ok(said.contains("are whole again")
+        Ok(said.contains("are restored")
             && node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains("healthy"))
     })?;
     // The restored content is readable without the other members.
@@ -127,7 +127,7 @@ pub fn lost_with_power(lab: &Lab) -> Check {
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(node.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     let says = |words: &str| Ok(node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains(words));
-    ensure!(says("lost from this disk since its power was cut")?, "status does not report the loss");
+    ensure!(says("lost from this disk after a power failure")?, "status does not report the loss");
     // Deleting the files clears the condition. The older ones may have moved to unreplicated blobs meanwhile.
     fs::remove_file(node.path("alone"))?;
     (0..FILES).try_for_each(|number| fs::remove_file(node.path(&format!("{number}"))))?;

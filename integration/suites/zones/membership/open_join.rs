@@ -37,7 +37,7 @@ pub fn by_path(lab: &Lab) -> Check {
     let advice = format!("`nexus-fuse join {}`", inner.display());
     ensure!(said.contains(&advice), "status does not say {advice}: {said}");
     refused(join(b, &inner), "not open")?;
-    refused(join(b, &b.path("plain")), "no zone stands there")?;
+    refused(join(b, &b.path("plain")), "no zone is mounted there")?;
     refused(join(b, &b.path("nothing")), "give an invitation")?;
     ensure!(!b.path("nothing").exists(), "a failed join left a directory behind");
     a.zone(&["open", "inner"]).ok()?;

@@ -445,5 +445,6 @@ pub(crate) fn delete_in_background(repository: BackupRepository) {
     }
 }
 
-#[cfg(all(test, feature = "cloud"))]
+#[cfg(test)]
+#[cfg(feature = "cloud")]
 mod tests;
