@@ -79,7 +79,7 @@ fn bad_mount_points_and_settings_are_rejected() {
         Case {
             name: "data folder is a file",
             scene: "touch d",
-            message: &["cannot read the data folder", "/d: Not a directory"],
+            message: &["cannot read the data directory", "/d: Not a directory"],
             ..DEFAULT
         },
         Case {
@@ -303,7 +303,7 @@ fn drivers_that_differ_from_the_volumes_are_rejected() {
     let before = read_tree(&sandbox.at("d"));
     sandbox
         .run(&["mount", "m", "--data", "d", "--metastore", "memory"])
-        .failed(1, &["was made with metastore redb and object store local", "not metastore memory"]);
+        .failed(1, &["was created with metastore redb and object store local", "not metastore memory"]);
     assert_eq!(changes(&before, &read_tree(&sandbox.at("d"))), Vec::<PathBuf>::new());
 }
 
