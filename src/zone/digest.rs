@@ -1,4 +1,4 @@
-//! One number for the whole state of a zone, to compare replicas, recoveries and stores.
+//! A hash of a zone's whole state, for comparing replicas, recoveries and metastores.
 
 use std::ops::ControlFlow;
 
@@ -7,12 +7,11 @@ use nexus_kernel::zone::APPLIED_KEY;
 use nexus_kernel::{MetaRead, Result, Table};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Longer than any key, and above all that start with another byte than 255; keys start
-/// with inode or blob numbers, or are text.
+/// Greater than every key. Keys are shorter than this, and either start with an inode or blob number or are text.
 const LAST: [u8; 300] = [0xff; 300];
 
-/// XXH3-128 over every pair of every table, but for `sys/applied`, which tells how far this
-/// node's metastore has come and is no part of the state.
+/// Computes XXH3-128 over every pair of every table, except `sys/applied`, which is this node's checkpoint position and
+/// not part of the state.
 pub fn digest(state: &dyn MetaRead) -> Result<u128> {
     let mut hash = Xxh3::new();
     let applied = keys::sys(APPLIED_KEY);

@@ -1,5 +1,6 @@
-//! A subtree as the state of a zone of its own: its records, with the directory at its top as
-//! the root. Content stays where it is; the new zone counts for itself what refers to it.
+//! Exports a subtree's records as the initial state of a new zone, with the subtree's top directory as the root.
+//!
+//! File content is not copied. The new zone keeps its own reference counts for it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -9,23 +10,23 @@ use nexus_kernel::metastore::{Key, MetaRead};
 use nexus_kernel::model::{self, Blob, Dentry, Extent, FileKind, Inode, Placement, Usage, keys};
 use nexus_kernel::{BlobId, Error, Ino, Result, StoreId, Table};
 
-/// Bytes of pairs that are handed out at once, about.
+/// The approximate size of each emitted batch.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// A table's number, a key and a value, as [`nexus_kernel::Command::Import`] takes them.
 pub type Pair = (u8, Vec<u8>, Vec<u8>);
 
-/// Why a subtree can't be a zone of its own.
+/// Why a subtree cannot be exported.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExportError {
-    /// A file in it has a name outside of it, too.
+    /// A file in the subtree has a hard link outside it.
     Linked {
         /// The file.
         ino: Ino,
-        /// Its name in the subtree, without the way there.
+        /// Its name in the subtree, without the path.
         name: Vec<u8>,
     },
-    /// The state can't be read.
+    /// Reading the state or emitting a batch failed.
     Failed(Error),
 }
 
@@ -41,16 +42,16 @@ struct Export<'a> {
     batch: Vec<Pair>,
     bytes: usize,
     usage: Usage,
-    /// Directories that are still to be listed, with what they are called in the new zone.
+    /// Directories still to be listed, each with its inode number in the new zone.
     ahead: Vec<(Ino, Ino)>,
-    /// Files with several names, of which some were not met yet.
+    /// Files with hard links that have not all been seen: the number remaining, and one name.
     linked: HashMap<Ino, (u32, Vec<u8>)>,
-    /// Bytes that the subtree has in each blob.
+    /// The bytes of each blob that the subtree refers to.
     live: BTreeMap<BlobId, u64>,
 }
 
-/// Hands out the subtree at `top` in pairs, in parts; answers what it holds. `top` is a
-/// directory of `state`, which stays the same meanwhile.
+/// Passes the records of the subtree at `top` to `emit` in batches, and returns the new zone's usage. `top` must be a
+/// directory, and `state` must not change during the call.
 pub fn export(
     state: &dyn MetaRead,
     top: Ino,
@@ -94,7 +95,7 @@ impl Export<'_> {
         (self.emit)(std::mem::take(&mut self.batch))
     }
 
-    /// The records of a table that belong to one inode, under its new number.
+    /// Reads one inode's records in a table, rekeyed to its new number.
     fn records(&mut self, table: Table, ino: Ino, renamed: Ino) -> Result<Vec<(Key, bytes::Bytes)>> {
         let mut found = Vec::new();
         let (start, end) = keys::prefix(ino.0);
@@ -110,7 +111,7 @@ impl Export<'_> {
     fn inode(&mut self, ino: Ino, renamed: Ino, inode: Inode) -> Result<()> {
         self.usage.inodes += 1;
         self.usage.allocated += inode.allocated;
-        // Numbers of stores mean something to this node alone.
+        // Store ids are local to this node.
         let placement = Placement { store: StoreId(0), ..inode.flags.placement() };
         let inode = Inode { flags: inode.flags.placed(placement), ..inode };
         self.put(Table::Inode, keys::ino(renamed), &model::encode(&inode)?)?;
@@ -141,9 +142,7 @@ impl Export<'_> {
         for (key, value) in self.records(Table::Dentry, dir, renamed)? {
             self.put(Table::Dentry, key, &value)?;
             let dentry = Dentry::decode(&value)?;
-            let lost = || {
-                Error::Corrupt(format!("an entry of directory {dir} names inode {}, which is not there", dentry.ino))
-            };
+            let lost = || Error::Corrupt(format!("an entry of directory {dir} refers to missing inode {}", dentry.ino));
             let mut inode = self.state.inode(dentry.ino)?.ok_or_else(lost)?;
             match dentry.kind {
                 FileKind::Directory => {
@@ -152,7 +151,7 @@ impl Export<'_> {
                 }
                 FileKind::Mount => {
                     inode.parent = renamed;
-                    // What may be left below the zone that is mounted there is not copied.
+                    // Leftover entries below a zone's mount point are not copied.
                     inode.size = 0;
                     inode.nlink = 2;
                     let place = keys::sys(&format!("{MOUNT_PREFIX}{}", dentry.ino));
@@ -178,7 +177,7 @@ impl Export<'_> {
     fn blobs(&mut self) -> Result<()> {
         for (id, live) in std::mem::take(&mut self.live) {
             let value = self.state.get(Table::Blob, &keys::blob(id))?;
-            let value = value.ok_or_else(|| Error::Corrupt(format!("blob {id} is in use, but not known")))?;
+            let value = value.ok_or_else(|| Error::Corrupt(format!("blob {id} is referenced but has no record")))?;
             let blob: Blob = model::decode("blob", &value)?;
             self.put(Table::Blob, keys::blob(id), &model::encode(&Blob { live, ..blob })?)?;
         }

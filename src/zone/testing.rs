@@ -1,4 +1,4 @@
-//! Doubles and helpers for the tests of this crate.
+//! Test doubles and helpers for this crate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Random {
     }
 }
 
-/// A clock that ticks a nanosecond at each look.
+/// A clock that advances one nanosecond per reading.
 #[derive(Default)]
 pub struct Ticks(pub AtomicU64);
 
@@ -38,16 +38,16 @@ impl Clock for Ticks {
     }
 }
 
-/// Content of one blob, in one file of a disk, as a segment store would keep it.
+/// A content store with one blob in one file.
 ///
-/// Gives images away, and puts them back at once: unlike a real store, also where the log is
-/// only looked at.
+/// It supports data journaling. Unlike a real store, it writes restored images to the file at once, even if the WAL is
+/// only opened for reading.
 pub struct FileContent {
     file: Arc<dyn DiskFile>,
     end: AtomicU64,
-    /// Ranges that are neither durable nor given away, and whether one is not known.
+    /// Ranges that are neither synced nor journaled.
     unsynced: Mutex<Vec<(u64, u64)>>,
-    /// Bytes given away.
+    /// The bytes journaled so far.
     pub given: AtomicU64,
 }
 
@@ -58,7 +58,7 @@ impl FileContent {
         PathBuf::from("/content")
     }
 
-    /// Opens the file, or makes it.
+    /// Opens or creates the file.
     pub fn open(disk: &SimDisk) -> Arc<FileContent> {
         let file = match disk.create(&FileContent::path()) {
             Err(Error::Exists) => disk.open(&FileContent::path()).unwrap(),
@@ -71,7 +71,7 @@ impl FileContent {
         Arc::new(FileContent { file, end, unsynced: Mutex::default(), given: AtomicU64::new(0) })
     }
 
-    /// Stores bytes.
+    /// Appends bytes to the blob.
     pub fn write(&self, data: &[u8]) -> Piece {
         let blob_offset = self.end.fetch_add(data.len() as u64, Ordering::Relaxed);
         self.file.write_at(data, blob_offset).unwrap();
@@ -120,7 +120,7 @@ impl ContentSync for FileContent {
     }
 }
 
-/// Content whose syncs wait for a gate to open.
+/// A content store whose syncs block at a gate.
 #[derive(Default)]
 pub struct GatedContent {
     gate: Gate,
@@ -143,7 +143,7 @@ impl ContentSync for GatedContent {
     }
 }
 
-/// Something that can be closed for a while.
+/// Blocks the threads that pass it while it is shut.
 #[derive(Default)]
 pub struct Gate {
     shut: AtomicBool,
@@ -162,7 +162,7 @@ impl Gate {
         self.changed.notify_all();
     }
 
-    /// Waits until somebody stands at the gate.
+    /// Waits until a thread is at the gate.
     pub fn await_visitor(&self) {
         let mut inside = self.inside.lock();
         while *inside == 0 {
@@ -181,7 +181,7 @@ impl Gate {
     }
 }
 
-/// Bytes of every file, to tell whether something was changed.
+/// The contents of every file, for detecting modifications.
 pub fn bytes_of(disk: &SimDisk) -> Vec<(PathBuf, Vec<u8>)> {
     let read = |(path, len): (PathBuf, u64)| {
         let mut bytes = vec![0; len as usize];
@@ -196,12 +196,12 @@ pub fn wipe(disk: &SimDisk, path: &Path, offset: u64, len: u64) {
     disk.open(path).unwrap().write_at(&vec![0; len as usize], offset).unwrap();
 }
 
-/// Rounds of [`fuzz`] for each parser in CI.
+/// The rounds of [`fuzz`] per parser in CI.
 const FUZZ_ROUNDS: usize = 4_000;
-/// Parsers that are fuzzed, about: they share the time of a long run.
+/// The approximate number of fuzzed parsers, which share the time of a long run.
 const FUZZ_TARGETS: u32 = 40;
 
-/// Something like `valid`, or nothing like it.
+/// Returns a mutation of `valid`, or occasionally random bytes.
 fn broken(random: &mut Random, valid: &[u8]) -> Vec<u8> {
     if random.below(8) == 0 {
         return (0..random.below(300)).map(|_| random.next() as u8).collect();
@@ -221,12 +221,12 @@ fn broken(random: &mut Random, valid: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Gives a parser what it takes, then changes of it: so many, or, with `NEXUS_FUZZ_SECONDS`, as long as
-/// its share of that is, from `NEXUS_FUZZ_SEED`. Returns how many were taken, for whether a parser
-/// believes everything shows there, and of how many.
+/// Feeds a parser `valid` and then mutations of it: a fixed number, or for this parser's share of `NEXUS_FUZZ_SECONDS`.
+/// `NEXUS_FUZZ_SEED` varies the seed. Returns how many inputs were accepted and how many were tried, which exposes a
+/// parser that accepts too much.
 pub fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (usize, usize) {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    assert!(parse(valid), "what the changes are of is taken");
+    assert!(parse(valid), "the valid input must be accepted");
     let mut random = Random(seed.wrapping_add(setting("NEXUS_FUZZ_SEED").unwrap_or(0) << 32));
     let until = setting("NEXUS_FUZZ_SECONDS")
         .map(|seconds| std::time::Instant::now() + std::time::Duration::from_secs(seconds) / FUZZ_TARGETS);
@@ -235,6 +235,6 @@ pub fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (u
         taken += usize::from(parse(&broken(&mut random, valid)));
         rounds += 1;
     }
-    assert!(taken < rounds, "something is refused");
+    assert!(taken < rounds, "some mutation must be rejected");
     (taken, rounds)
 }

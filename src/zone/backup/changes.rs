@@ -1,4 +1,4 @@
-//! [`Changes`]: which parts of a metastore have changed.
+//! [`Changes`]: the dirty key ranges of a metastore.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,24 @@ use nexus_kernel::metastore::Key;
 use nexus_kernel::{Error, Result, Table};
 use serde::{Deserialize, Serialize};
 
-/// Ranges that are told apart at the most; each takes some 100 bytes of memory.
+/// The most ranges that are tracked separately. Each takes about 100 bytes of memory.
 const MOST_RANGES: usize = 1 << 16;
-/// Behind every key.
+/// Greater than every key.
 const BEHIND_ALL: [u8; 9] = [0xff; 9];
 
-/// Ranges of keys, from the first to before the second, that hold all that has changed. Where there are too many,
-/// neighbours become one, with what is between them: a copy gets larger then, and never wrong.
+/// Half-open key ranges that cover every changed key. When there are too many, adjacent ranges are merged together with
+/// the gap between them, which makes a backup larger but never wrong.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Changes {
     ranges: BTreeMap<(Table, Key), Key>,
 }
 
-/// As it is written down: table, first key, end.
+/// The serialized form: table, start key and end key of each range.
 #[derive(Serialize, Deserialize)]
 struct Stored(Vec<(u8, Key, Key)>);
 
 impl Changes {
-    /// Everything.
+    /// Marks every key as changed.
     pub fn all() -> Changes {
         Changes {
             ranges: Table::ALL.iter().map(|table| ((*table, Key::new()), Key::from_slice(&BEHIND_ALL))).collect(),
@@ -35,12 +35,12 @@ impl Changes {
         self.ranges.is_empty()
     }
 
-    /// The ranges, in order; none touches another.
+    /// The ranges, sorted and non-overlapping.
     pub fn ranges(&self) -> impl Iterator<Item = (Table, &[u8], &[u8])> {
         self.ranges.iter().map(|((table, start), end)| (*table, start.as_slice(), end.as_slice()))
     }
 
-    /// Notes that a key has changed.
+    /// Marks a key as changed.
     pub fn note(&mut self, table: Table, key: &[u8]) {
         let start = (table, Key::from_slice(key));
         if let Some(((before, _), end)) = self.ranges.range(..=&start).next_back()
@@ -57,7 +57,7 @@ impl Changes {
         }
     }
 
-    /// Notes all that `others` has.
+    /// Merges `others` into this set.
     pub fn add(&mut self, others: Changes) {
         let mut all: Vec<_> = std::mem::take(&mut self.ranges).into_iter().chain(others.ranges).collect();
         all.sort_unstable();
@@ -76,7 +76,7 @@ impl Changes {
         }
     }
 
-    /// Makes one range of each two neighbours.
+    /// Halves the number of ranges by merging adjacent pairs.
     fn coarsen(&mut self) {
         let mut ranges = std::mem::take(&mut self.ranges).into_iter().peekable();
         while let Some((start, mut end)) = ranges.next() {
@@ -87,17 +87,17 @@ impl Changes {
         }
     }
 
-    /// To be kept in a file.
+    /// Encodes the set for storing in a file.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let ranges = self.ranges.iter();
         let stored = Stored(ranges.map(|((table, start), end)| (*table as u8, start.clone(), end.clone())).collect());
         postcard::to_allocvec(&stored)
-            .map_err(|error| Error::Corrupt(format!("changes can't be written down: {error}")))
+            .map_err(|error| Error::Corrupt(format!("cannot encode the changed key ranges: {error}")))
     }
 
-    /// What [`Changes::encode`] made.
+    /// Decodes the output of [`Changes::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Changes> {
-        let damaged = || Error::Corrupt("a list of changes is damaged".to_owned());
+        let damaged = || Error::Corrupt("the list of changed key ranges is damaged".to_owned());
         let Stored(stored) = postcard::from_bytes(bytes).map_err(|_| damaged())?;
         let mut ranges = BTreeMap::new();
         for (table, start, end) in stored {

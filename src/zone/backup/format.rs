@@ -1,19 +1,19 @@
-//! The bytes of a backup. All integers are big-endian.
+//! The file format of a metadata backup. All integers are big-endian.
 //!
-//! | Bytes | |
+//! | Bytes | Field |
 //! |---|---|
 //! | 8 | `NXSMETA1` |
 //! | 4 | length of the header |
-//! | | the header, as postcard has it ([`Header`]) |
+//! | | the [`Header`], in postcard |
 //!
-//! Then come ranges of keys, in order of table and key, each with the pairs that are there now. What is not among
-//! them is not there any more.
+//! Key ranges follow, sorted by table and key. Each is followed by all the pairs that it currently contains, so any
+//! other key in the range has been deleted.
 //!
-//! | Byte | What follows |
+//! | Tag byte | Followed by |
 //! |---|---|
-//! | 1, a range | table, 1 byte; first key and end, each 2 bytes of length and the key |
-//! | 2, a pair | key, as above; 4 bytes of length and the value |
-//! | 0, the end | 8 bytes: how many pairs there were; 4 bytes: CRC-32C of all before them |
+//! | 1, a range | the table (1 byte), the start key and the end key; a key is a 2-byte length and its bytes |
+//! | 2, a pair | the key, a 4-byte length and the value |
+//! | 0, the end | the number of pairs (8 bytes), and the CRC-32C of all preceding bytes (4 bytes) |
 
 use std::io::{self, Read, Write};
 use std::ops::ControlFlow;
@@ -31,33 +31,33 @@ const MAGIC: &[u8; 8] = b"NXSMETA1";
 const END: u8 = 0;
 const RANGE: u8 = 1;
 const PAIR: u8 = 2;
-/// Longest header, and longest value, that is read.
+/// The longest header and the longest value that a reader accepts.
 const MOST_HEADER: u32 = 16 << 20;
 const MOST_VALUE: u32 = 16 << 20;
-/// Keys and values that one commit brings in, in bytes, about.
+/// The approximate size of each commit during a restore.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// What a backup tells of itself.
+/// The header of a backup.
 #[derive(Clone, Default, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The volume.
+    /// The volume's id.
     pub volume: [u8; 16],
-    /// When its state was taken.
+    /// When the state was captured.
     pub taken: Timestamp,
-    /// The number of the backup that this one changes; `None` where it has everything.
+    /// For an incremental backup, the number of the backup that it builds on. `None` for a full backup.
     pub base: Option<u64>,
-    /// Files and directories.
+    /// The number of files and directories.
     pub inodes: u64,
-    /// Small files beside the metastore, by name.
+    /// The names and contents of small files stored next to the metastore.
     pub files: Vec<(String, Vec<u8>)>,
 }
 
-/// Writes what `state` has in the ranges that have changed; answers how many pairs that were.
+/// Writes a backup of the ranges of `state` that `changes` lists. Returns the number of pairs written.
 pub fn write(out: &mut dyn Write, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<u64> {
     let mut out = Summed { inner: out, crc: 0 };
     let failed = |error: io::Error| Error::from_io("write a backup of the metadata", &error);
     let encoded = postcard::to_allocvec(header)
-        .map_err(|error| Error::Corrupt(format!("the header of a backup can't be written: {error}")))?;
+        .map_err(|error| Error::Corrupt(format!("cannot encode the header of a backup: {error}")))?;
     let mut begin = || {
         out.write_all(MAGIC)?;
         out.write_all(&(encoded.len() as u32).to_be_bytes())?;
@@ -74,7 +74,7 @@ pub fn write(out: &mut dyn Write, header: &Header, changes: &Changes, state: &dy
         };
         range().map_err(failed)?;
         state.try_scan(table, start, end, &mut |key, value| {
-            // How far a log is in it is nothing that a copy has.
+            // A backup has no WAL position.
             if table == Table::Sys && key == applied.as_slice() {
                 return Ok(ControlFlow::Continue(()));
             }
@@ -105,7 +105,7 @@ fn put_key(out: &mut impl Write, key: &[u8]) -> io::Result<()> {
     out.write_all(key)
 }
 
-/// Reads the header; what follows is for [`apply`].
+/// Reads only the header of a backup.
 pub fn read_header(from: &mut dyn Read) -> Result<Header> {
     let mut from = Summed { inner: from, crc: 0 };
     header(&mut from)
@@ -113,23 +113,25 @@ pub fn read_header(from: &mut dyn Read) -> Result<Header> {
 
 fn header(from: &mut Summed<'_, dyn Read + '_>) -> Result<Header> {
     if take::<8>(from)? != *MAGIC {
-        return Err(Error::Corrupt("this is no backup of metadata that this version knows".to_owned()));
+        return Err(Error::Corrupt(
+            "not a metadata backup, or one in a format that this version does not support".to_owned(),
+        ));
     }
     let len = u32::from_be_bytes(take(from)?);
     let bytes = take_many(from, len, MOST_HEADER)?;
-    postcard::from_bytes(&bytes).map_err(|_| damaged("its header can't be read"))
+    postcard::from_bytes(&bytes).map_err(|_| damaged("its header is invalid"))
 }
 
-/// What a backup has of a state.
+/// An item of a backup.
 enum Part {
-    /// All that there is from the first key to before the second.
+    /// A half-open key range, whose complete contents follow.
     Range(Table, Key, Key),
-    /// A pair in the range before.
+    /// A pair in the preceding range.
     Pair(Table, Key, Bytes),
 }
 
-/// Brings a backup, from its first byte on, into `metastore`, which has the state of the one before it, or nothing.
-/// Answers its header. After an error the metastore is good for nothing.
+/// Restores a backup, read from its first byte, into `metastore`, and returns its header. The metastore must be empty,
+/// or hold the state of the preceding backup. After an error it is unusable.
 pub fn apply(from: &mut dyn Read, metastore: &dyn Metastore) -> Result<Header> {
     let before = metastore.snapshot()?;
     let mut batch = Batch { metastore, changes: WriteBatch::default(), bytes: 0 };
@@ -144,13 +146,13 @@ pub fn apply(from: &mut dyn Read, metastore: &dyn Metastore) -> Result<Header> {
         }
         Part::Pair(table, key, value) => batch.put(table, key, Some(value)),
     })?;
-    // It is the beginning for whatever log comes.
+    // The restored state is the starting point of a new WAL.
     batch.put(Table::Sys, keys::sys(APPLIED_KEY), Some(model::encode(&Lsn(0))?))?;
     batch.commit(Durability::Durable)?;
     Ok(header)
 }
 
-/// Reads a backup from its first byte on, and holds it against its checksum.
+/// Reads a whole backup from its first byte and verifies its checksum.
 pub fn verify(from: &mut dyn Read) -> Result<Header> {
     walk(from, &mut |_| Ok(()))
 }
@@ -164,19 +166,19 @@ fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Resul
             [RANGE] => {
                 let [number] = take(&mut from)?;
                 let now = Table::ALL.into_iter().find(|known| *known as u8 == number);
-                let now = now.ok_or_else(|| damaged("it has a table that is not known"))?;
+                let now = now.ok_or_else(|| damaged("it contains an unknown table"))?;
                 visit(Part::Range(now, take_key(&mut from)?, take_key(&mut from)?))?;
                 table = Some(now);
             }
             [PAIR] => {
-                let table = table.ok_or_else(|| damaged("a pair is in no range"))?;
+                let table = table.ok_or_else(|| damaged("a pair precedes the first range"))?;
                 let key = take_key(&mut from)?;
                 let len = u32::from_be_bytes(take(&mut from)?);
                 visit(Part::Pair(table, key, take_many(&mut from, len, MOST_VALUE)?.into()))?;
                 pairs += 1;
             }
             [END] => break,
-            _ => return Err(damaged("there is something that is not known")),
+            _ => return Err(damaged("it contains an unknown tag")),
         }
     }
     if u64::from_be_bytes(take(&mut from)?) != pairs {
@@ -189,7 +191,7 @@ fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Resul
     Ok(header)
 }
 
-/// Changes on their way into a metastore.
+/// Writes that are committed to a metastore in batches.
 struct Batch<'a> {
     metastore: &'a dyn Metastore,
     changes: WriteBatch,
@@ -209,7 +211,7 @@ impl Batch<'_> {
     }
 }
 
-/// A stream with the checksum of what has passed.
+/// A stream that computes the checksum of the bytes that pass through it.
 struct Summed<'a, T: ?Sized> {
     inner: &'a mut T,
     crc: u32,
@@ -242,7 +244,7 @@ fn take_key(from: &mut Summed<'_, dyn Read + '_>) -> Result<Key> {
 
 fn take_many(from: &mut Summed<'_, dyn Read + '_>, len: u32, most: u32) -> Result<Vec<u8>> {
     if len > most {
-        return Err(damaged("a length in it can't be right"));
+        return Err(damaged("it contains an invalid length"));
     }
     let mut bytes = vec![0; len as usize];
     fill(from, &mut bytes)?;
@@ -251,7 +253,7 @@ fn take_many(from: &mut Summed<'_, dyn Read + '_>, len: u32, most: u32) -> Resul
 
 fn fill(from: &mut Summed<'_, dyn Read + '_>, out: &mut [u8]) -> Result<()> {
     from.inner.read_exact(out).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => damaged("it ends too early"),
+        io::ErrorKind::UnexpectedEof => damaged("it is truncated"),
         _ => Error::from_io("read a backup of the metadata", &error),
     })?;
     from.crc = crc32c::crc32c_append(from.crc, out);

@@ -1,6 +1,7 @@
-//! Copies of a metastore that are taken while it is in use, and what it takes to have the next one hold only what
-//! changed: [`Recorder`] notes where a metastore changes, [`Changes`] says where, [`write()`] copies that, and
-//! [`apply`] brings it into another metastore. Where copies lie, and when they are made, is the caller's.
+//! Online full and incremental backups of a metastore.
+//!
+//! A [`Recorder`] tracks the changed key ranges as [`Changes`], [`write()`] backs those ranges up, and [`apply`]
+//! restores a backup into another metastore. The caller decides when backups are taken and where they are stored.
 
 mod changes;
 mod format;

@@ -1,4 +1,4 @@
-//! [`Recorder`]: a metastore that notes where it changes.
+//! [`Recorder`]: a metastore wrapper that tracks changed keys.
 
 use std::sync::Arc;
 
@@ -8,31 +8,31 @@ use parking_lot::Mutex;
 
 use super::Changes;
 
-/// A metastore, and what has changed in it since somebody asked.
+/// A metastore, and the keys that have changed since the last backup.
 pub struct Recorder {
     inner: Arc<dyn Metastore>,
     changes: Mutex<Changes>,
 }
 
 impl Recorder {
-    /// Over a metastore in which `changes` were not asked for yet.
+    /// Wraps a metastore in which `changes` have not been backed up yet.
     pub fn new(inner: Arc<dyn Metastore>, changes: Changes) -> Recorder {
         Recorder { inner, changes: Mutex::new(changes) }
     }
 
-    /// The newest state, and where it may differ from that of the last call.
+    /// Returns the changes since the last call and a read transaction on the newest state, and resets the changes.
     pub fn take(&self) -> Result<(Changes, Arc<dyn MetaSnapshot>)> {
         let mut changes = self.changes.lock();
         let state = self.inner.snapshot()?;
         Ok((std::mem::take(&mut changes), state))
     }
 
-    /// Changes that were taken and are still to be dealt with.
+    /// Restores changes from [`Recorder::take`] whose backup failed.
     pub fn put_back(&self, changes: Changes) {
         self.changes.lock().add(changes);
     }
 
-    /// What has changed since the last call of [`Recorder::take`].
+    /// The changes since the last call of [`Recorder::take`].
     pub fn changes(&self) -> Changes {
         self.changes.lock().clone()
     }
@@ -44,8 +44,8 @@ impl Metastore for Recorder {
     }
 
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
-        // Held, so that no state is taken that has a commit without its changes. One that fails may have changed
-        // something all the same.
+        // Hold the lock, so that `take` never sees a commit without its changes. Record them first, because even a
+        // failed commit may have modified the store.
         let mut changes = self.changes.lock();
         batch.writes.iter().for_each(|(table, key, _)| changes.note(*table, key));
         self.inner.commit(batch, durability)

@@ -1,4 +1,4 @@
-//! A metastore that changes, and what its backups bring back.
+//! Tests of backing up and restoring a changing metastore.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! Prints what idle zones cost: `cargo run --release -p nexus-zone --example idle_zones [ZONES
-//! [SECONDS]]`. Three nodes in this process, each a member of all zones, talk over the loopback;
-//! nobody reads or writes. Then a node is stopped without a word, and it is timed how long a
-//! change in zones that it led takes. Works in a temporary folder.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a tool for measuring, which may stop at any error")]
+//! Measures the cost of idle zones: `cargo run --release -p nexus-zone --example idle_zones [ZONES [SECONDS]]`.
+//!
+//! Three nodes in this process, each a member of every zone, communicate over loopback with no reads or writes. Then
+//! one node is stopped, and a change in each zone is timed. Runs in a temporary directory.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a benchmark, which may panic on any error")]
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -93,14 +93,14 @@ fn node(folder: &std::path::Path, writer: u32) -> Arc<ZoneNode> {
     node
 }
 
-/// Time that all threads of this process have spent on a CPU, in steps of 10 ms.
+/// The CPU time of this process, at a resolution of 10 ms.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     Duration::from_millis(10 * (fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()))
 }
 
-/// Times that any thread of this process has waited for something.
+/// The voluntary context switches of all threads of this process.
 fn waits() -> u64 {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let status = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("status")).ok());
@@ -121,9 +121,9 @@ fn measure(what: &str, for_s: u64) {
     std::thread::sleep(Duration::from_secs(for_s));
     let (cpu, took) = (cpu_time() - cpu, began.elapsed().as_secs_f64());
     let share = cpu.as_secs_f64() / took * 100.0;
-    // Those of threads that have ended are not counted.
+    // Threads that have exited are not counted.
     let waited = waits().saturating_sub(waited) as f64 / took;
-    println!("{what}: {share:.2} % of a core in all, {:.2} % a node; {waited:.0} wake-ups a second", share / 3.0);
+    println!("{what}: {share:.2} % of a core in total, {:.2} % per node; {waited:.0} wake-ups per second", share / 3.0);
 }
 
 fn main() {
@@ -141,7 +141,7 @@ fn main() {
             nodes[(place + step) % 3].join(&invite).unwrap();
         }
     }
-    println!("{zones} zones of 3 nodes made in {:.1?}", began.elapsed());
+    println!("{zones} zones of 3 nodes created in {:.1?}", began.elapsed());
     measure("at first", 5);
     std::thread::sleep(Duration::from_secs(15));
     measure("idle", seconds);
@@ -165,6 +165,6 @@ fn main() {
             slowest = slowest.max(one.join().unwrap());
         }
     });
-    println!("a node is gone: a change in each zone after {:.1?}, the slowest {slowest:.1?}", began.elapsed());
+    println!("one node stopped: all zones accepted a change within {:.1?}, slowest {slowest:.1?}", began.elapsed());
     nodes.iter().skip(1).for_each(|node| node.close().unwrap());
 }

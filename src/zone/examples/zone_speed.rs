@@ -1,8 +1,9 @@
-//! Prints how long the zone's operations take: `cargo run --release -p nexus-zone --example
-//! zone_speed [FOLDER [stalls]]`. Works in a temporary folder below FOLDER, or of the machine.
-//! With `stalls`, only creates for 20 seconds, to be watched while something else loads the
-//! disk or the processors.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a tool for measuring, which may stop at any error")]
+//! Measures the latency of local zone operations: `cargo run --release -p nexus-zone --example zone_speed [DIR
+//! [stalls]]`.
+//!
+//! Runs in a temporary directory, below DIR if given. With `stalls`, it only creates files for 20 seconds, to show
+//! latency spikes while something else loads the disk or the CPUs.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a benchmark, which may panic on any error")]
 
 use std::hint::black_box;
 use std::path::Path;
@@ -17,7 +18,7 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Clock, Command, Ino, Name, Result, StoreId, SystemClock, Zone, ZoneIndex};
 use nexus_zone::{Background, LocalZone, NewZone, Wal, WalConfig, ZoneConfig, ZoneParts};
 
-/// Content that is always there.
+/// A content store in which all content is present and durable.
 struct Given;
 
 impl ContentSync for Given {
@@ -54,7 +55,7 @@ fn create(zone: &LocalZone, parent: Ino, name: &str, kind: NewKind) -> Ino {
     ino
 }
 
-/// Time that all threads of this process have spent on a CPU, in steps of 10 ms.
+/// The CPU time of this process, at a resolution of 10 ms.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
@@ -62,14 +63,14 @@ fn cpu_time() -> Duration {
     Duration::from_millis(10 * ticks)
 }
 
-/// Memory of this process that is not in files.
+/// The resident anonymous memory of this process.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: Vec<u64> = statm.split_whitespace().map(|field| field.parse().unwrap()).collect();
     4096 * (pages[1] - pages[2])
 }
 
-/// Runs `work` on 0 to `count` and prints the time for one, with the slowest ones.
+/// Runs `work` for each of `0..count`, and prints the mean latency and its percentiles.
 fn time(what: &str, count: u64, mut work: impl FnMut(u64)) {
     let mut each = Vec::with_capacity(count as usize);
     let (cpu, start) = (cpu_time(), Instant::now());
@@ -106,13 +107,13 @@ fn main() {
     const N: u64 = 50_000;
     let quiet = ZoneConfig { background: Background::Inline, memtable_bytes: 1 << 30, ..ZoneConfig::default() };
     let zone = open(folder.path(), quiet);
-    println!("No drain in the way:");
+    println!("Without background flushes:");
     let new_dir = create(&zone, Ino::ROOT, "new", NewKind::Directory);
     let mut inos = Vec::with_capacity(2 * N as usize);
     let (resident, pending) = (resident_bytes(), zone.stats().unwrap().pending_bytes);
     time("create, new directory", N, |i| inos.push(create(&zone, new_dir, &format!("file {i}"), NewKind::Regular)));
     let pending = zone.stats().unwrap().pending_bytes - pending;
-    println!("pending: {pending} bytes by its own count, the process grew by {}", resident_bytes() - resident);
+    println!("pending: {pending} bytes by the zone's estimate, the process grew by {}", resident_bytes() - resident);
     zone.checkpoint().unwrap();
     time("create, directory in the metastore", N, |i| {
         inos.push(create(&zone, new_dir, &format!("more {i}"), NewKind::Regular));
@@ -128,12 +129,12 @@ fn main() {
         gid: 0,
         now: SystemClock.now(),
     };
-    time("of it: encoding", N, |i| drop(black_box(named(i).encode().unwrap())));
-    time("of it: the state machine, first time", N, |i| {
+    time("part: encoding", N, |i| drop(black_box(named(i).encode().unwrap())));
+    time("part: the state machine, first time", N, |i| {
         zone.read(&mut |state| nexus_kernel::machine::apply(state, &named(i)).map(|applied| drop(black_box(applied))))
             .unwrap();
     });
-    time("of it: the state machine, again", N, |i| {
+    time("part: the state machine, again", N, |i| {
         zone.read(&mut |state| nexus_kernel::machine::apply(state, &named(i)).map(|applied| drop(black_box(applied))))
             .unwrap();
     });
@@ -141,20 +142,20 @@ fn main() {
     let log = Wal::open(Arc::new(RealDisk::new()), &log_folder, Arc::new(Given), WalConfig::default()).unwrap();
     let payload = named(0).encode().unwrap();
     log.append(ZoneIndex(1), nexus_zone::SpaceClass::Normal, &payload).unwrap();
-    time("of it: appending to the log", N, |_| {
+    time("part: appending to the WAL", N, |_| {
         log.append(ZoneIndex(1), nexus_zone::SpaceClass::Normal, &payload).unwrap();
     });
     time("set_attr", N, |i| {
         let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
         zone.propose(&Command::SetAttr { ino: inos[i as usize], change, now: zone.now() }).unwrap();
     });
-    time("write, one piece a file", N, |i| {
+    time("write, one extent per file", N, |i| {
         let piece = Piece { len: 4096, blob: BlobId(5), blob_offset: i * 4096, crc: 1 };
         write(&zone, inos[i as usize], 0, piece);
     });
     zone.checkpoint().unwrap();
     let big = inos[0];
-    time("write, random places of one file, drained", N, |i| {
+    time("write, random offsets of one file, flushed", N, |i| {
         let at = (i * 7919) % N;
         write(&zone, big, at * 4096, Piece { len: 4096, blob: BlobId(6), blob_offset: i * 8192, crc: 1 });
         if i == N / 2 {
@@ -170,19 +171,19 @@ fn main() {
     zone.checkpoint().unwrap();
     time("lookup, from the metastore", N, lookup);
     time("lookup, cached", N, |i| lookup(i % 5000));
-    time("time itself", N, |i| {
+    time("timer overhead", N, |i| {
         black_box(i);
     });
     let start = Instant::now();
     for i in 0..N * 50 {
         black_box(zone.inode(inos[i as usize % 1000]).unwrap());
     }
-    println!("inode, cached, without looking at the time: {:.1?}", start.elapsed() / (N as u32 * 50));
+    println!("inode, cached, without timer overhead: {:.1?}", start.elapsed() / (N as u32 * 50));
     let start = Instant::now();
     for i in 0..N * 20 {
         lookup(i % 5000);
     }
-    println!("lookup, cached, without looking at the time: {:.1?}", start.elapsed() / (N as u32 * 20));
+    println!("lookup, cached, without timer overhead: {:.1?}", start.elapsed() / (N as u32 * 20));
     time("unlink", N, |i| {
         let name = SmallBytes::from_slice(names[i as usize].as_bytes());
         zone.propose(&Command::Unlink { parent: new_dir, name, keep: false, now: zone.now() }).unwrap();
@@ -196,7 +197,7 @@ fn main() {
     println!("As the daemon runs it:");
     let zone = open(folder.path(), ZoneConfig::default());
     let dirs: Vec<Ino> = (0..1000).map(|i| create(&zone, Ino::ROOT, &format!("dir {i}"), NewKind::Directory)).collect();
-    time("create in random directories, drains behind", 600_000, |i| {
+    time("create in random directories, with flushes", 600_000, |i| {
         create(&zone, dirs[(i * 7919 % 1000) as usize], &format!("file {i}"), NewKind::Regular);
     });
     let start = Instant::now();
@@ -221,7 +222,7 @@ fn main() {
                 .collect();
             callers.into_iter().map(|caller| caller.join().unwrap()).sum()
         });
-        println!("create and sync, {threads} callers: {} a second", done / 2);
+        println!("create and sync, {threads} callers: {} per second", done / 2);
     }
     let clock = SystemClock;
     let start = clock.now();
@@ -229,7 +230,7 @@ fn main() {
     println!("close: from {start:?} to {:?}", clock.now());
 }
 
-/// Creates at a steady pace, which the drain keeps up with, for 20 seconds.
+/// Creates files for 20 seconds, at a steady rate that flushing can keep up with.
 fn stalls(zone: &LocalZone) {
     let dirs: Vec<Ino> = (0..1000).map(|i| create(zone, Ino::ROOT, &format!("dir {i}"), NewKind::Directory)).collect();
     let (start, pace, count) = (Instant::now(), Duration::from_micros(50), 400_000u64);
@@ -251,8 +252,8 @@ fn stalls(zone: &LocalZone) {
     println!("the slowest, and when: {}", worst.join(", "));
 }
 
-/// What programs do to names, as the daemon proposes it: unlinked inodes stay until the
-/// kernel lets go of them, and are reaped in batches.
+/// Namespace operations as the daemon proposes them: unlinked inodes stay until Linux forgets them, and are reaped in
+/// batches.
 fn names_in_use(zone: &LocalZone, count: u64) {
     let dirs: Vec<Ino> = (0..100).map(|i| create(zone, Ino::ROOT, &format!("used {i}"), NewKind::Directory)).collect();
     let dir = |i: u64| dirs[(i / 500 % 100) as usize];
@@ -287,7 +288,7 @@ fn names_in_use(zone: &LocalZone, count: u64) {
         let piece = Piece { len: 4096, blob: BlobId(49 + i / 5000), blob_offset: i * 4096, crc: 1 };
         write(zone, inos[i as usize], 4096, piece);
     });
-    for when in ["pending", "drained"] {
+    for when in ["pending", "flushed"] {
         let half = count / 2;
         let first = if when == "pending" { 0 } else { half };
         time(&format!("{when}: set_attr"), count - first, |i| {

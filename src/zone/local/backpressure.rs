@@ -1,5 +1,4 @@
-//! Bounded memory: how much waits to be drained, and how commands are held back when that
-//! is too much.
+//! Backpressure: bounds the memtables by slowing and then stalling writers, like an LSM tree's write stall.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,36 +9,36 @@ use parking_lot::{Condvar, Mutex};
 use super::config::{Background, ZoneConfig};
 use super::inner::Inner;
 
-/// Longest that a command is slowed down below the hard limit.
+/// The longest delay of a command below the hard limit.
 const SLOWEST: Duration = Duration::from_millis(1);
-/// How often a command that waits looks whether waiting has become pointless.
+/// How often a stalled command checks whether the zone has failed.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// How full the zone's memory is.
+/// Tracks how much unflushed data the zone holds.
 #[derive(Default)]
 pub struct Backpressure {
-    /// Bytes of changes that no drain has taken up.
+    /// The size of the active memtable.
     active: AtomicU64,
-    /// Bytes of those that one has.
+    /// The size of the frozen memtable.
     frozen: AtomicU64,
-    /// Bytes of log since the last drain was taken up.
+    /// WAL bytes written since the last freeze.
     logged: AtomicU64,
-    /// Bytes of content in the log that `logged` has counted.
+    /// The bytes of journaled data already counted in `logged`.
     imaged: AtomicU64,
-    /// The last drain found no space.
+    /// Whether the last flush failed for lack of disk space.
     stuck: AtomicBool,
     changed: Condvar,
     waiting: Mutex<()>,
 }
 
 impl Backpressure {
-    /// After a command.
+    /// Records an appended command and the new size of the active memtable.
     pub fn appended(&self, active: u64, payload: u64) {
         self.active.store(active, Ordering::Relaxed);
         self.logged.fetch_add(payload, Ordering::Relaxed);
     }
 
-    /// The log holds copies of so much content by now, which take its space as commands do.
+    /// Records the WAL's total of journaled data, which uses WAL space just as commands do.
     pub fn imaged(&self, bytes: u64) {
         let before = self.imaged.swap(bytes, Ordering::Relaxed);
         if bytes != before {
@@ -47,14 +46,13 @@ impl Backpressure {
         }
     }
 
-    /// A drain has taken up everything.
+    /// Records that the active memtable was frozen for a flush.
     pub fn frozen(&self) {
         self.frozen.store(self.active.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         self.logged.store(0, Ordering::Relaxed);
     }
 
-    /// A drain has ended: everything that it had taken up is in the metastore, or, where that
-    /// has no space, still here.
+    /// Records the end of a flush. If it found no disk space, the frozen memtable is still in memory.
     pub fn drained(&self, found_no_space: bool) {
         self.stuck.store(found_no_space, Ordering::Relaxed);
         if !found_no_space {
@@ -64,12 +62,12 @@ impl Backpressure {
         self.changed.notify_all();
     }
 
-    /// Whether the last drain found no space.
+    /// Whether the last flush failed for lack of disk space.
     pub fn is_stuck(&self) -> bool {
         self.stuck.load(Ordering::Relaxed)
     }
 
-    /// Whether it is time for a drain.
+    /// Whether a flush is due.
     pub fn wants_drain(&self, config: &ZoneConfig) -> bool {
         self.active.load(Ordering::Relaxed) >= config.memtable_bytes
             || self.logged.load(Ordering::Relaxed) >= config.checkpoint_log_bytes
@@ -82,9 +80,9 @@ impl Backpressure {
 }
 
 impl Inner {
-    /// Lets a command in, at a pace that the drain keeps up with; nothing but what frees
-    /// space while three times the limit waits, nothing at all at five times. Where the
-    /// metastore's disk is full, waiting would not help, and the answer is [`Error::NoSpace`].
+    /// Admits a command at a rate that flushing can keep up with. At three times the memtable limit, only commands that
+    /// free space are admitted, and at five times none. If the metastore's disk is full, waiting would not help, so the
+    /// command fails with [`Error::NoSpace`].
     pub fn admit(&self, command: &Command) -> Result<()> {
         let limit = self.config.memtable_bytes;
         let hard = limit.saturating_mul(if command.frees_space() { 5 } else { 3 });
@@ -111,7 +109,7 @@ impl Inner {
         }
     }
 
-    /// Tries once more to drain what found no space.
+    /// Retries a flush that failed for lack of disk space.
     fn retry_stuck(&self) -> Result<()> {
         match self.checkpoint() {
             Ok(()) => Ok(()),

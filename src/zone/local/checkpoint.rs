@@ -1,8 +1,7 @@
-//! Draining memory into the metastore, in one atomic commit in order of key.
+//! Checkpoints: flushing the memtable to the metastore, in key order and in one atomic commit.
 //!
-//! One commit, not small steps: half a drain that outlived a crash would be a state that no
-//! prefix of the log has, and replaying the log on top of it would fail. Readers and writers
-//! go on meanwhile, on the table that is put aside and a new one.
+//! The commit must be atomic. A partial flush that survived a crash would match no prefix of the WAL, so replay would
+//! fail. Reads and writes continue during a flush, on the frozen memtable and a new active one.
 
 use std::sync::atomic::Ordering;
 
@@ -16,13 +15,13 @@ use super::inner::{Inner, Writing};
 use crate::replica::{Base, MemTable};
 
 impl Inner {
-    /// Brings everything so far into the metastore, durably, and gives log space back.
+    /// Durably writes all changes so far to the metastore, and releases WAL space.
     pub fn checkpoint(&self) -> Result<()> {
         if self.config.access == Access::ReadOnly {
             return Ok(());
         }
         let turn = self.drain.lock();
-        // What an earlier drain had to leave comes first.
+        // First finish any earlier flush that failed.
         self.drain_frozen()?;
         let idle_at = self.freeze()?;
         self.drain_frozen()?;
@@ -33,7 +32,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Puts the changes aside; if there are none, answers the last record of the log.
+    /// Freezes the active memtable. If it is empty, returns the WAL's last LSN instead.
     fn freeze(&self) -> Result<Option<Lsn>> {
         let writer = self.writer.lock();
         writer.check()?;
@@ -52,21 +51,21 @@ impl Inner {
         let no_space = matches!(drained, Err(Error::NoSpace | Error::QuotaExceeded));
         if let Err(error) = &drained {
             if no_space {
-                tracing::warn!("the metastore's disk is full; {} changes wait in memory and in the log", frozen.len());
+                tracing::warn!("the metastore's disk is full; {} changes stay in memory and in the WAL", frozen.len());
             } else {
                 self.fail(error);
             }
         }
         self.pressure.drained(no_space);
         drained?;
-        // Gives a lot of memory back, which is nothing to hold a lock for.
+        // Freeing this much memory is slow, so do it outside the state's lock.
         drop(frozen);
         self.log.checkpointed(self.zone, Lsn(self.checkpoint.load(Ordering::Acquire)))
     }
 
     fn drain_into_metastore(&self, frozen: &MemTable) -> Result<()> {
         let last = frozen.last();
-        // The metastore must never be ahead of the durable log.
+        // The metastore must never be ahead of the durable WAL.
         self.log.sync_to(last)?;
         let mut batch = WriteBatch::default();
         batch.writes.reserve_exact(frozen.len() + 1);
@@ -79,8 +78,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Where nothing is to be drained, but the log keeps segments for other zones' records
-    /// and marks: notes that this zone does not need them.
+    /// Advances the checkpoint of an idle zone, so that it does not pin segments that hold only marks and other zones'
+    /// records.
     fn step_forward(&self, lsn: Lsn) -> Result<()> {
         if lsn.0 <= self.checkpoint.load(Ordering::Acquire) || !self.log.keeps_segments() {
             return Ok(());
@@ -96,7 +95,7 @@ impl Inner {
         }
     }
 
-    /// Commits a batch that brings the metastore's state up to `last`.
+    /// Commits a batch that brings the metastore up to `last`.
     fn commit(&self, mut batch: WriteBatch, last: Lsn) -> Result<()> {
         batch.writes.push((Table::Sys, keys::sys(APPLIED_KEY), Some(model::encode(&last)?)));
         self.state.metastore.commit(&batch, Durability::Durable)?;
@@ -104,9 +103,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes no more commands.
+    /// Rejects all further commands.
     pub fn fail(&self, error: &Error) {
-        tracing::error!("zone {} can't be checkpointed: {error}; no more changes are taken", self.zone);
+        tracing::error!("cannot checkpoint zone {}: {error}; all further changes are rejected", self.zone);
         let mut writer = self.writer.lock();
         if matches!(*writer, Writing::Open) {
             *writer = Writing::Failed(error.clone());
@@ -114,7 +113,7 @@ impl Inner {
     }
 }
 
-/// What a metastore's state includes: everything up to this record of the log.
+/// Reads the LSN of the last WAL record that a metastore includes.
 pub fn read_applied(state: &dyn MetaRead) -> Result<Option<Lsn>> {
     let value = state.get(Table::Sys, &keys::sys(APPLIED_KEY))?;
     value.map(|bytes| model::decode("applied", &bytes)).transpose()

@@ -1,4 +1,4 @@
-//! What a local zone is made of, and its settings.
+//! The components and settings of a local zone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,71 +7,70 @@ use nexus_kernel::{Clock, Metastore, ZoneIndex};
 
 use crate::wal::Wal;
 
-/// The parts that a zone works with.
+/// The components that a local zone is built from.
 #[derive(Clone)]
 pub struct ZoneParts {
-    /// The zone's number in the records of the node's log.
+    /// The zone's index in WAL records.
     pub zone: ZoneIndex,
-    /// The node's log.
+    /// The node's WAL.
     pub log: Arc<Wal>,
-    /// Where the zone's state is checkpointed; the zone's own.
+    /// The metastore for the zone's checkpoints. Not shared with other zones.
     pub metastore: Arc<dyn Metastore>,
-    /// Time for commands.
+    /// The source of timestamps for commands.
     pub clock: Arc<dyn Clock>,
 }
 
-/// What a new zone starts with.
+/// The initial values of a new zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewZone {
-    /// Random identity.
+    /// The zone's random id.
     pub id: [u8; 16],
-    /// Random seed of the hashes of names.
+    /// The random seed for hashing names.
     pub hash_seed: u64,
     /// Permission bits of the root directory.
     pub mode: u32,
     /// Owner of the root directory.
     pub uid: u32,
-    /// Its group.
+    /// Group of the root directory.
     pub gid: u32,
 }
 
-/// What may be done with the zone.
+/// Whether a zone may be modified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// Everything.
+    /// Reads and writes.
     ReadWrite,
-    /// Only reads: no file is changed, not even to recover from a crash.
+    /// Reads only. No file is modified, not even by crash recovery.
     ReadOnly,
 }
 
-/// Who checkpoints and syncs.
+/// How checkpoints and periodic syncs are run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Background {
-    /// A thread of the zone's own.
+    /// By the zone's background threads.
     Thread,
-    /// Nobody but the callers: a proposal that fills the memory table drains it, and what is
-    /// not synced stays so. For tests, which want one order of events.
+    /// Without threads: the proposal that fills the memtable flushes it, and there are no periodic syncs. For tests,
+    /// which need a deterministic order of events.
     Inline,
 }
 
 /// Settings of a [`super::LocalZone`].
 #[derive(Clone, Debug)]
 pub struct ZoneConfig {
-    /// What may be done.
+    /// Whether the zone may be modified.
     pub access: Access,
-    /// Who works behind.
+    /// How checkpoints and periodic syncs are run.
     pub background: Background,
-    /// Bytes of changes in memory at which they are drained into the metastore. While that
-    /// goes on, more may come in, more and more slowly, up to three times this in all; the
-    /// drain itself takes about half of what it drains.
+    /// The memtable size that triggers a flush. During a flush, writers are slowed progressively, up to three times
+    /// this size in total. The flush itself needs extra memory of about half the size that it writes.
     pub memtable_bytes: u64,
-    /// Bytes of log since the last checkpoint that bring on the next.
+    /// The WAL bytes since the last checkpoint that trigger the next one.
     pub checkpoint_log_bytes: u64,
     /// How long after the last change an idle zone is checkpointed.
     pub checkpoint_idle: Duration,
-    /// How often what nobody synced is synced.
+    /// How often unsynced changes are synced in the background.
     pub sync_interval: Duration,
-    /// Bytes of the caches of inodes and directory entries together.
+    /// The combined size of the inode and directory entry caches.
     pub cache_bytes: u64,
 }
 

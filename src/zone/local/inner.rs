@@ -1,4 +1,4 @@
-//! What a local zone is, shared by its callers and its threads: proposing and reading.
+//! The state that a local zone's callers and threads share, and its write path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,28 +22,28 @@ pub struct Inner {
     pub state: State,
     pub config: ZoneConfig,
     pub clock: Arc<dyn Clock>,
-    /// Held while a command is applied: one at a time.
+    /// Held while a command is applied, which serializes commands.
     pub writer: Mutex<Writing>,
     /// Held while the metastore is written.
     pub drain: Mutex<()>,
     pub moved: Moved,
     pub pressure: Backpressure,
     pub wake: Wake,
-    /// This zone's last command.
+    /// The LSN of this zone's last command.
     pub last: AtomicU64,
-    /// What the metastore has.
+    /// The last LSN that the metastore includes.
     pub checkpoint: AtomicU64,
     pub next_ino: AtomicU64,
     pub time: SteadyTime,
 }
 
-/// Whether commands are taken.
+/// Whether the zone accepts commands.
 pub enum Writing {
-    /// They are.
+    /// It accepts them.
     Open,
     /// The zone was closed.
     Closed,
-    /// Something failed that can't be put right.
+    /// An unrecoverable error occurred.
     Failed(Error),
 }
 
@@ -53,7 +53,7 @@ impl Writing {
             Writing::Open => Ok(()),
             Writing::Closed => Err(Error::Unavailable("the zone is closed".into())),
             Writing::Failed(error) => Err(Error::Unavailable(format!(
-                "no changes are taken, because a checkpoint failed: {error}; check the disk, then mount again"
+                "changes are rejected because a checkpoint failed: {error}; check the disk, then mount again"
             ))),
         }
     }
@@ -62,13 +62,13 @@ impl Writing {
 impl Inner {
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
         match self.propose_once(command) {
-            // The log can't grow, but a checkpoint lets it reuse its full segments.
+            // The WAL cannot grow, but a checkpoint lets it reuse its full segments.
             Err(Error::NoSpace | Error::QuotaExceeded) if self.free_log_segments() => self.propose_once(command),
             proposed => proposed,
         }
     }
 
-    /// Checkpoints if this zone holds back full log segments. Returns whether another try may succeed.
+    /// Checkpoints if this zone pins full WAL segments. Returns whether another try may succeed.
     fn free_log_segments(&self) -> bool {
         !self.pressure.is_stuck() && self.log.held_back_by(self.zone) > 0 && self.checkpoint().is_ok()
     }
@@ -87,7 +87,7 @@ impl Inner {
         Ok(outcome)
     }
 
-    /// Proposes what `decide` says, with no other command between what it sees and that.
+    /// Runs `decide` and applies the command that it returns, with no other command in between.
     pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
@@ -102,7 +102,7 @@ impl Inner {
         Ok(outcome)
     }
 
-    /// Applies a command, and appends it to the log.
+    /// Executes a command, appends it to the WAL, and applies its writes to the memtable.
     fn order(&self, writer: &mut Writing, command: &Command, payload: &[u8]) -> Result<Outcome> {
         writer.check()?;
         let applied = {
@@ -110,7 +110,7 @@ impl Inner {
             machine::apply(&Reader { view: &view, caches: &self.state.caches }, command)?
         };
         if applied.writes.is_empty() {
-            // Nothing to be remembered.
+            // Nothing changed, so nothing needs logging.
             self.log.check()?;
             return Ok(applied.outcome);
         }
@@ -142,7 +142,7 @@ impl Inner {
         }
     }
 
-    /// If it is time, has a drain begin soon, or does it, if there is no thread for it.
+    /// If a flush is due, wakes the flush thread, or in inline mode flushes directly.
     fn drain_if_due(&self) {
         if !self.pressure.wants_drain(&self.config) {
             return;
@@ -150,7 +150,7 @@ impl Inner {
         match self.config.background {
             Background::Thread => self.wake.want_drain(),
             Background::Inline => {
-                // What it failed with, if anything, is what the next command meets.
+                // The next command reports any failure.
                 let _ = self.checkpoint();
             }
         }
@@ -164,7 +164,7 @@ impl Inner {
         }
     }
 
-    /// As `sync`, and known after a crash.
+    /// Syncs, and durably records that fact, so that recovery never verifies these commands' content.
     pub fn settle(&self) -> Result<()> {
         match self.config.access {
             Access::ReadOnly => Ok(()),

@@ -1,8 +1,9 @@
-//! The local zone: commands are ordered by appending to this node's log, applied to a table
-//! in memory, and drained behind into a metastore.
+//! The local zone: an unreplicated zone, structured like an LSM tree's write path.
 //!
-//! Locks, in the order in which they are taken: `drain`, `writer`, `view`. Caches have their
-//! own, and are taken last.
+//! Commands are ordered by appending them to the node's WAL. They are applied to a memtable, which is flushed to a
+//! metastore in the background.
+//!
+//! The lock order is `flush_lock`, `writer`, `view`, and last the caches' own locks.
 
 mod backpressure;
 mod checkpoint;

@@ -1,6 +1,8 @@
-//! [`Moved`]: what has gone into zones of its own since the volume was opened. The kernel opens this zone's files without
-//! telling, so a program may still have one; what it changed there would be lost without a word. It gets ESTALE instead,
-//! upon which a call with a path looks that up anew, and finds the new zone.
+//! Tracks the inodes that have moved into zones of their own since the volume was opened.
+//!
+//! Linux opens this zone's files without sending OPEN, so a program may still have a moved file open, and its changes
+//! would be lost silently. They fail with ESTALE instead. For a call with a path, Linux then repeats the lookup and
+//! finds the new zone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,27 +13,27 @@ use crate::ranges::Ranges;
 
 /// A directory that has become a zone.
 pub struct Subtree {
-    /// It.
+    /// The directory itself.
     pub top: Ino,
-    /// All that was below it.
+    /// All inodes below it.
     pub below: Vec<Ino>,
 }
 
-/// All such inodes, whose numbers are never used again.
+/// The set of moved inodes. Their numbers are never reused.
 #[derive(Default)]
 pub struct Moved {
     count: AtomicU64,
-    /// With the directory that was shared last.
+    /// The moved inodes, and the most recently shared directory.
     inodes: Mutex<(Ranges, Option<Ino>)>,
 }
 
 impl Moved {
-    /// Directories that were shared so far.
+    /// The number of directories shared so far.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
-    /// One more.
+    /// Records a shared directory.
     pub fn add(&self, tree: &Subtree) {
         let (inodes, last) = &mut *self.inodes.lock();
         tree.below.iter().for_each(|ino| inodes.add(ino.0, ino.0 + 1));
@@ -39,12 +41,13 @@ impl Moved {
         self.count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Refuses a change of any of them, which was handed in at the count `seen`.
+    /// Rejects a command that changes a moved inode. `seen` is the value of [`Moved::count`] when the command was
+    /// submitted.
     pub fn check(&self, command: &Command, seen: u64) -> Result<()> {
         let count = self.count();
         let has_waited = seen != count;
         let passes = match command {
-            // What is left here is cleared away by these, once it has moved.
+            // After a move, these commands clean up the old copy.
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::UnmountZone { .. } => !has_waited,
             Command::SetProtection { protection, .. } => !protection.is_set() && !has_waited,
             Command::Reap { .. } | Command::SetAtime { .. } => true,

@@ -1,4 +1,4 @@
-//! Making a zone, and bringing one back from its metastore and the log.
+//! Creating a local zone, and recovering one from its metastore and the WAL.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,8 +21,8 @@ use crate::replica::{Base, Caches, Reader, State, View};
 use crate::wal::SpaceClass;
 
 impl LocalZone {
-    /// Makes a zone in an empty metastore; [`Error::Exists`] if there is one already. It is
-    /// durable when this returns.
+    /// Creates a zone in an empty metastore. It is durable on return. Fails with [`Error::Exists`] if the metastore
+    /// already has one.
     pub fn create(parts: ZoneParts, config: ZoneConfig, new: &NewZone) -> Result<LocalZone> {
         if config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
@@ -30,7 +30,7 @@ impl LocalZone {
         if parts.metastore.snapshot()?.zone_info()?.is_some() {
             return Err(Error::Exists);
         }
-        // What the log may hold of an earlier attempt does not count.
+        // Start after the WAL's end, to ignore any records of an earlier attempt.
         parts.log.sync()?;
         let last = parts.log.last();
         let applied = (Table::Sys, keys::sys(APPLIED_KEY), Some(model::encode(&last)?));
@@ -47,14 +47,15 @@ impl LocalZone {
         Ok(zone)
     }
 
-    /// Last record of the log that a metastore has; 0 if there is no zone in it.
+    /// The last WAL record that a metastore includes; 0 if it has no zone.
     pub fn applied(metastore: &dyn Metastore) -> Result<Lsn> {
         Ok(read_applied(&*metastore.snapshot()?)?.unwrap_or(Lsn(0)))
     }
 
-    /// Opens the zone in a metastore and brings it up to the end of the log.
-    /// [`Error::NotFound`] if there is none; [`Error::Corrupt`] if log and metastore do not
-    /// go together. Until it is known that they do, nothing is changed.
+    /// Opens the zone in a metastore and replays the WAL on top of it.
+    ///
+    /// Fails with [`Error::NotFound`] if there is no zone, and with [`Error::Corrupt`] if the WAL and the metastore do
+    /// not match. Nothing is modified until they are known to match.
     pub fn open(parts: ZoneParts, config: ZoneConfig) -> Result<LocalZone> {
         let ZoneParts { zone, log, metastore, clock } = parts;
         let caches = Caches::new(config.cache_bytes);
@@ -63,9 +64,7 @@ impl LocalZone {
             (Some(applied), _) => applied,
             (None, None) => Lsn(0),
             (None, Some(_)) => {
-                return Err(Error::Corrupt(
-                    "the metastore does not tell which records of the log it has; it was written without one".into(),
-                ));
+                return Err(Error::Corrupt("the metastore has no WAL position: it was written without a WAL".into()));
             }
         };
         let mut view = View::new(base)?;
@@ -73,8 +72,8 @@ impl LocalZone {
         log.replay(zone, applied, &mut |lsn, command| {
             let changes = machine::apply(&Reader { view: &view, caches: &caches }, &command).map_err(|error| {
                 Error::Corrupt(format!(
-                    "record {lsn} of the log does not fit the metastore of zone {zone} ({error}); \
-                     nothing was changed; restore the data folder from a backup"
+                    "WAL record {lsn} does not fit the metastore of zone {zone} ({error}); \
+                     nothing was changed; restore the data directory from a backup"
                 ))
             })?;
             last = lsn;
@@ -109,8 +108,8 @@ impl LocalZone {
         Ok(LocalZone { inner, threads: Mutex::new(threads) })
     }
 
-    /// Ends the zone in good order: everything goes into the metastore. Where that has no
-    /// space, it stays in the log, durable. Close the log after its zones.
+    /// Closes the zone cleanly, with a final checkpoint. If the metastore's disk is full, the changes stay in the WAL,
+    /// durably. Close the WAL only after its zones.
     pub fn close(&self) -> Result<()> {
         drop(self.threads.lock().take());
         let drained = match self.inner.checkpoint() {
@@ -123,7 +122,7 @@ impl LocalZone {
         }
         drop(writer);
         drained?;
-        // Commands that came in between; as a rule none.
+        // Sync any commands that arrived during the checkpoint. Usually there are none.
         if self.inner.last.load(Ordering::Acquire) > self.inner.log.durable().0 { self.inner.sync() } else { Ok(()) }
     }
 }

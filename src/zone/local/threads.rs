@@ -1,5 +1,6 @@
-//! The zone's threads: one drains, one syncs what nobody syncs. Two, because a drain must
-//! not wait for a large sync that nobody asked for.
+//! A local zone's background threads: one flushes the memtable, and one syncs the WAL periodically.
+//!
+//! They are separate so that a flush never waits behind a large background sync.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +12,10 @@ use parking_lot::{Condvar, Mutex};
 
 use super::inner::Inner;
 
-/// How often a drain that found no space is tried again.
+/// How often a flush that found no disk space is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How often a sync that nobody waits for is put off at the most, in a row.
+/// How many times in a row a periodic sync may be postponed.
 const MOST_WAITED: u32 = 4;
 
 /// Wakes the threads.
@@ -26,7 +27,7 @@ pub struct Wake {
 }
 
 impl Wake {
-    /// Has the drain begin.
+    /// Requests a flush.
     pub fn want_drain(&self) {
         if !self.drain.swap(true, Ordering::AcqRel) {
             drop(self.stop.lock());
@@ -34,7 +35,7 @@ impl Wake {
         }
     }
 
-    /// Waits until a drain is wanted or the time is over; `None` when the thread is to end.
+    /// Waits up to `at_most` for a flush request, and returns whether one came. `None` means that the thread must exit.
     fn wait_drain(&self, at_most: Duration) -> Option<bool> {
         let mut stop = self.stop.lock();
         let wanted = || self.drain.swap(false, Ordering::AcqRel);
@@ -48,7 +49,7 @@ impl Wake {
         (!*stop).then_some(drain)
     }
 
-    /// Waits that long; false when the thread is to end.
+    /// Sleeps for `time`. Returns `false` if the thread must exit.
     fn sleep(&self, time: Duration) -> bool {
         let mut stop = self.stop.lock();
         let until = std::time::Instant::now() + time;
@@ -62,7 +63,7 @@ impl Wake {
     }
 }
 
-/// The running threads; dropping them ends them, without a last drain or sync.
+/// The running threads. Dropping this stops them, without a final flush or sync.
 pub struct Threads {
     inner: Arc<Inner>,
     handles: Vec<JoinHandle<()>>,
@@ -96,13 +97,13 @@ impl Drop for Threads {
     }
 }
 
-/// Whoever waits for a drain must not wait for one that will never come.
+/// Fails the zone if the flush thread panics, so that stalled writers do not wait forever.
 struct Ended<'a>(&'a Inner);
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail(&Error::Io("the drain has panicked".into()));
+            self.0.fail(&Error::Io("the flush thread has panicked".into()));
         }
     }
 }
@@ -140,7 +141,7 @@ fn run_sync(inner: &Inner) {
             result = inner.log.mark();
         }
         last_seen = last;
-        // Told where it happened; here it only ends the work.
+        // The error was logged where it occurred.
         if let Err(Error::Unavailable(_)) = result {
             return;
         }

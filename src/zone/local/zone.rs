@@ -1,4 +1,4 @@
-//! [`LocalZone`], the face of the local zone.
+//! [`LocalZone`]: the kernel's [`Zone`] trait, implemented on the node's WAL.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,18 +12,18 @@ use super::config::Access;
 use super::inner::Inner;
 use super::threads::Threads;
 
-/// A zone whose commands this node's log orders.
+/// An unreplicated zone, whose commands are ordered by this node's WAL.
 ///
-/// Dropping it without [`LocalZone::close`] is like a crash: what was acknowledged is in the
-/// log. The log and the metastore may be used by nobody else for this zone.
+/// Dropping it without [`LocalZone::close`] is equivalent to a crash: acknowledged changes are in the WAL. It needs
+/// exclusive use of its metastore and of its zone index in the WAL.
 pub struct LocalZone {
     pub(super) inner: Arc<Inner>,
     pub(super) threads: Mutex<Option<Threads>>,
 }
 
 impl LocalZone {
-    /// Proposes the command by which `decide` has a zone take a subtree's place. Nothing is changed between what it reads
-    /// and that: all other changes wait, and those of the subtree are refused from then on.
+    /// Atomically replaces a subtree with a zone. `decide` reads the state and returns the command that does so, while
+    /// all other changes wait. Later changes to the subtree are rejected.
     pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, super::Subtree)>) -> Result<Outcome> {
         self.inner.give_away(decide)
     }

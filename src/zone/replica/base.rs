@@ -1,4 +1,4 @@
-//! The drained state below a zone's memory.
+//! The flushed state below a zone's memtables.
 
 use std::sync::Arc;
 
@@ -6,12 +6,11 @@ use bytes::Bytes;
 use nexus_kernel::metastore::{MetaSnapshot, Visitor};
 use nexus_kernel::{Error, MetaRead, Metastore, Result, Table};
 
-/// A snapshot of the metastore, which a later one may stand in for.
+/// A read transaction on the metastore that falls back to a newer one if it fails.
 ///
-/// A commit that failed and was tried again can cost the metastore its older states. What the
-/// zone holds in memory hides every difference between the snapshot it reads and the newest
-/// state, so it reads on there. The same goes for a single key that is read beside the lock:
-/// its newest drained value is as good as the one before.
+/// A commit that fails and is retried can invalidate the metastore's older transactions. The memtables hide every
+/// difference between this transaction and the newest state, so reading can continue there. For the same reason, a
+/// single key that is read outside the lock may come from either state.
 #[derive(Clone)]
 pub struct Base {
     metastore: Arc<dyn Metastore>,
@@ -19,13 +18,13 @@ pub struct Base {
 }
 
 impl Base {
-    /// The metastore's newest state.
+    /// Opens a transaction on the metastore's newest state.
     pub fn newest(metastore: Arc<dyn Metastore>) -> Result<Base> {
         let snapshot = metastore.snapshot()?;
         Ok(Base { metastore, snapshot })
     }
 
-    /// Reads the snapshot or, where that fails, the newest state.
+    /// Reads from the transaction or, if that fails, from the newest state.
     fn read<T>(&self, mut read: impl FnMut(&dyn MetaRead) -> Result<T>) -> Result<T> {
         match read(&*self.snapshot) {
             Err(error @ (Error::Io(_) | Error::Unavailable(_))) => {
@@ -43,7 +42,7 @@ impl MetaRead for Base {
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        // A scan that is cut short goes on behind the last pair that was visited.
+        // An interrupted scan resumes after the last key visited.
         let mut next = start.to_vec();
         self.read(|state| {
             let from = next.clone();

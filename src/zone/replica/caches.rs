@@ -1,5 +1,7 @@
-//! Bounded caches of what was read last. Whatever is in them is the newest state: a change
-//! goes into them while nobody reads, and a value that a reader fetched meanwhile is dropped.
+//! Bounded write-through caches of inodes and directory entries.
+//!
+//! They always hold the newest state. Changes enter them while readers are locked out, and a value that a reader loaded
+//! concurrently with a change is discarded.
 
 use std::time::Duration;
 
@@ -9,9 +11,9 @@ use nexus_kernel::{Ino, Result};
 use quick_cache::sync::{Cache, GuardResult};
 use quick_cache::{UnitWeighter, Weighter};
 
-/// What a cached inode takes, with the cache's own part.
+/// The memory per cached inode, including overhead.
 const INODE_BYTES: u64 = 256;
-/// What a cached entry takes beside its value.
+/// The memory per cached directory entry, excluding its value.
 const DENTRY_BYTES: u64 = 160;
 
 /// Parent and position of a directory entry.
@@ -30,12 +32,12 @@ impl Weighter<Place, Option<Bytes>> for DentryWeight {
 /// The caches of a zone.
 pub struct Caches {
     inodes: Cache<u64, Inode, UnitWeighter>,
-    /// Values of directory entries; `None` where there is none.
+    /// Encoded directory entries. `None` is a negative entry.
     dentries: Cache<Place, Option<Bytes>, DentryWeight>,
 }
 
 impl Caches {
-    /// Caches that take `bytes` together at the most.
+    /// Creates caches with a combined capacity of `bytes`.
     pub fn new(bytes: u64) -> Caches {
         let inodes = (bytes / 2 / INODE_BYTES).max(64);
         let dentries = (bytes / 2).max(64 * DENTRY_BYTES);
@@ -50,7 +52,7 @@ impl Caches {
         self.inodes.get(&ino.0)
     }
 
-    /// Notes an inode's newest state. The caller keeps changes away meanwhile.
+    /// Stores an inode's newest state. The caller must exclude concurrent changes.
     pub fn put_inode(&self, ino: Ino, inode: Option<Inode>) {
         match inode {
             Some(inode) => self.inodes.insert(ino.0, inode),
@@ -58,8 +60,8 @@ impl Caches {
         }
     }
 
-    /// An inode, from the cache or by `load`. What is loaded is kept only if the inode was
-    /// not changed since before `load` began.
+    /// Returns an inode from the cache or from `load`. The loaded value is cached only if the inode has not changed
+    /// since `load` started.
     pub fn inode_or(&self, ino: Ino, load: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
         match self.inodes.get_value_or_guard(&ino.0, Some(Duration::ZERO)) {
             GuardResult::Value(inode) => Ok(Some(inode)),
@@ -70,7 +72,7 @@ impl Caches {
                 }
                 Ok(loaded)
             }
-            // Somebody else is loading it.
+            // Another thread is loading it.
             GuardResult::Timeout => load(),
         }
     }
@@ -80,12 +82,13 @@ impl Caches {
         self.dentries.get(&place)
     }
 
-    /// Notes an entry's newest value. The caller keeps changes away meanwhile.
+    /// Stores an entry's newest value. The caller must exclude concurrent changes.
     pub fn put_dentry(&self, place: Place, value: Option<Bytes>) {
         self.dentries.insert(place, value);
     }
 
-    /// An entry's value, from the cache or by `load`, as with inodes.
+    /// Returns an entry from the cache or from `load`. The loaded value is cached only if the entry has not changed
+    /// since `load` started.
     pub fn dentry_or(&self, place: Place, load: impl FnOnce() -> Result<Option<Bytes>>) -> Result<Option<Bytes>> {
         match self.dentries.get_value_or_guard(&place, Some(Duration::ZERO)) {
             GuardResult::Value(value) => Ok(value),

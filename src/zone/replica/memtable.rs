@@ -1,4 +1,4 @@
-//! Changes that the metastore does not have yet, in order of table and key.
+//! The memtable: changes that are not in the metastore yet, sorted by table and key.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,21 +7,21 @@ use bytes::Bytes;
 use nexus_kernel::metastore::Key;
 use nexus_kernel::{Lsn, Table};
 
-/// What one entry takes beside the bytes of its value: the key and the value's handle in a
-/// tree node that is two thirds full, and the allocations behind the value. Measured.
+/// The measured memory per entry, excluding the value's bytes: the key and the value's handle in a B-tree node that is
+/// two thirds full, and the value's allocation overhead.
 const ENTRY_BYTES: u64 = 192;
-/// Longest key that is kept as a [`ShortKey`]; those of most tables are one or two numbers.
+/// The longest key stored as a [`ShortKey`]. Most tables' keys are one or two integers.
 const SHORT: usize = 16;
 
-/// A change of one key: its new value, or `None` where it was deleted.
+/// The change to one key: its new value, or `None` for a tombstone.
 pub type Change = Option<Bytes>;
 
-/// A key that is compared as one number, which is much faster than as bytes. Its order is
-/// that of the bytes: zeros behind them, and of two that are the same then, the shorter first.
+/// A key that is compared as one integer, which is much faster than comparing bytes. Keys are padded with zeros and
+/// ties go to the shorter one, which gives the same order as byte comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ShortKey {
     bytes: [u8; SHORT],
-    /// One more than [`SHORT`] for a bound that is longer; never for a key that is kept.
+    /// `SHORT + 1` for a longer range bound. Stored keys are never longer than [`SHORT`].
     len: u8,
 }
 
@@ -55,7 +55,7 @@ impl Ord for ShortKey {
     }
 }
 
-/// The changes of one table: in `short` until there is a key that does not fit, then in `long`.
+/// The changes to one table. They are in `short` until a key does not fit, and from then on all in `long`.
 #[derive(Default)]
 struct Tree {
     short: BTreeMap<ShortKey, Change>,
@@ -97,7 +97,7 @@ impl Tree {
     }
 }
 
-/// A table of changes.
+/// Sorted in-memory changes to all tables.
 #[derive(Default)]
 pub struct MemTable {
     tables: [Tree; Table::ALL.len()],
@@ -111,17 +111,17 @@ impl MemTable {
         self.bytes == 0
     }
 
-    /// Memory that the changes take, about.
+    /// The approximate memory use.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The command that came last.
+    /// The LSN of the last command applied.
     pub fn last(&self) -> Lsn {
         self.last
     }
 
-    /// Notes that everything up to `lsn` is in here, or was before.
+    /// Records that all commands up to `lsn` are in this memtable or an earlier one.
     pub fn set_last(&mut self, lsn: Lsn) {
         debug_assert!(lsn >= self.last);
         self.last = lsn;
@@ -131,12 +131,12 @@ impl MemTable {
         self.tables.get(table as usize - 1)
     }
 
-    /// The change of a key, if there is one.
+    /// The change to a key, if there is one.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&Change> {
         self.tree(table)?.get(key)
     }
 
-    /// Changes a key.
+    /// Sets the change to a key.
     pub fn insert(&mut self, table: Table, key: &[u8], change: Change) {
         let Some(tree) = self.tables.get_mut(table as usize - 1) else { return };
         let added = value_bytes(&change);
@@ -146,7 +146,7 @@ impl MemTable {
         }
     }
 
-    /// Takes a key's change back, if there is one.
+    /// Forgets the change to a key, without leaving a tombstone.
     pub fn remove(&mut self, table: Table, key: &[u8]) {
         let Some(tree) = self.tables.get_mut(table as usize - 1) else { return };
         if let Some(old) = tree.remove(key) {
@@ -154,7 +154,7 @@ impl MemTable {
         }
     }
 
-    /// The changes of a range, in order.
+    /// The changes in a key range, in order.
     pub fn range(&self, table: Table, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (&[u8], &Change)> {
         self.tree(table).map(|tree| tree.range(start, end)).into_iter().flatten()
     }
@@ -165,7 +165,7 @@ impl MemTable {
         tables.flat_map(|(table, tree)| tree.iter().map(move |(key, change)| (table, key, change)))
     }
 
-    /// How many keys are changed.
+    /// The number of changed keys.
     pub fn len(&self) -> usize {
         self.tables.iter().map(|tree| tree.short.len() + tree.long.len()).sum()
     }
@@ -206,7 +206,7 @@ mod tests {
         assert!(table.is_empty());
     }
 
-    /// Keys and bounds of any length, with many zeros, which keys of one number are full of.
+    /// Uses keys and bounds of any length with many zero bytes, which are common in integer keys.
     #[test]
     fn keys_are_in_the_order_of_their_bytes() {
         let mut random = Random(3);

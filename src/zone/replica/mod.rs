@@ -1,5 +1,6 @@
-//! A replica of a zone's state: changes in memory over a metastore, with caches in front.
-//! Whoever orders the commands applies them here; what is read is the newest state.
+//! A zone's state on one node: memtables on top of a metastore, with caches in front.
+//!
+//! Local and replicated zones both apply their commands here. Reads always see the newest state.
 
 mod base;
 mod caches;

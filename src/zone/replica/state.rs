@@ -1,4 +1,4 @@
-//! [`State`]: the newest state, and how it is read.
+//! [`State`]: the locking and the read paths of a zone's current state.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,44 +12,44 @@ use super::base::Base;
 use super::caches::Caches;
 use super::view::{Reader, View};
 
-/// A zone's state on this node. Its caches are taken last of all locks.
+/// A zone's state on this node. The caches' locks are last in the lock order.
 pub struct State {
-    /// What never changes; there once the zone is formatted.
+    /// The zone's constants, set once it is formatted.
     pub info: OnceLock<ZoneInfo>,
-    /// Where it is checkpointed.
+    /// The metastore that holds the checkpoints.
     pub metastore: Arc<dyn Metastore>,
-    /// What was read last.
+    /// The inode and directory entry caches.
     pub caches: Caches,
-    /// Changed by one command at a time.
+    /// The memtables and their base. Write-locked for one command at a time.
     pub view: RwLock<View>,
 }
 
 impl State {
-    /// The state in a metastore, with nothing on top.
+    /// Opens the state in a metastore, with empty memtables.
     pub fn over(metastore: Arc<dyn Metastore>, cache_bytes: u64) -> Result<State> {
         let view = View::new(Base::newest(metastore.clone())?)?;
         Ok(State::new(metastore, Caches::new(cache_bytes), view))
     }
 
-    /// The state that `view` is.
+    /// Creates a state from an existing `view`.
     pub fn new(metastore: Arc<dyn Metastore>, caches: Caches, view: View) -> State {
         let info = view.info().map_or_else(OnceLock::new, OnceLock::from);
         State { info, metastore, caches, view: RwLock::new(view) }
     }
 
-    /// What never changes; all zeros before the zone is formatted.
+    /// The zone's constants; all zeros before it is formatted.
     pub fn info(&self) -> ZoneInfo {
         self.info.get().copied().unwrap_or_default()
     }
 
-    /// Runs `read` on the newest state, which stays the same meanwhile.
+    /// Runs `read` in a read transaction on the newest state.
     pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
-        // Recursive, because `read` may ask for an inode beside.
+        // The lock is recursive because `read` may look up an inode separately.
         let view = self.view.read_recursive();
         read(&Reader { view: &view, caches: &self.caches })
     }
 
-    /// An inode.
+    /// Reads an inode.
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         if let Some(inode) = self.caches.inode(ino) {
             return Ok(Some(inode));
@@ -60,7 +60,7 @@ impl State {
         })
     }
 
-    /// An entry of a directory, with its position.
+    /// Looks up a directory entry and its position.
     pub fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
         let Some(inode) = self.inode(parent)? else { return Ok(None) };
         if inode.flags.has(InodeFlags::COLLIDED) {
@@ -95,7 +95,7 @@ impl State {
         self.caches.dentry_or(place, || self.fetch(Table::Dentry, &key))
     }
 
-    /// The newest value of a key. No lock is held while the metastore is read.
+    /// Reads the newest value of a key. No lock is held while the metastore is read.
     pub fn fetch(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let base = {
             let view = self.view.read_recursive();

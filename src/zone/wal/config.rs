@@ -1,18 +1,18 @@
-//! Settings of the node log.
+//! Settings of the WAL.
 
 use nexus_kernel::{Error, Result};
 
 use super::format::{HEADER_BYTES, IMAGE_HEADER_BYTES, RECORD_HEADER_BYTES};
 
-/// Most bytes of one image: what is damaged or torn is told apart by record.
+/// The most data in one image. Corruption and torn writes are detected per record.
 const IMAGE_BYTES: usize = 64 << 10;
 
-/// Who makes segments ahead of use.
+/// How spare segments are preallocated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Preallocate {
-    /// A thread of the log's own, so that no writer waits for it.
+    /// By a background thread, so that writers do not wait.
     Background,
-    /// The writer that takes a segment into use; for tests, which want one order of events.
+    /// By the writer that takes a spare. For tests, which need a deterministic order of events.
     Inline,
 }
 
@@ -21,16 +21,16 @@ pub enum Preallocate {
 pub struct WalConfig {
     /// Size of a segment file, header included.
     pub segment_bytes: u64,
-    /// Ready segments kept at the most; more that become free are removed. At least 2: the
-    /// next one, and one that only commands that free space may take on a full disk.
+    /// The most spare segments to keep; further freed segments are deleted. At least 2: the next segment, and one
+    /// reserved for commands that free space on a full disk.
     pub max_spares: usize,
-    /// A sync copies content into the log, in place of syncing it where it is, if it is at
-    /// most so much; 0 for never.
+    /// A sync journals unsynced file data in the WAL, instead of syncing it in place, if there is at most this much. 0
+    /// disables data journaling.
     pub image_bytes: u64,
-    /// Bytes of such copies at which a sync has the content made durable where it is, if
-    /// nobody has done so before. Recovery may hold them all in memory.
+    /// Once this much journaled data has not been synced in place, the next sync does that. Recovery may hold this much
+    /// in memory.
     pub unsettled_bytes: u64,
-    /// Who makes segments.
+    /// How spare segments are preallocated.
     pub preallocate: Preallocate,
 }
 
@@ -47,9 +47,9 @@ impl Default for WalConfig {
 }
 
 impl WalConfig {
-    /// Smallest segment that makes any sense.
+    /// The smallest allowed segment.
     pub const MIN_SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
-    /// Largest: a segment is read whole when the log is opened.
+    /// The largest allowed segment. Opening the WAL reads each segment into memory.
     pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
     pub(super) fn check(&self) -> Result<()> {
@@ -58,18 +58,18 @@ impl WalConfig {
         if good { Ok(()) } else { Err(Error::Invalid) }
     }
 
-    /// Longest payload of one record.
+    /// The largest payload of a record.
     pub(super) fn max_payload(&self) -> usize {
         (self.segment_bytes - HEADER_BYTES) as usize - RECORD_HEADER_BYTES
     }
 
-    /// Most bytes of one image.
+    /// The most data in one image.
     pub(super) fn max_image(&self) -> usize {
         IMAGE_BYTES.min(self.max_payload() - IMAGE_HEADER_BYTES)
     }
 
-    /// Bytes at the end of a segment that only commands that free space may take while no
-    /// further segment can be made.
+    /// The bytes at the end of a segment that are reserved for commands that free space while no further segment can be
+    /// allocated.
     pub(super) fn reserve(&self) -> u64 {
         (self.segment_bytes - HEADER_BYTES) / 8
     }

@@ -1,36 +1,35 @@
-//! Bytes of log segments: encoding and checking, without a disk. The layout is described in
-//! [`crate::log`].
+//! Encodes and validates WAL segment headers and records, without any I/O. [`crate::wal`] documents the layout.
 
 use nexus_kernel::content::Image;
 use nexus_kernel::{BlobId, Lsn, ZoneIndex};
 
 /// Version of the segment format that this build writes.
 pub const FORMAT_VERSION: u32 = 3;
-/// The oldest that it reads: the same without images and records of groups.
+/// The oldest version that this build reads. It lacks images and group records.
 const OLDEST_VERSION: u32 = 1;
 /// First bytes of every segment.
 pub const MAGIC: [u8; 8] = *b"nexuslog";
-/// Where records start.
+/// The offset of the first record.
 pub const HEADER_BYTES: u64 = 4096;
-/// Bytes of the header that mean anything.
+/// The bytes of the header that are in use.
 pub const HEADER_USED: usize = 64;
-/// Bytes of a record before its payload.
+/// The size of a record's header.
 pub const RECORD_HEADER_BYTES: usize = 32;
-/// Bytes of an image's payload before the content.
+/// The size of the blob id and offset at the start of an image's payload.
 pub const IMAGE_HEADER_BYTES: usize = 16;
 /// Records start at multiples of this.
 pub const ALIGN: usize = 8;
-/// Zone of records that belong to none.
+/// The zone field of records that belong to no zone.
 pub const NO_ZONE: ZoneIndex = ZoneIndex(u16::MAX);
 
-/// First bytes of a segment.
+/// The header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// The opening of the log that wrote it.
+    /// The epoch in which the segment was written.
     pub epoch: u32,
     /// Segments are numbered without gaps.
     pub number: u64,
-    /// Of the first record.
+    /// The LSN of the first record.
     pub first: Lsn,
     /// Highest LSN known durable when the header was written.
     pub durable: Lsn,
@@ -38,44 +37,44 @@ pub struct SegmentHeader {
     pub segment_bytes: u64,
 }
 
-/// What a header turned out to be.
+/// The result of parsing a segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ParsedHeader {
-    /// Whole.
+    /// An intact header.
     Good(SegmentHeader),
-    /// Whole, but of a format that this build does not know.
+    /// An intact header with an unsupported format version.
     UnknownVersion(u32),
     /// Not a header, or a damaged one.
     Bad,
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordKind {
     /// An encoded [`nexus_kernel::Command`] that was applied.
     Command,
-    /// Only tells what is durable.
+    /// Only records the durable LSN.
     Mark,
-    /// As `Mark`; the log was closed in good order after it.
+    /// A mark that also records a clean shutdown.
     Clean,
-    /// Bytes of content, as [`parse_image`] reads them.
+    /// Journaled file data; see [`parse_image`].
     Image,
-    /// Of a replicated zone's log; what it says is that zone's business.
+    /// A record of a replicated zone's Raft log. Opaque to the WAL.
     Group,
 }
 
-/// A record without its payload.
+/// The header of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordHeader {
-    /// Bytes of the payload.
+    /// The payload length.
     pub len: u32,
-    /// That of the segment.
+    /// The segment's epoch.
     pub epoch: u32,
     /// The zone that the record is for, or [`NO_ZONE`].
     pub zone: ZoneIndex,
-    /// What it is.
+    /// The record's type.
     pub kind: RecordKind,
-    /// Its number.
+    /// The record's log sequence number.
     pub lsn: Lsn,
     /// Highest LSN known durable when it was written; below `lsn`.
     pub durable: Lsn,
@@ -105,7 +104,7 @@ impl RecordKind {
 }
 
 impl SegmentHeader {
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_USED] {
         let mut out = [0; HEADER_USED];
         let mut fill = Fill(&mut out);
@@ -122,7 +121,7 @@ impl SegmentHeader {
         out
     }
 
-    /// Reads a header.
+    /// Parses and validates a header.
     pub fn parse(bytes: &[u8]) -> ParsedHeader {
         let Some((front, crc)) = bytes.get(..HEADER_USED).and_then(|bytes| bytes.split_last_chunk::<4>()) else {
             return ParsedHeader::Bad;
@@ -153,7 +152,7 @@ impl SegmentHeader {
 }
 
 impl RecordHeader {
-    /// Bytes that the record takes in a segment.
+    /// The size of the record in a segment, with padding.
     pub fn stored_bytes(&self) -> u64 {
         stored_bytes(self.len as usize) as u64
     }
@@ -176,7 +175,7 @@ impl RecordHeader {
         out.resize(start + stored_bytes(payload.len()), 0);
     }
 
-    /// The record at the start of `bytes`, with its payload, if it is whole.
+    /// Parses the record at the start of `bytes`. Returns its header and payload if it is intact.
     pub fn parse(bytes: &[u8]) -> Option<(RecordHeader, &[u8])> {
         let (crc, rest) = bytes.split_first_chunk::<4>()?;
         let mut take = Take(rest);
@@ -194,8 +193,7 @@ impl RecordHeader {
         Some((RecordHeader { len, epoch, zone, kind, lsn, durable }, payload))
     }
 
-    /// The epoch and LSN of what may be a record at the start of `bytes`, unchecked: spares
-    /// a search most checksums.
+    /// Reads the epoch and LSN of a possible record without validating it, which saves a search most checksums.
     pub fn peek(bytes: &[u8]) -> Option<(u32, Lsn)> {
         let mut take = Take(bytes.get(8..)?);
         let epoch = take.u32()?;
@@ -204,7 +202,7 @@ impl RecordHeader {
     }
 }
 
-/// The head of an image's payload; the content follows.
+/// Encodes the start of an image's payload. The data follows it.
 pub fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
     let mut out = [0; IMAGE_HEADER_BYTES];
     let mut fill = Fill(&mut out);
@@ -213,9 +211,8 @@ pub fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
     out
 }
 
-/// Masks the payload of the image that is this record, or takes the mask off again. What
-/// programs write may look like records, those of another log even be some; masked, it is
-/// nothing that a search for records could find.
+/// Masks or unmasks the payload of an image. File data may look like WAL records, or even be a copy of another WAL. The
+/// mask keeps recovery's search for records from finding those.
 pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
     let mixed = (lsn.0 ^ u64::from(epoch) << 32).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mask = (mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9).to_be_bytes();
@@ -224,7 +221,7 @@ pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
     }
 }
 
-/// Reads the payload of an image, with its mask off.
+/// Parses the unmasked payload of an image.
 pub fn parse_image(payload: &[u8]) -> Option<Image<'_>> {
     let mut take = Take(payload);
     let (blob, offset) = (BlobId(take.u64()?), take.u64()?);
@@ -232,12 +229,12 @@ pub fn parse_image(payload: &[u8]) -> Option<Image<'_>> {
     Some(Image { blob, offset, bytes: take.0 })
 }
 
-/// Bytes that a record with a payload of `len` takes.
+/// The size in a segment of a record whose payload has `len` bytes.
 pub fn stored_bytes(len: usize) -> usize {
     (RECORD_HEADER_BYTES + len).next_multiple_of(ALIGN)
 }
 
-/// Fills an array from the front.
+/// A cursor that writes into a byte slice.
 struct Fill<'a>(&'a mut [u8]);
 
 impl Fill<'_> {
@@ -250,7 +247,7 @@ impl Fill<'_> {
     }
 }
 
-/// Takes numbers off the front.
+/// A cursor that reads big-endian integers from a byte slice.
 struct Take<'a>(&'a [u8]);
 
 impl Take<'_> {
@@ -292,7 +289,7 @@ mod tests {
         }
     }
 
-    /// Bytes of a version never change: logs in the field hold them.
+    /// The encoding of a released version must never change, because existing volumes contain it.
     #[test]
     fn bytes_of_version_3() {
         let golden = include_str!("tests/fixtures/log-v3.hex");
@@ -309,7 +306,7 @@ mod tests {
         let group = RecordHeader { kind: RecordKind::Group, lsn: Lsn(15), ..record() };
         group.encode(b"group", &mut records);
         let written = format!("header {}\nrecords {}\n", hex(&header().encode()), hex(&records));
-        assert_eq!(golden, written, "as written now:\n{written}");
+        assert_eq!(golden, written, "actual encoding:\n{written}");
     }
 
     #[test]

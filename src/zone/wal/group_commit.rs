@@ -1,6 +1,7 @@
-//! Group commit: who wants something durable shares a round of syncing with all who want the
-//! same. Threads are woken as seldom as can be: one that comes while a round runs sleeps until
-//! the round after it has ended, but for the one that is to lead that.
+//! Group commit: concurrent callers share one sync of the WAL.
+//!
+//! Each sync is a *round*, run by one caller, its leader. To minimize wake-ups, a caller that arrives during a round
+//! sleeps until the following round has ended. Only one such caller is woken earlier, to lead that round.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -8,13 +9,13 @@ use nexus_kernel::Lsn;
 use nexus_kernel::error::{Error, Result};
 use parking_lot::{Condvar, Mutex};
 
-/// The rounds of one log.
+/// Coordinates the sync rounds of one WAL.
 #[derive(Default)]
 pub struct GroupCommit {
     state: Mutex<State>,
-    /// Those who wait for the rounds of even and of odd numbers.
+    /// Callers wait here for the end of even and odd rounds, respectively.
     ended: [Condvar; 2],
-    /// Copies, to be read without the lock.
+    /// Copies of fields in `state`, readable without the lock.
     durable: AtomicU64,
     failed: AtomicBool,
 }
@@ -22,38 +23,38 @@ pub struct GroupCommit {
 #[derive(Default)]
 struct State {
     durable: Lsn,
-    /// Number of the round that runs, or that ran last.
+    /// The number of the current or most recent round.
     round: u64,
     busy: bool,
-    /// Why nothing is made durable any more.
+    /// The error that has ended all syncing.
     failure: Option<Error>,
 }
 
-/// A leader's turn. Its end, whatever it is, is what the others wait for.
+/// A running round. Dropping it publishes the outcome and wakes the waiters, even after a panic.
 struct Turn<'a> {
     rounds: &'a GroupCommit,
     outcome: Result<Lsn>,
 }
 
 impl GroupCommit {
-    /// With everything up to `durable` durable.
+    /// Starts with everything up to `durable` already durable.
     pub fn new(durable: Lsn) -> GroupCommit {
         let rounds = GroupCommit::default();
         rounds.advance(durable);
         rounds
     }
 
-    /// Up to where everything is durable.
+    /// The highest durable LSN.
     pub fn durable(&self) -> Lsn {
         Lsn(self.durable.load(Ordering::Acquire))
     }
 
-    /// Notes that everything up to `durable` is durable.
+    /// Records that everything up to `durable` is durable.
     pub fn advance(&self, durable: Lsn) {
         self.state.lock().advance(durable, &self.durable);
     }
 
-    /// What made a round fail, or was noted by [`GroupCommit::fail`].
+    /// Returns the error of a failed round or of [`GroupCommit::fail`], if any.
     pub fn check(&self) -> Result<()> {
         if !self.failed.load(Ordering::Acquire) {
             return Ok(());
@@ -61,21 +62,21 @@ impl GroupCommit {
         self.state.lock().failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Makes every call fail from now on; what came first is what they are told.
+    /// Makes all further calls fail. The first error is the one reported.
     pub fn fail(&self, error: &Error) {
         self.state.lock().failure.get_or_insert_with(|| error.clone());
         self.failed.store(true, Ordering::Release);
     }
 
-    /// Returns once everything up to `lsn` is durable. Unless it is, or somebody else is at it,
-    /// runs `work`, which answers up to where it made all durable, at least up to what there
-    /// was when it began. After a failure nothing is run: `Err(None)`; the caller whose own
-    /// round it was gets the error.
+    /// Returns once everything up to `lsn` is durable, running `work` if no other caller's round achieves that.
+    ///
+    /// `work` must sync at least all records that existed when it started, and return the LSN that it reached. The
+    /// caller whose round fails gets `Err(Some(error))`. After that nothing runs, and all callers get `Err(None)`.
     pub fn run(&self, lsn: Lsn, work: impl FnOnce() -> Result<Lsn>) -> std::result::Result<(), Option<Error>> {
         let mut state = self.state.lock();
         let mut mine = None;
         while state.failure.is_none() && state.durable < lsn && state.busy {
-            // The round that runs may have begun without this record, the next one can't.
+            // The current round may have started before this record was written. The next one will cover it.
             let mine = *mine.get_or_insert(state.round + 1);
             self.ended_of(mine).wait(&mut state);
         }
@@ -85,7 +86,7 @@ impl GroupCommit {
             None => None,
         };
         if let Some(done) = done {
-            // Woken to lead, and with nothing to do: somebody else may have.
+            // This caller may have been woken to lead, but needs no round. Pass the wake-up on.
             if let (Some(mine), false) = (mine, state.busy) {
                 self.ended_of(mine).notify_one();
             }
@@ -142,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    /// Records are numbers; a round makes durable what there was when it began.
+    /// Records are modelled as numbers. A round makes durable those that existed when it started.
     #[test]
     fn everybody_returns_with_what_they_asked_for_and_rounds_are_shared() {
         const THREADS: u64 = 16;

@@ -1,74 +1,81 @@
-//! The node log: one segmented write-ahead log for all zones of a node.
+//! The write-ahead log (WAL): one segmented log shared by all zones of a node.
 //!
 //! # Files
 //!
-//! A folder with segment files of one size (16 MiB by default), named by 16 hexadecimal
-//! digits and a suffix:
+//! The WAL is a directory of equally sized segment files (16 MiB by default). Each name is 16 hexadecimal digits and a
+//! suffix:
 //!
-//! - `<number>.log` holds records. Numbers rise by one from segment to segment.
-//! - `<serial>.spare` is ready to become a segment: written whole once, so that taking it
-//!   into use changes no file metadata. It holds zeros, or records of an earlier use.
-//! - `<serial>.new` is being made.
+//! - `<number>.log` holds records. Segment numbers are consecutive.
+//! - `<serial>.spare` is a preallocated segment. It has been fully written once, so using it changes no file metadata.
+//!   It holds zeros or stale records.
+//! - `<serial>.new` is a spare that is still being created.
 //!
-//! # Segment, format version 3
+//! # Segment format, version 3
 //!
-//! Integers are big-endian, checksums CRC-32C. Bytes 0 to 4095 are the header, of which the
-//! first 64 mean something; the others are zeros or left over.
+//! Integers are big-endian and checksums are CRC-32C. Bytes 0 to 4095 are the header. Only the first 64 are used; the
+//! rest are zeros or stale data.
 //!
 //! | Offset | Bytes | Field |
 //! |---|---|---|
 //! | 0 | 8 | `nexuslog` |
-//! | 8 | 4 | format version: 3; 2 had no records of groups, 1 no images |
-//! | 12 | 4 | epoch: rises by one each time the log is opened for writing |
-//! | 16 | 8 | number of the segment, as in its name |
-//! | 24 | 8 | LSN of its first record |
-//! | 32 | 8 | highest LSN known durable when the header was written |
-//! | 40 | 8 | length of the file |
+//! | 8 | 4 | format version: 3 (version 2 had no group records, and version 1 no images either) |
+//! | 12 | 4 | epoch, incremented each time the WAL is opened for writing |
+//! | 16 | 8 | segment number, as in the file name |
+//! | 24 | 8 | LSN of the first record |
+//! | 32 | 8 | highest LSN known to be durable when the header was written |
+//! | 40 | 8 | file length |
 //! | 48 | 12 | zeros |
 //! | 60 | 4 | checksum of bytes 0 to 59 |
 //!
-//! Records follow from offset 4096, each at a multiple of 8, without gaps.
+//! Records follow back to back from offset 4096, each aligned to 8 bytes.
 //!
 //! | Offset | Bytes | Field |
 //! |---|---|---|
-//! | 0 | 4 | checksum of the record from offset 4 to the payload's end |
-//! | 4 | 4 | length of the payload |
-//! | 8 | 4 | epoch, as in the segment's header |
-//! | 12 | 2 | zone; 65535 for none |
-//! | 14 | 1 | kind: 1 command, 2 mark, 3 clean, 4 image, 5 of a group |
+//! | 0 | 4 | checksum from offset 4 to the end of the payload |
+//! | 4 | 4 | payload length |
+//! | 8 | 4 | epoch, as in the segment header |
+//! | 12 | 2 | zone, or 65535 for none |
+//! | 14 | 1 | kind: 1 command, 2 mark, 3 clean, 4 image, 5 group |
 //! | 15 | 1 | zero |
-//! | 16 | 8 | LSN: one more than the record before |
-//! | 24 | 8 | highest LSN known durable when the record was written |
-//! | 32 | | payload: a command as `Command::encode` gives it; an image's blob, 8 bytes, offset in it, 8 bytes, and content; what a replicated zone's group keeps there; else empty |
+//! | 16 | 8 | LSN, one more than the previous record's |
+//! | 24 | 8 | highest LSN known to be durable when the record was written |
+//! | 32 | | payload |
 //!
-//! A *mark* only carries the field before it; *clean* is a mark that closing wrote.
+//! - A *command* record holds the output of `Command::encode`.
+//! - A *group* record holds a record of a replicated zone's Raft log.
+//! - A *mark* has no payload. It exists only to record the durable LSN.
+//! - A *clean* record is a mark written by a clean shutdown.
+//! - An *image* holds journaled file data: the blob id (8 bytes), the offset in the blob (8 bytes) and the data. The
+//!   whole payload is XORed with a repeating 8-byte mask derived from the epoch and the LSN (see `format.rs`).
 //!
-//! An *image*'s payload is masked: each 8 bytes of it, and what is left at the end, are xored
-//! with one number for the record, made of epoch and LSN as `format.rs` says. An image is a
-//! copy of content, made so that a sync of little content is one sync of the
-//! log, and none of the files where the content is. Those are synced later: before a segment
-//! with images is used again, before a *clean*, when many bytes wait so, and every second.
-//! Recovery puts images back before it looks at content, and makes them durable there before
-//! the next opening's first header. So only the images of the last opening count, and none
-//! before a *clean*: what older ones cover may have been given away anew since.
+//! # Data journaling
 //!
-//! # What counts
+//! As with ext4's `data=journal`, a small amount of unsynced file data is copied into the WAL as images. An fsync then
+//! costs one sync of the WAL and none of the content files. Those files are synced later, which *settles* the images:
+//! before a segment with images is reused, before a clean record, when many bytes are unsettled, and every second.
 //!
-//! The log is the longest run of records with consecutive LSNs, each of its segment's epoch,
-//! that begins with the first segment. A segment's records end where the next segment's
-//! header says that it starts; what lies behind was cut off, or is left from an earlier use.
+//! Recovery restores the images before it verifies any content, and syncs them in place before it writes the first
+//! header of the next epoch. So only the images of the last epoch are restored, and none after a clean shutdown: the
+//! space that older images cover may have been reused.
 //!
-//! Let *W* be the highest LSN that any whole header or record calls durable. A record at or
-//! below W that is damaged or missing is corruption, and the log is refused, unchanged. Above
-//! W it is the torn end of what nobody had synced: the log is cut there. Whole records above
-//! W count only if the content that they point at is there, by its checksum; the first whose
-//! content is not there cuts the log, so what remains is a prefix.
+//! # Recovery
 //!
-//! A repair (`Wal::open_damaged`) cuts the log at a record that is damaged below W, too. Where it then ends before
-//! what the metastore has, it begins anew behind that.
+//! The WAL is the longest run of records that starts in the first segment, has consecutive LSNs, and matches each
+//! segment's epoch. A segment's records end at the LSN at which the next segment's header starts. Anything after that
+//! was truncated or is stale.
 //!
-//! Each opening writes into a segment of its own. Its header, with a new epoch, is durable
-//! before its first record is written, and everything before is made durable first.
+//! Let *W*, the durable watermark, be the highest LSN that any intact header or record reports as durable.
+//!
+//! - A damaged or missing record at or below W is corruption. Opening fails and changes nothing.
+//! - A damaged or missing record above W is a torn tail that was never synced. The WAL is truncated there.
+//! - An intact record above W counts only if the content that it refers to matches its checksum. The WAL is truncated
+//!   at the first one that fails, so what remains is a prefix.
+//!
+//! A repair (`Wal::open_damaged`) also truncates at a damaged record below W. If the WAL then ends before the
+//! metastore's checkpoint, it restarts after that checkpoint.
+//!
+//! Each epoch starts a new segment. Everything older is made durable first, then the new header, and only then is a
+//! record written.
 
 mod config;
 mod format;

@@ -1,5 +1,4 @@
-//! Ready segments: whole files of zeros (or of what earlier uses left), synced, that a
-//! writer takes into use without waiting for the disk.
+//! The pool of spare segments: preallocated and synced files that a writer can use without waiting for the disk.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,38 +14,38 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::config::{Preallocate, WalConfig};
 use super::segment::{spare_path, unfinished_path};
 
-/// Ready segments wanted: the next one, and one that only what frees space may take.
+/// The target number of spares: the next segment, and one reserved for commands that free space.
 const WANTED: usize = 2;
-/// Zeros whose way to the medium begins at once.
+/// While a spare is filled with zeros, writeback starts after each step of this size.
 const STEP_BYTES: u64 = 1 << 20;
-/// How often a full disk is tried again while nobody asks.
+/// How often the background thread retries on a full disk.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A ready segment.
+/// A spare segment.
 pub struct Spare {
-    /// Its number among the spares.
+    /// The serial number in its file name.
     pub serial: u64,
     /// The file.
     pub file: Arc<dyn DiskFile>,
 }
 
-/// Who takes log space.
+/// Whether a record may use the WAL space that is reserved for a full disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SpaceClass {
-    /// Any command; refused when the disk is full.
+    /// An ordinary record, which is rejected when the disk is full.
     Normal,
-    /// One that frees space, or a mark: may use what is kept back.
+    /// A command that frees space, or a bookkeeping record. It may use the reserve.
     Reserved,
 }
 
-/// The ready segments of one log.
+/// The spare segments of one WAL.
 pub struct Pool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     config: WalConfig,
     state: Mutex<State>,
     changed: Condvar,
-    /// Fewer than wanted, and the last attempt to make one found no space.
+    /// Whether there are too few spares and the last attempt to create one failed.
     short: AtomicBool,
 }
 
@@ -54,33 +53,33 @@ pub struct Pool {
 struct State {
     ready: VecDeque<Spare>,
     next_serial: u64,
-    /// What the last attempt to make a segment failed with.
+    /// The error of the last attempt to create a spare.
     failure: Option<Error>,
-    /// Attempts finished.
+    /// The number of finished attempts.
     attempts: u64,
-    /// Somebody waits for an attempt, whatever the last one said.
+    /// Whether a caller is waiting for an attempt, even though the last one failed.
     asked: bool,
     stopped: bool,
 }
 
 impl Pool {
-    /// A pool with these spares; their serials are below `next_serial`.
+    /// Creates a pool from existing spares, whose serials must be below `next_serial`.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, config: WalConfig, ready: VecDeque<Spare>, next_serial: u64) -> Pool {
         let state = Mutex::new(State { ready, next_serial, ..State::default() });
         Pool { disk, dir, config, state, changed: Condvar::new(), short: AtomicBool::new(false) }
     }
 
-    /// Whether only reserved claims may take what is left of the current segment.
+    /// Whether spares are short, so that the end of the current segment is reserved.
     pub fn is_short(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
-    /// Ready segments.
+    /// The number of spares.
     pub fn len(&self) -> usize {
         self.state.lock().ready.len()
     }
 
-    /// Takes a ready segment; waits while one is being made, not while the disk is full.
+    /// Takes a spare. Waits while one is being created, but fails if the disk is full.
     pub fn take(&self, claim: SpaceClass) -> Result<Spare> {
         let kept_back = match claim {
             SpaceClass::Normal => WANTED - 1,
@@ -102,14 +101,14 @@ impl Pool {
         Ok(spare)
     }
 
-    /// Tries to end a shortage; answers whether it is over.
+    /// Tries to refill the pool. Returns whether it is full.
     pub fn relieve(&self) -> bool {
         let mut state = self.state.lock();
         self.refill(&mut state, WANTED);
         state.ready.len() >= WANTED
     }
 
-    /// Makes segments, or has them made, until there are `wanted` or one can't be made.
+    /// Creates spares, or waits for the thread to, until there are `wanted` or an attempt fails.
     fn refill(&self, state: &mut MutexGuard<'_, State>, wanted: usize) {
         while state.ready.len() < wanted && !state.stopped {
             match self.config.preallocate {
@@ -129,7 +128,7 @@ impl Pool {
         }
     }
 
-    /// One attempt to make a segment. The lock is let go of meanwhile.
+    /// Makes one attempt to create a spare, releasing the lock meanwhile.
     fn make(&self, state: &mut MutexGuard<'_, State>) {
         let serial = state.next_serial;
         state.next_serial += 1;
@@ -144,7 +143,7 @@ impl Pool {
             }
             Err(error) => {
                 if state.failure.is_none() {
-                    tracing::warn!("no segment can be made for the log in {}: {error}", self.dir.display());
+                    tracing::warn!("cannot create a WAL segment in {}: {error}", self.dir.display());
                 }
                 state.failure = Some(error);
             }
@@ -153,14 +152,14 @@ impl Pool {
         self.changed.notify_all();
     }
 
-    /// A serial for a segment that becomes a spare.
+    /// Allocates the serial for a segment that is being recycled.
     pub fn new_serial(&self) -> u64 {
         let mut state = self.state.lock();
         state.next_serial += 1;
         state.next_serial - 1
     }
 
-    /// Adds a segment that is free again; it has its spare's name, durably.
+    /// Adds a recycled segment. It must already have been durably renamed to a spare.
     pub fn add(&self, spare: Spare) {
         let mut state = self.state.lock();
         state.ready.push_back(spare);
@@ -170,7 +169,7 @@ impl Pool {
         self.changed.notify_all();
     }
 
-    /// Deletes the ready segments beyond those that the log needs to keep going.
+    /// Deletes the spares beyond those that the WAL needs to keep going.
     pub fn shrink(&self) -> Result<()> {
         let surplus: Vec<Spare> = {
             let mut state = self.state.lock();
@@ -184,7 +183,7 @@ impl Pool {
         self.short.store(state.ready.len() < WANTED && state.failure.is_some(), Ordering::Release);
     }
 
-    /// Starts the thread that makes segments, if there is to be one; else makes them.
+    /// Starts the preallocation thread, or in inline mode fills the pool directly.
     pub fn start(self: &Arc<Self>) -> Result<Option<JoinHandle<()>>> {
         match self.config.preallocate {
             Preallocate::Inline => {
@@ -194,7 +193,7 @@ impl Pool {
             Preallocate::Background => {
                 let pool = self.clone();
                 let thread = std::thread::Builder::new().name("nexus-log".into()).spawn(move || pool.run());
-                thread.map(Some).map_err(|error| Error::from_io("start the log's thread", &error))
+                thread.map(Some).map_err(|error| Error::from_io("start the WAL preallocation thread", &error))
             }
         }
     }
@@ -217,14 +216,14 @@ impl Pool {
         }
     }
 
-    /// Ends the thread and every wait.
+    /// Stops the thread and ends all waits.
     pub fn stop(&self) {
         self.state.lock().stopped = true;
         self.changed.notify_all();
     }
 }
 
-/// Makes a whole segment file of zeros, durably.
+/// Durably creates a spare filled with zeros.
 fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> Result<Arc<dyn DiskFile>> {
     // A failing fallocate(2) holds all free space for a moment, and makes other writes fail too.
     if disk.space(dir).is_ok_and(|space| space.total > 0 && space.free < len) {
@@ -233,12 +232,13 @@ fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> 
     let draft = unfinished_path(dir, serial);
     let made = (|| {
         let file = disk.create(&draft)?;
-        // Finds out early, and costs nothing, when there is no space.
+        // Detects a full disk early and cheaply.
         match file.allocate(0, len) {
             Ok(()) | Err(Error::NotSupported) => {}
             Err(error) => return Err(error),
         }
-        // A page at a time, or the kernel would cache the file in larger folios, which a small write dirties whole.
+        // Write one page at a time. Otherwise Linux caches the file in large folios, and a small write dirties a whole
+        // one.
         let zeros = vec![0; disk.page_bytes()];
         for at in (0..len).step_by(zeros.len()) {
             let page = zeros.get(..(len - at).min(zeros.len() as u64) as usize).unwrap_or(&zeros);
@@ -254,7 +254,7 @@ fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> 
         disk.open_in_place(&spare_path(dir, serial))
     })();
     if made.is_err() {
-        // What is left is removed when the log is opened next.
+        // If this fails, the next recovery removes the file.
         let _ = disk.remove(&draft);
     }
     made

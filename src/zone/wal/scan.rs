@@ -1,5 +1,4 @@
-//! Reading a log folder when it is opened: which records there are, which of them must be
-//! there, and where the torn tail begins. Changes no file.
+//! The recovery scan: finds the WAL's valid records, and tells a torn tail from corruption. Modifies no WAL file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,35 +13,35 @@ use super::format::{
 };
 use super::segment::{FileRole, Records, evidence, read_file, search, segment_path};
 
-/// A segment with what was found in it.
+/// A segment and the extent of its valid records.
 #[derive(Clone, Debug)]
 pub struct Scanned {
     /// Its header.
     pub header: SegmentHeader,
-    /// LSN after its last record; that of the header where there is none.
+    /// One past the LSN of its last record; the header's `first` if it is empty.
     pub end: Lsn,
 }
 
-/// What a folder holds.
+/// The result of scanning a WAL directory.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// Segments with the log's records, in order, without a gap in LSNs.
+    /// The segments that make up the WAL, in order and with consecutive LSNs.
     pub segments: Vec<Scanned>,
-    /// Segments that are no part of the log: what lies behind the cut.
+    /// Segments after the truncation point, which are not part of the WAL.
     pub unused: Vec<u64>,
-    /// Serials of ready segments, with their lengths.
+    /// The serials and lengths of the spares.
     pub spares: Vec<(u64, u64)>,
-    /// Serials of unfinished ones.
+    /// The serials of unfinished spares.
     pub unfinished: Vec<u64>,
-    /// LSN after the last record.
+    /// One past the LSN of the last record.
     pub end: Lsn,
     /// Highest LSN that is known to be durable.
     pub durable: Lsn,
     /// Highest epoch seen.
     pub epoch: u32,
-    /// Zones with commands.
+    /// The zones that have records.
     pub zones: BTreeSet<ZoneIndex>,
-    /// Content has images that are not known to be on the medium where they belong.
+    /// Whether images were restored that may not be durable in place yet.
     pub has_images: bool,
 }
 
@@ -53,24 +52,24 @@ struct Candidate {
     header: Option<SegmentHeader>,
 }
 
-/// What the files themselves tell.
+/// What the segment files alone show.
 struct Found {
-    /// Without what content decides.
+    /// The scan before content is verified.
     scan: Scan,
     candidates: Vec<Candidate>,
     ends: Vec<Option<End>>,
 }
 
-/// What a log has lost that was cut where it is damaged.
+/// A report of what a repair loses by truncating a corrupt WAL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Truncation {
     /// What is damaged or missing, and where.
     pub problem: String,
-    /// Most changes that are lost, 0 if the metastore has them all; `None` if nothing tells how many there were.
+    /// An upper bound on the changes lost: 0 if the metastore has them all, and `None` if the number is unknown.
     pub changes: Option<u64>,
 }
 
-/// What becomes of a log of which something is damaged that was safely on disk: it is refused, or it ends there.
+/// Handles corruption of durable records: either fails the scan, or truncates the WAL and keeps the first problem.
 #[derive(Default)]
 struct Damage {
     cuts: bool,
@@ -87,13 +86,13 @@ impl Damage {
     }
 }
 
-/// Reads the folder.
+/// Scans a WAL directory. Fails on corruption.
 pub fn scan(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync) -> Result<Scan> {
     scan_with(disk, dir, content, &mut Damage::default())
 }
 
-/// Reads the folder of a log that may be damaged: it ends at the first record that is missing. `has` is the last one
-/// that the metastore has; a log that does not go on from there begins anew behind it.
+/// Scans a possibly corrupt WAL, truncating it at the first missing record. `checkpoint` is the last record that the
+/// metastore includes. A WAL that does not continue from there restarts after it.
 pub fn scan_damaged(
     disk: &dyn Disk,
     dir: &Path,
@@ -106,8 +105,8 @@ pub fn scan_damaged(
     let goes_on = scan.end > has && first.0 <= has.0 + 1;
     if !goes_on {
         damage.found(format!(
-            "the log in {} has the records {first} to {}, and the metastore everything up to record {has}: segments of \
-             the log are missing",
+            "the WAL in {} holds records {first} to {}, but the metastore ends at record {has}: WAL segments \
+             are missing",
             dir.display(),
             scan.end.0 - 1
         ))?;
@@ -122,7 +121,7 @@ pub fn scan_damaged(
     Ok((scan, Some(Truncation { problem, changes })))
 }
 
-/// Counts the durable records behind the end that are not known to be no changes.
+/// Counts the durable records after the truncation point, except those known not to be changes.
 fn count_lost(disk: &dyn Disk, dir: &Path, scan: &Scan) -> Result<u64> {
     let lost = scan.end..Lsn(scan.durable.0.saturating_add(1));
     let mut others = BTreeSet::new();
@@ -151,11 +150,12 @@ fn scan_with(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync, damage: &mu
     Ok(scan)
 }
 
-/// Has segments with records of which nobody knows that they are durable read from the medium, unless the log was closed
-/// after them; answers whether there are any. A sync of them may have failed.
+/// After an unclean shutdown, drops the cached pages of segments with records above the watermark, so that they are
+/// read from the disk. A failed sync can leave pages in the cache that never reached it. Returns whether there were
+/// any.
 fn reread_tail(found: &Found, disk: &dyn Disk, dir: &Path) -> Result<bool> {
     let Found { scan, ends, .. } = found;
-    // Segments with records are the first of the candidates.
+    // `scan.segments` is a prefix of the candidates.
     let last = scan.segments.len().checked_sub(1).and_then(|last| ends.get(last)?.as_ref());
     if last.is_none_or(|last| last.is_clean) {
         return Ok(false);
@@ -198,7 +198,7 @@ fn candidate(disk: &dyn Disk, dir: &Path, number: u64, len: u64, damage: &mut Da
         ParsedHeader::Good(header) if header.number != number => None,
         ParsedHeader::Good(header) if header.segment_bytes != len => {
             damage.found(format!(
-                "log segment {} is {len} bytes long and should be {}",
+                "WAL segment {} is {len} bytes long, expected {}",
                 path.display(),
                 header.segment_bytes
             ))?;
@@ -207,7 +207,7 @@ fn candidate(disk: &dyn Disk, dir: &Path, number: u64, len: u64, damage: &mut Da
         ParsedHeader::Good(header) => Some(header),
         ParsedHeader::UnknownVersion(version) => {
             return Err(Error::UnknownVersion(format!(
-                "log segment {} has format {version}, which this build does not know; use the build that wrote it",
+                "WAL segment {} has format {version}, which this build does not support; use the build that wrote it",
                 path.display()
             )));
         }
@@ -222,18 +222,18 @@ struct End {
     offset: u64,
     zones: BTreeSet<ZoneIndex>,
     has_images: bool,
-    /// Whether the log was closed after what is here.
+    /// Whether the segment contains a clean shutdown record.
     is_clean: bool,
 }
 
 struct Ends {
     segments: Vec<Option<End>>,
     durable: Lsn,
-    /// Highest epoch of records whose segment has lost its header.
+    /// The highest epoch among records whose segment header is damaged.
     epoch: u32,
 }
 
-/// Walks each segment and collects what is known to be durable.
+/// Finds the end of each segment's records, and the durable watermark.
 fn find_ends(disk: &dyn Disk, dir: &Path, candidates: &[Candidate], damage: &mut Damage) -> Result<Ends> {
     let mut ends = Ends { segments: Vec::new(), durable: Lsn(0), epoch: 0 };
     for (i, candidate) in candidates.iter().enumerate() {
@@ -264,8 +264,8 @@ fn find_ends(disk: &dyn Disk, dir: &Path, candidates: &[Candidate], damage: &mut
             let before = candidates.iter().take(i).rev().find_map(|c| c.header).map_or(0, |header| header.epoch);
             let found = evidence(&bytes, HEADER_BYTES, Lsn(0)..limit, before);
             if found.epoch > before {
-                // An opening makes its first header durable before it writes a record.
-                damage.found(damaged_header(&path, "it was safely on disk"))?;
+                // The first header of an epoch is durable before any of its records is written.
+                damage.found(damaged_header(&path, "it had been synced"))?;
             }
             ends.epoch = ends.epoch.max(found.epoch);
             ends.durable = ends.durable.max(found.durable);
@@ -275,13 +275,12 @@ fn find_ends(disk: &dyn Disk, dir: &Path, candidates: &[Candidate], damage: &mut
     Ok(ends)
 }
 
-/// First LSN of the next segment that is whole: what a segment holds from there on was cut off.
+/// The first LSN of the next segment with an intact header. Records from there on in segment `i` were truncated.
 fn limit_of(candidates: &[Candidate], i: usize) -> Lsn {
     candidates.iter().skip(i + 1).find_map(|c| c.header).map_or(Lsn(u64::MAX), |header| header.first)
 }
 
-/// Puts the segments together, up to the first record that is missing; refuses where that
-/// record must be there.
+/// Chains the segments together up to the first missing record. Reports corruption if that record was durable.
 fn chain(
     scan: &mut Scan,
     dir: &Path,
@@ -300,7 +299,7 @@ fn chain(
                 let path = segment_path(dir, missing.unwrap_or(candidate.number));
                 damage.found(damaged_header(
                     &path,
-                    &format!("everything up to record {} was safely on disk", scan.durable),
+                    &format!("everything up to record {} had been synced", scan.durable),
                 ))?;
             }
             return Ok(());
@@ -308,7 +307,7 @@ fn chain(
         scan.end = end.lsn;
         scan.zones.extend(&end.zones);
         scan.segments.push(Scanned { header, end: end.lsn });
-        // Where the next file is no segment, that is what is to be told.
+        // If the next file is not the following segment, the next iteration reports that instead.
         let next = candidates.get(i + 1);
         let next_follows = next.is_none_or(|next| next.header.is_some() && next.number == header.number + 1);
         if end.lsn < limit_of(candidates, i) && next_follows {
@@ -323,21 +322,23 @@ fn chain(
 
 fn damaged(path: &Path, lsn: Lsn, offset: u64, durable: Lsn) -> String {
     format!(
-        "log segment {}: record {lsn} at byte {offset} is damaged or missing, though everything up to record {durable} was safely on disk",
+        "WAL segment {}: record {lsn} at byte {offset} is damaged or missing, though everything up to record {durable} had been synced",
         path.display()
     )
 }
 
 fn damaged_header(path: &Path, why: &str) -> String {
-    format!("log segment {} is missing, or its header is damaged, though {why}", path.display())
+    format!("WAL segment {} is missing, or its header is damaged, though {why}", path.display())
 }
 
-/// What to do about a damaged log.
-pub const ADVICE: &str = "nothing was changed; check the disk, then restore the data folder from a backup";
+/// The advice appended to errors about a corrupt WAL.
+pub const ADVICE: &str = "nothing was changed; check the disk, then restore the data directory from a backup";
 
-/// Gives content back its images. Only those of the last opening count, if that was not
-/// closed: all others were settled, and what they cover may have been given away anew. Even
-/// one that is going to be cut off holds bytes that were written.
+/// Restores journaled data to the content store.
+///
+/// Only the images of the last epoch count, and only after an unclean shutdown. All others are settled, and the space
+/// that they cover may have been reused. An image that is about to be truncated is restored too, since it holds bytes
+/// that really were written.
 fn restore_images(
     scan: &mut Scan,
     disk: &dyn Disk,
@@ -346,7 +347,7 @@ fn restore_images(
     content: &dyn ContentSync,
 ) -> Result<()> {
     let Some(epoch) = scan.segments.last().map(|last| last.header.epoch) else { return Ok(()) };
-    // Segments with records are the first of the candidates.
+    // `scan.segments` is a prefix of the candidates.
     let found = scan.segments.iter().zip(ends.iter().flatten()).filter(|(segment, _)| segment.header.epoch == epoch);
     let found: Vec<_> = found.collect();
     if found.iter().any(|(_, end)| end.is_clean) {
@@ -365,7 +366,7 @@ fn restore_images(
             mask_image(record.epoch, record.lsn, &mut plain);
             let Some(image) = parse_image(&plain) else {
                 return Err(Error::Corrupt(format!(
-                    "log segment {}: record {} is no image of content; {ADVICE}",
+                    "WAL segment {}: record {} holds invalid journaled data; {ADVICE}",
                     path.display(),
                     record.lsn
                 )));
@@ -377,8 +378,7 @@ fn restore_images(
     Ok(())
 }
 
-/// Holds the content of the records that are not known to be durable against their
-/// checksums, and ends the log before the first whose content is not there.
+/// Verifies the content checksums of the records above the watermark, and truncates the WAL at the first failure.
 fn cut_unverified(scan: &mut Scan, disk: &dyn Disk, dir: &Path, content: &dyn ContentSync) -> Result<()> {
     let mut cut = None;
     for (i, segment) in scan.segments.iter().enumerate() {
@@ -390,7 +390,7 @@ fn cut_unverified(scan: &mut Scan, disk: &dyn Disk, dir: &Path, content: &dyn Co
         for (record, payload) in Records::new(&bytes, &segment.header, segment.end) {
             if record.lsn > scan.durable && record.kind == RecordKind::Command && !is_content_there(payload, content)? {
                 tracing::warn!(
-                    "{}: the content that record {} points at did not reach the disk before the crash; the last {} changes, which nobody had synced, are gone",
+                    "{}: the content that record {} refers to did not reach the disk before the crash; the last {} changes, which were never synced, are lost",
                     path.display(),
                     record.lsn,
                     scan.end.0 - record.lsn.0

@@ -1,4 +1,4 @@
-//! Names of segment files and walking through the records of one.
+//! Segment file names, and iteration over a segment's records.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -9,21 +9,21 @@ use nexus_kernel::error::Result;
 
 use super::format::{ALIGN, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, SegmentHeader};
 
-/// What a file of the log's folder is, by its name.
+/// The role of a file in the WAL directory, according to its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileRole {
     /// `<number>.log`: a segment with records.
     Segment(u64),
-    /// `<serial>.spare`: whole and ready for use.
+    /// `<serial>.spare`: a preallocated segment.
     Spare(u64),
-    /// `<serial>.new`: was being made.
+    /// `<serial>.new`: a spare whose creation did not finish.
     Unfinished(u64),
-    /// Not the log's.
+    /// Not a WAL file.
     Foreign,
 }
 
 impl FileRole {
-    /// The role of the file of that name.
+    /// Parses a file name.
     pub fn of(name: &str) -> FileRole {
         let Some((digits, extension)) = name.split_once('.') else { return FileRole::Foreign };
         let shape = digits.len() == 16 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
@@ -41,25 +41,25 @@ pub fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.log"))
 }
 
-/// Path of a segment that is ready for use.
+/// Path of a spare segment.
 pub fn spare_path(dir: &Path, serial: u64) -> PathBuf {
     dir.join(format!("{serial:016x}.spare"))
 }
 
-/// Path of a segment that is being made.
+/// Path of a spare that is being created.
 pub fn unfinished_path(dir: &Path, serial: u64) -> PathBuf {
     dir.join(format!("{serial:016x}.new"))
 }
 
-/// A file's bytes, whole.
+/// Reads the first `len` bytes of a file.
 pub fn read_file(disk: &dyn Disk, path: &Path, len: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     disk.open(path)?.read_at(&mut bytes, 0)?;
     Ok(bytes)
 }
 
-/// The records of one segment, in order, from its header's first LSN up to `limit`
-/// (exclusive). Ends at the first place that does not hold the record that comes next.
+/// Iterates over a segment's records, from the header's first LSN up to `limit` (exclusive). Stops at the first offset
+/// that does not hold the expected record.
 pub struct Records<'a> {
     bytes: &'a [u8],
     epoch: u32,
@@ -69,17 +69,17 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Over `bytes`, a segment with that header.
+    /// Iterates over `bytes`, the contents of the segment with this header.
     pub fn new(bytes: &'a [u8], header: &SegmentHeader, limit: Lsn) -> Records<'a> {
         Records { bytes, epoch: header.epoch, next: header.first, limit, offset: HEADER_BYTES as usize }
     }
 
-    /// LSN of the record that comes next, or would.
+    /// The LSN expected of the next record.
     pub fn next_lsn(&self) -> Lsn {
         self.next
     }
 
-    /// Where it is, or would be.
+    /// The offset at which the next record is expected.
     pub fn offset(&self) -> u64 {
         self.offset as u64
     }
@@ -102,16 +102,16 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// What whole records behind a damaged place tell.
+/// What the intact records after a damaged spot reveal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Evidence {
-    /// Highest LSN that one of them says is durable.
+    /// The highest LSN that any of them reports as durable.
     pub durable: Lsn,
-    /// Highest epoch of them.
+    /// Their highest epoch.
     pub epoch: u32,
 }
 
-/// Collects what the records tell that [`search`] finds.
+/// Summarizes the records that [`search`] finds.
 pub fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evidence {
     search(bytes, offset, lsns, epoch).fold(Evidence::default(), |found, record| Evidence {
         durable: found.durable.max(record.durable),
@@ -119,8 +119,8 @@ pub fn evidence(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> Evid
     })
 }
 
-/// Searches for whole records anywhere at or after `offset`, of these LSNs and of `epoch` at
-/// the least: what earlier uses of the file left has older epochs or smaller LSNs.
+/// Searches from `offset` for intact records with an LSN in `lsns` and at least this `epoch`. Stale records in a
+/// recycled file have older epochs or lower LSNs.
 pub fn search(bytes: &[u8], offset: u64, lsns: Range<Lsn>, epoch: u32) -> impl Iterator<Item = RecordHeader> {
     let mut at = offset as usize;
     std::iter::from_fn(move || {

@@ -1,5 +1,7 @@
-//! The end of the log: the segment that takes records, and those before it that somebody
-//! still needs. One caller at a time; what a sync has to do is handed out as a list.
+//! Appends records to the current segment, and tracks the full segments that are still needed.
+//!
+//! The writer is used under a lock. It does not sync appended records itself, but hands out that work as a
+//! [`SyncWork`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -18,17 +20,17 @@ use super::pool::{Pool, SpaceClass, Spare};
 use super::scan::{Scan, Scanned};
 use super::segment::{segment_path, spare_path};
 
-/// What a sync has to do, for everything up to `target` to be durable.
+/// The syncs that make everything up to `target` durable.
 pub struct SyncWork {
-    /// Last record that it covers.
+    /// The last record covered.
     pub target: Lsn,
-    /// Files with records, in order.
+    /// The segment files to sync, in order.
     pub files: Vec<Arc<dyn DiskFile>>,
-    /// Whether names were changed.
+    /// Whether the directory must be synced too.
     pub names: bool,
 }
 
-/// The writing end.
+/// The append side of the WAL.
 pub struct Writer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -41,33 +43,33 @@ pub struct Writer {
     offset: u64,
     /// Full segments, oldest first.
     full: VecDeque<Scanned>,
-    /// Those of this opening that hold records not synced yet.
+    /// This epoch's full segments that have unsynced records.
     unsynced: Vec<Arc<dyn DiskFile>>,
     names_changed: bool,
-    /// What the metastore of each zone has.
+    /// Each zone's checkpoint: the last record that its metastore includes.
     checkpoints: BTreeMap<ZoneIndex, Lsn>,
     /// Last command of any zone.
     last_command: Lsn,
-    /// Highest `durable` that a record or header tells, and up to where the log has to be
-    /// durable for that to be known after a crash.
+    /// The highest durable LSN stated in any record or header, and the LSN that must itself be durable for recovery to
+    /// see that statement.
     recorded: (Lsn, Lsn),
     images: Images,
     payload: Vec<u8>,
     buffer: Vec<u8>,
 }
 
-/// Which images are still needed. They are settled in order: the content of those up to
-/// `settled` is durable where it is.
+/// Tracks which images are still needed. They are settled in order: the data of those up to `settled` is durable in
+/// place.
 #[derive(Clone, Copy, Default)]
 struct Images {
     last: Lsn,
     settled: Lsn,
-    /// Bytes of all that were written, and of those up to `settled`.
+    /// The total bytes of all images, and of those up to `settled`.
     bytes: u64,
     settled_bytes: u64,
 }
 
-/// Images written so far, to be named when they are settled.
+/// The images written up to some point, to be passed to [`Writer::settled`].
 #[derive(Clone, Copy)]
 pub struct ImagesUpTo {
     last: Lsn,
@@ -75,12 +77,14 @@ pub struct ImagesUpTo {
 }
 
 impl Writer {
-    /// Goes on after `scan` in a segment of its own, whose header is durable when this
-    /// returns. Everything that `scan` found must be durable already.
+    /// Starts a new epoch in a new segment, whose header is durable on return. Everything in `scan` must already be
+    /// durable.
     pub fn start(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig, scan: &Scan, pool: &Pool) -> Result<Writer> {
         let Spare { serial, file } = pool.take(SpaceClass::Reserved)?;
-        let epoch =
-            scan.epoch.checked_add(1).ok_or_else(|| Error::Unavailable("the log was opened too often".into()))?;
+        let epoch = scan
+            .epoch
+            .checked_add(1)
+            .ok_or_else(|| Error::Unavailable("the WAL's epoch counter has overflowed".into()))?;
         let number = scan.segments.last().map_or(1, |last| last.header.number + 1);
         let durable = Lsn(scan.end.0 - 1);
         let header = SegmentHeader { epoch, number, first: scan.end, durable, segment_bytes: config.segment_bytes };
@@ -101,7 +105,7 @@ impl Writer {
             full: scan.segments.iter().cloned().collect(),
             unsynced: Vec::new(),
             names_changed: false,
-            // Of a zone that nobody has opened yet, everything may be needed.
+            // A zone that has not been opened yet may need all of its records.
             checkpoints: scan.zones.iter().map(|zone| (*zone, Lsn(0))).collect(),
             last_command: durable,
             recorded: (durable, durable),
@@ -116,12 +120,12 @@ impl Writer {
         Lsn(self.next.0 - 1)
     }
 
-    /// Of the segments that this writer fills.
+    /// The epoch of the segments that this writer fills.
     pub fn epoch(&self) -> u32 {
         self.epoch
     }
 
-    /// Adds a record. On an error there is none.
+    /// Appends a record. On error, nothing was appended.
     pub fn append(
         &mut self,
         pool: &Pool,
@@ -155,7 +159,7 @@ impl Writer {
         Ok(record.lsn)
     }
 
-    /// Adds a copy of content. It takes no space that is kept back.
+    /// Appends an image. It never uses reserved space.
     pub fn append_image(&mut self, pool: &Pool, image: Image<'_>, durable: Lsn) -> Result<()> {
         let mut payload = std::mem::take(&mut self.payload);
         payload.clear();
@@ -169,18 +173,18 @@ impl Writer {
         Ok(())
     }
 
-    /// The images so far. Once their content is durable where it is, they can be settled.
+    /// The images written so far. They can be settled once their data is durable in place.
     pub fn images(&self) -> ImagesUpTo {
         ImagesUpTo { last: self.images.last, bytes: self.images.bytes }
     }
 
-    /// Notes that the content of images is durable where it is.
+    /// Records that the data of these images is durable in place.
     pub fn settled(&mut self, images: ImagesUpTo) {
         self.images.settled = self.images.settled.max(images.last);
         self.images.settled_bytes = self.images.settled_bytes.max(images.bytes);
     }
 
-    /// Bytes of images that are not settled; 0 if all are.
+    /// The bytes of unsettled images.
     pub fn unsettled_bytes(&self) -> u64 {
         if self.images.last > self.images.settled { self.images.bytes - self.images.settled_bytes } else { 0 }
     }
@@ -199,7 +203,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on in the next segment.
+    /// Switches to the next segment.
     fn roll(&mut self, pool: &Pool, claim: SpaceClass, durable: Lsn) -> Result<()> {
         let Spare { serial, file } = pool.take(claim)?;
         let number = self.number + 1;
@@ -213,7 +217,7 @@ impl Writer {
         let (spare, path) = (spare_path(&self.dir, serial), segment_path(&self.dir, number));
         let entered = file.write_at(&header.encode(), 0).and_then(|()| self.disk.rename(&spare, &path));
         if let Err(error) = entered {
-            // On a full disk there is no other for what frees space.
+            // Return the spare: on a full disk, commands that free space have no other.
             pool.add(Spare { serial, file });
             return Err(error);
         }
@@ -226,7 +230,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The current segment's header, but for `durable`.
+    /// The current segment's header, without its `durable` field.
     fn current_header(&self) -> SegmentHeader {
         SegmentHeader {
             epoch: self.epoch,
@@ -237,46 +241,45 @@ impl Writer {
         }
     }
 
-    /// Whether a command is durable of which no record tells so.
+    /// Whether the last command is durable but no record says so yet.
     pub fn wants_mark(&self, durable: Lsn) -> bool {
         self.recorded.0 < self.last_command && self.last_command <= durable
     }
 
-    /// The record by which it will be known after a crash that `lsn` was durable, if there is
-    /// one already.
+    /// The record that proves to recovery that `lsn` was durable, if one has been written.
     pub fn record_of(&self, lsn: Lsn) -> Option<Lsn> {
         let (durable, by) = self.recorded;
         (durable >= lsn).then_some(by)
     }
 
-    /// Hands out what is to be synced now.
+    /// Takes the list of pending syncs.
     pub fn sync_work(&mut self) -> SyncWork {
         let mut files = std::mem::take(&mut self.unsynced);
         files.push(self.file.clone());
         SyncWork { target: self.last(), files, names: std::mem::take(&mut self.names_changed) }
     }
 
-    /// Notes what a zone's metastore has.
+    /// Records a zone's checkpoint.
     pub fn checkpointed(&mut self, zone: ZoneIndex, checkpoint: Lsn) {
         self.checkpoints.insert(zone, checkpoint);
     }
 
-    /// Zones that segments may be kept for.
+    /// The zones that may pin segments.
     pub fn zones(&self) -> Vec<ZoneIndex> {
         self.checkpoints.keys().copied().collect()
     }
 
-    /// Forgets a zone that is no more.
+    /// Stops retaining segments for a deleted zone.
     pub fn forget(&mut self, zone: ZoneIndex) {
         self.checkpoints.remove(&zone);
     }
 
-    /// Whether segments could be given back if all images were settled.
+    /// Whether unsettled images may be all that keeps the oldest segment from being released.
     pub fn waits_for_images(&self, durable: Lsn) -> bool {
         self.unsettled_bytes() > 0 && self.full.front().is_some_and(|first| first.end.0 <= self.covered(durable).0 + 1)
     }
 
-    /// Takes the full segments out that no zone needs any more, and no content; all durable.
+    /// Removes and returns the full segments that are durable and that neither a zone nor an unsettled image needs.
     pub fn take_covered(&mut self, durable: Lsn) -> VecDeque<Scanned> {
         let covered = match self.unsettled_bytes() {
             0 => self.covered(durable),
@@ -286,31 +289,31 @@ impl Writer {
         self.full.drain(..count).collect()
     }
 
-    /// How many of the full segments no zone needs any more.
+    /// The number of full segments that no zone needs.
     pub fn covered_segments(&self, durable: Lsn) -> u64 {
         let covered = self.covered(durable);
         self.full.iter().take_while(|segment| segment.end.0 <= covered.0 + 1).count() as u64
     }
 
-    /// Takes segments back that were taken out and are still there.
+    /// Puts back segments from [`Writer::take_covered`] that could not be released.
     pub fn keep(&mut self, segments: VecDeque<Scanned>) {
         segments.into_iter().rev().for_each(|segment| self.full.push_front(segment));
     }
 
-    /// Up to where no zone needs the log.
+    /// The LSN up to which no zone needs the WAL.
     fn covered(&self, durable: Lsn) -> Lsn {
-        // A zone must find all records after its checkpoint, even if none of them is its own:
-        // that is how it knows that no segment is missing.
+        // A zone must find every record after its checkpoint, even if none is its own. That is how it knows that no
+        // segment is missing.
         self.checkpoints.values().min().copied().unwrap_or(durable).min(durable)
     }
 
-    /// Full segments that a zone still needs.
+    /// The number of full segments that a zone still needs.
     pub fn held_back_by(&self, zone: ZoneIndex) -> u64 {
         let needs = self.checkpoints.get(&zone).copied().unwrap_or(Lsn(u64::MAX - 1));
         self.full.iter().filter(|segment| segment.end.0 > needs.0 + 1).count() as u64
     }
 
-    /// Full segments that are still kept.
+    /// The number of retained full segments.
     pub fn full_segments(&self) -> u64 {
         self.full.len() as u64
     }

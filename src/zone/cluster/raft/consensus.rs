@@ -1,4 +1,4 @@
-//! The port to the consensus library: what a zone needs of its group.
+//! The [`Consensus`] trait: everything that a zone needs from a Raft implementation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,105 +14,109 @@ use super::messages::{Append, AppendReply, Refusal, TransferLeader, VoteReply, V
 use super::quiescence::{ProcessId, QuiesceOffer, Quiescence};
 use super::state::replica::AppliedState;
 
-/// What a member does in its group.
+/// A member's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Role {
-    /// Leads.
+    /// The leader.
     Leader,
-    /// Votes.
+    /// A voter that follows a leader.
     Follower,
-    /// Stands for leader.
+    /// A voter that is running an election.
     Candidate,
-    /// Takes entries, and does not vote.
+    /// Replicates the log but does not vote.
     #[default]
     Learner,
-    /// Has failed, or was closed.
+    /// The group has failed or was shut down on this member.
     Stopped,
 }
 
-/// How a group looks from one of its members.
+/// The state of a group, as seen by one member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GroupStatus {
-    /// What this member does.
+    /// This member's role.
     pub role: Role,
-    /// The term.
+    /// The current term.
     pub term: u64,
-    /// Who leads, as far as this member knows.
+    /// The leader, if this member knows one.
     pub leader: Option<MemberId>,
-    /// Index of this member's last entry.
+    /// Index of the last entry in this member's log.
     pub last: Option<u64>,
-    /// Up to where entries are committed, as far as this member knows.
+    /// The last entry that this member knows to be committed.
     pub committed: Option<Position>,
-    /// Up to where they are applied here.
+    /// The last entry applied on this member.
     pub applied: Option<Position>,
-    /// Up to where this member's log is cut off, because the state has it.
+    /// The last entry purged from this member's log by log compaction.
     pub purged: Option<Position>,
-    /// Who the members are.
+    /// The current membership.
     pub membership: Membership,
-    /// Up to where each member has the log; known to the leader alone.
+    /// Each member's match index. Only the leader knows these.
     pub matched: Vec<(MemberId, Option<Position>)>,
-    /// Since when a majority has not answered, at the leader; at others, since when they have not heard it.
+    /// On the leader, the time since a quorum last responded. On other members, the time since the leader was last
+    /// heard.
     pub quorum_silent: Option<Duration>,
-    /// Whether its timers stand here, as nothing happens in it.
+    /// Whether the group is quiescent on this member: it is idle, and its timers are stopped.
     pub resting: bool,
 }
 
-/// A zone's group, as one member takes part in it.
+/// One member's handle on a zone's Raft group.
 pub trait Consensus: Send + Sync {
-    /// Makes this member the only one of a new group.
+    /// Bootstraps a new group whose only member is this one.
     fn found(&self, member: Member) -> BoxFuture<'static, Result<()>>;
 
-    /// Has an encoded batch appended and committed, if this member leads; done once it is
-    /// applied here.
+    /// Appends an encoded batch to the log. Resolves once the entry is committed and applied on this member. Leader
+    /// only.
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>>;
 
-    /// The leader has told that the entry at this place is committed, and with it all before it: what this
-    /// member has of that can be applied.
+    /// Reports that the leader has committed the entry at `at`, so that this member can apply its log up to there
+    /// without waiting for the next AppendEntries.
     fn committed(&self, at: Position) -> BoxFuture<'static, ()>;
 
-    /// One more than the index of the last entry that a reader must have seen to miss nothing
-    /// that was acknowledged before the call, if this member leads.
+    /// Raft's ReadIndex. Returns one past the last index that a reader must have applied to see everything acknowledged
+    /// before this call. Leader only.
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>>;
 
-    /// As [`Consensus::read_index`]; and, unless `false` is the answer, this member commits nothing without
-    /// `member` for a time (`raft/pledges.rs`).
+    /// Performs [`Consensus::read_index`] and also grants `member` a read lease (a "pledge"). The flag says whether the
+    /// lease was granted. While it lasts, the leader commits no entry that `member` lacks.
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 
-    /// The end of this member's log.
+    /// The entries that this member has appended but not yet applied.
     fn tail(&self) -> &Arc<UnappliedEntries>;
 
-    /// How the group looks.
+    /// The state of the group, as seen by this member.
     fn status(&self) -> GroupStatus;
 
-    /// Waits until the leader is known and is not `than`, at most that long; who it is then.
+    /// Waits up to `at_most` for a leader other than `than`, and returns it.
     fn other_leader(&self, than: Option<MemberId>, at_most: Duration) -> BoxFuture<'static, Option<MemberId>>;
 
-    /// Takes a member in, first to learn, or notes what is new of one. Answers whether it has a vote: as long as it has not
-    /// got what the leader has, within about a second, it has none, and is to be taken in again. Only where this member leads.
+    /// Adds a member as a learner and promotes it once it has caught up, or updates an existing member's details.
+    /// Leader only.
+    ///
+    /// Returns whether the member is a voter. If it does not catch up within about a second, it stays a learner and the
+    /// caller must call again.
     fn add(&self, id: MemberId, member: Member) -> BoxFuture<'static, Result<bool>>;
 
-    /// Takes a member out. Only where this member leads.
+    /// Removes a member. Leader only.
     fn remove(&self, id: MemberId) -> BoxFuture<'static, Result<()>>;
 
-    /// Has another member lead. Only where this member leads.
+    /// Transfers leadership to another member. Leader only.
     fn transfer(&self, to: MemberId) -> BoxFuture<'static, Result<()>>;
 
-    /// Has the log cut off as far as the state has it, whoever may be late.
+    /// Takes a Raft snapshot and purges the log up to the latest one, even if lagging members still need those entries.
     fn compact(&self) -> BoxFuture<'static, ()>;
 
-    /// Has the log cut off up to `index`, as far as the state has it.
+    /// Takes a Raft snapshot and purges the log up to `index`, but not past the latest snapshot.
     fn compact_to(&self, index: u64) -> BoxFuture<'static, ()>;
 
-    /// A member asks for a vote.
+    /// Handles a RequestVote or PreVote request.
     fn on_vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>>;
 
-    /// The leader asks this member to lead; `Ok(false)` if it can't.
+    /// Handles a request to take over leadership. Returns `Ok(false)` if this member cannot.
     fn on_transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>>;
 
-    /// Entries come in; answers go out in the same order.
+    /// Handles a stream of AppendEntries requests. Replies are in request order.
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>>;
 
-    /// A whole state has come in; answers this member's vote once it has taken it over.
+    /// Installs a fully received Raft snapshot, then returns this member's vote.
     fn on_snapshot(
         &self,
         vote: Vote,
@@ -120,19 +124,19 @@ pub trait Consensus: Send + Sync {
         staged: Arc<dyn Metastore>,
     ) -> BoxFuture<'static, Result<Vote>>;
 
-    /// Whether it rests.
+    /// The group's quiescence state.
     fn rest(&self) -> &Arc<Quiescence>;
 
-    /// With which vote, and up to which entry, this leader could rest: if all members have all
-    /// entries, and all are applied here.
+    /// Returns the leader's vote and last entry if the group may become quiescent: every member has every entry, and
+    /// the leader has applied them all.
     fn may_rest(&self) -> Option<(Vote, Position)>;
 
-    /// The leader asks this member to rest; whether it does.
+    /// Handles the leader's offer to become quiescent. Returns whether this member accepts.
     fn on_rest(&self, offer: &QuiesceOffer) -> bool;
 
-    /// As [`Quiescence::vouches`], if this member leads still.
+    /// Returns [`Quiescence::heartbeat_targets`], provided that this member is still the leader.
     fn vouches(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)>;
 
-    /// Takes no more part.
+    /// Stops this member's participation in the group.
     fn shut_down(&self) -> BoxFuture<'static, ()>;
 }

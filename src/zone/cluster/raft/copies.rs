@@ -1,16 +1,16 @@
-//! What a zone needs of those who keep copies of its content.
+//! The [`Copies`] trait, through which a zone has file content replicated to other members.
 
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Result};
 
-/// Bytes of a blob.
+/// A byte range of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     /// The blob.
     pub blob: BlobId,
-    /// The first byte.
+    /// Offset of the first byte.
     pub offset: u64,
-    /// How many.
+    /// Length in bytes.
     pub len: u64,
 }
 
@@ -20,23 +20,24 @@ impl From<&Piece> for Span {
     }
 }
 
-/// Waits until copying has ended.
+/// A replication in progress. Calling it blocks until the replication has finished.
 pub type Copying = Box<dyn FnOnce() -> Result<()> + Send>;
 
-/// Has other members keep content that this one has written.
+/// Replicates content written on this member to other members.
 pub trait Copies: Send + Sync {
-    /// Begins to copy; what it answers waits until as many members as the zone asks for have
-    /// the bytes durably. None of the two is to be called by a task.
+    /// Starts replicating `spans`. The returned function blocks until the number of members that the zone requires have
+    /// stored the bytes durably. Neither call may be made from an async task.
     fn begin(&self, spans: Vec<Span>) -> Copying;
 
-    /// As [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
+    /// Whether the zone has been granted access to `span`. Backs
+    /// [`Zone::is_entitled`](nexus_kernel::Zone::is_entitled).
     fn is_disclosed(&self, span: &Span) -> bool {
         let _ = span;
         true
     }
 }
 
-/// Nobody keeps copies.
+/// A [`Copies`] that replicates nothing.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NoCopies;
 

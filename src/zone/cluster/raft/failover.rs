@@ -1,7 +1,9 @@
-//! [`FastFailover`]: who leads after a leader that ends. Where its process has ended, or is about to, another member takes over
-//! at once: an election by the clock waits until the leader has been silent for as long as a slow network can make it.
+//! Fast failover: leadership transfer when the leader's process has exited or is about to.
 //!
-//! Nothing here is needed for safety: whoever takes over is elected by the same rules.
+//! An ordinary election waits for the election timeout, which must allow for a slow network. When the leader is known
+//! to be gone, another member can start an election at once.
+//!
+//! Safety does not depend on this module: the new leader is elected by the usual Raft rules.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,10 +16,11 @@ use super::consensus::{Consensus, Role};
 use super::log::entry::{MemberId, Membership, Position, Vote};
 use super::messages::{Links, TransferLeader, VoteRequest};
 
-/// How long members may take to say how far their logs are.
+/// How long to wait for members to report their last log positions.
 const ASK: Duration = Duration::from_millis(400);
 
-/// A member that could take over; the greatest has the newest log, and of several with the same all who ask find the same one.
+/// A member that could become leader. The greatest has the newest log. Ties are broken deterministically, so that all
+/// members pick the same one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Other {
     last: Option<Position>,
@@ -25,22 +28,22 @@ struct Other {
     id: Reverse<MemberId>,
 }
 
-/// Sees to a group's next leader, at one of its members.
+/// Picks a group's next leader and asks it to start an election. Each member has one.
 pub struct FastFailover {
     me: MemberId,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
-    /// Whoever finds the leader gone while another call sees to it has nothing to do.
+    /// Allows one failover attempt at a time. Concurrent callers return immediately.
     turn: Semaphore,
 }
 
 impl FastFailover {
-    /// For the member `me` of a group.
+    /// Creates the failover logic for the member `me`.
     pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> FastFailover {
         FastFailover { me, group, links, turn: Semaphore::new(1) }
     }
 
-    /// Has another member lead, if `leader` does as far as this one knows, and its process has ended.
+    /// Asks the most up-to-date voter to take over, if `leader` is the current leader and its process has exited.
     pub async fn replace(&self, leader: MemberId) {
         let Ok(_turn) = self.turn.try_acquire() else { return };
         let status = self.group.status();
@@ -50,20 +53,22 @@ impl FastFailover {
         }
         let from = Vote { term: status.term, candidate: leader, committed: true };
         let newest = self.others(&status.membership, from).await.into_iter().max();
-        // A witness has no files to lead with: the clock decides when it votes for who has less.
+        // A witness has no files and should not lead. If it has the newest log, leave the choice to the election
+        // timeout.
         let Some(Other { id: Reverse(heir), has_files: true, .. }) = newest else { return };
-        tracing::info!("member {leader}, which led, has ended: member {heir} takes over");
+        tracing::info!("leader {leader} has exited; member {heir} takes over");
         let request = TransferLeader { from, to: heir, last: None };
         let asked = match status.membership.members.get(&heir) {
             Some(about) if heir != self.me => self.links.link(heir, about).transfer_leader(request).await,
             _ => self.group.on_transfer_leader(request).await,
         };
         if let Err(error) = asked {
-            tracing::debug!("member {heir} can't take over: {error}");
+            tracing::debug!("member {heir} cannot take over as leader: {error}");
         }
     }
 
-    /// Hands on what this member leads, as it is about to end; whether another one leads by then, within `at_most`.
+    /// Transfers leadership before this member exits. Returns `true` if it is not the leader, or if another member
+    /// leads within `at_most`.
     pub async fn hand_on(&self, at_most: Duration) -> bool {
         let status = self.group.status();
         if status.role != Role::Leader {
@@ -71,12 +76,13 @@ impl FastFailover {
         }
         let from = Vote { term: status.term, candidate: self.me, committed: true };
         let others = self.others(&status.membership, from).await.into_iter();
-        // What it lacks it gets from this member before it takes over.
+        // The transfer first sends the successor any entries that it lacks.
         let Some(Other { id: Reverse(heir), .. }) = others.filter(|other| other.has_files).max() else { return false };
         self.group.transfer(heir).await.is_ok() && self.group.other_leader(Some(self.me), at_most).await.is_some()
     }
 
-    /// The voters other than the leader by `from`; none if another election goes on already.
+    /// Polls the voters other than the leader in `from` with a PreVote. Returns none if an election is already under
+    /// way.
     async fn others(&self, membership: &Membership, from: Vote) -> Vec<Other> {
         let vote = Vote { term: from.term + 1, candidate: self.me, committed: false };
         let question = VoteRequest { vote, last: None, pre: true, transfer: false };

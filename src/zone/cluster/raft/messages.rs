@@ -1,4 +1,4 @@
-//! What members of a zone say to each other, and who carries it.
+//! The Raft messages that members exchange, and the [`Link`] trait that carries them.
 
 use std::sync::Arc;
 
@@ -11,92 +11,93 @@ use nexus_kernel::metastore::MetaSnapshot;
 use super::log::entry::{Entry, Member, MemberId, Position, Vote};
 use super::state::replica::AppliedState;
 
-/// Asks for a vote.
+/// A RequestVote or PreVote request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VoteRequest {
-    /// The vote that is asked for.
+    /// The vote requested.
     pub vote: Vote,
     /// The candidate's last entry.
     pub last: Option<Position>,
-    /// Only asks whether the vote would be granted; promises nothing.
+    /// Whether this is a PreVote, which only asks whether the vote would be granted and changes no state.
     pub pre: bool,
-    /// The leader has asked the candidate to stand.
+    /// Whether the election is part of a leadership transfer.
     pub transfer: bool,
 }
 
-/// Answers [`VoteRequest`].
+/// The reply to a [`VoteRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VoteReply {
-    /// What the member has voted for by now.
+    /// The member's current vote.
     pub vote: Vote,
-    /// Whether it is granted.
+    /// Whether the vote was granted.
     pub granted: bool,
     /// The member's last entry.
     pub last: Option<Position>,
 }
 
-/// A leader asks a member to lead.
+/// A request that a member take over leadership (Raft's TimeoutNow).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TransferLeader {
     /// The leader's vote.
     pub from: Vote,
-    /// Who is to lead.
+    /// The intended new leader.
     pub to: MemberId,
-    /// What it must have by then.
+    /// The last entry that the new leader must have before it starts the election.
     pub last: Option<Position>,
 }
 
-/// Entries for a member, or none: a heartbeat.
+/// An AppendEntries request. Without entries it is a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
     /// The leader's vote.
     pub vote: Vote,
-    /// The entry before the first of these; none if that is the log's first.
+    /// The entry that precedes `entries`; `None` at the start of the log.
     pub previous: Option<Position>,
-    /// Up to here, entries are committed.
+    /// The leader's commit position.
     pub committed: Option<Position>,
-    /// One index after the other from `previous` on, terms never falling.
+    /// Entries with consecutive indexes after `previous` and non-decreasing terms.
     pub entries: Vec<Entry>,
 }
 
-/// Answers [`Append`].
+/// The reply to an [`Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendReply {
-    /// The member has everything up to here, durably.
+    /// The member's log matches the leader's up to this position, durably.
     Matched(Option<Position>),
-    /// The member does not have this entry, which the first one follows.
+    /// The member lacks this entry, the request's `previous`.
     Conflict(Position),
-    /// The member has voted for somebody else since.
+    /// The member has a higher vote, so the sender is no longer the leader.
     HigherVote(Vote),
 }
 
-/// Answers a proposal or a question that only a leader answers.
+/// Why a leader-only request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// Another member leads, or nobody does.
+    /// The recipient is not the leader. Holds the leader, if one is known.
     NotLeader(Option<MemberId>),
-    /// It can't be told whether it was done. Ask again, with the same numbers.
+    /// The outcome is unknown. Retry with the same sequence numbers.
     Unclear(String),
 }
 
-/// A way to one member of a zone.
+/// The transport to one member of a zone.
 pub trait Link: Send + Sync {
-    /// Whether its process has ended: its machine says that nobody listens there. `false` where nothing is heard of it.
+    /// Whether the member's process has exited, which means that its machine refuses the connection. Returns `false` if
+    /// the machine does not respond at all.
     fn is_gone(&self) -> BoxFuture<'static, bool>;
 
-    /// Asks for a vote.
+    /// Sends a RequestVote or PreVote request.
     fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>>;
 
-    /// Asks it to lead. `Ok(false)` if it can't.
+    /// Asks the member to take over leadership. Returns `Ok(false)` if it cannot.
     fn transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>>;
 
-    /// Sends entries; answers come in the same order.
+    /// Opens a stream of AppendEntries requests. Replies are in request order.
     fn replicate(
         &self,
         appends: BoxStream<'static, Append>,
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<AppendReply>>>>;
 
-    /// Sends a state, and answers the member's vote once it has taken it over.
+    /// Sends a Raft snapshot, and returns the member's vote once it is installed.
     fn snapshot(
         &self,
         vote: Vote,
@@ -104,20 +105,19 @@ pub trait Link: Send + Sync {
         state: Arc<dyn MetaSnapshot>,
     ) -> BoxFuture<'static, Result<Vote>>;
 
-    /// Has it propose an encoded batch, if it leads; done once it is committed, at the place that is told.
+    /// Forwards an encoded batch to the leader. Returns the entry's position once it is committed.
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>>;
 
-    /// Has it tell how far a reader must have come to miss nothing, if it leads: one more
-    /// than the index of the last entry.
+    /// Sends a ReadIndex request to the leader. Returns one past the last index that a reader must have applied.
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>>;
 
-    /// The same, and has it promise to commit nothing without this member for a time
-    /// (`raft/pledges.rs`); whether it has.
+    /// Sends a ReadIndex request that also asks for a read lease (a "pledge"). The flag says whether the lease was
+    /// granted. While it lasts, the leader commits no entry that the caller lacks.
     fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>>;
 }
 
-/// Ways to the members of a zone.
+/// Creates a [`Link`] to any member of a zone.
 pub trait Links: Send + Sync {
-    /// The way to a member. Making it connects to nobody.
+    /// Returns the link to a member. Does not connect.
     fn link(&self, id: MemberId, member: &Member) -> Arc<dyn Link>;
 }

@@ -1,6 +1,7 @@
-//! [`Pause`]: a replicated zone that takes no changes of files for a while, on all members, so
-//! that one of them can make a directory a zone of its own. Changes wait meanwhile. The mark in the
-//! zone's state that says so is renewed; who leads takes away one that is not, as its maker is gone.
+//! Pausing a replicated zone, so that one member can split a directory off into a zone of its own.
+//!
+//! While a zone is paused, file changes block on all members. The pause is a lease: a marker in the zone's state that
+//! its owner keeps renewing. The leader removes a marker that is no longer renewed, because its owner is gone.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -17,14 +18,14 @@ use parking_lot::{Condvar, Mutex};
 use super::zone::RaftZone;
 use crate::replica::State;
 
-/// How often a mark is renewed.
+/// How often the pause marker is renewed.
 const RENEWAL: Duration = Duration::from_secs(2);
-/// How long a mark may stay as it is before it counts as left behind.
+/// How long a pause marker may stay unchanged before it counts as abandoned.
 pub const LEASE: Duration = Duration::from_secs(15);
-/// Longest that a zone is paused.
+/// The longest time that a zone may stay paused.
 const MOST: Duration = Duration::from_secs(240);
 
-/// A pause that this node has made. Dropping it ends it.
+/// A pause owned by this node. Dropping it resumes the zone.
 pub struct Pause {
     shared: Arc<Shared>,
     renewing: Option<JoinHandle<()>>,
@@ -44,11 +45,11 @@ struct Renewing {
 }
 
 impl Pause {
-    /// Pauses a zone. When this returns, all earlier changes are applied here. [`Error::Busy`]
-    /// if it is paused already. `token` tells this pause from all others.
+    /// Pauses a zone. On return, all earlier changes are applied on this node. `token` must be unique to this pause.
+    /// Fails with [`Error::Busy`] if the zone is already paused.
     pub fn begin(zone: &Arc<RaftZone>, token: [u8; 16]) -> Result<Pause> {
         zone.be_current(Interest::Anything)?;
-        // What was written before is a part of what is shared.
+        // Buffered writes belong to the directory being shared.
         zone.sync()?;
         let shared = Arc::new(Shared {
             zone: zone.clone(),
@@ -60,24 +61,25 @@ impl Pause {
         zone.propose(&first).map_err(|error| if error == Error::Conflict { Error::Busy } else { error })?;
         let mut pause = Pause { shared: shared.clone(), renewing: None };
         let spawned = std::thread::Builder::new().name("nexus-pause".into()).spawn(move || shared.renew());
-        pause.renewing = Some(spawned.map_err(|error| Error::from_io("keep a zone paused", &error))?);
+        pause.renewing =
+            Some(spawned.map_err(|error| Error::from_io("start the thread that renews a zone's pause", &error))?);
         Ok(pause)
     }
 
-    /// Fails if the zone is, or may be, no longer paused.
+    /// Fails if the pause has been lost, or may have been.
     pub fn check(&self) -> Result<()> {
         self.shared.state.lock().lost.clone().map_or(Ok(()), Err)
     }
 
-    /// Puts a zone in place of a directory, as [`Command::MountFilled`] with this pause's mark,
-    /// which ends it. `command` makes it of the mark.
+    /// Ends the pause by replacing a directory with a zone. `command` builds the [`Command::MountFilled`] from the
+    /// current pause marker.
     pub fn end_with(mut self, command: impl FnOnce(Vec<u8>) -> Command) -> Result<()> {
         let beat = self.stop();
         self.check()?;
         self.shared.zone.propose(&command(self.shared.mark(beat))).map(drop)
     }
 
-    /// Renews it no more; answers how often it was.
+    /// Stops the renewal thread and returns the number of renewals.
     fn stop(&mut self) -> u64 {
         self.shared.state.lock().stop = true;
         self.shared.changed.notify_all();
@@ -93,9 +95,9 @@ impl Drop for Pause {
         let beat = self.stop();
         let end = Command::Pause { expect: Some(self.shared.mark(beat)), mark: None };
         match self.shared.zone.propose(&end) {
-            // Its end may be what has been proposed last.
+            // A conflict means that the pause has already ended, usually through `end_with`.
             Ok(_) | Err(Error::Conflict) => {}
-            Err(error) => tracing::warn!("a zone stays paused for {LEASE:?} more: {error}"),
+            Err(error) => tracing::warn!("cannot resume a zone, which stays paused for another {LEASE:?}: {error}"),
         }
     }
 }
@@ -127,7 +129,7 @@ impl Shared {
     }
 }
 
-/// Whether one of these is in a directory that a zone was put in place of.
+/// Whether any inode in `wanted` is inside a directory that has been replaced by a zone.
 pub(super) fn below_detached(state: &State, wanted: &[Ino]) -> Result<bool> {
     let mut found = false;
     state.read(&mut |state| {

@@ -1,9 +1,10 @@
-//! [`Quiescence`]: whether a group's timers run. A group in which nothing happens rests: its leader
-//! sends no heartbeats and its followers await none, as long as they hear that the leader's
-//! process lives, which is told for all groups of a node at once. Whatever happens wakes it.
+//! Quiescence: stops the heartbeat and election timers of an idle Raft group.
 //!
-//! Nothing here is needed for safety: a member that rests votes, appends and steps down by the
-//! same rules, and a leader that rested asks a majority before it takes a change.
+//! The leader of a quiescent group sends no heartbeats and its followers expect none. Instead, one coalesced heartbeat
+//! per node shows, for all its groups, that the leader's process is alive. Any activity wakes the group.
+//!
+//! Safety does not depend on this module. A quiescent member votes, appends and steps down by the usual rules, and a
+//! leader that was quiescent confirms its leadership with a quorum before it accepts a proposal.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,18 +14,17 @@ use tokio::sync::watch;
 
 use super::log::entry::{MemberId, Membership, Position, Vote};
 
-/// How much later each follower, in the order of ids, takes the leader for lost: so that they do
-/// not all stand at once.
+/// Extra delay per follower, in order of id, before it considers the leader lost. Avoids split votes.
 const STAGGER: Duration = Duration::from_millis(150);
-/// Longest that a leader may take to agree with its followers to rest.
+/// How long a leader may take to agree on quiescence with its followers.
 const AGREEING: Duration = Duration::from_secs(5);
 
-/// When a group rests.
+/// When a group becomes quiescent, and when it wakes.
 #[derive(Clone, Debug)]
 pub struct QuiescenceConfig {
-    /// How long nothing must have happened.
+    /// How long the group must be idle first.
     pub after: Duration,
-    /// How long after the last sign of life a leader is taken for lost, and a majority by a leader.
+    /// How long after the last coalesced heartbeat a follower considers its leader lost, or a leader its quorum.
     pub lost: Duration,
 }
 
@@ -34,45 +34,45 @@ impl Default for QuiescenceConfig {
     }
 }
 
-/// A node's process: a random number that only the members of its groups are told.
+/// Identifies a node's process. It is random, and only members of the node's groups learn it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ProcessId(pub [u8; 16]);
 
-/// A leader asks a follower to rest.
+/// A leader's request that a follower become quiescent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuiesceOffer {
     /// The leader's vote.
     pub vote: Vote,
-    /// The last entry, which is committed, and which all have.
+    /// The last entry. It is committed, and every member has it.
     pub last: Position,
-    /// Whose signs of life speak for the leader.
+    /// The process whose coalesced heartbeats stand in for the leader's.
     pub process: ProcessId,
 }
 
-/// What switches a group's timers.
+/// Controls a group's heartbeat and election timers.
 pub trait Timers: Send + Sync {
-    /// No heartbeats, no elections.
+    /// Stops heartbeats and elections.
     fn stop(&self);
-    /// This member leads: heartbeats, the first at once.
+    /// On the leader: restarts the timers and sends a heartbeat at once.
     fn lead(&self);
-    /// The leader is lost: elections, the first at once.
+    /// On a follower that has lost its leader: restarts the timers and starts an election at once.
     fn stand(&self);
-    /// The leader is about to be heard: elections only if it is not.
+    /// On a follower that expects to hear from its leader: restarts the timers after a grace period.
     fn listen(&self);
 }
 
-/// A follower that rests.
+/// A quiescent follower, as tracked by the leader.
 #[derive(Clone, Copy, Debug)]
 struct Follower {
     id: MemberId,
     process: ProcessId,
-    /// When it last answered that it rests.
+    /// When it last acknowledged a coalesced heartbeat.
     acked: Instant,
 }
 
 enum Phase {
     Awake,
-    /// The leader is asking its followers.
+    /// The leader has sent offers and awaits the replies.
     Agreeing {
         since: Instant,
     },
@@ -92,25 +92,25 @@ enum Phase {
 
 struct State {
     phase: Phase,
-    /// When something last happened.
+    /// The time of the last activity.
     active: Instant,
 }
 
-/// Whether a group rests, at one of its members.
+/// One member's quiescence state for one group.
 pub struct Quiescence {
     config: QuiescenceConfig,
     timers: Box<dyn Timers>,
-    /// Whether the phase is another than awake: looked at on every message.
+    /// Whether the phase is not `Awake`. Checked on every message without taking the lock.
     resting: AtomicBool,
     born: Instant,
-    /// When the leader was last heard, in milliseconds since then.
+    /// When the leader was last heard, in milliseconds since `created`.
     heard_ms: AtomicU64,
     state: Mutex<State>,
     awake: watch::Sender<bool>,
 }
 
 impl Quiescence {
-    /// A group that is awake, and whose timers run.
+    /// Starts awake, with the timers running.
     pub fn new(config: QuiescenceConfig, timers: Box<dyn Timers>, now: Instant) -> Quiescence {
         let state = Mutex::new(State { phase: Phase::Awake, active: now });
         Quiescence {
@@ -131,26 +131,26 @@ impl Quiescence {
         self.awake.send_if_modified(|awake| std::mem::replace(awake, !resting) == resting);
     }
 
-    /// Whether its timers stand.
+    /// Whether the group's timers are stopped.
     pub fn is_resting(&self) -> bool {
         self.resting.load(Ordering::Acquire)
     }
 
-    /// Done once the group is awake.
+    /// Resolves once the group is awake.
     pub async fn awake(&self) {
         let mut awake = self.awake.subscribe();
-        // Fails only once this is gone, which holds the sender.
+        // Cannot fail, because `self` holds the sender.
         let _ = awake.wait_for(|awake| *awake).await;
     }
 
-    /// Something happens that others are to be asked about: wakes the group.
+    /// Records activity that involves other members, and wakes the group.
     pub fn stir(&self, now: Instant) {
         let mut state = self.state.lock();
         state.active = now;
         self.wake(&mut state);
     }
 
-    /// The leader was heard: wakes this member, if it rests.
+    /// Records a Raft message from the leader, and wakes this member if it is quiescent.
     pub fn hear(&self, now: Instant) {
         let since = now.saturating_duration_since(self.born).as_millis();
         self.heard_ms.store(u64::try_from(since).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -168,13 +168,13 @@ impl Quiescence {
         self.enter(state, Phase::Awake);
     }
 
-    /// Whether nothing has happened for long enough.
+    /// Whether the group has been idle long enough to become quiescent.
     pub fn is_due(&self, now: Instant) -> bool {
         let state = self.state.lock();
         matches!(state.phase, Phase::Awake) && now.saturating_duration_since(state.active) >= self.config.after
     }
 
-    /// The leader stops its timers, to ask its followers; `false` if something happens.
+    /// On the leader: stops the timers before the offers go out. Returns `false` if the group is not idle.
     pub fn agree(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         let due = now.saturating_duration_since(state.active) >= self.config.after;
@@ -186,8 +186,8 @@ impl Quiescence {
         true
     }
 
-    /// What the leader's followers answered, `None` if one refused: it rests if nothing happened
-    /// meanwhile, and a majority rests with it.
+    /// On the leader: records which followers accepted the offer (`None` if any refused). Returns whether the group is
+    /// now quiescent, which requires a quorum and no activity in the meantime.
     pub fn agreed(
         &self,
         (me, vote): (MemberId, Vote),
@@ -210,7 +210,8 @@ impl Quiescence {
         true
     }
 
-    /// The leader asks this follower, which is the `rank`th of them.
+    /// On a follower: accepts the leader's offer, unless this member is itself a quiescent leader. `rank` is its place
+    /// in the order in which followers start elections.
     pub fn follow(&self, offer: &QuiesceOffer, rank: u32, now: Instant) -> bool {
         let mut state = self.state.lock();
         if matches!(state.phase, Phase::Agreeing { .. } | Phase::Leading { .. }) {
@@ -222,8 +223,8 @@ impl Quiescence {
         true
     }
 
-    /// A process says that it leads at that term, and rests; whether this member takes it for its
-    /// leader and rests, too.
+    /// Handles a coalesced heartbeat from a process that claims to be the quiescent leader of `term`. Returns whether
+    /// this member is quiescent and follows that leader.
     pub fn heard(&self, from: ProcessId, term: u64, now: Instant) -> bool {
         match &mut self.state.lock().phase {
             Phase::Following { vote, process, heard, .. } if *process == from && vote.term == term => {
@@ -234,7 +235,7 @@ impl Quiescence {
         }
     }
 
-    /// Of a leader that rests: with which vote, and which of its followers are to be told.
+    /// On a quiescent leader: its vote, and the followers that need coalesced heartbeats.
     pub fn vouches(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
         match &self.state.lock().phase {
             Phase::Leading { vote, followers, .. } => {
@@ -244,7 +245,7 @@ impl Quiescence {
         }
     }
 
-    /// A follower has answered that it rests.
+    /// Records that a follower acknowledged a coalesced heartbeat.
     pub fn acked(&self, member: MemberId, at: Vote, now: Instant) {
         if let Phase::Leading { vote, followers, .. } = &mut self.state.lock().phase
             && *vote == at
@@ -253,7 +254,7 @@ impl Quiescence {
         }
     }
 
-    /// How long a majority has said nothing to this leader, if it rests.
+    /// On a quiescent leader: the time since a quorum last responded.
     pub fn majority_silent(&self, now: Instant) -> Option<Duration> {
         match &self.state.lock().phase {
             Phase::Leading { me, membership, followers, .. } => majority_silent(*me, membership, followers, now),
@@ -261,7 +262,7 @@ impl Quiescence {
         }
     }
 
-    /// How long nothing was heard of a leader, at a member that does not lead.
+    /// On a member that is not the leader: the time since the leader was last heard.
     pub fn leader_silent(&self, now: Instant) -> Duration {
         let heard = self.born + Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
         let pulse = match &self.state.lock().phase {
@@ -271,7 +272,7 @@ impl Quiescence {
         now.saturating_duration_since(heard.max(pulse))
     }
 
-    /// Whether this member knows a leader that lives, by other signs than heartbeats.
+    /// Whether this member has evidence of a live leader other than Raft heartbeats.
     pub fn knows_leader(&self, now: Instant) -> bool {
         match &self.state.lock().phase {
             Phase::Leading { .. } | Phase::Agreeing { .. } => true,
@@ -280,7 +281,7 @@ impl Quiescence {
         }
     }
 
-    /// Wakes this member if it has lost its leader, or as a leader a majority. To be called often.
+    /// Wakes a follower that has lost its leader, or a leader that has lost its quorum. Must be called frequently.
     pub fn check(&self, now: Instant) {
         if !self.is_resting() {
             return;
@@ -309,7 +310,7 @@ impl Quiescence {
     }
 }
 
-/// For how long some majority was not heard of whole; `None` if not even all that are listed make one.
+/// The time since a quorum last responded. `None` if `me` and `followers` together are not a quorum.
 fn majority_silent(me: MemberId, membership: &Membership, followers: &[Follower], now: Instant) -> Option<Duration> {
     let silent = |id: &MemberId| match followers.iter().find(|follower| follower.id == *id) {
         _ if *id == me => Some(Duration::ZERO),
@@ -377,15 +378,15 @@ mod tests {
         assert!(!rest.agree(t + 2 * S), "too early");
         rest.stir(t + 2 * S);
         assert!(!rest.agree(t + 4 * S) && rest.agree(t + 5 * S));
-        assert!(!rest.agreed((MemberId(1), VOTE), three(), Some(Vec::new()), t + 5 * S), "nobody rests with it");
+        assert!(!rest.agreed((MemberId(1), VOTE), three(), Some(Vec::new()), t + 5 * S), "no quorum");
         assert_eq!(timers.take(), ["stop", "lead"]);
-        assert!(!rest.agree(t + 7 * S), "not again at once");
+        assert!(!rest.agree(t + 7 * S), "no immediate retry");
         assert!(rest.agree(t + 8 * S));
         assert!(!rest.agreed((MemberId(1), VOTE), three(), None, t + 8 * S), "one refused");
         assert!(rest.agree(t + 11 * S));
         rest.stir(t + 11 * S);
         let two = Some(vec![(MemberId(2), OTHER)]);
-        assert!(!rest.agreed((MemberId(1), VOTE), three(), two.clone(), t + 11 * S), "something happened meanwhile");
+        assert!(!rest.agreed((MemberId(1), VOTE), three(), two.clone(), t + 11 * S), "activity in the meantime");
         assert!(rest.agree(t + 14 * S));
         assert!(rest.agreed((MemberId(1), VOTE), three(), two.clone(), t + 14 * S));
         assert!(rest.is_resting() && rest.knows_leader(t + 14 * S));
@@ -400,7 +401,7 @@ mod tests {
         assert!(rest.agree(t + 20 * S) && rest.agreed((MemberId(1), VOTE), three(), two, t + 20 * S));
         rest.stir(t + 20 * S);
         assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stop", "lead"]));
-        // What takes too long to agree on is given up.
+        // An agreement that takes too long is abandoned.
         assert!(rest.agree(t + 30 * S));
         rest.check(t + 36 * S);
         assert!(!rest.is_resting());
@@ -419,13 +420,13 @@ mod tests {
         assert!(rest.is_resting() && !rest.knows_leader(t + 2 * S));
         rest.check(t + S * 9 / 4 + STAGGER);
         assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stand"]));
-        // The one after it leaves it time to be elected.
+        // A follower of higher rank gives the first one time to be elected.
         assert!(rest.follow(&offer, 1, t + 3 * S));
         rest.check(t + 3 * S + QuiescenceConfig::default().lost + STAGGER);
         assert!(rest.is_resting());
         rest.hear(t + 5 * S);
         assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stop", "listen"]));
-        assert!(!rest.heard(PROCESS, 4, t + 5 * S), "the leader is told that it does not rest");
+        assert!(!rest.heard(PROCESS, 4, t + 5 * S), "an awake follower rejects the coalesced heartbeat");
     }
 
     #[test]

@@ -1,4 +1,7 @@
-//! [`RaftZone`]: a zone that several nodes have, as the kernel sees it.
+//! [`RaftZone`]: the kernel's [`Zone`] trait, implemented on a Raft group.
+//!
+//! A change passes through up to three stages: the write-behind buffer (file writes only), the write delegation, and
+//! the proposal queue. Reads on this node see the applied state overlaid with the first two.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -33,26 +36,26 @@ use super::state::replica::Replica;
 use super::timeout::QuorumTimeout;
 use super::write_behind::{DELAY, PARTING, WriteBehindBuffer};
 
-/// Inode numbers that a member takes at once.
+/// How many inode numbers a member reserves at a time.
 pub(super) const INO_BLOCK: u64 = 4096;
-/// How often a drain that failed is tried again, and an idle zone looked at.
+/// How often the flush thread runs: it retries a failed flush and checks whether the zone is idle.
 const DRAIN_PAUSE: Duration = Duration::from_millis(500);
-/// How often a zone is looked at of which everything is in its metastore, and that does not change.
+/// How often the flush thread wakes when the zone is unchanged and fully flushed.
 const CALM: Duration = Duration::from_secs(60);
-/// How long a reader waits for an entry that is on its way before it asks.
+/// How long a reader with a lease waits for an appended entry to be applied before it falls back to ReadIndex.
 const SOON: Duration = Duration::from_micros(500);
 
 /// Settings of a replicated zone.
 #[derive(Clone, Debug)]
 pub struct RaftZoneConfig {
-    /// How long a change waits for a majority before it is given up.
+    /// The quorum timeout: how long a change waits for a quorum before it fails.
     pub patience: Arc<QuorumTimeout>,
-    /// How long a question to the leader waits before what is here has to do.
+    /// The timeout of a read barrier. After it, reads use the local replica.
     pub read_patience: Duration,
     /// How long after the last change an idle zone is checkpointed.
     pub checkpoint_idle: Duration,
-    /// Whether this node may answer changes by itself while nobody else uses the zone. All zones of a node may share
-    /// this, and it can be changed at any time.
+    /// Whether this node may take write delegations. All zones of a node may share the flag, and it can be changed at
+    /// any time.
     pub may_be_alone: Arc<AtomicBool>,
 }
 
@@ -67,23 +70,24 @@ impl Default for RaftZoneConfig {
     }
 }
 
-/// What a replicated zone works with.
+/// The components that a replicated zone is built from.
 pub struct RaftParts {
-    /// Its state here.
+    /// The zone's state machine on this node.
     pub replica: Arc<Replica>,
-    /// Its group.
+    /// The zone's Raft group.
     pub group: Arc<dyn Consensus>,
-    /// Ways to its members.
+    /// The transport to the other members.
     pub links: Arc<dyn Links>,
-    /// The content that its files are in.
+    /// The store of the zone's file content.
     pub content: Arc<dyn ContentSync>,
-    /// Who keeps copies of it.
+    /// Replicates that content to other members.
     pub copies: Arc<dyn Copies>,
-    /// Time for commands.
+    /// The source of timestamps for commands.
     pub clock: Arc<dyn Clock>,
-    /// Where its tasks run.
+    /// The runtime for the zone's tasks.
     pub runtime: Handle,
-    /// Where it keeps what this node has answered by itself, if that is to outlive its process.
+    /// The directory of the intent journal. Without one, changes acknowledged under a write delegation do not survive
+    /// the process until they commit.
     pub folder: Option<PathBuf>,
 }
 
@@ -96,7 +100,7 @@ pub struct RaftZone {
     clock: Arc<dyn Clock>,
     time: SteadyTime,
     outage: Outage,
-    /// Inode numbers that are this member's to give.
+    /// Inode numbers that this member has reserved and not yet used.
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
     locks: OnceLock<Arc<dyn LockSessions>>,
@@ -112,7 +116,7 @@ struct Shared {
 }
 
 impl RaftZone {
-    /// The zone that these parts are.
+    /// Assembles a zone and starts its threads.
     pub fn new(parts: RaftParts, config: RaftZoneConfig) -> Result<RaftZone> {
         let RaftParts { replica, group, links, content, copies, clock, runtime, folder } = parts;
         let proposer = Proposer::start(replica.clone(), group.clone(), links, runtime);
@@ -133,7 +137,7 @@ impl RaftZone {
             let (shared, idle) = (shared.clone(), config.checkpoint_idle);
             std::thread::Builder::new().name("nexus-drain".into()).spawn(move || shared.run_drain(idle))
         };
-        let thread = thread.map_err(|error| Error::from_io("start the drain of a zone", &error))?;
+        let thread = thread.map_err(|error| Error::from_io("start a zone's flush thread", &error))?;
         Ok(RaftZone {
             shared,
             desk,
@@ -149,27 +153,27 @@ impl RaftZone {
         })
     }
 
-    /// Has locks held by these sessions from now on.
+    /// Sets the lock sessions that own this zone's file locks. Only the first call has an effect.
     pub fn hold_locks_by(&self, sessions: Arc<dyn LockSessions>) {
         let _ = self.locks.set(sessions);
     }
 
-    /// Its group.
+    /// The zone's Raft group.
     pub fn group(&self) -> &Arc<dyn Consensus> {
         &self.shared.group
     }
 
-    /// Who leads it after the member that does.
+    /// The zone's fast failover logic.
     pub fn succession(&self) -> &FastFailover {
         self.desk.proposer().succession()
     }
 
-    /// Its state here.
+    /// The zone's state machine on this node.
     pub fn replica(&self) -> &Arc<Replica> {
         &self.shared.replica
     }
 
-    /// [`crate::digest`] of the state here, and the index of the entry that it goes up to.
+    /// Returns one past the last applied index, and the [`crate::digest`] of the state at that point.
     pub fn digest(&self) -> Result<(u64, u128)> {
         loop {
             let before = self.replica().applied();
@@ -184,15 +188,16 @@ impl RaftZone {
         }
     }
 
-    /// Refuses changes from now on, and has those who wait for theirs give up.
+    /// Prepares for shutdown: briefly tries to commit buffered changes, then rejects new ones and fails those still
+    /// waiting.
     pub fn stop_waiting(&self) {
         self.behind.hurry(PARTING);
         self.delegate.stop(PARTING);
         self.desk.close();
-        self.replica().pending.fail_all(&Error::Unavailable("this node is about to end".into()));
+        self.replica().pending.fail_all(&Error::Unavailable("this node is shutting down".into()));
     }
 
-    /// Ends the zone on this node in good order. Others go on.
+    /// Shuts the zone down cleanly on this node. The other members carry on.
     pub fn close(&self) -> Result<()> {
         if self.shared.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -211,7 +216,7 @@ impl RaftZone {
         if let Some(thread) = self.drain.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the drain of a zone has panicked");
+            tracing::error!("a zone's flush thread has panicked");
         }
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().checkpoint()
@@ -234,13 +239,12 @@ impl Drop for RaftZone {
 }
 
 impl RaftZone {
-    /// Waits until everything is applied here that was committed before this call, as far as it changes what is of interest.
+    /// Waits until this node has applied every entry that was committed before the call and may affect `interest`.
     fn await_entries(&self, interest: Interest<'_>) -> Result<()> {
         match self.desk.proposer().vantage().standing(interest) {
             ReadCheck::Current => return Ok(()),
             ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, SOON) => return Ok(()),
-            // The answer to the question comes after word of how far entries are committed, which waits for the next
-            // of them otherwise.
+            // The ReadIndex round also delivers the commit index, which would otherwise wait for the next entry.
             ReadCheck::WaitFor(_) | ReadCheck::NeedsReadIndex => {}
         }
         let until = Instant::now() + self.config.read_patience;
@@ -249,14 +253,14 @@ impl RaftZone {
         if index == 0 || self.replica().wait_applied(index - 1, left) { Ok(()) } else { Err(is_behind()) }
     }
 
-    /// Waits until the others have all that this node's programs were told is done.
+    /// Waits until every change acknowledged under a write delegation is committed.
     pub fn flush(&self) -> Result<()> {
         self.delegate.flush()
     }
 }
 
 fn is_behind() -> Error {
-    Error::Unavailable("this member of the zone can't catch up with the others now".into())
+    Error::Unavailable("this member of the zone cannot catch up with the leader in time".into())
 }
 
 impl Shared {
@@ -282,7 +286,7 @@ impl Shared {
             let is_idle = seen.1.elapsed() >= idle && self.replica.drained() != self.replica.mark();
             let drained = if is_idle { self.replica.checkpoint() } else { self.replica.drain() };
             if let Err(error) = drained {
-                tracing::warn!("a zone's changes can't be brought into its metastore; they wait in memory: {error}");
+                tracing::warn!("cannot flush a zone's changes to its metastore; they stay in memory: {error}");
             }
         }
     }
@@ -290,7 +294,7 @@ impl Shared {
 
 impl Zone for RaftZone {
     fn propose(&self, command: &Command) -> Result<Outcome> {
-        // Writes of a file come before whatever is done to it then. If they are lost, their writers are told.
+        // A file's buffered writes precede any other change to it. If they fail, the error goes to their writers.
         let together = match command {
             Command::SetAttr { ino, change, .. } if change.size.is_none() => self.behind.settle_with(*ino, command),
             _ => None,
@@ -327,7 +331,7 @@ impl Zone for RaftZone {
     }
 
     fn sync(&self) -> Result<()> {
-        // What was proposed is with a majority, and its content was synced before.
+        // Anything committed is already durable on a quorum, and its content was synced first.
         self.behind.flush_all()?;
         self.delegate.flush()
     }
@@ -346,8 +350,8 @@ impl Zone for RaftZone {
     }
 
     fn catch_up(&self, interest: Interest<'_>) -> Result<bool> {
-        // Where nobody leads, what is here has to do: files can be read whatever becomes of the
-        // others. It is not asked for each time then.
+        // Without a leader, serve reads from the local replica, so that files stay readable whatever happens to the
+        // other members. During an outage, reads skip the barrier.
         if self.outage.is_active(|| self.group().status()) {
             return Ok(true);
         }
@@ -375,7 +379,7 @@ impl Zone for RaftZone {
 
     fn await_resumption(&self, ino: Ino) -> Result<()> {
         self.desk.await_resumption()?;
-        // In this order: what has gone there loses its name here soon.
+        // Check in this order: an inode that has moved to the new zone is soon unlinked here.
         let has_gone =
             below_detached(&self.replica().state(), &[ino])? || self.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
         if has_gone { Err(Error::Stale) } else { Ok(()) }
@@ -387,7 +391,7 @@ impl Zone for RaftZone {
         }
         self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
         self.await_entries(interest)?;
-        // What another member has answered and nobody else knows.
+        // Another member may hold acknowledged but uncommitted changes under a delegation.
         self.desk.recall(&AccessSet::read(interest))
     }
 
@@ -412,7 +416,7 @@ impl Zone for RaftZone {
         if inos.is_empty() {
             let first = self.desk.propose(&Command::ReserveInos { count: INO_BLOCK })?.count;
             if first == 0 {
-                return Err(unclear("the answer was lost"));
+                return Err(unclear("the result was lost"));
             }
             *inos = first..first + INO_BLOCK;
         }
@@ -451,7 +455,7 @@ impl Zone for RaftZone {
     }
 }
 
-/// What a refusal tells to do.
+/// The leader that a refusal points to, if any.
 pub(super) fn next_leader(refusal: &Refusal) -> Option<super::log::entry::MemberId> {
     match refusal {
         Refusal::NotLeader(leader) => *leader,

@@ -1,4 +1,4 @@
-//! Many callers at once: drains in the way, exact caches, and the zone's own threads.
+//! Concurrency tests: flushes in progress, cache coherence, and the zone's background threads.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -47,7 +47,7 @@ fn reads_and_writes_go_on_during_a_drain() {
     std::thread::scope(|scope| {
         let drain = scope.spawn(|| zone.checkpoint());
         metastore.gate.await_visitor();
-        // The drain is at the gate; nobody else waits for it.
+        // The flush is blocked at the gate, and must not block anything else.
         for ino in 50..90 {
             zone.propose(&create(ino, &format!("file {ino}"))).unwrap();
         }
@@ -67,7 +67,7 @@ fn reads_and_writes_go_on_during_a_drain() {
         let before = zone.digest().unwrap();
         metastore.gate.open();
         drain.join().unwrap().unwrap();
-        assert_eq!(zone.digest().unwrap(), before, "a drain changed the state");
+        assert_eq!(zone.digest().unwrap(), before, "a flush changed the state");
     });
     let digest = zone.digest().unwrap();
     zone.checkpoint().unwrap();
@@ -75,8 +75,7 @@ fn reads_and_writes_go_on_during_a_drain() {
     assert_eq!(crate::digest(&*metastore.snapshot().unwrap()).unwrap(), digest);
 }
 
-/// A metastore that loses its older states at each commit, as one does that had to open its
-/// file anew, and waits at a gate after that.
+/// A metastore whose commits invalidate older read transactions, as reopening its file would, and then block at a gate.
 #[derive(Default)]
 struct Forgetful {
     store: MemoryMetastore,
@@ -95,7 +94,7 @@ impl Forgotten {
         self.commits.load(Ordering::SeqCst) != self.commit
     }
 
-    /// Shows two pairs of a lost state, then fails.
+    /// On an invalidated transaction, yields two pairs and then fails.
     fn scan(&self, scan: &dyn Fn(&mut Visitor<'_>) -> Result<()>, visit: &mut Visitor<'_>) -> Result<()> {
         if !self.is_lost() {
             return scan(visit);
@@ -144,7 +143,7 @@ impl Metastore for Forgetful {
     }
 }
 
-/// Between a drain's commit and the zone's next base, the base may be lost.
+/// The base transaction may become invalid between a flush's commit and the switch to the new base.
 #[test]
 fn reads_go_on_when_a_drain_costs_the_metastore_its_older_states() {
     let disk = SimDisk::new();
@@ -190,7 +189,7 @@ fn reads_go_on_when_a_drain_costs_the_metastore_its_older_states() {
     assert_eq!(zone.digest().unwrap(), before);
 }
 
-/// A metastore that does not come on holds writers up before memory is full, and no longer.
+/// A stalled metastore blocks writers before memory runs out, and only until it resumes.
 #[test]
 fn writers_wait_for_a_slow_drain() {
     const LIMIT: u64 = 20_000;
@@ -211,7 +210,7 @@ fn writers_wait_for_a_slow_drain() {
         while zone.stats().unwrap().pending_bytes < 3 * LIMIT && !writer.is_finished() {
             std::thread::yield_now();
         }
-        assert!(!writer.is_finished(), "nothing held the writer up");
+        assert!(!writer.is_finished(), "the writer was never stalled");
         assert!(zone.inode(Ino(2)).unwrap().is_some());
         metastore.gate.open();
         writer.join().unwrap();
@@ -219,8 +218,7 @@ fn writers_wait_for_a_slow_drain() {
     assert!(zone.inode(Ino(999)).unwrap().is_some());
 }
 
-/// A writer grows a file step by step; readers must never see it shrink, by whatever way they
-/// look, though the caches are tiny and drains run all the time.
+/// A writer grows files step by step. No read path may see one shrink, despite tiny caches and constant flushes.
 #[test]
 fn readers_never_see_an_older_state_than_before() {
     let disk = SimDisk::new();
@@ -280,7 +278,7 @@ fn readers_never_see_an_older_state_than_before() {
     });
 }
 
-/// Names come and go; a name that is acknowledged is found, one that is taken away is not.
+/// Names are created and removed concurrently. Lookups reflect every acknowledged change.
 #[test]
 fn lookups_are_exact_under_load() {
     let disk = SimDisk::new();
@@ -321,7 +319,7 @@ fn lookups_are_exact_under_load() {
     });
 }
 
-/// The whole of it as the daemon runs it: real files, all threads, several callers.
+/// Runs the zone as the daemon does: with real files, background threads and several callers.
 #[test]
 fn survives_a_crash_after_a_busy_time() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,11 +1,11 @@
-//! The kernel's suite of zones, on a local zone.
+//! Runs the kernel's zone conformance suite on a local zone.
 
 use nexus_kernel::conformance::zone::{Harness, run};
 use parking_lot::Mutex;
 
 use super::*;
 
-/// Zones with their disks; the latest is the one that the suite works on.
+/// The zone under test and its disk.
 struct OnDisk {
     config: ZoneConfig,
     disk: SimDisk,

@@ -1,4 +1,4 @@
-//! I1, I2 and I3: kills, torn tails and power cuts of a zone over a redb metastore.
+//! Crash tests of a zone on a redb metastore: kills, torn tails and power cuts (invariants I1, I2 and I3).
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use super::*;
 use crate::testing::wipe;
 
-/// States by digest, with the numbers of commands after which they were.
+/// Every state so far, by digest, with the command counts at which it occurred.
 #[derive(Default)]
 struct History {
     states: HashMap<u128, Vec<u64>>,
-    /// Commands that went through.
+    /// The number of successful commands.
     count: u64,
-    /// Of them, those before the last sync that returned.
+    /// How many of them preceded the last completed sync.
     synced: u64,
 }
 
@@ -25,7 +25,7 @@ impl History {
         self.states.entry(zone.digest().unwrap()).or_default().push(self.count);
     }
 
-    /// The latest moment at which the state was this.
+    /// The latest command count at which the state had this digest.
     fn find(&self, digest: u128) -> Option<u64> {
         self.states.get(&digest).and_then(|counts| counts.last()).copied()
     }
@@ -84,8 +84,7 @@ fn power_cuts_leave_a_prefix_whose_content_is_there() {
     }
 }
 
-/// Proposes. The state that this makes is noted first: the proposal may drain, and so sync,
-/// what it has just made.
+/// Proposes a command. The resulting state is recorded first, because the proposal may flush, and so sync, that state.
 fn propose_noting(zone: &LocalZone, command: &Command, history: &Mutex<History>) {
     let mut digest = None;
     zone.read(&mut |state| {

@@ -1,4 +1,4 @@
-//! Tests of the local zone; here what they share.
+//! Shared helpers and basic tests of the local zone.
 
 mod concurrency;
 mod conformance;
@@ -42,7 +42,7 @@ fn open_log(disk: &SimDisk, content: Arc<dyn ContentSync>) -> Result<Arc<Wal>> {
     Wal::open(Arc::new(disk.clone()), Path::new("/log"), content, log_config())
 }
 
-/// A redb metastore on the disk, made if there is none.
+/// Opens or creates a redb metastore on the disk.
 fn redb(disk: &SimDisk) -> Arc<dyn Metastore> {
     let options = RedbOptions { cache_bytes: 1 << 20, ..RedbOptions::default() };
     Arc::new(RedbMetastore::open_or_create(Arc::new(disk.clone()), Path::new("/meta.redb"), options).unwrap())
@@ -52,7 +52,7 @@ fn parts(log: Arc<Wal>, metastore: Arc<dyn Metastore>) -> ZoneParts {
     ZoneParts { zone: ZONE, log, metastore, clock: Arc::new(Ticks::default()) }
 }
 
-/// A zone and its content, all on one disk, made if there is none.
+/// Opens or creates a zone and its content store on one disk.
 fn on_disk(disk: &SimDisk, config: ZoneConfig) -> Result<(LocalZone, Arc<FileContent>)> {
     let content = FileContent::open(disk);
     let parts = parts(open_log(disk, content.clone())?, redb(disk));
@@ -92,12 +92,12 @@ fn write(ino: u64, offset: u64, piece: Piece) -> Command {
     }
 }
 
-/// Random commands on few names and files, so that they often meet.
+/// Generates random commands on few names and files, so that they often collide.
 struct Commands {
     random: Random,
     next_ino: u64,
     time: i64,
-    /// Parent, name and inode of some entries that were there when somebody looked.
+    /// The parent, name and inode of each entry at the last refresh.
     entries: Vec<(Ino, SmallBytes, Ino)>,
 }
 
@@ -110,7 +110,7 @@ impl Commands {
         self.random.below(bound)
     }
 
-    /// Looks what is there, so that most commands have something to work on.
+    /// Reloads the existing entries, so that most commands have a valid target.
     fn look(&mut self, zone: &dyn Zone) {
         self.entries.clear();
         let entries = &mut self.entries;
@@ -129,7 +129,7 @@ impl Commands {
         name(["a", "b", "c", "d", "e", "f", "a much longer name than fits inline in a key"][self.below(7) as usize])
     }
 
-    /// An entry, mostly one that is there.
+    /// A parent and name, usually of an existing entry.
     fn entry(&mut self) -> (Ino, SmallBytes) {
         let (any, which) = (self.below(5) == 0, self.random.next() as usize);
         match self.entries.get(which % self.entries.len().max(1)) {
@@ -151,7 +151,7 @@ impl Commands {
         self.below(8) * 4096 + if self.below(3) == 0 { self.below(4096) } else { 0 }
     }
 
-    /// The next command; content that it needs comes from `content`.
+    /// Generates the next command, writing any data that it needs to `content`.
     fn next(&mut self, content: &FileContent) -> Command {
         self.time += 1;
         let now = Timestamp { sec: self.time, nsec: 0 };
@@ -228,7 +228,7 @@ impl Commands {
     }
 }
 
-/// Every extent's bytes must be in the content, as long as their command was acknowledged.
+/// Asserts that every extent lies within the content file.
 fn assert_content_is_there(zone: &LocalZone, content_len: u64) {
     zone.read(&mut |state| {
         state.scan(Table::Extent, &[], &[0xff; 17], &mut |key, value| {
@@ -297,7 +297,7 @@ fn reading_only_changes_no_file() {
     }
     let digest = zone.digest().unwrap();
     let left = disk.fork();
-    // redb puts its own file in order when it is opened, so it is not looked at.
+    // redb repairs its own file on open, so compare only the WAL.
     let logs =
         || crate::testing::bytes_of(&left).into_iter().filter(|(path, _)| path.starts_with("/log")).collect::<Vec<_>>();
     let before = logs();

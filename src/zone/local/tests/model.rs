@@ -1,5 +1,5 @@
-//! Random commands on a local zone and on a zone without a log: answers, errors and states
-//! must be the same, whatever is drained, cached, closed or killed in between.
+//! Model-based tests: random commands must give the same results, errors and states on a local zone as on a zone
+//! without a WAL, across flushes, caching, restarts and kills.
 
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
@@ -27,7 +27,7 @@ fn digest_of(zone: &dyn Zone) -> u128 {
     digest
 }
 
-/// What reads answer, asked without and within a consistent read.
+/// Compares reads, both inside and outside a read transaction.
 fn assert_same_reads(zone: &LocalZone, model: &DirectZone, commands: &mut Commands) {
     for _ in 0..6 {
         let (ino, name) = commands.entry();
@@ -66,7 +66,7 @@ fn run(seed: u64, steps: u64, config: ZoneConfig) {
             0 => zone.checkpoint().unwrap(),
             1 => zone.sync().unwrap(),
             2 => {
-                // A kill: the next process finds what was written, synced or not.
+                // Simulates a kill: the next process sees all writes, synced or not.
                 disk = disk.fork();
                 (zone, content) = on_disk(&disk, config.clone()).unwrap();
             }
@@ -82,7 +82,7 @@ fn run(seed: u64, steps: u64, config: ZoneConfig) {
         }
     }
     assert_eq!(zone.digest().unwrap(), digest_of(&model), "seed {seed}");
-    assert!(applied > steps / 4, "too few commands went through: {applied} of {steps}");
+    assert!(applied > steps / 4, "too few commands succeeded: {applied} of {steps}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Full disks below the metastore, and bounded memory.
+//! Tests of full disks and of the bound on memory.
 
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::Error;
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
-/// A metastore whose commits fail when told to.
+/// A metastore whose commits can be made to fail.
 #[derive(Default)]
 pub struct Moody {
     store: MemoryMetastore,
@@ -50,13 +50,13 @@ fn a_full_metastore_refuses_growth_in_time_and_recovers() {
             Ok(_) => ino += 1,
             Err(error) => break error,
         }
-        assert!(ino < 10_000, "memory without bound");
+        assert!(ino < 10_000, "memory use is unbounded");
     };
     assert_eq!(refused, Error::NoSpace);
     let stats = zone.stats().unwrap();
     assert!(stats.pending_bytes > 2 * limit && stats.pending_bytes <= 3 * limit + 2000, "{stats:?}");
     for known in 2..ino {
-        assert!(zone.inode(Ino(known)).unwrap().is_some(), "reads go on");
+        assert!(zone.inode(Ino(known)).unwrap().is_some(), "reads still work");
     }
     assert_eq!(zone.inode(Ino(ino)).unwrap(), None, "a refused command changed something");
     zone.sync().unwrap();

@@ -1,5 +1,4 @@
-//! The newest state of a zone: changes in memory over a snapshot of the metastore, read as
-//! one.
+//! Merges the active memtable, the frozen memtable and the metastore into one readable state.
 
 use std::sync::Arc;
 
@@ -14,21 +13,21 @@ use super::base::Base;
 use super::caches::{Caches, Place};
 use super::memtable::{Change, MemTable};
 
-/// Everything that makes up the state. Changed by one command at a time, under a lock.
+/// The layers that make up the state. Modified under a lock, by one command at a time.
 pub struct View {
-    /// Newest changes.
+    /// The memtable that receives changes.
     pub active: MemTable,
-    /// Changes that are being drained into the metastore.
+    /// The memtable that is being flushed.
     pub frozen: Option<Arc<MemTable>>,
     base: Base,
-    /// No inode of this number or a higher one, nor anything of it, is in `base`.
+    /// `base` has no record of any inode with this number or a higher one.
     unborn: u64,
     usage: Usage,
     info: Option<ZoneInfo>,
 }
 
 impl View {
-    /// The state in `base`, with nothing on top.
+    /// Starts from `base`, with empty memtables.
     pub fn new(base: Base) -> Result<View> {
         let (usage, info) = (base.usage()?, base.zone_info()?);
         Ok(View { active: MemTable::default(), frozen: None, base, unborn: usage.next_ino.0, usage, info })
@@ -44,12 +43,12 @@ impl View {
         self.info
     }
 
-    /// The metastore's part.
+    /// The layer in the metastore.
     pub fn base(&self) -> &Base {
         &self.base
     }
 
-    /// Takes over what a command changes.
+    /// Applies the writes of an executed command.
     pub fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
         for (table, key, change) in applied.writes {
             match table {
@@ -72,8 +71,8 @@ impl View {
         Ok(())
     }
 
-    /// Whether nothing below the newest changes can have the key, so that a delete need not be
-    /// remembered: what comes and goes between two drains leaves nothing.
+    /// Whether no layer below the active memtable can have the key. Deleting it then needs no tombstone, so a file
+    /// created and deleted between two flushes leaves no trace.
     fn is_only_here(&self, table: Table, key: &[u8]) -> bool {
         self.is_unborn(table, key) && self.frozen.as_ref().is_none_or(|frozen| frozen.get(table, key).is_none())
     }
@@ -87,27 +86,26 @@ impl View {
         Ok(())
     }
 
-    /// Puts the newest changes aside to be drained. Nothing may be aside already.
+    /// Freezes the active memtable for a flush. There must be no frozen one.
     pub fn freeze(&mut self) {
         debug_assert!(self.frozen.is_none());
         self.frozen = Some(Arc::new(std::mem::take(&mut self.active)));
     }
 
-    /// Goes on with a base that holds what was put aside, which is handed back.
+    /// Switches to a base that includes the frozen memtable, and returns that memtable.
     pub fn rebase(&mut self, base: Base, base_usage: Usage) -> Option<Arc<MemTable>> {
         self.base = base;
         self.unborn = base_usage.next_ino.0;
         self.frozen.take()
     }
 
-    /// The change of a key in memory, if there is one.
+    /// The change to a key in either memtable, if there is one.
     pub fn pending(&self, table: Table, key: &[u8]) -> Option<&Change> {
         self.active.get(table, key).or_else(|| self.frozen.as_ref()?.get(table, key))
     }
 
-    /// Whether the key, and every greater key of its table, belongs to inodes that the base
-    /// can't have: they were made after it. Spares look-ups below, most of all in new
-    /// directories and files.
+    /// Whether this key, and every greater key of its table, belongs to an inode created after the base. This avoids
+    /// metastore lookups, above all for new directories and files.
     pub fn is_unborn(&self, table: Table, key: &[u8]) -> bool {
         let of_inode = match table {
             Table::Inode | Table::Dentry | Table::Extent | Table::Symlink | Table::Xattr | Table::Orphan => true,
@@ -117,7 +115,7 @@ impl View {
     }
 }
 
-/// Reads one state; whoever has it keeps changes away.
+/// A consistent reader of the state. Its borrow of the layers excludes changes.
 pub struct Reader<'a> {
     /// The state.
     pub view: &'a View,

@@ -1,4 +1,4 @@
-//! Reads of a view against a plain map.
+//! Compares reads of the layered state with a plain map.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -72,7 +72,7 @@ fn assert_agrees(view: &View, caches: &Caches, model: &Model, random: &mut Rando
     }
 }
 
-/// Changes come in, are put aside and drained; through all of it the view reads as the map.
+/// Changes are applied, frozen and flushed. At every step the layers read like the map.
 #[test]
 fn reads_as_a_plain_map_would() {
     for seed in 1..=20 {
@@ -80,7 +80,7 @@ fn reads_as_a_plain_map_would() {
         let mut random = Random(seed);
         let store = Arc::new(MemoryMetastore::new());
         let mut model = Model::new();
-        // What is said to be unborn changes with each drain, and is always true.
+        // The lowest inode number that the base lacks changes with each flush, and is always accurate.
         let mut usage = Usage { next_ino: Ino(0), ..Usage::default() };
         let (mut view, caches) = (View::new(Base::newest(store.clone()).unwrap()).unwrap(), Caches::new(0));
         let mut lsn = 0;

@@ -1,4 +1,4 @@
-//! [`Wal`]: opening, appending, group commit, closing.
+//! [`Wal`], the handle to a node's write-ahead log: opening, appending, syncing, replay and closing.
 
 mod space;
 
@@ -21,14 +21,14 @@ use super::scan::{ADVICE, Scan, Scanned, Truncation, scan, scan_damaged};
 use super::segment::{Records, read_file, segment_path, spare_path, unfinished_path};
 use super::writer::{ImagesUpTo, Writer};
 
-/// The write-ahead log of a node, for all its zones.
+/// The write-ahead log of a node, shared by all its zones.
 ///
-/// - Opening reads and changes nothing; the first change does what recovery has to do.
-/// - When [`Wal::append`] returns, the record survives SIGKILL of this process.
-/// - When [`Wal::sync_to`] returns, everything up to that LSN, with the content written
-///   before it, survives power loss. Callers that meet share one sync.
-/// - After a failed sync or an unclear write nothing more is taken: [`Error::Unavailable`].
-/// - Dropping the log without [`Wal::close`] is like a crash.
+/// - Opening modifies no WAL file. The first write completes recovery.
+/// - When [`Wal::append`] returns, the record survives a SIGKILL of this process.
+/// - When [`Wal::sync_to`] returns, all records up to that LSN, and the content written before them, survive a power
+///   loss. Concurrent callers share one sync.
+/// - After a failed sync, or a write with an unknown outcome, all writes fail with [`Error::Unavailable`].
+/// - Dropping the WAL without [`Wal::close`] is equivalent to a crash.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -37,60 +37,60 @@ pub struct Wal {
     pool: Arc<Pool>,
     state: Mutex<State>,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Held, before `state`, while full segments are read or given back. The oldest goes first: one that is missing
-    /// between others is taken for lost.
+    /// Held while full segments are read or released; taken before `state`. Segments are released oldest first, because
+    /// recovery treats a gap as corruption.
     full: Mutex<()>,
     rounds: GroupCommit,
     syncs: AtomicU64,
     image_bytes: AtomicU64,
-    /// Changed and read with `state` held. All records after this one are kept, beside what zones need.
+    /// All records after this LSN are retained, whatever the zones need. Changed with `state` held.
     kept_after: AtomicU64,
 }
 
-/// How content is made durable: for somebody who waits, or not.
+/// Syncs the content store, with either foreground or background priority.
 type SyncContent = fn(&dyn ContentSync) -> Result<()>;
 
-/// Where nothing is kept that no zone needs.
+/// The value of `kept_after` when only the records that zones need are retained.
 const NOTHING: u64 = u64::MAX;
 
 enum State {
-    /// Opened; nothing was changed yet.
+    /// Scanned, and not yet modified.
     Found(Box<Scan>),
-    /// Taking records.
+    /// Accepting records.
     Writing(Box<Writer>),
-    /// Closed in good order.
+    /// Closed cleanly.
     Closed,
 }
 
-/// Facts about the log.
+/// Statistics of the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WalStats {
     /// Last record.
     pub last: Lsn,
     /// Last record known to be durable.
     pub durable: Lsn,
-    /// Segments with records that are still needed.
+    /// The number of retained segments with records.
     pub segments: u64,
-    /// Bytes of all segment files, ready ones included.
+    /// The total size of all segment files, including spares.
     pub bytes: u64,
-    /// Syncs of the disk since it was opened.
+    /// The number of syncs since the WAL was opened.
     pub syncs: u64,
 }
 
 impl Wal {
-    /// Opens the log in the folder `dir`; a folder that is not there, or empty, is a new log.
-    /// Where recovery has to choose, content that `content` can't verify is taken as lost.
+    /// Opens the WAL in `dir`. A missing or empty directory is a new WAL. Recovery drops unsynced records from the
+    /// first one whose content fails verification by `content`.
     ///
-    /// [`Error::Corrupt`] where a record is damaged that was safely on disk.
+    /// Fails with [`Error::Corrupt`] if a record that had been synced is damaged.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, content: Arc<dyn ContentSync>, config: WalConfig) -> Result<Arc<Wal>> {
         config.check()?;
         let found = scan(&*disk, dir, &*content)?;
         Self::with_found(disk, dir, content, config, found)
     }
 
-    /// Opens the log of a node that has one zone, for a repair: where a record is damaged that was safely on disk,
-    /// the log ends, and answers what that loses. `has` is the last record that the zone's metastore has.
-    /// Changes nothing until the log is activated.
+    /// Opens the WAL of a node with a single zone for repair. If a synced record is damaged, the WAL ends there, and
+    /// the [`Truncation`] reports the loss. `checkpoint` is the last record that the zone's metastore includes. Nothing
+    /// is modified until the WAL is activated.
     pub fn open_damaged(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -148,7 +148,7 @@ impl Wal {
         self.rounds.durable()
     }
 
-    /// Facts for `status`.
+    /// Returns statistics for `status`.
     pub fn stats(&self) -> WalStats {
         let (last, segments) = match &*self.state.lock() {
             State::Found(scan) => (Lsn(scan.end.0 - 1), scan.segments.len() as u64),
@@ -160,12 +160,12 @@ impl Wal {
         WalStats { last, durable: self.durable(), segments, bytes: files * self.config.segment_bytes, syncs }
     }
 
-    /// Does what recovery has to do, so that the log takes records; once.
+    /// Completes recovery, so that the WAL accepts records. Idempotent.
     pub fn activate(&self) -> Result<()> {
         self.writing().map(drop)
     }
 
-    /// Rises by one each time the log is opened for writing, which this does.
+    /// Activates the WAL and returns its epoch, which increases each time the WAL is opened for writing.
     pub fn epoch(&self) -> Result<u32> {
         match &*self.writing()? {
             State::Writing(writer) => Ok(writer.epoch()),
@@ -173,8 +173,8 @@ impl Wal {
         }
     }
 
-    /// Adds a command of `zone` that was applied. `claim` tells whether it may use what is
-    /// kept back for commands that free space. [`Error::NoSpace`] adds nothing.
+    /// Appends an encoded command of `zone`. `class` says whether it may use the reserved space. On [`Error::NoSpace`],
+    /// nothing was appended.
     pub fn append(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
@@ -182,7 +182,7 @@ impl Wal {
         self.append_record(claim, zone, RecordKind::Command, payload)
     }
 
-    /// Adds a record of a replicated zone's log, as [`Wal::append`] adds commands.
+    /// Appends a record of a replicated zone's Raft log. Otherwise like [`Wal::append`].
     pub fn append_group(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
@@ -212,9 +212,11 @@ impl Wal {
         appended
     }
 
-    /// Makes everything up to `lsn` durable, with its content: a little content as images in
-    /// the log, more where it is. The order of content and log does not matter, since recovery
-    /// verifies the content of what is not known to be durable; the answer has to wait for both.
+    /// Makes all records up to `lsn` durable, with their content. A small amount of content is journaled in the WAL,
+    /// and a larger amount is synced in place.
+    ///
+    /// Content and WAL may reach the disk in either order, because recovery verifies the content of records not known
+    /// to be durable. The call waits for both.
     pub fn sync_to(&self, lsn: Lsn) -> Result<()> {
         self.sync_by(lsn, |content| content.sync())
     }
@@ -231,7 +233,7 @@ impl Wal {
         }
     }
 
-    /// Whether changes are still taken.
+    /// Fails if the WAL no longer accepts writes.
     pub fn check(&self) -> Result<()> {
         self.rounds.check().map_err(|error| refused(&error))
     }
@@ -245,7 +247,7 @@ impl Wal {
         let (work, settles) = {
             let mut state = self.writing()?;
             let State::Writing(writer) = &mut *state else { return Err(closed()) };
-            // No record comes between: what is imaged is the content of all records so far.
+            // The lock excludes new records, so the images cover the content of all records so far.
             let settles = if self.take_images(writer)? { None } else { Some(writer.images()) };
             (writer.sync_work(), settles)
         };
@@ -262,7 +264,7 @@ impl Wal {
         Ok(work.target)
     }
 
-    /// Copies content that is not durable into the log, if it is little.
+    /// Journals the unsynced content if it is small enough. Returns whether it did.
     fn take_images(&self, writer: &mut Writer) -> Result<bool> {
         if self.config.image_bytes == 0 || writer.unsettled_bytes() >= self.config.unsettled_bytes {
             return Ok(false);
@@ -279,8 +281,8 @@ impl Wal {
         }
     }
 
-    /// As [`Wal::sync_to`], but for when nobody waits: content is made durable where it
-    /// is, and who wants a sync meanwhile need not wait for that.
+    /// The background variant of [`Wal::sync_to`]. It syncs content in place, without blocking concurrent foreground
+    /// syncs on that.
     pub fn sync_behind(&self, lsn: Lsn) -> Result<()> {
         let images = match &*self.state.lock() {
             State::Writing(writer) if writer.unsettled_bytes() > 0 || lsn > self.durable() => writer.images(),
@@ -290,12 +292,13 @@ impl Wal {
         self.sync_by(lsn, |content| content.sync_behind())
     }
 
-    /// Whether a sync that nobody waits for may come later, as content that it would bring to this disk is leaving.
+    /// Whether a background sync may be postponed, because the content that it would write to this disk is being
+    /// uploaded.
     pub fn may_wait(&self) -> bool {
         self.content.is_leaving()
     }
 
-    /// Makes content durable where it is, so that the log need not keep these images.
+    /// Syncs content in place, so that the WAL no longer needs these images.
     fn settle(&self, images: ImagesUpTo, sync: SyncContent) -> Result<()> {
         sync(&*self.content).inspect_err(|error| self.poison(error))?;
         if let State::Writing(writer) = &mut *self.state.lock() {
@@ -313,13 +316,13 @@ impl Wal {
         self.settle(images, |content| content.sync())
     }
 
-    /// Bytes of content copied into the log since it was opened.
+    /// The bytes of content journaled since the WAL was opened.
     pub fn image_bytes(&self) -> u64 {
         self.image_bytes.load(Ordering::Relaxed)
     }
 
-    /// Writes down what is durable, if no record tells yet; for idle times. Damage to any
-    /// record before the mark is then told from a torn tail.
+    /// Appends a mark that records the durable LSN, unless a record already does. Meant for idle periods. Recovery can
+    /// then tell damage to earlier records from a torn tail.
     pub fn mark(&self) -> Result<()> {
         let wanted = match &*self.state.lock() {
             State::Writing(writer) => writer.wants_mark(self.durable()),
@@ -328,8 +331,8 @@ impl Wal {
         if wanted { self.append_record(SpaceClass::Reserved, NO_ZONE, RecordKind::Mark, &[]).map(drop) } else { Ok(()) }
     }
 
-    /// As [`Wal::sync_to`]; and no recovery will ask for the content of what is up to
-    /// `lsn` any more: a durable record tells that it was durable.
+    /// Syncs up to `lsn`, and durably records that fact, so that no future recovery verifies the content of those
+    /// records.
     pub fn settle_to(&self, lsn: Lsn) -> Result<()> {
         self.sync_to(lsn)?;
         let known_by = {
@@ -343,21 +346,21 @@ impl Wal {
         }
     }
 
-    /// Gives `visit` every command of `zone` after `after`, in order. [`Error::Corrupt`] if
-    /// some of them can't be there any more, or if the log ends before `after`.
+    /// Calls `visit` for each command of `zone` after `after`, in order. Fails with [`Error::Corrupt`] if some may be
+    /// missing, or if the WAL ends before `after`.
     pub fn replay(&self, zone: ZoneIndex, after: Lsn, visit: &mut dyn FnMut(Lsn, Command) -> Result<()>) -> Result<()> {
         let (segments, end) = self.segments()?;
         let dir = self.dir.display();
         if end <= after {
             return Err(Error::Corrupt(format!(
-                "the log in {dir} ends with record {}, though the metastore has everything up to record {after}: segments of the log are missing; {ADVICE}",
+                "the WAL in {dir} ends at record {}, but the metastore is at record {after}: WAL segments are missing; {ADVICE}",
                 end.0 - 1
             )));
         }
         let first = segments.first().map_or(end, |segment| segment.header.first);
         if first.0 > after.0 + 1 {
             return Err(Error::Corrupt(format!(
-                "the log in {dir} starts with record {first}, though the metastore only has everything up to record {after}: segments of the log are missing; {ADVICE}"
+                "the WAL in {dir} starts at record {first}, but the metastore is only at record {after}: WAL segments are missing; {ADVICE}"
             )));
         }
         self.visit(zone, RecordKind::Command, after, &mut |lsn, payload| visit(lsn, Command::decode(payload)?))
@@ -392,7 +395,7 @@ impl Wal {
             if records.next_lsn() != *end {
                 let lsn = records.next_lsn();
                 return Err(Error::Corrupt(format!(
-                    "log segment {}: record {lsn} has become unreadable; {ADVICE}",
+                    "WAL segment {}: record {lsn} has become unreadable; {ADVICE}",
                     path.display()
                 )));
             }
@@ -400,18 +403,18 @@ impl Wal {
         Ok(())
     }
 
-    /// Gives `visit` every record of a replicated zone's log that is still there, in order.
+    /// Calls `visit` for each retained record of a replicated zone's Raft log, in order.
     pub fn replay_group(&self, zone: ZoneIndex, visit: &mut dyn FnMut(Lsn, &[u8]) -> Result<()>) -> Result<()> {
         self.visit(zone, RecordKind::Group, Lsn(0), visit)
     }
 
-    /// Makes everything durable and says so in the log, which takes nothing more.
+    /// Syncs everything, records a clean shutdown, and rejects further writes.
     pub fn close(&self) -> Result<()> {
         if matches!(&*self.state.lock(), State::Writing(_)) {
             self.sync()?;
             self.settle_all()?;
             match self.append_record(SpaceClass::Reserved, NO_ZONE, RecordKind::Clean, &[]) {
-                // Everything is durable. Without the record, the next start recovers as after a crash.
+                // Everything is durable. Without the record, the next start merely runs crash recovery.
                 Err(Error::NoSpace | Error::QuotaExceeded) => {}
                 appended => appended.and_then(|_| self.sync())?,
             }
@@ -426,7 +429,7 @@ impl Wal {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that makes log segments has panicked");
+            tracing::error!("the WAL preallocation thread has panicked");
         }
     }
 
@@ -436,10 +439,10 @@ impl Wal {
     }
 
     fn complain(&self, error: &Error) {
-        tracing::error!("the log in {} can't go on: {error}; no more changes are taken", self.dir.display());
+        tracing::error!("the WAL in {} has failed: {error}; all further changes are rejected", self.dir.display());
     }
 
-    /// The state, ready for records.
+    /// Locks the state, first completing recovery if necessary.
     fn writing(&self) -> Result<MutexGuard<'_, State>> {
         self.check()?;
         let mut state = self.state.lock();
@@ -455,7 +458,7 @@ impl Wal {
         Ok(state)
     }
 
-    /// What a crash left is made durable, and what it left over is put away.
+    /// Syncs the records that survived a crash, removes leftover files, and starts a new epoch.
     fn recover(&self, found: &Scan) -> Result<Writer> {
         self.disk.create_dir_all(&self.dir)?;
         let tail = found.segments.iter().filter(|segment| segment.end.0 > found.durable.0 + 1);
@@ -491,10 +494,10 @@ impl Drop for Wal {
 
 fn refused(error: &Error) -> Error {
     Error::Unavailable(format!(
-        "no changes are taken, because the log failed: {error}; check the disk, then mount again"
+        "changes are rejected because the WAL failed: {error}; check the disk, then mount again"
     ))
 }
 
 fn closed() -> Error {
-    Error::Unavailable("the log is closed".into())
+    Error::Unavailable("the WAL is closed".into())
 }

@@ -1,4 +1,4 @@
-//! What the log keeps, and giving segments back that nobody needs any more.
+//! WAL retention: which segments are kept, and how the others are recycled.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -15,7 +15,8 @@ use crate::wal::scan::Scanned;
 use crate::wal::segment::{FileRole, read_file, segment_path, spare_path};
 
 impl Wal {
-    /// The first record of a log that nobody has open, by the header of its first segment; `None` where that can't be read.
+    /// Reads the first LSN of an unopened WAL from its first segment header. Returns `None` if there is no valid
+    /// header.
     pub fn first_of(disk: &dyn Disk, dir: &Path) -> Result<Option<Lsn>> {
         let names = match disk.list(dir) {
             Err(Error::NotFound) => return Ok(None),
@@ -32,26 +33,26 @@ impl Wal {
         }
     }
 
-    /// First record that is still there, or the next one.
+    /// The first retained LSN, or the next LSN if the WAL is empty.
     pub fn first(&self) -> Result<Lsn> {
         let (segments, end) = self.segments()?;
         Ok(segments.first().map_or(end, |segment| segment.header.first))
     }
 
-    /// Keeps all records after this one from now on, whatever the zones' metastores have, for somebody who has an older
-    /// state; with `None`, nothing but what zones need. On a full disk the log does so by itself. What that frees is
-    /// given back at the next checkpoint, or by [`Wal::trim`].
+    /// Retains all records after `lsn`, regardless of checkpoints, so that an older copy of the state can be rolled
+    /// forward. `None` ends this extra retention, as does a full disk. Segments are then released at the next
+    /// checkpoint or by [`Wal::trim`].
     pub fn keep_after(&self, lsn: Option<Lsn>) {
         let _state = self.state.lock();
         self.kept_after.store(lsn.map_or(NOTHING, |lsn| lsn.0), Ordering::Relaxed);
     }
 
-    /// Whether records are kept that no zone needs ([`Wal::keep_after`]).
+    /// Whether extra retention ([`Wal::keep_after`]) is in effect.
     pub fn keeps_more(&self) -> bool {
         self.kept_after.load(Ordering::Relaxed) != NOTHING
     }
 
-    /// Full segments that no zone needs any more.
+    /// The number of retained full segments that no zone needs.
     pub fn kept_segments(&self) -> u64 {
         match &*self.state.lock() {
             State::Writing(writer) => writer.covered_segments(self.durable()),
@@ -59,7 +60,7 @@ impl Wal {
         }
     }
 
-    /// Whether there are segments beside the one that takes records.
+    /// Whether any full segment is retained.
     pub fn keeps_segments(&self) -> bool {
         match &*self.state.lock() {
             State::Writing(writer) => writer.full_segments() > 0,
@@ -67,7 +68,7 @@ impl Wal {
         }
     }
 
-    /// Full segments that a zone still needs.
+    /// The number of full segments that a zone still needs.
     pub fn held_back_by(&self, zone: ZoneIndex) -> u64 {
         match &*self.state.lock() {
             State::Writing(writer) => writer.held_back_by(zone),
@@ -75,8 +76,8 @@ impl Wal {
         }
     }
 
-    /// Tells that the metastore of `zone` has everything up to `checkpoint`, durably. Segments
-    /// that nobody needs any more are used again, or removed.
+    /// Records that the metastore of `zone` durably includes everything up to `checkpoint`. Segments that are no longer
+    /// needed are recycled or deleted.
     pub fn checkpointed(&self, zone: ZoneIndex, checkpoint: Lsn) -> Result<()> {
         match &mut *self.writing()? {
             State::Writing(writer) => writer.checkpointed(zone, checkpoint),
@@ -85,7 +86,7 @@ impl Wal {
         self.trim()
     }
 
-    /// Gives segments back that nobody needs any more.
+    /// Recycles or deletes the segments that are no longer needed.
     pub fn trim(&self) -> Result<()> {
         let unkept = || self.durable().min(Lsn(self.kept_after.load(Ordering::Relaxed)));
         let waits = match &*self.writing()? {
@@ -107,7 +108,7 @@ impl Wal {
         recycled
     }
 
-    /// Frees all the disk space that the log can do without: records that no zone needs, and surplus spare segments.
+    /// Frees all the disk space that the WAL can do without: records that no zone needs, and surplus spare segments.
     pub fn shrink(&self) -> Result<()> {
         if self.kept_segments() > 0 {
             self.keep_after(None);
@@ -116,7 +117,7 @@ impl Wal {
         self.pool.shrink()
     }
 
-    /// Zones that the log may be kept for.
+    /// The zones that may pin segments.
     pub fn zones(&self) -> Vec<ZoneIndex> {
         match &*self.state.lock() {
             State::Found(scan) => scan.zones.iter().copied().collect(),
@@ -125,8 +126,8 @@ impl Wal {
         }
     }
 
-    /// Forgets a zone that is no more: its records hold nothing back. To be said again after each opening, as long as there
-    /// are any.
+    /// Stops retaining records for a deleted zone. Must be repeated after each open for as long as the WAL has records
+    /// of that zone.
     pub fn forget(&self, zone: ZoneIndex) -> Result<()> {
         let mut state = self.writing()?;
         if let State::Writing(writer) = &mut *state {
@@ -135,16 +136,16 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes spares of the segments of this opening, `epoch`. Those of earlier ones go: they
-    /// were read whole, and so are in memory in pieces too large to be written in place. After an
-    /// error, `covered` has those that are still there.
+    /// Turns segments of the current `epoch` into spares. Older segments are deleted: recovery read them whole, so
+    /// Linux caches them in folios too large for small in-place writes. After an error, `covered` holds the segments
+    /// that remain.
     fn recycle(&self, covered: &mut VecDeque<Scanned>, epoch: u32) -> Result<()> {
         if covered.is_empty() {
             return Ok(());
         }
         let mut renamed = Vec::new();
         let given = self.give_back(covered, epoch, &mut renamed);
-        // Before one of them takes records again, or its old name could come back with them.
+        // Sync the renames before any spare is reused, or a crash could bring back an old name with new records.
         self.disk.sync_dir(&self.dir)?;
         for serial in renamed {
             self.pool.add(Spare { serial, file: self.disk.open_in_place(&spare_path(&self.dir, serial))? });
@@ -152,7 +153,7 @@ impl Wal {
         given
     }
 
-    /// Takes segments out of the log, the oldest first; answers the serials of those that are spares now.
+    /// Renames or deletes segments, oldest first, and adds the serials of the new spares to `renamed`.
     fn give_back(&self, covered: &mut VecDeque<Scanned>, epoch: u32, renamed: &mut Vec<u64>) -> Result<()> {
         let room = self.config.max_spares.saturating_sub(self.pool.len());
         while let Some(Scanned { header, .. }) = covered.front() {

@@ -1,5 +1,5 @@
-//! Tests of images: little content is synced with the log alone, comes back from it after a
-//! power cut, and is durable in its own file before the log lets go of it.
+//! Tests of data journaling: small writes are synced through the WAL alone, are restored from it after a power cut, and
+//! are durable in place before the WAL releases them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,12 +35,12 @@ fn config() -> WalConfig {
     }
 }
 
-/// A log with its content, on one disk.
+/// A WAL and its content store, on one disk.
 struct Subject {
     disk: SimDisk,
     content: Arc<FileContent>,
     log: Arc<Wal>,
-    /// Paths that were synced since somebody looked.
+    /// The paths synced since the last check.
     synced: Arc<Mutex<Vec<PathBuf>>>,
 }
 
@@ -60,7 +60,7 @@ impl Subject {
         (self.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()).unwrap(), piece)
     }
 
-    /// Files of content and of the log that were synced since the last call.
+    /// How many content files and WAL files were synced since the last call.
     fn synced(&self) -> (usize, usize) {
         let synced = std::mem::take(&mut *self.synced.lock());
         let is_log = |path: &&PathBuf| path.starts_with(dir());
@@ -118,8 +118,8 @@ fn a_sync_of_little_content_is_one_sync_of_the_log_and_one_of_nothing_is_none() 
     assert_eq!((subject.synced(), subject.log.last()), ((0, 0), last), "nothing is new");
     subject.log.append(ZONE, SpaceClass::Normal, b"no content").unwrap();
     subject.log.sync().unwrap();
-    assert_eq!((subject.synced(), subject.log.last()), ((0, 1), Lsn(last.0 + 1)), "no range is imaged twice");
-    // Too much for the log.
+    assert_eq!((subject.synced(), subject.log.last()), ((0, 1), Lsn(last.0 + 1)), "no range is journaled twice");
+    // Too large to be journaled.
     subject.write(&data(&mut random, IMAGE_BYTES + 1));
     subject.log.sync().unwrap();
     assert_eq!(subject.synced(), (1, 1));
@@ -142,18 +142,17 @@ fn content_comes_back_from_its_images() {
         for cut in 0..4 {
             let left = subject.disk.power_cut(round * 10 + cut);
             let found = Subject::open(&left);
-            // Once recovered, it needs no log any more, whatever happens next.
+            // After recovery the content is durable without the WAL, even across another power cut.
             let found = [found.content, FileContent::open(&left.power_cut(cut))];
             for (piece, content) in pieces[..synced].iter().flat_map(|piece| found.iter().map(move |c| (piece, c))) {
                 assert!(content.verify(piece).unwrap(), "round {round}, cut {cut}: {piece:?}");
             }
         }
     }
-    assert!(subject.content.given.load(std::sync::atomic::Ordering::Relaxed) > 10_000, "hardly any image was made");
+    assert!(subject.content.given.load(std::sync::atomic::Ordering::Relaxed) > 10_000, "too little data was journaled");
 }
 
-/// The state that a checkpoint has is not in the log any more: its content must be durable
-/// before the segments with its images go.
+/// Checkpointed records leave the WAL, so their content must be durable in place before its images are released.
 #[test]
 fn no_image_goes_before_its_content_is_durable() {
     let subject = Subject::open(&SimDisk::new());
@@ -184,7 +183,7 @@ fn no_image_goes_before_its_content_is_durable() {
                 assert!(found.content.verify(piece).unwrap(), "round {round}, cut at {point:?}: {piece:?}");
             }
         }
-        assert!(before < 100, "round {round}: images are never given back");
+        assert!(before < 100, "round {round}: images are never released");
     }
     assert!(subject.log.stats().segments <= 2, "{:?}", subject.log.stats());
 }
@@ -201,7 +200,7 @@ fn many_images_are_settled_by_a_sync() {
         content += synced.0;
         log += synced.1;
     }
-    // One for every ten or so.
+    // About one content sync per ten writes.
     let most = 100 * 500 / UNSETTLED_BYTES as usize;
     assert!((5..=most).contains(&content), "{content} syncs of content");
     assert!(log >= 100);
@@ -211,8 +210,7 @@ fn many_images_are_settled_by_a_sync() {
     assert_eq!(subject.synced(), (0, 0), "all is settled");
 }
 
-/// After a crash, places that no record tells of are given away anew. An older image of one
-/// must not come back over what is there then.
+/// After a crash, space that no record refers to is reused. An old image must not overwrite the new data there.
 #[test]
 fn images_of_earlier_openings_do_not_come_back() {
     let disk = SimDisk::new();
@@ -247,7 +245,7 @@ fn a_closed_log_needs_no_images() {
     assert!(content.verify(&piece).unwrap(), "without the log");
     let before = bytes_of(&left);
     Wal::open(Arc::new(left.clone()), dir(), content, config()).unwrap();
-    assert!(bytes_of(&left) == before, "an image was put back");
+    assert!(bytes_of(&left) == before, "an image was restored");
 }
 
 #[test]
@@ -277,7 +275,7 @@ fn a_damaged_image_is_refused_below_the_mark_and_cut_above_it() {
     }
     let torn = subject.disk.fork();
     wipe(&torn, &last.0, last.1 + 40, 100);
-    assert_eq!(open(&torn), Ok(Lsn(last.2.lsn.0 - 1)), "its command stays, as its content is there");
+    assert_eq!(open(&torn), Ok(Lsn(last.2.lsn.0 - 1)), "the command survives because its content is present");
 }
 
 #[test]
@@ -304,8 +302,8 @@ fn where_the_log_has_no_room_content_is_synced_where_it_is() {
     assert!(pieces.iter().all(|piece| found.content.verify(piece).unwrap()));
 }
 
-/// Programs may store what looks like records, such as a copy of another volume's log. Where
-/// the log is torn, they are no evidence of what was durable.
+/// File data may look like WAL records, for example a copy of another volume's WAL. After a torn write, it must not
+/// count as evidence of what was durable.
 #[test]
 fn content_is_never_taken_for_records() {
     for offset in 0..9 {

@@ -1,4 +1,4 @@
-//! Tests of the log on a simulated disk: kills, power cuts, damage, full disks.
+//! Tests of the WAL on a simulated disk: kills, power cuts, corruption and full disks.
 
 mod journaled_data;
 mod power;
@@ -70,7 +70,7 @@ fn expected(lsns: impl IntoIterator<Item = u64>) -> Vec<(u64, Command)> {
     lsns.into_iter().map(|lsn| (lsn, command(lsn))).collect()
 }
 
-/// Path, offset and bytes of every record, in order.
+/// Path, offset and header of every record, in order.
 fn records(disk: &SimDisk) -> Vec<(PathBuf, u64, RecordHeader)> {
     let mut found = Vec::new();
     for (path, len) in disk.files().into_iter().filter(|(path, _)| path.extension().is_some_and(|e| e == "log")) {
@@ -129,7 +129,7 @@ fn a_torn_tail_is_cut_at_every_byte() {
         wipe(&torn, &path, offset + cut, meaning - cut);
         let log = open(&torn).unwrap();
         assert_eq!(log.last(), Lsn(7), "cut at {cut}");
-        // The log goes on behind the cut, and what was cut off never comes back.
+        // The WAL continues after the truncation, and truncated records never reappear.
         append(&log, 8).unwrap();
         append(&log, 9).unwrap();
         let log = open(&torn.fork()).unwrap();
@@ -188,7 +188,7 @@ fn damaged_headers_are_told_from_torn_ones() {
     append_all(&log, 31..=60);
     let mut firsts: Vec<(PathBuf, u64)> = records(&disk).into_iter().map(|(path, _, r)| (path, r.lsn.0)).collect();
     firsts.dedup_by(|later, earlier| later.0 == earlier.0);
-    assert!(firsts.iter().any(|(_, first)| *first > 31), "no segment lies above the watermark");
+    assert!(firsts.iter().any(|(_, first)| *first > 31), "no segment is above the watermark");
     for (path, first) in firsts {
         for byte in [0, 9, 20, 30, 45, 50, 61] {
             let bad = disk.fork();
@@ -250,13 +250,13 @@ fn a_repair_cuts_a_damaged_log_and_it_goes_on() {
     log.close().unwrap();
     assert_eq!(open_damaged(&disk, 40).1, None);
     for (path, offset, record) in &records(&disk)[..40] {
-        // What the metastore has: everything, or half of it.
+        // The metastore includes either all records or half of them.
         for has in [40, 20] {
             let bad = disk.fork();
             bad.damage(path, offset + 9, 1).unwrap();
             let before = bytes_of(&bad);
             let (log, cut) = open_damaged(&bad, has);
-            assert!(bytes_of(&bad) == before, "it was only looked at");
+            assert!(bytes_of(&bad) == before, "opening modified the WAL");
             let left = has.max(record.lsn.0 - 1);
             assert_eq!((log.last().0, cut.unwrap().changes), (left, Some(40 - left)), "record {}", record.lsn);
             append(&log, left + 1).unwrap();
@@ -338,7 +338,7 @@ fn covered_segments_are_used_again_and_their_records_never_pass() {
         assert_eq!(replay(&log, ZONE, next - 5).unwrap(), expected(next - 4..next), "round {round}");
     }
     let first = records(&disk).first().unwrap().2.lsn.0;
-    assert!(first > 300, "no segment was used again");
+    assert!(first > 300, "no segment was recycled");
     assert!(matches!(replay(&log, ZONE, first - 2), Err(Error::Corrupt(text)) if text.contains("missing")));
 }
 
@@ -387,7 +387,7 @@ fn a_full_disk_refuses_what_takes_space_and_lets_through_what_frees_it() {
         more += 1;
         assert!(more < 100, "the reserve never ends");
     }
-    // A checkpoint gives segments back, so it ends a shortage too.
+    // A checkpoint recycles segments, so it also ends the shortage.
     let full = open(&disk.fork()).unwrap();
     drop(full);
     log.sync().unwrap();
@@ -472,14 +472,14 @@ fn content_that_is_not_there_cuts_the_log() {
     for missing in 0..30 {
         let copy = disk.fork();
         let log = Wal::open(Arc::new(copy.clone()), dir(), Arc::new(Missing(missing * 10)), config()).unwrap();
-        // What is known to be durable needs no proof.
+        // Records known to be durable are not verified.
         let expected = if missing < 10 { 30 } else { missing };
         assert_eq!(log.last(), Lsn(expected), "missing {missing}");
         let next = log.append(ZONE, SpaceClass::Normal, &command(1).encode().unwrap()).unwrap();
         assert_eq!(next, Lsn(expected + 1));
         let log = Wal::open(Arc::new(copy.fork()), dir(), Arc::new(Missing(u64::MAX)), config()).unwrap();
         assert_eq!(log.last(), next);
-        assert_eq!(replay(&log, ZONE, expected).unwrap(), [(next.0, command(1))], "what was cut off has come back");
+        assert_eq!(replay(&log, ZONE, expected).unwrap(), [(next.0, command(1))], "truncated records have reappeared");
     }
 }
 
@@ -509,7 +509,7 @@ fn what_is_settled_needs_no_proof() {
     for round in 0..5 {
         let lsn = log.append(ZONE, SpaceClass::Normal, &write.encode().unwrap()).unwrap();
         log.sync().unwrap();
-        assert!(found(&disk.fork()) < lsn, "only the sync told, and nobody remembers it");
+        assert!(found(&disk.fork()) < lsn, "no record says that the sync happened");
         log.settle_to(lsn).unwrap();
         for cut in 0..10 {
             assert!(found(&disk.power_cut(cut)) >= lsn, "round {round}");
@@ -550,7 +550,7 @@ fn works_on_a_real_disk_with_a_thread() {
         assert_eq!(found, (0..2000).map(command).collect::<Vec<_>>());
     }
     log.close().unwrap();
-    assert_eq!(open().last(), Lsn(8000), "what was only read is not changed");
+    assert_eq!(open().last(), Lsn(8000), "a WAL that was only read is unchanged");
     let log = open();
     log.activate().unwrap();
     log.close().unwrap();

@@ -1,9 +1,9 @@
-//! What the log has after the power was cut, at every sync of a long run.
+//! Tests of the WAL's state after a power cut at every sync of a long run.
 
 use super::*;
 
-/// A long run with random syncs, checkpoints and openings; at every sync point the power is
-/// cut, and what is found must be a prefix with all that was synced.
+/// A long run with random syncs, checkpoints and reopens. A power cut at any sync point must leave a prefix that
+/// includes everything synced.
 #[test]
 fn power_cuts_leave_a_prefix_with_all_that_was_synced() {
     for seed in 1..=3 {
@@ -25,7 +25,7 @@ fn power_cuts_leave_a_prefix_with_all_that_was_synced() {
                 );
                 let end = log.last().0;
                 assert_eq!(replay(&log, ZONE, checkpoint).unwrap(), expected(checkpoint + 1..end + 1));
-                // And it goes on from there, also after one more cut.
+                // The recovered WAL accepts records and survives another power cut.
                 append_all(&log, end + 1..end + 4);
                 log.sync().unwrap();
                 let log = open(&left.power_cut(cut)).unwrap();

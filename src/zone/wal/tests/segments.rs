@@ -1,9 +1,8 @@
-//! Segments that are taken into use or given back while something fails, or somebody reads.
+//! Tests of taking and releasing segments during failures and concurrent reads.
 
 use super::*;
 
-/// A segment that can't be given back stays the oldest one: were a later one gone before it, the log would be refused
-/// for that.
+/// If a segment cannot be released, no later one is: the gap would make the WAL look corrupt.
 #[test]
 fn segments_are_given_back_in_order_whatever_fails() {
     let mut failed = 0;
@@ -20,7 +19,7 @@ fn segments_are_given_back_in_order_whatever_fails() {
         log.checkpointed(ZONE, Lsn(150)).unwrap();
         let found = open(&disk.fork()).unwrap_or_else(|error| panic!("failed at operation {operation}: {error}"));
         assert_eq!(replay(&found, ZONE, 150).unwrap(), expected(151..=200), "failed at operation {operation}");
-        assert!(records(&disk)[0].2.lsn.0 > 100, "what could not be given back was forgotten");
+        assert!(records(&disk)[0].2.lsn.0 > 100, "a segment whose release failed was never retried");
     }
     assert!(failed > 3, "only {failed} failures");
 }
@@ -31,7 +30,7 @@ fn what_is_read_is_not_given_back_meanwhile() {
     let log = open(&disk).unwrap();
     append(&log, 1).unwrap();
     std::thread::scope(|scope| {
-        // As who opens the log of a new zone does.
+        // This is what opening a new zone's Raft log does.
         let reader = scope.spawn(|| (0..300).try_for_each(|_| log.replay_group(ZoneIndex(9), &mut |_, _| Ok(()))));
         let mut next = 2;
         while !reader.is_finished() {
@@ -44,7 +43,7 @@ fn what_is_read_is_not_given_back_meanwhile() {
     });
 }
 
-/// What a full disk has left for commands that free space is not lost with one that fails.
+/// A failed append must not lose the spare that is reserved for commands that free space.
 #[test]
 fn a_segment_that_could_not_be_taken_into_use_is_kept_for_the_next_try() {
     let taken = |operation: u64| {
@@ -103,7 +102,7 @@ fn what_is_kept_for_a_copy_is_there_until_the_next_one_or_until_the_disk_is_full
     disk.set_capacity(Some(disk.used_bytes()));
     let kept = log.kept_segments();
     while log.keeps_more() {
-        assert_eq!(append(&log, next), Ok(Lsn(next)), "refused though {kept} segments are there that nobody needs");
+        assert_eq!(append(&log, next), Ok(Lsn(next)), "rejected although {kept} unneeded segments are retained");
         next += 1;
     }
     assert!(kept > 1 && log.kept_segments() == 0 && replay(&log, ZONE, copied).is_err());

@@ -1,9 +1,9 @@
-//! What a copy that was broken off leaves of a record.
+//! Tests of torn and unsynced records.
 
 use super::*;
 
-/// A process that dies within a copy into a mapped segment may leave any part of a record:
-/// its front, its end, both without the middle; around it whatever was there before.
+/// A process that dies while copying a record into a mapped segment may leave any part of it: the start, the end, or
+/// both without the middle. The rest keeps its previous bytes.
 #[test]
 fn a_last_record_of_which_any_part_is_missing_is_cut() {
     for left_over in [0x00, 0xa5] {
@@ -31,8 +31,8 @@ fn a_last_record_of_which_any_part_is_missing_is_cut() {
     }
 }
 
-/// Linux shows what a failed sync did not bring to the medium as if it were there. Were it believed, the log would be
-/// refused after the next loss of power.
+/// After a failed sync, Linux's page cache still shows the unwritten data. If recovery trusted it, the WAL would look
+/// corrupt after the next power cut.
 #[test]
 fn records_whose_sync_has_failed_are_cut() {
     let disk = SimDisk::new();

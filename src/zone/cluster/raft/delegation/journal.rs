@@ -1,20 +1,23 @@
-//! [`Journal`]: what a member has answered by itself and the others may not have, where it outlives the process. It
-//! is written, not synced: what has to outlive a power cut is with the others before it counts as synced. What such a cut
-//! leaves of it is told by numbers and checksums, so that what is done again is without a gap.
+//! The intent journal: lets changes acknowledged under a delegation survive the process until they commit.
 //!
-//! Two files take turns: one has the commands that are on their way, the other those that came since. Each record:
+//! The journal is written but never synced: a change that must survive a power cut is committed before its fsync
+//! returns. After a power cut, sequence numbers and checksums show what is intact, so that replay never skips a
+//! command.
 //!
-//! | bytes | |
+//! Two files, `answered.0` and `answered.1`, alternate. One holds the round in flight, and the other the commands
+//! acknowledged since. Each record has this layout, with little-endian integers:
+//!
+//! | Bytes | Field |
 //! |---|---|
-//! | 4 | CRC-32C of the rest, little-endian as all that follows |
+//! | 4 | CRC-32C of the rest of the record |
 //! | 4 | length of the command |
 //! | 8 | session of the process |
-//! | 8 | round: commands of one round are proposed together |
-//! | 8 | number within the round, from 0 |
-//! | 8 | how many commands the round before had |
+//! | 8 | round; the commands of one round are proposed together |
+//! | 8 | sequence number within the round, from 0 |
+//! | 8 | number of commands in the previous round |
 //! | | encoded command |
 //!
-//! A file is written from its start for each round, so the first record that does not continue a round ends it.
+//! Each round overwrites its file from the start, so the round ends at the first record that does not continue it.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -25,29 +28,29 @@ use nexus_kernel::{Command, Error, Result};
 const NAMES: [&str; 2] = ["answered.0", "answered.1"];
 const HEAD: usize = 40;
 
-/// Commands of one round that an earlier process has answered.
+/// One round of commands that an earlier process acknowledged.
 #[derive(Debug)]
 pub struct Kept {
-    /// Its session.
+    /// That process's session.
     pub session: u64,
-    /// The round.
+    /// The round number.
     pub round: u64,
-    /// How many commands the one before had.
+    /// The number of commands in the previous round.
     pub before: u64,
-    /// In the order of their answers.
+    /// The commands, in the order in which they were acknowledged.
     pub commands: Vec<Command>,
 }
 
 impl Kept {
-    /// The round behind one of a session, of which so many commands were done, if that is known. After a power cut something
-    /// may be missing: nothing behind that is done.
+    /// Finds the round that follows `round` in `session`. `done` is how many commands of `round` were replayed, if
+    /// known. If a power cut lost some of them, no later round may be replayed.
     pub fn next(left: &[Kept], (session, round): (u64, u64), done: Option<u64>) -> Option<&Kept> {
         let next = left.iter().find(|kept| kept.session == session && kept.round == round + 1);
         next.filter(|next| done.is_none_or(|done| done == next.before))
     }
 }
 
-/// Where answered commands are kept.
+/// The writing side of the intent journal.
 pub struct Journal {
     dir: PathBuf,
     files: [File; 2],
@@ -59,11 +62,11 @@ pub struct Journal {
 }
 
 fn failed(dir: &Path) -> impl Fn(std::io::Error) -> Error {
-    move |error| Error::from_io(format_args!("keep what was answered in {}", dir.display()), &error)
+    move |error| Error::from_io(format_args!("access the intent journal in {}", dir.display()), &error)
 }
 
 impl Journal {
-    /// In a folder, for a process with this session.
+    /// Opens the journal in `dir` for the process with this session.
     pub fn open(dir: &Path, session: u64) -> Result<Journal> {
         let open = |name| {
             let mut options = OpenOptions::new();
@@ -79,12 +82,12 @@ impl Journal {
         if self.round.is_multiple_of(2) { even } else { odd }
     }
 
-    /// What is added next belongs to this round, which is one later than the last.
+    /// Starts the next round.
     pub fn begin(&mut self, round: u64) {
         (self.round, self.before, self.count, self.at) = (round, self.count, 0, 0);
     }
 
-    /// Adds a command.
+    /// Appends an encoded command to the current round.
     pub fn add(&mut self, command: &[u8]) -> Result<()> {
         let len = u32::try_from(command.len()).map_err(|_| Error::Invalid)?;
         let mut record = Vec::with_capacity(HEAD + command.len());
@@ -101,12 +104,12 @@ impl Journal {
         Ok(())
     }
 
-    /// Everything is with the others.
+    /// Empties the journal, once all its commands are committed.
     pub fn clear(&mut self) -> Result<()> {
         self.files.iter().try_for_each(|file| file.set_len(0)).map_err(failed(&self.dir))
     }
 
-    /// What an earlier process has left in a folder, in the order of rounds.
+    /// Reads the rounds that an earlier process left in `dir`, oldest first.
     pub fn left_in(dir: &Path) -> Result<Vec<Kept>> {
         let mut found = Vec::new();
         for name in NAMES {
@@ -121,7 +124,7 @@ impl Journal {
     }
 }
 
-/// The round that a file begins with.
+/// Parses the round at the start of a file.
 fn round(mut bytes: &[u8]) -> Result<Option<Kept>> {
     let mut found: Option<Kept> = None;
     while let Some(([session, round, count, before], command, rest)) = record(bytes) {
@@ -137,7 +140,7 @@ fn round(mut bytes: &[u8]) -> Result<Option<Kept>> {
 
 type Record<'a> = ([u64; 4], &'a [u8], &'a [u8]);
 
-/// The first record, if it is whole, and what follows it.
+/// Parses the first record, if it is intact. Returns its four numbers, its command and the remaining bytes.
 fn record(bytes: &[u8]) -> Option<Record<'_>> {
     let (crc, rest) = bytes.split_first_chunk()?;
     let (len, _) = rest.split_first_chunk()?;
@@ -182,12 +185,12 @@ mod tests {
         let next = |after, done| Kept::next(&kept, after, done).map(|kept| kept.round);
         assert_eq!((next((7, 2), None), next((7, 3), Some(4)), next((7, 4), Some(1))), (Some(3), Some(4), None));
         assert_eq!((next((7, 3), Some(2)), next((6, 3), None), next((7, 1), None)), (None, None, None));
-        // Another process writes over it; what is behind is not its own.
+        // A new process overwrites the file. The old records after its own are ignored.
         let mut again = Journal::open(dir.path(), 8).unwrap();
         again.begin(1);
         again.add(&command(2).encode().unwrap()).unwrap();
         assert_eq!(left(dir.path()), [(7, 4, commands(1)), (8, 1, vec![command(2)])]);
-        // A record that is cut or damaged ends the round.
+        // A truncated or corrupt record ends the round.
         let path = dir.path().join("answered.1");
         let whole = std::fs::read(&path).unwrap();
         let one = HEAD + command(2).encode().unwrap().len();

@@ -1,18 +1,20 @@
-//! [`Delegate`]: what a node has to itself of a zone as long as nobody else uses it: directories and files, or everything.
-//! Programs of that node are answered at once; the other members take their changes behind them, many at a time and in
-//! the same order.
+//! Write delegations (as in NFSv4): a node that is the only user of some inodes acknowledges changes to them locally.
 //!
-//! - The zone's state says who has what ([`Holder`]). All members refuse what others would change of it. Who wants to
-//!   change or read it elsewhere asks for it first (`ProposalQueue::recall`), and gets it once all is applied that the holder has
-//!   answered.
-//! - Files that the holder makes are its own by their numbers, so a new tree is. A file that was there before may have names
-//!   anywhere, and is only its own by itself, or with everything.
-//! - The holder answers only as long as a pledge (`raft/pledges.rs`) says that nothing is committed that its log does
-//!   not have, and nothing waits there by which it loses what it has: so it can't without knowing. Whoever takes that from
-//!   a holder that gives no answer has to wait for the end of the pledge.
-//! - Each entry with its changes begins with the condition that it is the holder still.
-//! - What it has answered outlives its process in a [`Journal`], unless another member takes what it had before it is
-//!   back. Those who sync wait until the others have it, and who later syncs a file that has lost changes is told.
+//! The holder executes each command speculatively and returns at once. It commits the commands afterwards, in batches
+//! called *rounds* and in the same order. A delegation covers a set of directories and files, or the whole zone.
+//!
+//! - The zone's state records each delegation ([`DelegationRecord`]), and every replica rejects conflicting commands
+//!   from other members. A member that wants to change or read a delegated inode recalls the delegation first
+//!   (`ProposalQueue::recall`). The recall completes once all of the holder's acknowledged changes are applied.
+//! - A delegation includes ranges of inode numbers, so it covers the files that the holder creates, and thus any new
+//!   tree. An existing file may have hard links anywhere, so it is covered only if it is listed or the whole zone is
+//!   delegated.
+//! - The holder acknowledges a change only while it has a read lease and no unapplied entry may revoke its delegation.
+//!   So it cannot lose the delegation unknowingly: revoking it from an unresponsive holder commits only after the lease
+//!   has expired.
+//! - Each round's entry starts with a compare-and-swap that checks that the member is still the holder.
+//! - Acknowledged changes survive the holder's process in the intent [`Journal`], unless the delegation is revoked
+//!   before it restarts. An fsync waits for the commit. If changes to a file are lost, its next fsync reports an error.
 
 mod journal;
 mod speculative;
@@ -46,28 +48,28 @@ pub use table::{
     AccessSet, DelegationScope, DelegationTable, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key,
 };
 
-/// Changes, bytes of them, and bytes of content that wait to be proposed at the most; who comes then waits for room.
+/// The most commands, command bytes and content bytes that may wait to be proposed. Beyond that, callers block.
 const MOST_COMMANDS: usize = 1024;
 const MOST_BYTES: usize = 512 << 10;
 const MOST_CONTENT: u64 = 16 << 20;
-/// Changes of this node from which on it asks for what they are about.
+/// How many changes this node makes before it requests a delegation for them.
 const ENOUGH: u32 = 16;
-/// Inodes of which it is counted how often they were changed.
+/// The most inodes whose recent changes are counted.
 const MOST_COUNTED: usize = 4096;
 
-/// Who answers the changes of this node.
+/// How this node's changes are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Mode {
-    /// All members together.
+    /// There is no delegation: every change is committed first.
     #[default]
     All,
-    /// That is about to change; they wait.
+    /// The mode is changing, or a change needs exclusive access. Other changes wait.
     Turning,
-    /// This member, of what it has to itself.
+    /// Changes within the delegation's scope are acknowledged locally.
     Alone,
 }
 
-/// Has changes answered: by this member, or by all.
+/// Routes each change either to speculative execution under a delegation or to the proposal queue.
 pub struct Delegate {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -76,51 +78,51 @@ pub struct Delegate {
 struct Shared {
     desk: Arc<ProposalQueue>,
     replica: Arc<Replica>,
-    /// Whether this node may have zones to itself.
+    /// Whether this node may take delegations.
     allowed: Arc<AtomicBool>,
     draft: SpeculativeState,
     state: Mutex<State>,
-    /// The state has changed.
+    /// Signalled when `state` changes.
     moved: Condvar,
-    /// For the thread: there is something to do.
+    /// Wakes the worker thread.
     bell: Arc<LockSignal>,
-    /// Where answered commands are kept.
+    /// The directory of the intent journal.
     folder: Option<PathBuf>,
-    /// Inode numbers that are this member's to give.
+    /// Inode numbers that this member has reserved and not yet used.
     inos: Arc<Mutex<Range<u64>>>,
-    /// Whether the mode is [`Mode::Alone`], readable without the lock.
+    /// Whether the mode is [`Mode::Delegated`], readable without the lock.
     is_alone: AtomicBool,
-    /// What an earlier process has answered is not done yet.
+    /// Whether an earlier process's journal is still being replayed.
     is_restoring: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
     mode: Mode,
-    /// Changes that are on their way to all members.
+    /// The number of non-speculative proposals in flight.
     agreeing: usize,
-    /// What this member has to itself.
+    /// The scope of this member's delegation.
     cover: DelegationScope,
-    /// How many changes all had to answer since it was last asked for more, and how many of each inode.
+    /// Non-speculative changes since the last request for a delegation, in total and per inode.
     made: u32,
     recent: HashMap<Ino, u32>,
-    /// More is to be asked for: whoever comes waits, or the thread might never get its turn.
+    /// The worker should request a larger delegation. New changes wait, or they could starve the worker.
     wants: bool,
-    /// Answered and not proposed yet.
+    /// Commands that are acknowledged but not yet proposed.
     queue: Vec<Command>,
-    /// Bytes of that, and of the content that it brings.
+    /// The encoded size of the queued commands, and the size of their content.
     bytes: usize,
     content: u64,
-    /// Who waits until the others have it.
+    /// The number of callers that wait for queued commands to commit.
     waiting: usize,
-    /// How many were answered, and of how many it is known what became of them.
+    /// How many commands were acknowledged speculatively, and how many of those have committed or failed.
     drafted: u64,
     settled: u64,
-    /// Why nothing can be proposed now.
+    /// The error that currently prevents proposing.
     stuck: Option<Error>,
-    /// The zone is to be given back.
+    /// The delegation must be released.
     leaves: bool,
-    /// The round of changes that are answered now; none before the zone was this member's for the first time.
+    /// The round that new commands join; 0 before the first delegation.
     round: u64,
     journal: Option<Journal>,
     times: worker::Times,
@@ -134,7 +136,7 @@ impl State {
     }
 }
 
-/// The inode that a command makes.
+/// The inode that a command creates.
 fn created(command: &Command) -> Option<Ino> {
     match command {
         Command::Create { ino, .. } | Command::CreateUnnamed { ino, .. } => Some(*ino),
@@ -142,27 +144,27 @@ fn created(command: &Command) -> Option<Ino> {
     }
 }
 
-/// What to do with commands.
+/// How to handle a group of commands.
 enum Step {
-    /// All members answer them.
+    /// Commit them through Raft.
     Agree,
-    /// The same, once they have all that this one has answered.
+    /// Commit them through Raft, after all speculative commands so far.
     AgreeBehind,
-    /// This member answers them.
+    /// Execute them speculatively and acknowledge them at once.
     Speculate,
-    /// All members answer them, and nothing else changes meanwhile.
+    /// Commit them through Raft, while all other changes on this node wait.
     AgreeAlone,
-    /// It has to be found out whether this member may answer.
+    /// Renew the read lease first, to confirm the delegation.
     Renew,
-    /// Something has to change first.
+    /// Wait for the state to change.
     Wait,
-    /// They fail.
+    /// Fail them with this error.
     Fail(Error),
 }
 
 impl Delegate {
-    /// Of a zone that this node has to itself at times, where `allowed` says so. What it has answered is kept in
-    /// `folder`, if there is one; what an earlier process has left there is done first.
+    /// Creates the delegation logic of a zone. It takes delegations only while `allowed` is set. The intent journal is
+    /// kept in `journal_dir`, if given, and commands that an earlier process left there are replayed first.
     pub fn start(
         desk: Arc<ProposalQueue>,
         replica: Arc<Replica>,
@@ -190,14 +192,14 @@ impl Delegate {
             delegate.wake(left);
             if delegate.thread.lock().is_none() {
                 return Err(Error::Unavailable(
-                    "nobody can do what this node had answered: it has too many threads".into(),
+                    "cannot start the thread that replays the intent journal: too many threads".into(),
                 ));
             }
         }
         Ok(delegate)
     }
 
-    /// Waits until what an earlier process had answered is done, or will never be.
+    /// Waits until the replay of an earlier process's journal has finished, successfully or not.
     pub fn await_restored(&self, until: Instant) -> Result<()> {
         if !self.shared.is_restoring.load(Ordering::Acquire) {
             return Ok(());
@@ -205,13 +207,13 @@ impl Delegate {
         let mut state = self.shared.state.lock();
         while self.shared.is_restoring.load(Ordering::Acquire) {
             if self.shared.moved.wait_until(&mut state, until).timed_out() {
-                return Err(unclear("earlier changes are not taken yet"));
+                return Err(unclear("earlier changes are not committed yet"));
             }
         }
         Ok(())
     }
 
-    /// Whether it is certain that nobody else has changed anything of interest that this member does not know.
+    /// Whether a valid delegation covers `interest`, so that the local state is current without a read barrier.
     pub fn knows(&self, interest: Interest<'_>) -> bool {
         let shared = &self.shared;
         if !shared.is_alone.load(Ordering::Acquire) {
@@ -224,20 +226,20 @@ impl Delegate {
         has && shared.is_alone.load(Ordering::Acquire) && shared.desk.proposer().vantage().is_holder()
     }
 
-    /// Has a command answered.
+    /// Executes a command, speculatively if possible, and returns its result.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
         if !is_reserved(command) {
             if !command.passes_pause() {
-                // It goes by what was read, which others may not have yet.
+                // The command is based on reads that may have seen speculative changes, so commit those first.
                 self.flush()?;
             }
             return self.shared.desk.agree(command);
         }
         let answers = self.answer(&[command], || vec![self.shared.desk.agree(command)]);
-        answers.into_iter().next().unwrap_or_else(|| Err(unclear("there was no answer")))
+        answers.into_iter().next().unwrap_or_else(|| Err(unclear("there was no result")))
     }
 
-    /// Has commands answered one after the other; by `agree`, where it is not this member that does.
+    /// Executes commands in order: speculatively if possible, and otherwise by calling `commit`.
     fn answer(&self, commands: &[&Command], agree: impl FnOnce() -> Vec<Result<Outcome>>) -> Vec<Result<Outcome>> {
         let shared = &self.shared;
         let until = Instant::now() + shared.desk.patience();
@@ -251,7 +253,7 @@ impl Delegate {
                             Ok(settled) => state = settled,
                             Err(error) => return fail(error),
                         }
-                        // Whatever was the case may not be any more.
+                        // The lock was released, so decide again.
                         continue;
                     }
                     state.agreeing += 1;
@@ -267,10 +269,10 @@ impl Delegate {
                 }
                 Step::Speculate => {
                     let drafted = commands.iter().map(|command| shared.draft(&mut state, command));
-                    // One that is about more than it names is alone: see `propose_all`.
+                    // A command that touches more inodes than it names is always passed on its own; see `propose_all`.
                     match drafted.collect::<Option<Vec<_>>>() {
                         Some(answers) => return answers,
-                        // Its numbers for new files are used up.
+                        // The delegated range of inode numbers is used up.
                         None if state.times.may_ask()
                             && commands.iter().any(|command| shared.is_new(&state, command)) =>
                         {
@@ -289,12 +291,12 @@ impl Delegate {
                 }
                 Step::Renew => {
                     if MutexGuard::unlocked(&mut state, || shared.renew(until)).is_err() {
-                        return fail(unclear("no member leads it"));
+                        return fail(unclear("the zone has no leader"));
                     }
                 }
                 Step::Wait => {
                     if shared.moved.wait_until(&mut state, until).timed_out() {
-                        return fail(unclear("earlier changes are not taken yet"));
+                        return fail(unclear("earlier changes are not committed yet"));
                     }
                 }
                 Step::Fail(error) => return fail(error),
@@ -302,18 +304,18 @@ impl Delegate {
         }
     }
 
-    /// Has the thread look what is to be done; begins it with the first call, and with what is `left` to do.
+    /// Wakes the worker thread. The first call starts it, with the journal rounds to replay.
     fn wake(&self, left: Vec<Kept>) {
         let mut thread = self.thread.lock();
         if thread.is_none() && !self.shared.state.lock().stopping {
             let shared = self.shared.clone();
             let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
-            *thread = spawned.map_err(|error| tracing::warn!("no zone can be this node's alone: {error}")).ok();
+            *thread = spawned.map_err(|error| tracing::warn!("cannot start the write delegation thread: {error}")).ok();
         }
         self.shared.bell.ring();
     }
 
-    /// Waits until the others have all that was answered until now.
+    /// Waits until all commands acknowledged so far have committed or failed.
     pub fn flush(&self) -> Result<()> {
         if self.shared.draft.is_clean() {
             return Ok(());
@@ -322,7 +324,7 @@ impl Delegate {
         self.shared.settle(state, Instant::now() + self.shared.desk.patience()).map(drop)
     }
 
-    /// Gives the zone back, if that goes in time, and answers nothing by itself any more.
+    /// Stops taking delegations, and waits up to `at_most` for the current one to be released.
     pub fn stop(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut thread = self.thread.lock();
@@ -332,22 +334,22 @@ impl Delegate {
         let Some(thread) = thread.take() else { return };
         while !state.stopped {
             if self.shared.moved.wait_until(&mut state, until).timed_out() {
-                // It ends with what it waits for.
+                // The thread exits once its current proposal fails.
                 return;
             }
         }
         drop(state);
         if thread.join().is_err() {
-            tracing::error!("the thread that has a zone for this node has panicked");
+            tracing::error!("the write delegation thread has panicked");
         }
     }
 
-    /// Runs `read` on the zone's state as this node's programs see it.
+    /// Runs `read` on the zone's state, including speculative changes.
     pub fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         self.shared.read(read)
     }
 
-    /// An inode as this node's programs see it.
+    /// Reads an inode, including speculative changes.
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
         match self.shared.draft.get(Table::Inode, &keys::ino(ino)) {
             Some(change) => change.map(|bytes: Bytes| model::decode("inode", &bytes)).transpose(),
@@ -355,7 +357,7 @@ impl Delegate {
         }
     }
 
-    /// An entry of a directory, with its position, as this node's programs see it.
+    /// Looks up a directory entry and its position, including speculative changes.
     pub fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
         if self.shared.draft.is_clean() {
             return self.shared.replica.state().lookup(parent, name);
@@ -387,7 +389,7 @@ impl Sink for Delegate {
             let state = self.shared.state.lock();
             state.mode == Mode::Alone && command.inodes().iter().all(|ino| state.cover.has(*ino))
         };
-        // Those that all have to answer share an entry.
+        // The commands outside the delegation share one entry.
         let own: Vec<bool> = commands.iter().map(is_own).collect();
         let others = commands.iter().zip(&own).filter(|(_, own)| !**own).map(|(command, _)| command);
         let others: Vec<Command> = others.cloned().collect();
@@ -397,14 +399,14 @@ impl Sink for Delegate {
         let mut agreed = agreed.into_iter();
         let answers = commands.iter().zip(own).map(|(command, own)| match own {
             true => self.propose(command),
-            false => agreed.next().unwrap_or_else(|| Err(unclear("there was no answer"))),
+            false => agreed.next().unwrap_or_else(|| Err(unclear("there was no result"))),
         });
         answers.collect()
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
         let answers = self.answer(&[first, then], || self.shared.desk.propose_in_order(first, then).into());
-        answers.try_into().unwrap_or_else(|_| [(); 2].map(|()| Err(unclear("there was no answer"))))
+        answers.try_into().unwrap_or_else(|_| [(); 2].map(|()| Err(unclear("there was no result"))))
     }
 
     fn version(&self) -> u8 {
@@ -452,12 +454,12 @@ impl Shared {
         }
     }
 
-    /// Whether a command makes a file of a number that others may know.
+    /// Whether a command creates an inode whose number is outside the delegation.
     fn is_new(&self, state: &State, command: &Command) -> bool {
         created(command).is_some_and(|ino| !state.cover.has(ino))
     }
 
-    /// Notes what all members have to answer; whether it would be worth to have that.
+    /// Counts changes that could not be speculated. Returns whether requesting a delegation is now worthwhile.
     fn count(&self, state: &mut State, commands: &[&Command]) -> bool {
         if !self.allowed.load(Ordering::Relaxed) {
             return false;
@@ -477,15 +479,15 @@ impl Shared {
         self.draft.read(|read| self.replica.state().read(read), read)
     }
 
-    /// Answers a command by what this member knows; `None` if that is about more than it has to itself.
+    /// Executes a command speculatively. Returns `None` if it touches an inode outside the delegation.
     fn draft(&self, state: &mut State, command: &Command) -> Option<Result<Outcome>> {
-        let mut applied = Err(unclear("there was no answer"));
+        let mut applied = Err(unclear("there was no result"));
         let read = self.read(&mut |below| {
             applied = machine::apply(below, command);
             Ok(())
         });
         match read.and(applied) {
-            // Whether a directory is empty, others may know better.
+            // The directory may be delegated to another member, which may have emptied it.
             Err(Error::NotEmpty) if !state.cover.everything => None,
             Err(error) => Some(Err(error)),
             Ok(applied) if applied.inodes.iter().any(|(ino, _)| !state.cover.has(*ino)) => None,
@@ -512,7 +514,7 @@ impl Shared {
         Ok(outcome)
     }
 
-    /// Waits until it is known what became of all that was answered until now.
+    /// Waits until all commands acknowledged so far have committed or failed.
     fn settle<'a>(&self, mut state: MutexGuard<'a, State>, until: Instant) -> Result<MutexGuard<'a, State>> {
         let (wanted, mut in_time) = (state.drafted, true);
         state.waiting += 1;
@@ -522,18 +524,18 @@ impl Shared {
         }
         state.waiting -= 1;
         if state.settled < wanted {
-            return Err(state.stuck.clone().unwrap_or_else(|| unclear("the others do not have it yet")));
+            return Err(state.stuck.clone().unwrap_or_else(|| unclear("it is not committed yet")));
         }
         Ok(state)
     }
 
-    /// Has all members answer while nothing else changes here, and this one has the zone still.
+    /// Commits all speculative commands and then runs `commit`, while other changes wait. The delegation is kept.
     fn agree_alone<T>(&self, mut state: MutexGuard<'_, State>, until: Instant, agree: impl FnOnce() -> T) -> Result<T> {
         self.turn(&mut state, Mode::Turning);
         let settled = self.settle(state, until).map(drop);
         let answers = settled.map(|()| agree());
         self.turn(&mut self.state.lock(), Mode::Alone);
-        // The thread may have something to do that had to wait for this.
+        // The worker may have been waiting for this.
         self.bell.ring();
         answers
     }

@@ -1,9 +1,8 @@
-//! [`SpeculativeState`]: what commands change that their member has answered and the others have yet to take, laid over the
-//! zone's state.
+//! [`SpeculativeState`]: the effects of acknowledged but uncommitted commands, overlaid on the zone's state.
 //!
-//! There are two layers: changes that nobody was told of, and those that are being proposed. Once all of these are
-//! applied, the state has them, and the layer goes. Laid over a state that has it, a layer changes nothing, so it
-//! makes no difference to readers how much is applied by now.
+//! There are two layers: the open layer holds changes not yet proposed, and the in-flight layer those being proposed.
+//! The in-flight layer is dropped once all its commands are applied. Overlaying a layer on a state that already
+//! includes it changes nothing, so readers cannot tell how much of it has been applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,11 +17,11 @@ use parking_lot::RwLock;
 
 use crate::replica::MemTable;
 
-/// Changes that are ahead of the state.
+/// Changes that the zone's state does not include yet.
 #[derive(Default)]
 pub struct SpeculativeState {
     layers: RwLock<Layers>,
-    /// Whether there are any, readable without the lock.
+    /// Whether there are any changes, readable without the lock.
     is_some: AtomicBool,
 }
 
@@ -39,13 +38,12 @@ impl Layers {
 }
 
 impl SpeculativeState {
-    /// Whether the state has all there is.
+    /// Whether there are no speculative changes.
     pub fn is_clean(&self) -> bool {
         !self.is_some.load(Ordering::SeqCst)
     }
 
-    /// Runs `read` on a state with the draft over it; `on` takes one, which may move on between two calls, but not
-    /// while it is read.
+    /// Runs `read` on the state overlaid with the speculative changes. `on` runs its argument in a read transaction.
     pub fn read(
         &self,
         on: impl FnOnce(&mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()>,
@@ -54,18 +52,18 @@ impl SpeculativeState {
         if self.is_clean() {
             return on(read);
         }
-        // First, so that a layer goes only when the state that is taken then has it. Recursive, because `read` may ask
-        // for an inode beside.
+        // Lock the layers before the transaction begins, so that it includes any layer that has been dropped. The lock
+        // is recursive because `read` may look up an inode separately.
         let layers = self.layers.read_recursive();
         on(&mut |state| read(&Drafted { state, layers: &layers }))
     }
 
-    /// The change of a key, if it has one.
+    /// The speculative change of a key, if there is one.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
         if self.is_clean() { None } else { self.layers.read_recursive().get(table, key).cloned() }
     }
 
-    /// Takes over what a command changes.
+    /// Adds the writes of an executed command to the open layer.
     pub fn take(&self, applied: Applied) {
         let mut layers = self.layers.write();
         for (table, key, change) in applied.writes {
@@ -74,14 +72,14 @@ impl SpeculativeState {
         self.is_some.store(true, Ordering::SeqCst);
     }
 
-    /// All that was taken over until now is about to be proposed.
+    /// Turns the open layer into the in-flight layer.
     pub fn go(&self) {
         let mut layers = self.layers.write();
         debug_assert!(layers.going.is_none());
         layers.going = Some(Arc::new(std::mem::take(&mut layers.open)));
     }
 
-    /// What was proposed is applied, or will never be.
+    /// Drops the in-flight layer, once it is applied or abandoned.
     pub fn arrive(&self) {
         let mut layers = self.layers.write();
         let gone = layers.going.take();
@@ -90,14 +88,14 @@ impl SpeculativeState {
         drop(gone);
     }
 
-    /// Takes nothing of it as given any more.
+    /// Drops both layers.
     pub fn discard(&self) {
         *self.layers.write() = Layers::default();
         self.is_some.store(false, Ordering::SeqCst);
     }
 }
 
-/// A state with a draft over it.
+/// A state overlaid with speculative changes.
 struct Drafted<'a> {
     state: &'a dyn MetaRead,
     layers: &'a Layers,
@@ -143,7 +141,7 @@ impl MetaRead for Drafted<'_> {
     fn usage(&self) -> Result<Usage> {
         let below = self.state.usage()?;
         match self.layers.get(Table::Sys, &keys::sys(Usage::KEY)) {
-            // Numbers are set aside past the draft.
+            // Inode numbers are reserved through Raft, bypassing the speculative state.
             Some(Some(bytes)) => {
                 let usage: Usage = model::decode("usage", bytes)?;
                 Ok(Usage { next_ino: usage.next_ino.max(below.next_ino), ..usage })
@@ -201,8 +199,8 @@ mod tests {
         found
     }
 
-    /// Commands are drafted, go, and are applied one after the other; readers see the state as it is with all of them
-    /// at each moment, and each is answered as it is later.
+    /// Commands are speculated, proposed and applied one by one. At every step, readers see the effect of all of them,
+    /// and each speculative result equals the committed one.
     #[test]
     fn a_draft_reads_as_the_state_will() {
         for seed in 1..=30 {

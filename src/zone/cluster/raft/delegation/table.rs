@@ -1,5 +1,4 @@
-//! The records in a zone's state that say what members have to themselves, and what that means for the commands of
-//! others.
+//! The delegation records in a zone's state, and the rules for which commands conflict with them.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,42 +16,43 @@ use smallvec::SmallVec;
 use crate::cluster::raft::log::entry::MemberId;
 use crate::replica::State;
 
-/// The version of commands from which on members know of delegations.
+/// The command version that introduced delegations.
 pub const SINCE: u8 = 10;
-/// What names of the records in the `sys` table begin with.
+/// The prefix of the `sys` keys of delegation records.
 const HOLDER: &str = "delegated/";
-/// The same of settings that change whenever another member asks for what one has, and while that gives it back.
+/// The prefix of the `sys` keys of recall markers. A marker changes on each recall, and periodically while the holder
+/// releases its delegation.
 const RECALL: &str = "recall/";
 
-/// Name of a member's record.
+/// The `sys` key of a member's write delegation record.
 pub fn holder_key(member: MemberId) -> String {
     format!("{HOLDER}{member}")
 }
 
-/// Name of the setting by which it is asked for what it has.
+/// The `sys` key of the marker through which a member's write delegation is recalled.
 pub fn recall_key(member: MemberId) -> String {
     format!("{RECALL}{member}")
 }
 
-/// Inodes that only one member changes, and knows the state of.
+/// The inodes that a delegation covers. Only the holder may change them, and only it knows their current state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DelegationScope {
-    /// All there are.
+    /// Whether the whole zone is covered.
     pub everything: bool,
-    /// These, in order.
+    /// Individual inodes, sorted.
     pub inodes: Vec<Ino>,
-    /// All from the first number on and before the second: numbers that it gives to files of its own.
+    /// Half-open ranges of inode numbers that the holder uses for new files.
     pub ranges: Vec<(u64, u64)>,
 }
 
 impl DelegationScope {
-    /// Whether an inode is among them.
+    /// Whether the scope covers an inode.
     pub fn has(&self, ino: Ino) -> bool {
         let is_within = |(first, end): &(u64, u64)| (*first..*end).contains(&ino.0);
         self.everything || self.inodes.binary_search(&ino).is_ok() || self.ranges.iter().any(is_within)
     }
 
-    /// Whether two can't be at the same time.
+    /// Whether two scopes conflict.
     fn overlaps(&self, other: &DelegationScope) -> bool {
         self.everything
             || other.everything
@@ -61,46 +61,46 @@ impl DelegationScope {
     }
 }
 
-/// What a member has to itself.
+/// One member's delegation, as stored in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Holder {
-    /// Its session: a process that was started anew holds nothing.
+    /// The holder's session. A restarted process does not inherit the delegation.
     pub session: u64,
-    /// The last of its rounds that was applied before it had this.
+    /// The holder's last applied round before this delegation began.
     pub began: u64,
-    /// Its last round of changes that is applied: none is twice.
+    /// The holder's last applied round. Prevents a round from being applied twice.
     pub round: u64,
-    /// What it has.
+    /// The inodes covered.
     pub cover: DelegationScope,
 }
 
 impl Holder {
-    /// The record's bytes.
+    /// Encodes the record.
     pub fn encode(&self) -> Result<Vec<u8>> {
         Ok(model::encode(self)?.to_vec())
     }
 
     fn decode(bytes: &[u8]) -> Result<Holder> {
-        model::decode("holder in a zone", bytes)
+        model::decode("delegation record", bytes)
     }
 
-    /// The same, one round later.
+    /// The record as it is after one more round.
     pub fn next(&self) -> Holder {
         Holder { round: self.round + 1, ..self.clone() }
     }
 }
 
-/// What somebody is about to change or rely on.
+/// The inodes that an operation is about to change or read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AccessSet {
-    /// Anything.
+    /// Potentially any inode.
     Everything,
     /// These inodes.
     Inodes(SmallVec<[Ino; 2]>),
 }
 
 impl AccessSet {
-    /// Of a command.
+    /// The access set of a command.
     pub fn of(command: &Command) -> AccessSet {
         match command {
             Command::Pause { .. } | Command::Import { .. } => AccessSet::Everything,
@@ -108,7 +108,7 @@ impl AccessSet {
         }
     }
 
-    /// Of a reader.
+    /// The access set of a read.
     pub fn read(interest: Interest<'_>) -> AccessSet {
         match interest {
             Interest::Anything => AccessSet::Everything,
@@ -124,28 +124,28 @@ impl AccessSet {
     }
 }
 
-/// The records, as a replica has them at hand.
+/// A replica's in-memory copy of all delegation records.
 #[derive(Default)]
 pub struct DelegationTable {
     holders: RwLock<BTreeMap<MemberId, Holder>>,
-    /// How many there are, readable without the lock.
+    /// The number of records, readable without the lock.
     count: AtomicUsize,
-    /// Rings when one has changed, or a member is asked for what it has.
+    /// Signalled when a record or a recall marker changes.
     pub changed: Arc<LockSignal>,
 }
 
 impl DelegationTable {
-    /// What a member has to itself.
+    /// A member's delegation, if it has one.
     pub fn by(&self, member: MemberId) -> Option<Holder> {
         if self.count.load(Ordering::Acquire) == 0 { None } else { self.holders.read().get(&member).cloned() }
     }
 
-    /// Whether any member but `me` has anything.
+    /// Whether any member other than `me` has a delegation.
     pub fn is_by_others(&self, me: MemberId) -> bool {
         self.count.load(Ordering::Acquire) > 0 && self.holders.read().keys().any(|member| *member != me)
     }
 
-    /// Who but `me` has to be asked first, and since which round it has what it has.
+    /// The delegations of members other than `me` that overlap `access`.
     pub fn concerned(&self, me: MemberId, concern: &AccessSet) -> Vec<(MemberId, Holder)> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
@@ -155,7 +155,7 @@ impl DelegationTable {
         concerned.map(|(member, holder)| (*member, holder.clone())).collect()
     }
 
-    /// Looks at the state's records.
+    /// Reloads the records from the state.
     pub fn look(&self, state: &State) -> Result<()> {
         let (mut found, end) = (BTreeMap::new(), HOLDER.replace('/', "0"));
         state.read(&mut |state| {
@@ -170,7 +170,7 @@ impl DelegationTable {
         Ok(())
     }
 
-    /// A command was applied.
+    /// Updates the table after a command was applied.
     pub fn applied(&self, command: &Command) -> Result<()> {
         match command {
             Command::CompareSys { key, value, .. } if is_condition(command) => {
@@ -184,7 +184,7 @@ impl DelegationTable {
                 drop(holders);
                 self.changed.ring();
             }
-            // Of who is no member any more.
+            // The record of a removed member is being deleted.
             Command::SetSys { key, value: None } if key.starts_with(HOLDER) => {
                 let mut holders = self.holders.write();
                 holders.retain(|member, _| holder_key(*member) != *key);
@@ -198,8 +198,9 @@ impl DelegationTable {
         Ok(())
     }
 
-    /// Whether a member's command is applied, which changes these inodes, as far as that is known: [`Error::Paused`] if
-    /// another member has any of it to itself, [`Error::Conflict`] if it asks for such a thing.
+    /// Checks whether a command from `member` may be applied. `changed` lists the inodes that it is known to change.
+    /// Fails with [`Error::Paused`] if it touches another member's delegation, and with [`Error::Conflict`] if it
+    /// requests an overlapping one.
     pub fn admit(&self, member: MemberId, command: &Command, changed: &[(Ino, Option<Inode>)]) -> Result<()> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Ok(());
@@ -216,7 +217,7 @@ impl DelegationTable {
         if others.any(|(_, holder)| has(&holder.cover)) { Err(Error::Paused) } else { Ok(()) }
     }
 
-    /// Whether a command gives a member what another one has.
+    /// Whether a command would give `member` a delegation that overlaps another member's.
     fn overlaps(&self, member: MemberId, command: &Command) -> bool {
         let Command::CompareSys { value: Some(value), .. } = command else { return false };
         if !is_condition(command) {
@@ -234,13 +235,12 @@ fn member_of(key: &[u8]) -> Option<MemberId> {
     u64::from_str_radix(digits, 16).ok().map(MemberId)
 }
 
-/// Whether a command is the condition under which what follows it in a batch is applied.
+/// Whether a command is the compare-and-swap on a delegation record that guards the rest of its batch.
 pub fn is_condition(command: &Command) -> bool {
     matches!(command, Command::CompareSys { key, .. } if key.starts_with(HOLDER))
 }
 
-/// Whether a command is refused to others if it concerns what a member has to itself. What frees orphans and looks after
-/// content is not.
+/// Whether a command must respect other members' delegations. Reaping orphans and content maintenance need not.
 pub fn is_reserved(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
@@ -249,8 +249,8 @@ pub fn is_reserved(command: &Command) -> bool {
     }
 }
 
-/// Whether the holder answers a command by itself. Locks, and changes that depend on them, are for all to know at
-/// once; where zones stand is, too.
+/// Whether a holder may execute a command speculatively. Locks, changes fenced by locks, and zone mount points must be
+/// visible to all members at once.
 pub fn is_draftable(command: &Command) -> bool {
     match command {
         Command::Create { .. }
@@ -289,7 +289,7 @@ pub fn is_draftable(command: &Command) -> bool {
     }
 }
 
-/// Whether the holder has to give the zone back before a command.
+/// Whether a command that cannot be speculated requires the holder to release its delegation first.
 pub fn ends_delegation(command: &Command) -> bool {
     !matches!(command, Command::SetLock { .. } | Command::Fenced { .. })
 }
@@ -328,7 +328,7 @@ mod tests {
             (admits(B, &unlink(5), &[]), admits(B, &unlink(199), &[])),
             (Err(Error::Paused), Err(Error::Paused))
         );
-        // By what it names it is free, and not by what it changes.
+        // The command names no delegated inode, but changes one.
         assert_eq!((admits(B, &unlink(6), &[6, 200]), admits(B, &unlink(6), &[6, 9])), (Ok(()), Err(Error::Paused)));
         let part = |ino| DelegationScope { inodes: vec![Ino(ino)], ..DelegationScope::default() };
         assert_eq!(
@@ -340,7 +340,7 @@ mod tests {
             (admits(B, &gives(B, all.clone()), &[]), admits(A, &gives(A, all), &[])),
             (Err(Error::Conflict), Ok(()))
         );
-        // It is no member any more.
+        // The holder is removed from the zone.
         held.applied(&Command::SetSys { key: holder_key(A), value: None }).unwrap();
         assert_eq!((held.by(A), admits(B, &unlink(5), &[5])), (None, Ok(())));
     }

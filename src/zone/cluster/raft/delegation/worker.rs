@@ -1,5 +1,5 @@
-//! The thread of a [`super::Delegate`]: asks for what this node changes, when that is worth it, proposes what was
-//! answered, and gives everything back.
+//! The worker thread of a [`super::Delegate`]: acquires delegations, commits speculative rounds, and releases
+//! delegations.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,34 +16,34 @@ use super::{Mode, Shared, State, created};
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
 
-/// How long nobody else must have changed anything before everything is asked for.
+/// How long other members must have made no change before the whole zone is requested.
 const QUIET: Duration = Duration::from_millis(300);
-/// How long an answered change waits for more that go with it, if nobody waits for it.
+/// How long an acknowledged change waits for more to batch with, unless a caller is waiting for it.
 const GATHERING: Duration = Duration::from_millis(5);
-/// How long it is kept when nothing is changed.
+/// How long an unused delegation is kept.
 const IDLE: Duration = Duration::from_secs(1);
-/// How often the pledge is renewed, which holds three times as long.
+/// How often the read lease is renewed. It lasts three times as long.
 const RENEWAL: Duration = Duration::from_millis(100);
-/// How long something is not asked for again that another has asked for: at first, and at the most where that goes on.
+/// The initial and maximum exponential backoff before a recalled scope is requested again.
 const HOLD_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How long changes may take that are on their way, before asking is put off.
+/// How long to wait for proposals in flight before postponing a request for a delegation.
 const DRAINING: Duration = Duration::from_millis(50);
-/// Inodes that are asked for one by one, and how often each was changed lately; and ranges of numbers.
+/// The most individual inodes in a scope, the recent changes that qualify an inode, and the most inode number ranges.
 const MOST_INODES: usize = 64;
 const OFTEN: u32 = 4;
 const MOST_RANGES: usize = 16;
-/// Numbers for new files that may be on their way when the rest of them is asked for.
+/// How many recently allocated inode numbers a requested range includes, since their creates may still be on the way.
 const UNUSED: u64 = 64;
-/// Inodes of which it is known that others want them.
+/// The most inodes that are remembered as contested.
 const MOST_CONTESTED: usize = 4096;
-/// How often this member shows that it lives while it gives the zone back.
+/// How often the holder signals progress while it releases a recalled delegation.
 const BEAT: Duration = Duration::from_millis(250);
-/// How often what can't be done now is tried again.
+/// How often a failed step is retried.
 const AGAIN: Duration = Duration::from_millis(100);
-/// How long it sleeps when there is nothing to do.
+/// How long the worker sleeps when it has nothing to do.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Until when something is left to the others, and for how long then.
+/// The backoff of one scope: when it ends, and its current length.
 #[derive(Clone, Copy, Default)]
 struct Left {
     until: Option<Instant>,
@@ -51,7 +51,7 @@ struct Left {
 }
 
 impl Left {
-    /// Another member has asked for it.
+    /// Starts a backoff after a recall. It doubles if the previous one was recent.
     fn recalled(&mut self, now: Instant) {
         let again = self.until.is_some_and(|until| now < until + 2 * self.hold_off);
         self.hold_off = if again { (2 * self.hold_off).min(HOLD_OFF.1) } else { HOLD_OFF.0 };
@@ -63,32 +63,32 @@ impl Left {
     }
 }
 
-/// When what has happened.
+/// The timestamps and backoffs that drive the worker's decisions.
 #[derive(Default)]
 pub struct Times {
-    /// Before then, nothing is asked for.
+    /// No delegation is requested before this time.
     not_before: Option<Instant>,
-    /// What others had changed when that was looked at last, and since when it is so.
+    /// The other members' change count at the last check, and since when it has had that value.
     others: Option<(u64, Instant)>,
-    /// When anything was used, and the pledge renewed last.
+    /// When the delegation was last used, and when the lease was last renewed.
     used: Option<Instant>,
     renewed: Option<Instant>,
-    /// When the first of the changes was answered that wait to be proposed.
+    /// When the oldest queued command was acknowledged.
     first: Option<Instant>,
-    /// What others want: everything, and single inodes.
+    /// The backoffs for the whole zone and for individual inodes.
     everything: Left,
     contested: HashMap<Ino, Left>,
-    /// The mark of the last recall before something was taken.
+    /// The recall marker from before the delegation was acquired.
     recall: Option<Bytes>,
 }
 
 impl Times {
-    /// Whether anything may be asked for.
+    /// Whether a delegation may be requested now.
     pub fn may_ask(&self) -> bool {
         self.not_before.is_none_or(|at| Instant::now() >= at)
     }
 
-    /// What this member has was used; whether nothing else waits to be proposed.
+    /// Records a use of the delegation. `is_first` says that the queue was empty.
     pub fn used(&mut self, is_first: bool) {
         self.used = Some(Instant::now());
         if is_first {
@@ -96,7 +96,7 @@ impl Times {
         }
     }
 
-    /// Another member has asked for what is at this mark.
+    /// Backs off from whatever the recall marker `mark` names.
     fn recalled(&mut self, mark: Option<&Bytes>, now: Instant) {
         self.everything.recalled(now);
         let wanted = mark.and_then(|mark| mark.first_chunk()).map_or(0, |ino| u64::from_be_bytes(*ino));
@@ -110,7 +110,7 @@ impl Times {
         self.contested.entry(Ino(wanted)).or_default().recalled(now);
     }
 
-    /// What to ask for, beside `cover`: what was changed often of late and others do not want, and new files.
+    /// The scope to request: `scope`, plus the uncontested inodes that changed often recently, plus the range `new`.
     fn wanted(
         &self,
         cover: &DelegationScope,
@@ -132,7 +132,7 @@ impl Times {
     }
 }
 
-/// What is to be done.
+/// The worker's next action.
 enum Todo {
     Carry,
     Take,
@@ -156,7 +156,7 @@ impl Shared {
                 Todo::Renew => {
                     self.state.lock().times.renewed = Some(Instant::now());
                     if let Err(error) = self.renew(Instant::now() + RENEWAL) {
-                        tracing::debug!("a zone's pledge can't be renewed: {error}");
+                        tracing::debug!("cannot renew a zone's read lease: {error}");
                     }
                 }
                 Todo::Wait(at_most) => self.bell.wait(seen, at_most),
@@ -194,30 +194,30 @@ impl Shared {
             Mode::Turning => Todo::Wait(AGAIN),
             Mode::Alone => Todo::Wait((RENEWAL - since(times.renewed)).min(IDLE - since(times.used))),
             Mode::All if state.stopping => Todo::End,
-            // It was not known whether it was given to this member.
+            // A request whose outcome was unknown has succeeded after all.
             Mode::All if is_ours => Todo::GiveBack { recalled: false },
             Mode::All if is_allowed && state.wants => Todo::Take,
             Mode::All => Todo::Wait(LONG),
         }
     }
 
-    /// Whether this process has no time for more.
+    /// Whether this process is shutting down.
     fn is_ending(&self) -> bool {
         self.desk.is_closed() || self.state.lock().stopping
     }
 
-    /// The record of the state, if it says that this process has anything.
+    /// This member's delegation record, if it belongs to this process.
     fn held(&self) -> Option<Holder> {
         self.replica.held.by(self.replica.me()).filter(|holder| holder.session == self.replica.session())
     }
 
-    /// Has all members apply what an earlier process of this node has answered, if nobody has had the zone since.
+    /// Replays an earlier process's intent journal, provided that its delegation has not been revoked.
     fn restore(&self, left: &[Kept]) {
         while let Err(error) = self.replica_is_current() {
             if self.is_ending() {
                 return;
             }
-            tracing::debug!("what was answered before waits for the zone: {error}");
+            tracing::debug!("the replay of the intent journal is waiting for the zone: {error}");
             std::thread::sleep(AGAIN);
         }
         let is_left = |holder: &Holder| left.iter().any(|kept| holder.session == kept.session);
@@ -226,7 +226,7 @@ impl Shared {
         if held.is_none() {
             let count: usize = left.iter().map(|kept| kept.commands.len()).sum();
             tracing::error!(
-                "another member has taken over what this node had to itself: {count} changes that were not synced may be lost"
+                "another member has revoked this node's write delegation: {count} changes that were not synced may be lost"
             );
         }
         let mut last = None;
@@ -236,7 +236,7 @@ impl Shared {
             let whole = commands.iter().take_while(|command| self.desk.has_content(command)).count();
             if whole < commands.len() {
                 tracing::error!(
-                    "{} changes that were not synced are lost: the power took their content",
+                    "{} changes that were not synced are lost: their content did not survive the power failure",
                     commands.len() - whole
                 );
             }
@@ -254,7 +254,7 @@ impl Shared {
                     if let Some(error) = answers.iter().find_map(|answer| answer.as_ref().err()) {
                         tracing::error!("changes that were not synced are lost: {error}");
                     }
-                    tracing::info!("{whole} changes were done that an earlier process had answered");
+                    tracing::info!("replayed {whole} changes from the intent journal");
                     (last, held) = (Some(whole as u64), held_by_it());
                 }
                 Err(_) if self.is_ending() => return,
@@ -272,7 +272,7 @@ impl Shared {
         self.turn(&mut state, Mode::All);
     }
 
-    /// Waits until everything is applied here that is committed.
+    /// Waits until every committed entry is applied locally.
     fn replica_is_current(&self) -> Result<()> {
         let index = self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
         match index == 0 || self.replica.wait_applied(index - 1, HOLD_OFF.0) {
@@ -281,7 +281,7 @@ impl Shared {
         }
     }
 
-    /// The next changes to be answered are of a new round, and nothing before is to be done again.
+    /// Empties the journal and starts a new round.
     fn begin_journal(&self, state: &mut State) -> Result<()> {
         state.round += 1;
         if state.journal.is_none() {
@@ -298,7 +298,7 @@ impl Shared {
         self.replica.state().fetch(Table::Sys, &keys::sys(&recall_key(self.replica.me()))).unwrap_or_default()
     }
 
-    /// Finds out whether this member may answer; has the zone given back if it may not.
+    /// Renews the read lease. If the delegation cannot then be confirmed, schedules its release.
     pub(super) fn renew(&self, until: Instant) -> Result<()> {
         let proposer = self.desk.proposer();
         proposer.read_index(until)?;
@@ -316,7 +316,8 @@ impl Shared {
         self.desk.agree(&command).map(drop)
     }
 
-    /// Asks for everything, if nobody else has changed anything lately, or for what this node changes, beside what it has.
+    /// Requests a delegation: for the whole zone if no other member has changed anything recently, and otherwise for
+    /// the current scope plus what this node is changing.
     fn take(&self) {
         let (now, me) = (Instant::now(), self.replica.me());
         let others = self.replica.made().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
@@ -324,12 +325,12 @@ impl Shared {
         let may_take = self.replica.commands() >= SINCE && matches!(self.replica.paused(), Ok(None));
         let new = {
             let inos = self.inos.lock();
-            // Some may have been given that are not used yet.
+            // Include numbers that are allocated but whose creates have not arrived yet.
             (inos.start.saturating_sub(UNUSED).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
         };
         let mut state = self.state.lock();
         (state.made, state.wants) = (0, false);
-        // Who waited for this goes on, if it comes to nothing.
+        // Let waiting callers continue in case no request is made.
         self.moved.notify_all();
         let recent = std::mem::take(&mut state.recent);
         let quiet = state.times.others.filter(|(count, _)| *count == others).map_or(now, |(_, since)| since);
@@ -358,7 +359,7 @@ impl Shared {
         let ours = Holder { session: self.replica.session(), began, round, cover };
         let taken = MutexGuard::unlocked(&mut state, || {
             begun?;
-            // Before it is known who has it: whoever asks for it does so afterwards.
+            // Read the marker before the delegation becomes visible, so that any recall of it changes the marker.
             let recall = self.recall_mark();
             self.compare(held.as_ref(), Some(&ours))?;
             self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
@@ -371,24 +372,24 @@ impl Shared {
                 if was == Mode::All {
                     (state.times.recall, state.leaves) = (recall, false);
                 }
-                tracing::debug!("this node has to itself: {:?}", ours.cover);
+                tracing::debug!("acquired a write delegation: {:?}", ours.cover);
                 state.cover = ours.cover;
                 self.turn(&mut state, Mode::Alone);
             }
             Err(error) => {
-                tracing::debug!("this node does not have more to itself: {error}");
+                tracing::debug!("cannot acquire a write delegation: {error}");
                 state.times.not_before = now.map(|now| now + QUIET);
                 self.turn(&mut state, was);
             }
         }
     }
 
-    /// Has all members apply what was answered.
+    /// Commits the queued commands as one round.
     fn carry(&self) {
         let (commands, holder) = {
             let mut state = self.state.lock();
             self.draft.go();
-            // What the state says, unless another member has taken it away: then the condition fails.
+            // Use the stored record. If the delegation was revoked, use a placeholder that makes the condition fail.
             let (session, round) = (self.replica.session(), state.round - 1);
             let holder = self.held().filter(|holder| holder.round == round);
             let holder = holder.unwrap_or(Holder { session, began: round, round, cover: DelegationScope::default() });
@@ -416,7 +417,10 @@ impl Shared {
         let mut state = self.state.lock();
         state.stuck = None;
         if is_cut_off {
-            tracing::warn!("{} changes of a zone have to wait until it is mounted again", commands.len());
+            tracing::warn!(
+                "{} uncommitted changes of a zone stay in the intent journal until it is mounted again",
+                commands.len()
+            );
             self.draft.arrive();
             state.settled += commands.len() as u64;
             self.moved.notify_all();
@@ -434,15 +438,16 @@ impl Shared {
         self.moved.notify_all();
     }
 
-    /// Changes that were answered will not be: nor will those behind them, which may build on them.
+    /// Handles acknowledged commands that failed to commit. The queued commands are dropped too, since they may depend
+    /// on them.
     fn lose(&self, state: &mut State, failed: &[(&Command, Error)]) {
         let Some((_, error)) = failed.first() else { return };
         let behind = std::mem::take(&mut state.queue);
         let count = failed.len() + behind.len();
         match error {
             Error::Paused => tracing::error!(
-                "{count} changes of a zone that were not synced are lost: this node did not answer, and another member \
-                 has taken over what they are about"
+                "{count} changes of a zone that were not synced are lost: this node did not respond, and another member \
+                 has revoked its write delegation"
             ),
             error => tracing::error!("{count} changes of a zone that were not synced are lost: {error}"),
         }
@@ -457,12 +462,12 @@ impl Shared {
         self.draft.discard();
     }
 
-    /// Lets the others have everything, with all that was answered.
+    /// Commits all queued commands and releases the delegation.
     fn give_back(&self, recalled: bool) {
         {
             let mut state = self.state.lock();
             if state.mode == Mode::Turning {
-                // Somebody waits for an answer first.
+                // An exclusive commit is in progress and must finish first.
                 return;
             }
             self.turn(&mut state, Mode::Turning);
@@ -478,7 +483,7 @@ impl Shared {
                 match self.compare(Some(&held), None) {
                     Ok(()) | Err(Error::Conflict) => break,
                     Err(error) if self.is_ending() => {
-                        tracing::debug!("a zone is not given back: {error}");
+                        tracing::debug!("cannot release a write delegation: {error}");
                         break;
                     }
                     Err(_) => std::thread::sleep(AGAIN),
@@ -501,11 +506,11 @@ impl Shared {
         (state.leaves, state.wants, state.made) = (false, false, 0);
         state.cover = DelegationScope::default();
         state.recent.clear();
-        tracing::debug!("this node has nothing to itself{}", if recalled { ", as another wants it" } else { "" });
+        tracing::debug!("released the write delegation{}", if recalled { " after a recall" } else { "" });
         self.turn(&mut state, Mode::All);
     }
 
-    /// Shows whoever waits for the zone that this member lives, until it is `done`.
+    /// Updates the recall marker periodically until `done`, so that waiting members do not revoke the delegation.
     fn beat(&self, done: &AtomicBool) {
         let mut last = Instant::now();
         while !done.load(Ordering::Acquire) {
@@ -515,7 +520,7 @@ impl Shared {
             }
             last = Instant::now();
             if let Err(error) = self.desk.mark_recall(self.replica.me(), &AccessSet::Everything) {
-                tracing::debug!("the others do not hear that a zone is being given back: {error}");
+                tracing::debug!("cannot signal progress while releasing a write delegation: {error}");
             }
         }
     }

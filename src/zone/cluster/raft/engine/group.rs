@@ -1,4 +1,4 @@
-//! [`Group`]: a zone's group in the library.
+//! [`Group`]: implements [`Consensus`] with one openraft instance.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,21 +34,21 @@ use crate::cluster::raft::quiescence::{ProcessId, QuiesceOffer, Quiescence, Quie
 use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
 use crate::cluster::raft::state::replica::{AppliedState, Replica};
 
-/// Times and sizes of a group.
+/// The timeouts and limits of a Raft group.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// How often the leader tells that it is there. The library waits no longer for the answer, so this is also the
-    /// longest round trip between members.
+    /// The heartbeat interval. openraft also uses it as the reply timeout, so it bounds the round-trip time between
+    /// members.
     pub heartbeat: Duration,
-    /// How long a member waits for that before it stands itself: between once and twice this.
+    /// The minimum election timeout. The actual one is between this and twice this.
     pub election: Duration,
-    /// Entries since the last snapshot that bring on the next.
+    /// The number of entries between Raft snapshots.
     pub snapshot_entries: u64,
-    /// Entries that a member keeps behind its snapshot, for members that are a little late.
+    /// How many entries before the Raft snapshot are retained, for members that lag slightly.
     pub keep_entries: u64,
-    /// Most entries in one message.
+    /// The most entries in one AppendEntries request.
     pub message_entries: u64,
-    /// When it rests.
+    /// The quiescence settings.
     pub rest: QuiescenceConfig,
 }
 
@@ -67,7 +67,7 @@ impl Default for GroupConfig {
 
 pub(super) type Inner = Raft<TypeConfig, Machine>;
 
-/// A group.
+/// One member's instance of a zone's Raft group.
 pub struct Group {
     raft: Inner,
     me: MemberId,
@@ -79,7 +79,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Goes on with the group whose log and state these are. To be called within a runtime.
+    /// Starts the group from its log and state machine. Must be called within a runtime.
     pub async fn start<L: RaftLogStorage<TypeConfig>>(
         replica: Arc<Replica>,
         log: L,
@@ -102,25 +102,26 @@ impl Group {
             purge_batch_size: 256,
             enable_pre_vote: Some(true),
             removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat)),
-            // Entries that others have may be missing here after a power cut, and other ones must not go
-            // under the same term and index.
+            // After a power cut, a former leader may lack entries that others have. Resuming its term could put
+            // different entries at the same term and index.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
         if is_witness {
-            // Its log is cut off by who knows what the others have: it has no state to send them instead. And it
-            // leads only where no other can.
+            // A witness has no state to send as a Raft snapshot, so its log is purged only explicitly, once the others
+            // have the entries. Its election timeout is long, so that it leads only when no other member can.
             (config.snapshot_policy, config.max_in_snapshot_log_to_keep) = (SnapshotPolicy::Never, u64::MAX);
             config.election_timeout_min = config.election_timeout_max - config.election_timeout_max / 10;
         }
-        let config = config.validate().map_err(|error| Error::Io(format!("settings of a zone's group: {error}")))?;
+        let config =
+            config.validate().map_err(|error| Error::Io(format!("invalid Raft settings for a zone: {error}")))?;
         let (pledges, tail) = (Arc::<ReadLeaseGrantor>::default(), Arc::new(UnappliedEntries::of(me)));
         let network = Network { links, me, is_witness, pledges: pledges.clone() };
         let log = TrackedLog::new(log, tail.clone(), replica.clone()).await;
-        let log = log.map_err(|error| Error::Io(logged("the zone's log can't be read", &error)))?;
+        let log = log.map_err(|error| Error::Io(logged("cannot read the zone's Raft log", &error)))?;
         let raft = Raft::new(me.0, Arc::new(config), network, log, Machine(replica.clone()))
             .await
-            .map_err(|error| Error::Unavailable(logged("the zone's group can't be started", &error)))?;
+            .map_err(|error| Error::Unavailable(logged("cannot start the zone's Raft group", &error)))?;
         {
             let metrics = raft.metrics();
             pledges.know(Box::new(move || {
@@ -131,7 +132,7 @@ impl Group {
         }
         let told = membership(raft.metrics().borrow_watched().membership_config.membership());
         if told.or_of(&replica).voters == [BTreeSet::from([me])] {
-            // Nobody else is to be asked, so nobody has to wait for the time of an election.
+            // The sole voter need not wait for the election timeout.
             raft.trigger().elect(false).await.map_err(stopped)?;
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
@@ -144,7 +145,7 @@ impl Group {
         self.rest.stir(std::time::Instant::now());
     }
 
-    /// Gives a new member its vote as a leader does that dies halfway.
+    /// Enters joint consensus for a new voter and stops there, like a leader that dies in the middle of the change.
     #[cfg(test)]
     pub async fn add_by_half(&self, id: MemberId, member: Member) -> Result<()> {
         let mut members = self.status().membership;
@@ -158,14 +159,15 @@ impl Group {
 }
 
 impl Membership {
-    /// What the state has if this is none: the library tells of its own only once it runs, a moment after it was started.
+    /// Falls back to the replica's membership if this one is empty. openraft reports its own only shortly after it
+    /// starts.
     fn or_of(self, replica: &Replica) -> Membership {
         if self.members.is_empty() { replica.mark().membership } else { self }
     }
 }
 
-/// Has a majority confirm that this member leads still: a leader takes changes only while one
-/// has lately, and one that rested has asked nobody for long.
+/// Confirms this member's leadership with a quorum, and returns one past the read index. openraft accepts writes only
+/// after a recent confirmation, which a leader that was quiescent lacks.
 pub(super) async fn confirm(raft: &Inner) -> std::result::Result<u64, Refusal> {
     match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
         Ok((read, _)) => Ok(read.log_id().index + 1),
@@ -198,7 +200,7 @@ impl Consensus for Group {
             let members = std::collections::BTreeMap::from([(me.0, member)]);
             raft.initialize(members)
                 .await
-                .map_err(|error| Error::Unavailable(logged("the zone can't be founded", &error)))
+                .map_err(|error| Error::Unavailable(logged("cannot create the zone's Raft group", &error)))
         }
         .boxed()
     }
@@ -218,11 +220,12 @@ impl Consensus for Group {
                 let metrics = metrics.borrow_watched();
                 metrics.vote
             };
-            // The leader of this term or a later one has the entry, as it is committed: it could say the same.
+            // The entry is committed, so the leader of its term or any later one has it and could send this very
+            // request.
             if known && by.is_committed() && vote(&by).term >= at.term && vote(&by).candidate.0 != *raft.node_id() {
                 let at = Some(log_id(at));
                 let told = AppendEntriesRequest { vote: by, prev_log_id: at, entries: Vec::new(), leader_commit: at };
-                // Whatever comes of it, the leader itself tells soon.
+                // Errors are harmless: the leader sends the commit index soon anyway.
                 let _ = raft.append_entries(told).await;
             }
         }
@@ -239,7 +242,7 @@ impl Consensus for Group {
         self.stir();
         let (raft, replica, pledges, me) = (self.raft.clone(), self.replica.clone(), self.pledges.clone(), self.me);
         async move {
-            // By what is committed: whoever leads next knows of it. Others than voters are not waited for.
+            // Use the committed membership, which the next leader also knows. Commits never wait for learners.
             let votes = replica.mark().membership.voters.iter().any(|voters| voters.contains(&member));
             let granted = match member == me {
                 true => Some(0),
@@ -274,10 +277,10 @@ impl Consensus for Group {
             Role::Leader => {
                 let resting = self.rest.majority_silent(now);
                 let awake = || match &metrics.last_quorum_acked {
-                    // One that is alone asks nobody.
+                    // A sole voter is its own quorum.
                     _ if metrics.membership_config.membership().voter_ids().eq([self.me.0]) => None,
                     Some(at) => Some(at.elapsed()),
-                    // None of the others has answered since before it led.
+                    // No other member has responded since this one became leader.
                     None => Some(self.rest.leader_silent(now)),
                 };
                 resting.or_else(awake)
@@ -351,7 +354,7 @@ impl Consensus for Group {
     fn compact_to(&self, index: u64) -> BoxFuture<'static, ()> {
         let raft = self.raft.clone();
         async move {
-            // What stops it is told elsewhere.
+            // A fatal error is reported elsewhere.
             let _ = raft.trigger().snapshot().await;
             let _ = raft.trigger().purge_log(index).await;
         }
@@ -361,7 +364,7 @@ impl Consensus for Group {
     fn compact(&self) -> BoxFuture<'static, ()> {
         let raft = self.raft.clone();
         async move {
-            // What stops it is told elsewhere.
+            // A fatal error is reported elsewhere.
             let _ = raft.trigger().snapshot().await;
             let snapshot = raft.metrics().borrow_watched().snapshot;
             if let Some(snapshot) = snapshot {
@@ -378,7 +381,7 @@ impl Consensus for Group {
         let raft = self.raft.clone();
         async move {
             if knows_leader {
-                // As a member that hears heartbeats answers; those begin now.
+                // Reject the PreVote as a member that receives heartbeats would. They resume now.
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow_watched();
                 let last = metrics.last_applied.as_ref().map(position);
@@ -407,9 +410,11 @@ impl Consensus for Group {
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>> {
         let rest = self.rest.clone();
         let appends = appends.inspect(move |_| rest.hear(std::time::Instant::now()));
-        // What can't be read ends the stream, and with it the connection.
+        // An invalid request ends the stream, and with it the connection.
         let appends = appends.map(their_append).scan((), |(), one| {
-            futures_util::future::ready(one.inspect_err(|error| tracing::warn!("entries were refused: {error}")).ok())
+            futures_util::future::ready(
+                one.inspect_err(|error| tracing::warn!("rejected an invalid AppendEntries request: {error}")).ok(),
+            )
         });
         let replies = self.raft.stream_append(appends);
         let replies = replies.map(|reply| match reply {
@@ -499,7 +504,7 @@ impl Consensus for Group {
         let raft = self.raft.clone();
         async move {
             if raft.shutdown().await.is_err() {
-                tracing::error!("a zone's group has panicked");
+                tracing::error!("a zone's Raft group has panicked");
             }
         }
         .boxed()

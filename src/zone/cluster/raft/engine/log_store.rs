@@ -1,4 +1,4 @@
-//! A [`GroupLog`] as the library's log.
+//! Adapts a [`GroupLog`] to openraft's log storage traits.
 
 use std::fmt::Debug;
 use std::io;
@@ -16,10 +16,11 @@ use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, Payload};
 use crate::cluster::raft::log::group_log::GroupLog;
 
-/// Bytes of entries at which a message takes no more. What does not arrive whole is sent anew, and none may have 16 MiB.
+/// The size at which an AppendEntries request takes no further entry. A request that arrives incomplete is resent in
+/// full, and must stay below the 16 MiB message limit.
 const MESSAGE_BYTES: usize = 256 << 10;
 
-/// The log of one member. The library ends a group whose log fails, so where the disk is full it has to wait.
+/// One member's Raft log storage. openraft stops a group on any storage error, so writes wait while the disk is full.
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<GroupLog>,
@@ -27,7 +28,7 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// The log, and who is told that it waits.
+    /// Wraps `log`. Writes wait at `disk_full` when there is no space.
     pub fn new(log: Arc<GroupLog>, room: Arc<DiskFullGate>) -> LogStore {
         LogStore { log, room }
     }
@@ -37,15 +38,15 @@ impl LogStore {
     }
 }
 
-/// Waits until something is durable.
+/// Waits for the result of a WAL sync.
 async fn durable(told: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Result<(), io::Error> {
     match told.await {
         Ok(done) => done.map_err(|error| io_error(&error)),
-        Err(_) => Err(io::Error::other("the log has gone away")),
+        Err(_) => Err(io::Error::other("the WAL is closed")),
     }
 }
 
-/// The first entries, one at least, as many as go into a message.
+/// The leading entries that fit into one request, and at least one.
 fn message_of(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
     let mut bytes = 0;
     entries.into_iter().take_while(move |entry| {
@@ -116,7 +117,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
-        // Entries that are gone are in the state, which may be further than the note.
+        // This may lag behind the state machine, which includes all purged entries.
         Ok(self.log.state().committed.map(log_id))
     }
 
@@ -137,8 +138,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
         let cut = self.write(|| self.log.truncate_after(last.as_ref().map(position))).await?;
-        // A state may come in place of what is cut off, and is durable at once: were the old end there again after a power
-        // cut, the two would contradict each other.
+        // Sync the truncation. A Raft snapshot may replace the truncated entries and is durable at once, so they would
+        // contradict it if they reappeared after a power cut.
         let (tell, told) = tokio::sync::oneshot::channel();
         self.log.flush(cut, Box::new(move |done| drop(tell.send(done))));
         durable(told).await

@@ -1,4 +1,4 @@
-//! A [`Replica`] as the library's state machine.
+//! Adapts a [`Replica`] to openraft's state machine traits.
 
 use std::io;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use crate::cluster::raft::log::entry::Payload;
 use crate::cluster::raft::state::replica::{AppliedState, Replica};
 use crate::cluster::raft::state::snapshot::{Incoming, Outgoing};
 
-/// Bytes of an entry that is applied in no time.
+/// Entries up to this size are applied without `block_in_place`.
 const QUICK: usize = 32 << 10;
 
-/// A zone's state on its way.
+/// The data of a Raft snapshot.
 pub enum SnapshotBody {
-    /// From here.
+    /// A local state, to be sent.
     Out(AppliedState, Arc<dyn MetaSnapshot>),
-    /// To here, all of it there.
+    /// A fully received state.
     In(Arc<dyn Metastore>),
 }
 
-/// The state machine.
+/// A replica, as openraft's state machine.
 #[derive(Clone)]
 pub struct Machine(pub Arc<Replica>);
 
@@ -39,13 +39,13 @@ impl Machine {
     }
 }
 
-/// What the library wants to know of a snapshot.
+/// The metadata that openraft needs about a Raft snapshot.
 pub fn snapshot_meta(mark: &AppliedState) -> Result<SnapshotMetaOf<TypeConfig>, io::Error> {
     let last_membership = stored_membership(mark.membership_at, &mark.membership).map_err(|error| io_error(&error))?;
     Ok(SnapshotMeta { last_log_id: mark.applied.map(log_id), last_membership })
 }
 
-/// Does work that takes time, where this thread's tasks can be done by others meanwhile.
+/// Runs blocking work, first handing this thread's tasks to other threads if the runtime has any.
 fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
@@ -53,7 +53,7 @@ fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// A state of this process in a metastore of its own.
+/// Copies a local state into a staged metastore.
 fn copy(state: Arc<dyn MetaSnapshot>, mut into: Incoming) -> nexus_kernel::Result<Arc<dyn Metastore>> {
     let mut from = Outgoing::new(state);
     while let Some(piece) = from.piece()? {
@@ -87,7 +87,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         while let Some(next) = entries.next().await {
             let (theirs, responder) = next?;
             let entry = entry(&theirs);
-            // Handing this thread's tasks to another one costs more than what most entries do.
+            // Handing this thread's tasks to another thread costs more than applying most entries.
             let is_quick = !matches!(&entry.payload, Payload::Proposals(bytes) if bytes.len() > QUICK);
             let applied = match is_quick && self.0.has_room() {
                 true => self.0.apply(&entry),
@@ -116,7 +116,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 SnapshotBody::In(staged) => staged,
                 SnapshotBody::Out(_, state) => copy(state, self.0.stage()?)?,
             };
-            // The library ends a group whose state can't be replaced, so where the disk is full it has to wait.
+            // openraft stops a group if the installation fails, so wait while the disk is full.
             self.0.room.find(|| self.0.install(&staged, expect))
         });
         installed.map_err(|error| io_error(&error))

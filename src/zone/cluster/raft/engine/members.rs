@@ -1,4 +1,4 @@
-//! Members that come into a group, and what the others know of them.
+//! Adding a member to a group, and updating its details.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::group::{Inner, confirm};
 use super::types::TypeConfig;
 use crate::cluster::raft::log::entry::{Member, MemberId};
 
-/// How long one call waits for a new member to have what the leader has.
+/// How long one call waits for a new member to catch up.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// Takes a member in, first to learn; `false` while it has not got the log or the state.
+/// Adds a member as a learner, and promotes it to voter once it has caught up. Returns `false` while it has not.
 ///
-/// The library takes a learner for up to date that has never answered, where the log is short. A vote for one that nobody
-/// reaches would leave the others without a majority.
+/// This checks the match index itself, because with a short log openraft considers a learner up to date even if it has
+/// never responded. Promoting an unreachable member could cost the group its quorum.
 pub(super) async fn take_in(raft: &Inner, id: MemberId, member: Member) -> Result<bool> {
     confirm(raft).await.map_err(unconfirmed)?;
     let (known, votes, is_halfway, last) = {
@@ -32,15 +32,15 @@ pub(super) async fn take_in(raft: &Inner, id: MemberId, member: Member) -> Resul
     match known {
         None => drop(raft.add_learner(id.0, member, false).await.map_err(changed)?),
         Some(known) if known == member => {}
-        // That another node answers at the new addresses is no danger: whom one talks to, certificates tell.
+        // It is harmless if another node answers at the new addresses, because certificates identify peers.
         Some(_) => {
             let told = ChangeMembers::SetNodes([(id.0, member)].into());
             raft.change_membership(told, true).await.map_err(changed)?;
         }
     }
     if votes {
-        // Who gave it its vote may have died halfway. The library leaves it at that: a majority of those who voted before
-        // would have to be there from then on, beside one of those who do now.
+        // The leader that promoted it may have died during joint consensus. openraft does not finish the change, and
+        // the group would need quorums of both the old and the new voters forever.
         if is_halfway {
             let end = ChangeMembers::AddVoterIds(BTreeSet::new());
             raft.change_membership(end, true).await.map_err(changed)?;
@@ -52,9 +52,9 @@ pub(super) async fn take_in(raft: &Inner, id: MemberId, member: Member) -> Resul
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&id.0)?.as_ref()).map(|at| at.index);
         metrics.state != ServerState::Leader || has_it(matched)
     };
-    match raft.wait(Some(CATCH_UP)).metrics(is_over, "a new member has what the leader has").await {
+    match raft.wait(Some(CATCH_UP)).metrics(is_over, "a new member has caught up").await {
         Ok(metrics) if metrics.state == ServerState::Leader => {}
-        Ok(_) => return Err(Error::Unavailable("this member of the zone does not lead it any more".into())),
+        Ok(_) => return Err(Error::Unavailable("this member of the zone is no longer the leader".into())),
         Err(_) => return Ok(false),
     }
     let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));

@@ -1,4 +1,4 @@
-//! A [`Link`] as the library's network.
+//! Adapts a [`Link`] to openraft's network traits.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -22,19 +22,19 @@ use crate::cluster::raft::log::entry::{Member, MemberId, Vote};
 use crate::cluster::raft::messages::{self, Append, AppendReply, Link, Links};
 use crate::cluster::raft::read::lease_grantor::ReadLeaseGrantor;
 
-/// Makes networks to members.
+/// Creates openraft's network client for each member.
 pub struct Network {
-    /// Who makes the links.
+    /// The source of links.
     pub links: Arc<dyn Links>,
-    /// This node.
+    /// This member.
     pub me: MemberId,
-    /// What others are told of before it is committed.
+    /// The read leases, which delay acknowledgements until all holders have an entry.
     pub pledges: Arc<ReadLeaseGrantor>,
-    /// Whether it is a witness, which has no state to send.
+    /// Whether this member is a witness, which has no state to send.
     pub is_witness: bool,
 }
 
-/// The network to one member.
+/// openraft's network client for one member.
 pub struct LinkNetwork {
     link: Arc<dyn Link>,
     me: MemberId,
@@ -55,7 +55,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 fn failed(error: &Error) -> RPCError<TypeConfig> {
     match error {
-        // Try again at once: the connection was there.
+        // The connection worked before, so retry at once.
         Error::Io(_) => RPCError::Network(NetworkError::new(error)),
         _ => RPCError::Unreachable(Unreachable::new(error)),
     }
@@ -104,7 +104,7 @@ fn append(rpc: &AppendEntriesRequest<TypeConfig>) -> Append {
     }
 }
 
-/// Before the library hears that a member has entries, all who were promised that must have them.
+/// Withholds an acknowledgement from openraft until all read lease holders have the acknowledged entries.
 async fn heard(pledges: &ReadLeaseGrantor, by: Vote, member: MemberId, reply: &AppendReply) {
     if let AppendReply::Matched(Some(at)) = reply {
         pledges.acked(by, member, at.index);
@@ -134,7 +134,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let reply = self
             .within(RPCTypes::AppendEntries, &option, async move {
                 let mut replies = link.replicate(futures_util::stream::iter([one]).boxed()).await?;
-                replies.next().await.unwrap_or_else(|| Err(Error::Io("the member has hung up".into())))
+                replies.next().await.unwrap_or_else(|| Err(Error::Io("the member closed the connection".into())))
             })
             .await?;
         heard(&self.pledges, vote(&rpc.vote), self.target, &reply).await;
@@ -159,7 +159,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // All of a stream's appends are by the same vote.
+        // All requests of a stream carry the same vote.
         let by: Arc<OnceLock<Vote>> = Arc::default();
         let noted = by.clone();
         let appends = input.map(move |rpc| {
@@ -218,10 +218,10 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
             return Err(StreamingError::Unreachable(Unreachable::new(&error)));
         };
         if self.is_witness {
-            let error = "a witness has cut off entries of its log that the member lacks: who has the files must lead";
+            let error = "this witness has purged entries that the member lacks; a member with the files must lead";
             return Err(StreamingError::Unreachable(Unreachable::from_string(error)));
         }
-        // Cut off by the link where nothing moves; a large state may take its time.
+        // No overall timeout, since a large state takes long. The link fails a transfer that stalls.
         let sent = self.link.snapshot(vote(&sender), mark, state);
         match future::select(sent, Box::pin(cancel)).await {
             future::Either::Left((Ok(vote), _)) => Ok(SnapshotResponse::new(raft_vote(vote))),
@@ -241,6 +241,6 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
             last: req.last_log_id().map(position),
         };
         let taken = self.within(RPCTypes::TransferLeader, &option, self.link.transfer_leader(request)).await?;
-        if taken { Ok(Ok(())) } else { Err(RPCError::Unreachable(Unreachable::from_string("it can't lead now"))) }
+        if taken { Ok(Ok(())) } else { Err(RPCError::Unreachable(Unreachable::from_string("it cannot take over now"))) }
     }
 }

@@ -1,10 +1,11 @@
-//! Appends to a member over as many streams as it takes: one is opened with the first of them,
-//! and closed when nothing is to be sent for a while, so that the connections of zones in which
-//! nothing happens are idle.
+//! Sends AppendEntries requests to one member over streams that are opened on demand.
 //!
-//! While entries come one close after the other, an append that only tells how far they are committed waits a little for
-//! one with entries, which tells that, too. Whoever proposed an entry hears of its commit by the answer to that. A
-//! member whose programs read is told at once, as they wait for what is in its log.
+//! A stream is closed when it has been idle for a while, so that idle zones leave their connections idle.
+//!
+//! While entries arrive in quick succession, a request that only advances the commit index is delayed briefly, so that
+//! the next request with entries can carry it. The proposer of an entry learns of the commit from the reply to its
+//! proposal. A member that holds a read lease gets each commit at once, because its readers wait for the entries in its
+//! log.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,49 +22,49 @@ use tokio::time::{Instant, Sleep};
 use crate::cluster::raft::Position;
 use crate::cluster::raft::messages::{Append, AppendReply, Link};
 
-/// How long a stream stays open with nothing to send, as a rule.
+/// How long an idle stream stays open by default.
 pub const IDLE: Duration = Duration::from_secs(2);
-/// How long an append waits that has no entries.
+/// How long a commit-only request is delayed.
 const COMMIT: Duration = Duration::from_millis(1);
-/// Entries that come within this time of one another will likely be followed by more, and for how long: those of
-/// several members come in bunches.
+/// Entries less than `BUSY` apart are likely to be followed by more. The stream then counts as busy for `STAYS_BUSY`,
+/// because entries from several members arrive in bursts.
 const BUSY: Duration = Duration::from_millis(2);
 const STAYS_BUSY: Duration = Duration::from_millis(8);
 
-/// Whether programs read at the member now.
+/// Returns whether the member currently serves reads under a lease.
 pub type Reads = Box<dyn Fn() -> bool + Send>;
 
-/// Why no more replies come.
+/// Why the replies ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Broken {
     /// The stream could not be opened in time.
     TimedOut,
-    /// It could not be opened, or broke.
+    /// The stream could not be opened, or broke.
     Failed(Error),
 }
 
-/// What is yet to be sent. Only one at a time asks for it: the stream that is open, or who is to
-/// open the next.
+/// The requests still to send, and the state shared by successive streams. It has one consumer at a time: the open
+/// stream, or the code that opens the next one.
 struct Source {
     appends: BoxStream<'static, Append>,
     reads: Reads,
-    /// Handed out and not answered.
+    /// Requests sent and not yet answered.
     unanswered: usize,
-    /// Whether the last stream was closed as there was nothing to send.
+    /// Whether the last stream was closed for being idle.
     was_idle: bool,
-    /// Ends of the log by appends that were not sent, each with how many that were sent come before it.
+    /// Skipped commit-only requests: how many sent requests precede each, and the log end that it stated.
     unsent: VecDeque<(u64, Option<Position>)>,
-    /// Handed out to streams, and answered, since the beginning.
+    /// The total requests sent and answered.
     sent: u64,
     answered: u64,
-    /// What the member answered last.
+    /// The member's last reply.
     heard: Option<AppendReply>,
-    /// Replies that are to be told, in the order of their appends.
+    /// Replies ready to be returned, in request order.
     ready: VecDeque<AppendReply>,
 }
 
 impl Source {
-    /// The member has answered the next append that it was sent.
+    /// Records the member's reply to the oldest unanswered request.
     fn hear(&mut self, reply: AppendReply) {
         self.answer_unsent();
         (self.unanswered, self.answered) = (self.unanswered.saturating_sub(1), self.answered + 1);
@@ -71,13 +72,13 @@ impl Source {
         self.ready.push_back(reply);
     }
 
-    /// The reply that comes next, if there is one by now.
+    /// The next reply, if it is available.
     fn next_reply(&mut self) -> Option<AppendReply> {
         self.answer_unsent();
         self.ready.pop_front()
     }
 
-    /// What was not sent is answered as the member has answered what it follows: it has that, or refuses.
+    /// Synthesizes replies to skipped requests, from the member's reply to the preceding request.
     fn answer_unsent(&mut self) {
         while let Some((_, end)) = self.unsent.front().filter(|(before, _)| *before <= self.answered) {
             self.ready.push_back(match self.heard {
@@ -92,26 +93,26 @@ impl Source {
 
 type Shared = Arc<Mutex<Source>>;
 
-/// One stream's part of the appends.
+/// The requests that go over one stream.
 struct Course {
     first: Option<Append>,
     source: Shared,
     idle: Duration,
     used: Instant,
     sleep: Option<Pin<Box<Sleep>>>,
-    /// What the member's log ends with once it has all that was sent.
+    /// The end of the member's log once it has everything sent.
     end: Option<Position>,
-    /// One without entries, and until when it waits.
+    /// A delayed commit-only request, and its timer.
     held: Option<(Append, Pin<Box<Sleep>>)>,
-    /// When entries were sent last, and when last right after others.
+    /// When entries were last sent, and when they last closely followed others.
     last: Option<Instant>,
     close: Option<Instant>,
 }
 
 impl Course {
-    /// Takes an append; gives what is to be sent now.
+    /// Returns `append` if it must be sent now, and otherwise delays it.
     fn take(&mut self, append: Append) -> Option<Append> {
-        // Another one tells the same and more.
+        // The new request supersedes the delayed one.
         if let Some((held, _)) = self.held.take() {
             let mut source = self.source.lock();
             let before = source.sent;
@@ -189,9 +190,8 @@ impl Stream for Course {
 
 type Replies = BoxStream<'static, Result<AppendReply>>;
 
-/// Sends appends over `link`; replies come in their order, and end with the first error, or when
-/// all appends are answered. A stream may take `limit` to be opened, and is closed after `idle`
-/// without use.
+/// Sends `appends` over `link` and returns the replies in request order. They end after the first error, or once all
+/// requests are answered. Opening a stream times out after `limit`, and a stream is closed after `idle` without use.
 pub fn replies(
     link: Arc<dyn Link>,
     appends: BoxStream<'static, Append>,
@@ -200,7 +200,7 @@ pub fn replies(
     idle: Duration,
 ) -> impl Stream<Item = std::result::Result<AppendReply, Broken>> + Send {
     let source: Shared = Arc::new(Mutex::new(Source {
-        // A stream asks once more after the last.
+        // A stream may poll once more after the last item.
         appends: appends.fuse().boxed(),
         reads,
         unanswered: 0,
@@ -234,7 +234,7 @@ pub fn replies(
                 Some(Err(error)) => return Some((Err(Broken::Failed(error)), (link, source, None))),
                 None => {
                     let mut ended = source.lock();
-                    // What the member did not answer is begun anew by whoever wants it answered.
+                    // End here unless the stream was closed for being idle. openraft resends unanswered requests.
                     if !std::mem::take(&mut ended.was_idle) || ended.unanswered > 0 {
                         return None;
                     }
@@ -246,7 +246,7 @@ pub fn replies(
     })
 }
 
-/// Opens a stream with the next append; `None` if there will be none.
+/// Opens a stream when the next request arrives. Returns `None` if there are no more requests.
 async fn next_course(
     link: &Arc<dyn Link>,
     source: &Shared,
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::cluster::raft::{AppliedState, Entry, Refusal, TransferLeader, Vote, VoteReply, VoteRequest};
 
-    /// A member, and what it is asked.
+    /// What the fake member has received.
     #[derive(Default)]
     struct Asked {
         streams: usize,
@@ -289,9 +289,9 @@ mod tests {
 
     struct Answering {
         asked: Arc<Mutex<Asked>>,
-        /// Appends of a stream that it answers.
+        /// How many requests it answers per stream.
         most: usize,
-        /// It refuses what follows this place.
+        /// It reports a conflict for requests that follow this position.
         refuses: Option<Position>,
     }
 
@@ -346,7 +346,7 @@ mod tests {
         Position { term: 1, index }
     }
 
-    /// With the entry that follows.
+    /// A request with the one entry after `index`.
     fn with(index: u64) -> Append {
         let entry = Entry { position: at(index + 1), payload: crate::cluster::raft::Payload::Blank };
         Append { entries: vec![entry], ..append(index) }
@@ -377,7 +377,7 @@ mod tests {
             let asked = link.asked.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             assert!(tokio::time::timeout(SHORT * 2, replies.next()).await.is_err());
-            assert_eq!(asked.lock().streams, 0, "nothing is opened for nothing");
+            assert_eq!(asked.lock().streams, 0, "no stream is opened without a request");
             for index in 0..20 {
                 send.send(append(index)).unwrap();
                 assert_eq!(replies.next().await, matched(index));
@@ -399,7 +399,7 @@ mod tests {
             let (link, (send, appends)) = (Arc::new(Answering::new(usize::MAX)), channel());
             let asked = link.asked.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
-            // Nothing waits behind a single entry.
+            // A single entry does not make the stream busy.
             for append in [with(0), commit(1, 1), with(1), commit(2, 2), commit(2, 2), with(2), commit(3, 3)] {
                 send.send(append).unwrap();
             }
@@ -409,13 +409,13 @@ mod tests {
             let sent = |append: &Append| (append.previous, append.entries.len());
             let sent: Vec<_> = asked.lock().appends.iter().map(sent).collect();
             assert_eq!(sent, [(0, 1), (1, 0), (1, 1), (2, 1), (3, 0)].map(|(index, len)| (Some(at(index)), len)));
-            // All are answered: one that is not sent, as there is an entry, that, and one with which it ends.
+            // Each gets a reply: the skipped commit, the entry that supersedes it, and the final commit.
             for append in [commit(3, 3), with(3), commit(4, 4)] {
                 send.send(append).unwrap();
             }
             drop(send);
             for index in [3, 4, 4] {
-                assert_eq!(replies.next().await, matched(index), "in order also where nothing is under way");
+                assert_eq!(replies.next().await, matched(index), "in order even when nothing is in flight");
             }
             assert_eq!(replies.next().await, None);
         });
@@ -455,7 +455,7 @@ mod tests {
             let link = Arc::new(Answering::new(2));
             let mut replies = std::pin::pin!(replies(link, appends.boxed(), Box::new(|| false), SHORT, SHORT));
             assert_eq!((replies.next().await, replies.next().await), (matched(1), matched(2)));
-            assert_eq!(replies.next().await, None, "the third is not sent as if it followed");
+            assert_eq!(replies.next().await, None, "the third request is not sent on a new stream");
         });
     }
 }

@@ -1,4 +1,4 @@
-//! The library's timers, as [`Quiescence`](crate::cluster::raft::quiescence::Quiescence) switches them.
+//! Lets [`Quiescence`](crate::cluster::raft::Quiescence) start and stop openraft's timers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::cluster::raft::quiescence::Timers;
 pub struct RaftTimers {
     raft: Raft<TypeConfig, Machine>,
     runtime: Handle,
-    /// How long a leader that is about to be heard has, before elections go on.
+    /// How long a woken follower waits for its leader before the election timer restarts.
     grace: Duration,
-    /// Counts switches, so that one that was put off is dropped if another came.
+    /// Counts timer switches, so that a delayed switch is dropped if another came in between.
     turn: Arc<Mutex<u64>>,
 }
 
 impl RaftTimers {
-    /// The timers of a group.
+    /// Controls the timers of `raft`.
     pub fn new(raft: Raft<TypeConfig, Machine>, runtime: Handle, grace: Duration) -> RaftTimers {
         RaftTimers { raft, runtime, grace, turn: Arc::default() }
     }
@@ -42,7 +42,7 @@ impl Timers for RaftTimers {
     fn lead(&self) {
         self.switch(true);
         let raft = self.raft.clone();
-        // Fails where the group has ended.
+        // Fails only if the group has stopped.
         self.runtime.spawn(async move { raft.trigger().heartbeat().await });
     }
 

@@ -1,4 +1,4 @@
-//! A log that tells a [`UnappliedEntries`] what is in it before anybody else hears of it.
+//! A log storage wrapper that keeps [`UnappliedEntries`] up to date before any entry can be acknowledged.
 
 use std::io;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::types::{RaftEntry, RaftLogId, RaftVote, TypeConfig, entry};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
-/// A log and its tail.
+/// A log, and the tracker of its unapplied entries.
 pub struct TrackedLog<L> {
     log: L,
     tail: Arc<UnappliedEntries>,
@@ -18,7 +18,7 @@ pub struct TrackedLog<L> {
 }
 
 impl<L: RaftLogStorage<TypeConfig>> TrackedLog<L> {
-    /// Tells `tail` of `log` from now on.
+    /// Wraps `log`, and initializes `tail` with its end.
     pub async fn new(
         mut log: L,
         tail: Arc<UnappliedEntries>,
@@ -60,7 +60,7 @@ impl<L: RaftLogStorage<TypeConfig>> RaftLogStorage<TypeConfig> for TrackedLog<L>
     {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
         let ours: Vec<_> = entries.iter().map(entry).collect();
-        // Before they are in the log, as nobody can be told of them sooner.
+        // Track the entries before appending them, which may acknowledge them. Read leases depend on this order.
         self.tail.appended(&ours, self.replica.applied());
         self.log.append(entries, callback).await
     }

@@ -1,4 +1,4 @@
-//! The consensus library's types, and how ours become theirs and back.
+//! openraft's type configuration, and conversions between its types and ours.
 
 use std::fmt;
 use std::io;
@@ -10,7 +10,7 @@ use openraft::{EntryPayload, StoredMembership};
 
 use crate::cluster::raft::log::entry::{Entry, Member, MemberId, Membership, Payload, Position, Vote};
 
-/// Encoded proposals, as an entry carries them.
+/// An encoded batch, as the payload of an openraft entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposals(pub Bytes);
 
@@ -26,7 +26,7 @@ type GroupRuntime = super::tests::seeded::SeededRuntime;
 type GroupRuntime = openraft_rt_tokio::TokioRuntime;
 
 openraft::declare_raft_types!(
-    /// The types that a zone's group is made of.
+    /// The openraft type configuration of a zone's group.
     pub TypeConfig:
         D = Proposals,
         R = (),
@@ -36,32 +36,32 @@ openraft::declare_raft_types!(
         AsyncRuntime = GroupRuntime,
 );
 
-/// The library's place in a log.
+/// openraft's log position.
 pub type RaftLogId = openraft::LogId<CommittedLeaderId<u64>>;
-/// The library's vote.
+/// openraft's vote.
 pub type RaftVote = openraft::Vote<LeaderId<u64, u64>>;
-/// The library's entry.
+/// openraft's entry.
 pub type RaftEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// The library's members.
+/// openraft's membership.
 pub type RaftMembership = openraft::Membership<u64, Member>;
 
-/// Their place as ours.
+/// Converts a log position from openraft.
 pub fn position(id: &RaftLogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
-/// Our place as theirs.
+/// Converts a log position to openraft.
 pub fn log_id(position: Position) -> RaftLogId {
     RaftLogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
-/// Their vote as ours.
+/// Converts a vote from openraft.
 pub fn vote(vote: &RaftVote) -> Vote {
     let leader = vote.leader_id();
     Vote { term: leader.term, candidate: MemberId(leader.voted_for), committed: vote.is_committed() }
 }
 
-/// Our vote as theirs.
+/// Converts a vote to openraft.
 pub fn raft_vote(vote: Vote) -> RaftVote {
     if vote.committed {
         RaftVote::new_committed(vote.term, vote.candidate.0)
@@ -70,7 +70,7 @@ pub fn raft_vote(vote: Vote) -> RaftVote {
     }
 }
 
-/// Their members as ours.
+/// Converts a membership from openraft.
 pub fn membership(theirs: &RaftMembership) -> Membership {
     Membership {
         voters: theirs.get_joint_config().iter().map(|set| set.iter().copied().map(MemberId).collect()).collect(),
@@ -78,15 +78,16 @@ pub fn membership(theirs: &RaftMembership) -> Membership {
     }
 }
 
-/// Our members as theirs.
+/// Converts a membership to openraft.
 pub fn raft_membership(ours: &Membership) -> Result<RaftMembership> {
     let voters = ours.voters.iter().map(|set| set.iter().map(|id| id.0).collect()).collect();
     let members: std::collections::BTreeMap<u64, Member> =
         ours.members.iter().map(|(id, member)| (id.0, member.clone())).collect();
-    RaftMembership::new(voters, members).map_err(|error| Error::Corrupt(format!("members of a zone: {error}")))
+    RaftMembership::new(voters, members)
+        .map_err(|error| Error::Corrupt(format!("invalid membership of a zone: {error}")))
 }
 
-/// Members with the entry that they are from.
+/// Converts a membership, and the position of the entry that set it, to openraft.
 pub fn stored_membership(at: Option<Position>, ours: &Membership) -> Result<StoredMembershipOf> {
     if at.is_none() {
         return Ok(StoredMembershipOf::default());
@@ -94,10 +95,10 @@ pub fn stored_membership(at: Option<Position>, ours: &Membership) -> Result<Stor
     Ok(StoredMembership::new(at.map(log_id), raft_membership(ours)?))
 }
 
-/// The library's members with their place.
+/// openraft's membership with its log position.
 pub type StoredMembershipOf = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
-/// Their entry as ours.
+/// Converts an entry from openraft.
 pub fn entry(theirs: &RaftEntry) -> Entry {
     let payload = match &theirs.payload {
         EntryPayload::Blank => Payload::Blank,
@@ -107,7 +108,7 @@ pub fn entry(theirs: &RaftEntry) -> Entry {
     Entry { position: position(&theirs.log_id), payload }
 }
 
-/// Our entry as theirs.
+/// Converts an entry to openraft.
 pub fn raft_entry(ours: Entry) -> Result<RaftEntry> {
     let payload = match ours.payload {
         Payload::Blank => EntryPayload::Blank,
@@ -117,7 +118,7 @@ pub fn raft_entry(ours: Entry) -> Result<RaftEntry> {
     Ok(openraft::Entry { log_id: log_id(ours.position), payload })
 }
 
-/// Our error as the library takes it from storage.
+/// Converts an error to the type that openraft expects from storage.
 pub fn io_error(error: &Error) -> io::Error {
     io::Error::other(error.to_string())
 }

@@ -1,4 +1,4 @@
-//! Proposals on their way into the library, by rounds.
+//! Submits proposals to openraft on the leader, in rounds formed by the [`LeaderBatcher`].
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -14,29 +14,29 @@ use crate::cluster::raft::messages::Refusal;
 use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::proposal::leader_batcher::LeaderBatcher;
 
-/// A batch, and who waits for it; that one is dropped if the group has stopped.
+/// A batch and the sender for its result. The sender is dropped if the group has stopped.
 type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);
 
-/// Takes the proposals of all members while this one leads.
+/// Accepts the proposals of all members while this one is the leader.
 pub struct Writes {
     raft: Inner,
     intake: LeaderBatcher<Write>,
 }
 
 impl Writes {
-    /// To be called within a runtime.
+    /// Starts the batcher. Must be called within a runtime.
     pub fn start(raft: Inner) -> Writes {
         Writes { raft: raft.clone(), intake: LeaderBatcher::start(move |round| commit(raft.clone(), round)) }
     }
 
-    /// Where a batch is in the log, once it is committed and applied here.
+    /// Proposes a batch, and returns its position once it is committed and applied on this member.
     pub async fn propose(&self, batch: Bytes) -> Result<Position, Refusal> {
         let member = Batch::proposer(&batch).unwrap_or_default();
         let mut may_confirm = true;
         loop {
             let (tell, told) = oneshot::channel();
             self.intake.add(member, (Proposals(batch.clone()), tell)).await;
-            match told.await.map_err(|_| Refusal::Unclear("the zone's group has stopped at its leader".into()))? {
+            match told.await.map_err(|_| Refusal::Unclear("the zone's Raft group has stopped on the leader".into()))? {
                 Ok(done) => return Ok(position(&done.log_id)),
                 Err(ClientWriteError::ForwardToLeader(to))
                     if may_confirm && to.reason == ForwardReason::LeaseExpired =>
@@ -58,7 +58,7 @@ async fn commit(raft: Inner, round: Vec<Write>) {
     let Ok(mut answers) = raft.client_write_many(batches).await else { return };
     for tell in waiting {
         let Some(Ok(answer)) = answers.next().await else { return };
-        // Who waited may have given up.
+        // The proposer may have given up.
         let _ = tell.send(answer);
     }
 }

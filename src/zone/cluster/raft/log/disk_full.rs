@@ -1,15 +1,16 @@
-//! [`DiskFullGate`]: whether this member's disk takes what the others change. Where it is full, the member waits and falls
-//! behind, and the others go on; once there is room, it catches up by itself.
+//! Stalls a member while its disk is full, instead of failing its Raft group.
+//!
+//! The stalled member falls behind while the others carry on, and it catches up once there is disk space again.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nexus_kernel::{Error, Result};
 
-/// How often a full disk is tried again.
+/// How often a write to a full disk is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Who waits for room on the disk.
+/// Retries writes that fail for lack of disk space, and tracks whether any is waiting.
 #[derive(Default)]
 pub struct DiskFullGate {
     waiting: AtomicUsize,
@@ -19,17 +20,17 @@ pub struct DiskFullGate {
 struct Waiting<'a>(&'a DiskFullGate);
 
 impl DiskFullGate {
-    /// Whether this member waits for room, and so can't take part in changes.
+    /// Whether this member is waiting for disk space and so cannot take part in changes.
     pub fn is_short(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
-    /// Has all give up who wait.
+    /// Makes all current and future waits fail.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Does what needs room, as soon as there is some. To be called where a thread may wait.
+    /// Runs `work`, and retries it for as long as the disk is full. Blocks the thread.
     pub fn find<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
@@ -41,7 +42,7 @@ impl DiskFullGate {
         }
     }
 
-    /// The same in a task.
+    /// Runs `work`, and retries it for as long as the disk is full, sleeping asynchronously in between.
     pub async fn find_in_task<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
@@ -61,7 +62,7 @@ impl DiskFullGate {
 impl<'a> Waiting<'a> {
     fn new(room: &'a DiskFullGate) -> Waiting<'a> {
         if room.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
-            tracing::warn!("this disk is full: a zone falls behind its other members here, until there is space");
+            tracing::warn!("the disk is full: a zone on this node falls behind its other members until space is freed");
         }
         Waiting(room)
     }
@@ -70,7 +71,7 @@ impl<'a> Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if self.0.waiting.fetch_sub(1, Ordering::AcqRel) == 1 {
-            tracing::info!("a zone that waited for space on this disk goes on");
+            tracing::info!("disk space is available again: a stalled zone resumes");
         }
     }
 }
@@ -88,7 +89,7 @@ mod tests {
             if tries < 3 { Err(Error::NoSpace) } else { Ok(tries) }
         });
         assert_eq!((done, room.is_short()), (Ok(3), false));
-        assert_eq!(room.find(|| Err::<(), _>(Error::Invalid)), Err(Error::Invalid), "nothing else is waited for");
+        assert_eq!(room.find(|| Err::<(), _>(Error::Invalid)), Err(Error::Invalid), "other errors are not retried");
         room.close();
         assert_eq!(room.find(|| Err::<(), _>(Error::NoSpace)), Err(Error::NoSpace));
     }

@@ -1,5 +1,6 @@
-//! Entries of a zone's replicated log, in our own encoding: the log on disk and the messages
-//! between nodes must outlive any version of the consensus library.
+//! Raft log entries, votes and memberships, and their encoding.
+//!
+//! These types are independent of openraft's, so that the disk and wire formats survive any upgrade of that library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// Version of the encoding that this build writes, and the newest that it reads.
 pub const ENTRY_VERSION: u8 = 1;
 
-/// A node as a member of one zone: a random number, given when it joins and never again.
+/// Identifies a node within one zone. It is chosen at random when the node joins and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
@@ -21,25 +22,25 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// What the others know of a member.
+/// A member's details, as stored in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
-    /// A name for people, unique in the zone.
+    /// A human-readable name, unique in the zone.
     pub name: String,
-    /// Where it listens, `host:port`; several where it has several networks, best first.
+    /// Its `host:port` addresses, one per network, best first.
     pub addresses: Vec<String>,
-    /// Its writer's part of blob ids: whose content is whose.
+    /// The writer id in the ids of the blobs that this member creates. It tells whose content a blob is.
     pub writer: u32,
-    /// Whether it votes and holds the log but keeps no state.
+    /// Whether it is a witness, which votes and stores the log but keeps no files.
     pub witness: bool,
 }
 
-/// Place of an entry in a zone's log.
+/// The position of an entry in a zone's log (Raft's log id).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Position {
-    /// The leader's term.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// One more than that of the entry before; the first has 0.
+    /// The log index, starting at 0.
     pub index: u64,
 }
 
@@ -49,35 +50,35 @@ impl fmt::Display for Position {
     }
 }
 
-/// What a member has voted for.
+/// A member's vote in a term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Vote {
     /// The term.
     pub term: u64,
-    /// Who is to lead it.
+    /// The member voted for.
     pub candidate: MemberId,
-    /// Whether a majority has granted it.
+    /// Whether a quorum has granted the vote.
     pub committed: bool,
 }
 
-/// Who votes. Two sets while the members change: both must agree then.
+/// The members of a group, and which of them vote.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Membership {
-    /// Sets of voters, one or two.
+    /// One set of voters, or two during a membership change (joint consensus), when each must reach a quorum.
     pub voters: Vec<BTreeSet<MemberId>>,
-    /// All members, those that only learn included.
+    /// All members, including learners.
     pub members: BTreeMap<MemberId, Member>,
 }
 
 impl Membership {
-    /// Members that vote and are no witnesses.
+    /// The voters that are not witnesses.
     pub fn keepers(&self) -> impl Iterator<Item = MemberId> {
         let is_keeper = |id: &&MemberId| self.members.get(id).is_some_and(|about| !about.witness);
         let all: BTreeSet<MemberId> = self.voters.iter().flatten().filter(is_keeper).copied().collect();
         all.into_iter()
     }
 
-    /// One of them other than `me`.
+    /// Any voter other than `me` that is not a witness.
     pub fn another_keeper(&self, me: MemberId) -> Option<MemberId> {
         self.keepers().find(|id| *id != me)
     }
@@ -88,67 +89,67 @@ impl Membership {
     }
 }
 
-/// What an entry brings.
+/// The content of an entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Payload {
-    /// Nothing: a new leader's first.
+    /// The no-op entry with which a leader starts its term.
     Blank,
-    /// Encoded proposals.
+    /// An encoded [`Batch`](crate::cluster::raft::Batch).
     Proposals(Bytes),
-    /// From here on, these are the members.
+    /// A new membership, in effect from this entry on.
     Membership(Membership),
 }
 
 /// An entry of a zone's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its place.
+    /// The entry's term and index.
     pub position: Position,
-    /// What it brings.
+    /// The entry's content.
     pub payload: Payload,
 }
 
 impl Entry {
-    /// Bytes for the log and the network.
+    /// Encodes the entry for the disk or the network.
     pub fn encode(&self) -> Result<Vec<u8>> {
         encode("entry", self)
     }
 
-    /// An entry from the log or the network.
+    /// Decodes an entry from the disk or the network.
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
         decode("entry", bytes)
     }
 }
 
 impl Vote {
-    /// Bytes for the log.
+    /// Encodes the vote.
     pub fn encode(&self) -> Result<Vec<u8>> {
         encode("vote", self)
     }
 
-    /// A vote from the log.
+    /// Decodes a vote.
     pub fn decode(bytes: &[u8]) -> Result<Vote> {
         decode("vote", bytes)
     }
 }
 
-/// A version byte, then postcard.
+/// Encodes `value` as a version byte followed by postcard.
 pub(crate) fn encode<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(128);
     out.push(ENTRY_VERSION);
     postcard::to_extend(value, out).map_err(|error| Error::Io(format!("cannot encode a {what}: {error}")))
 }
 
-/// Reads what [`encode`] wrote; anything but exactly that is refused.
+/// Decodes the output of [`encode`]. Rejects other versions and trailing bytes.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T> {
     match bytes.split_first() {
         Some((&ENTRY_VERSION, rest)) => match postcard::take_from_bytes(rest) {
             Ok((value, [])) => Ok(value),
-            Ok((_, more)) => Err(Error::Corrupt(format!("{what}: {} bytes too many", more.len()))),
+            Ok((_, more)) => Err(Error::Corrupt(format!("{what}: {} trailing bytes", more.len()))),
             Err(error) => Err(Error::Corrupt(format!("{what}: {error}"))),
         },
         Some((version, _)) => Err(Error::UnknownVersion(format!(
-            "{what} of version {version} is not known; this build knows {ENTRY_VERSION}"
+            "{what} has unknown version {version}; this build supports version {ENTRY_VERSION}"
         ))),
         None => Err(Error::Corrupt(format!("{what}: empty"))),
     }

@@ -1,5 +1,4 @@
-//! One thread that makes the node's log durable for all groups on it, and tells each of those
-//! who wait, in the order in which they came.
+//! The thread that syncs the WAL for all Raft groups of a node, and runs their callbacks in request order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,10 +9,10 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::wal::Wal;
 
-/// Called once what came before is durable, or will never be.
+/// A callback that runs once the preceding records are durable, or the sync has failed.
 pub type Flushed = Box<dyn FnOnce(Result<()>) + Send>;
 
-/// The thread, and its queue.
+/// The WAL sync thread and its queue.
 pub struct Flusher {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -32,23 +31,23 @@ struct Queue {
 }
 
 impl Flusher {
-    /// Starts the thread for a log.
+    /// Starts the thread for `log`.
     pub fn start(log: Arc<Wal>) -> Result<Arc<Flusher>> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         let worker = shared.clone();
         let thread = std::thread::Builder::new().name("nexus-flush".into()).spawn(move || worker.run());
-        let thread = thread.map_err(|error| Error::from_io("start the thread that syncs the log", &error))?;
+        let thread = thread.map_err(|error| Error::from_io("start the WAL sync thread", &error))?;
         Ok(Arc::new(Flusher { shared, thread: Mutex::new(Some(thread)) }))
     }
 
-    /// Without a thread: whoever has it calls [`Flusher::step`].
+    /// Creates a flusher without a thread. The test drives it with [`Flusher::step`].
     #[cfg(test)]
     pub fn by_hand(log: Arc<Wal>) -> Arc<Flusher> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         Arc::new(Flusher { shared, thread: Mutex::new(None) })
     }
 
-    /// Serves all who wait now; with an error, without any of it being made durable.
+    /// Completes all queued requests. With `failing`, they get that error and nothing is synced.
     #[cfg(test)]
     pub fn step(&self, failing: Option<&Error>) {
         let waiting = std::mem::take(&mut self.shared.queue.lock().waiting);
@@ -57,31 +56,30 @@ impl Flusher {
         waiting.into_iter().for_each(|(_, flushed)| flushed(synced.clone()));
     }
 
-    /// The log.
+    /// The WAL.
     pub fn log(&self) -> &Arc<Wal> {
         &self.shared.log
     }
 
-    /// Has `flushed` called once the log is durable up to `lsn`. To be called in the order of
-    /// the records.
+    /// Calls `flushed` once the WAL is durable up to `lsn`. Calls must be made in record order.
     pub fn flush(&self, lsn: Lsn, flushed: Flushed) {
         let mut queue = self.shared.queue.lock();
         if queue.stopping {
             drop(queue);
-            return flushed(Err(Error::Unavailable("the log is closed".into())));
+            return flushed(Err(Error::Unavailable("the WAL is closed".into())));
         }
         queue.waiting.push_back((lsn, flushed));
         self.shared.filled.notify_one();
     }
 
-    /// Ends the thread, once it has served all who wait.
+    /// Completes all queued requests, then stops the thread.
     pub fn stop(&self) {
         self.shared.queue.lock().stopping = true;
         self.shared.filled.notify_one();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that syncs the log has panicked");
+            tracing::error!("the WAL sync thread has panicked");
         }
     }
 }

@@ -1,4 +1,6 @@
-//! [`UnappliedEntries`]: the end of a group's log as a member has it, durable or not: what it has not applied yet.
+//! Tracks the entries that a member has appended to its log, durably or not, but has not yet applied.
+//!
+//! A reader with a lease inspects them to find out whether it must wait for them.
 
 use std::collections::VecDeque;
 
@@ -10,47 +12,48 @@ use super::entry::{Entry, MemberId, Payload};
 use crate::cluster::raft::delegation::holder_key;
 use crate::cluster::raft::proposal::batch::Batch;
 
-/// Most entries, and bytes of them, that are looked through rather than waited for.
+/// The most entries and bytes that a reader inspects. Beyond that, it waits for them to be applied.
 const MOST_ENTRIES: u64 = 64;
 const MOST_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
 struct State {
-    /// One more than the index of the last entry.
+    /// One past the index of the last entry.
     end: u64,
-    /// The same of the last one by another member that is about what this one has to itself.
+    /// One past the index of the last entry from another member that may revoke this member's delegation.
     recalled: u64,
-    /// The last ones, in order, without a gap.
+    /// The most recent entries, in order and without gaps.
     recent: VecDeque<Entry>,
 }
 
-/// The end of a log.
+/// The unapplied suffix of a member's log.
 #[derive(Default)]
 pub struct UnappliedEntries {
     me: MemberId,
-    /// Name of the record of what this member has to itself.
+    /// The `sys` key of this member's delegation record.
     holder_key: String,
     state: Mutex<State>,
 }
 
 impl UnappliedEntries {
-    /// Of this member's log.
+    /// Creates an empty tracker for the log of the member `me`.
     pub fn of(me: MemberId) -> UnappliedEntries {
         UnappliedEntries { me, holder_key: holder_key(me), state: Mutex::default() }
     }
 
-    /// One more than the index of the last entry.
+    /// One past the index of the last entry.
     pub fn end(&self) -> u64 {
         self.state.lock().end
     }
 
-    /// The same, and that of the last entry by which another member takes away what this one has to itself.
+    /// Returns [`Self::end`], and one past the index of the last entry from another member that may revoke this
+    /// member's delegation.
     pub fn end_and_recalled(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.end, state.recalled)
     }
 
-    /// The log ends before `end`, as it does when it is opened, cut off or replaced by a state.
+    /// Sets the log end, after the log was opened, truncated or replaced by a Raft snapshot.
     pub fn ends(&self, end: u64) {
         let mut state = self.state.lock();
         state.end = end;
@@ -59,10 +62,10 @@ impl UnappliedEntries {
         }
     }
 
-    /// Entries have been appended; what is before `applied` is of no interest any more.
+    /// Records appended entries, and forgets those before the index `applied`.
     pub fn appended(&self, entries: &[Entry], applied: u64) {
         let Some(last) = entries.last() else { return };
-        // It may be part of a file's name as well: then it is waited for in vain.
+        // A file name that contains the key matches too, which only causes a needless wait.
         let names_it = |batch: &[u8]| memchr::memmem::find(batch, self.holder_key.as_bytes()).is_some();
         let recalls = |entry: &&Entry| match &entry.payload {
             Payload::Proposals(batch) => Batch::proposer(batch) != Some(self.me) && names_it(batch),
@@ -78,8 +81,8 @@ impl UnappliedEntries {
         }
     }
 
-    /// Whether another member's entry from `applied` on takes this name away; without one, renames anything. Only the
-    /// last ones are looked at.
+    /// Whether an entry from another member, at or after `applied`, removes or replaces the name `wanted`. With `None`,
+    /// whether one renames anything. Only the most recent entries are inspected.
     pub fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
         let entries: Vec<Entry> = {
             let state = self.state.lock();
@@ -105,7 +108,7 @@ impl UnappliedEntries {
         })
     }
 
-    /// Whether it is certain that entries from `applied` to before `end` change nothing of `interest`.
+    /// Whether the entries in `applied..end` certainly do not affect `interest`.
     pub fn spares(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
         if interest == Interest::Anything || end.saturating_sub(applied) > MOST_ENTRIES {
             return false;
@@ -167,7 +170,7 @@ mod tests {
         let tail = UnappliedEntries::default();
         tail.ends(5);
         assert_eq!(tail.end(), 5);
-        assert!(!tail.spares(4, 5, Interest::Name(Ino(7), b"a")), "what it is is not known");
+        assert!(!tail.spares(4, 5, Interest::Name(Ino(7), b"a")), "the entry is unknown");
         tail.appended(&[create(5, 7, b"a"), create(6, 8, b"b")], 5);
         assert_eq!(tail.end(), 7);
         let spares = |interest| tail.spares(5, 7, interest);
@@ -177,8 +180,8 @@ mod tests {
         assert!(
             !spares(Interest::Inode(Ino(7))) && !spares(Interest::Inode(Ino(1006))) && spares(Interest::Inode(Ino(9)))
         );
-        assert!(tail.spares(6, 7, Interest::Name(Ino(7), b"a")), "it is applied");
-        assert!(!tail.spares(5, 8, Interest::Name(Ino(9), b"a")), "it is not there");
+        assert!(tail.spares(6, 7, Interest::Name(Ino(7), b"a")), "the entry is already applied");
+        assert!(!tail.spares(5, 8, Interest::Name(Ino(9), b"a")), "the last entry has not arrived");
         tail.ends(6);
         assert!(tail.end() == 6 && !tail.spares(5, 7, Interest::Inode(Ino(9))));
         tail.appended(&[create(6, 9, b"c")], 6);

@@ -1,9 +1,8 @@
-//! What members propose: commands in batches, each with a number by which it is known again.
+//! Proposal batches and client sessions, which give commands exactly-once semantics (Raft thesis, section 6.3).
 //!
-//! A proposal whose answer got lost is sent once more, so an entry can be in the log twice.
-//! The state remembers, for each member, which of its numbers have been applied, and applies
-//! none of them again. A member tells with each batch below which number it waits for none
-//! any more, so what is remembered stays small.
+//! A proposal whose reply is lost is sent again, so the log may contain it twice. For each member, the state machine
+//! records which sequence numbers it has applied, and skips duplicates. Each batch carries a floor below which the
+//! member awaits no result, which keeps that record small.
 
 use bytes::Bytes;
 use nexus_kernel::model;
@@ -12,75 +11,74 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::log::entry::{MemberId, decode, encode};
 
-/// Commands of one member, as an entry of the log carries them.
+/// The payload of a log entry: commands from one member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Batch {
-    /// Who proposes.
+    /// The proposing member.
     pub member: MemberId,
-    /// Rises with each start of that member.
+    /// The member's session number, which increases each time it starts.
     pub session: u64,
-    /// The member waits for no number below this.
+    /// The member awaits no result for a sequence number below this.
     pub floor: u64,
-    /// Numbers, each used once in a session, and encoded commands.
+    /// Encoded commands, each with a sequence number that is unique in the session.
     pub commands: Vec<(u64, Bytes)>,
 }
 
 impl Batch {
-    /// Bytes for the log.
+    /// Encodes the batch for the log.
     pub fn encode(&self) -> Result<Bytes> {
         encode("batch", self).map(Bytes::from)
     }
 
-    /// A batch from the log.
+    /// Decodes a batch from the log.
     pub fn decode(bytes: &[u8]) -> Result<Batch> {
         decode("batch", bytes)
     }
 
-    /// Who has proposed an encoded batch.
+    /// Reads the proposing member from an encoded batch without decoding the rest.
     pub fn proposer(bytes: &[u8]) -> Option<MemberId> {
         let (_version, rest) = bytes.split_first()?;
         postcard::take_from_bytes(rest).ok().map(|(member, _)| member)
     }
 }
 
-/// What the state remembers of a member's proposals, at `session/<member>` of the `sys` table.
+/// The deduplication record of one member, stored at `session/<member>` in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Session {
-    /// Its newest session.
+    /// The member's newest session.
     session: u64,
-    /// All numbers below this are done with.
+    /// All sequence numbers below this are finished.
     floor: u64,
-    /// Numbers from there on that were applied, in order, with the errno that they answered;
-    /// 0 for success.
+    /// The applied sequence numbers from `floor` on, sorted, each with its errno (0 for success).
     done: Vec<(u64, u16)>,
 }
 
-/// Whether a proposal is to be applied.
+/// The result of the duplicate check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DedupResult {
-    /// It is.
+    /// The command is new.
     Apply,
-    /// It was, or is given up.
+    /// The command was already applied, or its proposer has abandoned it.
     Skip,
 }
 
 impl Session {
-    /// The record's name.
+    /// The `sys` key of a member's record.
     pub fn key(member: MemberId) -> String {
         format!("session/{member}")
     }
 
-    /// A record's bytes.
+    /// Encodes the record.
     pub fn encode(&self) -> Result<Bytes> {
         model::encode(self)
     }
 
-    /// Reads a record.
+    /// Decodes a record.
     pub fn decode(bytes: &[u8]) -> Result<Session> {
         model::decode("session", bytes)
     }
 
-    /// Begins with a batch; `false` if it comes from a session that is over.
+    /// Adopts the session and floor of `batch`. Returns `false` if the batch is from an older session.
     pub fn begin(&mut self, batch: &Batch) -> bool {
         if batch.session < self.session {
             return false;
@@ -95,13 +93,13 @@ impl Session {
         true
     }
 
-    /// What to do with a number.
+    /// Checks whether the command with this sequence number is a duplicate.
     pub fn turn(&self, seq: u64) -> DedupResult {
         let known = seq < self.floor || self.done.binary_search_by_key(&seq, |(seq, _)| *seq).is_ok();
         if known { DedupResult::Skip } else { DedupResult::Apply }
     }
 
-    /// Notes that a number was applied.
+    /// Records that a command was applied, and its outcome.
     pub fn applied(&mut self, seq: u64, outcome: std::result::Result<(), &Error>) {
         let errno = outcome.err().map_or(0, |error| error.errno() as i32 as u16);
         if let Err(place) = self.done.binary_search_by_key(&seq, |(seq, _)| *seq) {
@@ -109,7 +107,7 @@ impl Session {
         }
     }
 
-    /// What a number of this session answered, if that is still remembered.
+    /// The errno of an applied command (0 for success), if it is still recorded.
     pub fn answer(&self, session: u64, seq: u64) -> Option<u16> {
         if session != self.session {
             return None;
@@ -119,7 +117,7 @@ impl Session {
     }
 }
 
-/// Whether an error is an answer that every replica gives, rather than a failure of this one.
+/// Whether an error is a deterministic result that every replica produces, as opposed to a failure of this replica.
 pub fn is_answer(error: &Error) -> bool {
     !error.is_unclear() && !matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_))
 }
@@ -150,9 +148,9 @@ mod tests {
         assert_eq!(session.done, [(3, 0)]);
         let again = Session::decode(&session.encode().unwrap()).unwrap();
         assert_eq!(again, session);
-        assert!(session.begin(&batch(6, 1)), "a new session begins anew");
+        assert!(session.begin(&batch(6, 1)), "a new session resets the record");
         assert_eq!(session.turn(1), DedupResult::Apply);
-        assert!(!session.begin(&batch(5, 9)), "an old one is over");
+        assert!(!session.begin(&batch(5, 9)), "an old session is rejected");
     }
 
     #[test]

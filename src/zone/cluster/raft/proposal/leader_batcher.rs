@@ -1,8 +1,9 @@
-//! [`LeaderBatcher`]: group commit at the leader. Entries that several members propose go into the log together, as a *round*:
-//! one sync on each disk and one message to each member, where each entry would have its own.
+//! Group commit at the leader: entries proposed by several members are appended together.
 //!
-//! A round waits for the one before, and then for a moment for the members that were in that: who is busy comes back at
-//! once. Where rounds are slow, or that wait is in vain, nothing is waited for.
+//! Each such *round* costs one sync per disk and one message per follower, however many entries it has. A round waits
+//! for the previous one to commit, and then briefly for the members that took part in that one, since a busy member
+//! proposes again at once. Both waits are skipped when rounds are slow, and the second also when it keeps gaining
+//! nothing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,24 +15,25 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::raft::log::entry::MemberId;
 
-/// Most entries that wait, and that a round has.
+/// The capacity of the queue, and the most entries in one round.
 const ENTRIES: usize = 64;
-/// Rounds that take longer follow each other without a wait: their time is that of the way between members.
+/// Rounds slower than this are dominated by network latency, so they are pipelined instead of waiting for each other.
 const QUICK: Duration = Duration::from_millis(5);
-/// How long the first entry of a round waits for those of other members.
+/// The batching delay: how long the first entry of a round waits for entries from other members.
 const RETURNING: Duration = Duration::from_millis(1);
 
-/// Rounds without a wait that one in vain costs, and that one of use earns: three in four have to be of use.
+/// A batching delay that gains nothing costs 48 credits, a useful one earns 16, and every round earns one. So the delay
+/// stays on while about three in four are useful, and is otherwise tried once in 48 rounds.
 const MISS: u32 = 48;
 const HIT: u32 = 16;
-/// Most that can be saved up.
+/// The cap on saved credit.
 const MOST_CREDIT: u32 = 8 * MISS;
 
-/// Takes entries, each of which is a `T`.
+/// Collects entries of type `T` into rounds.
 pub struct LeaderBatcher<T>(mpsc::Sender<(MemberId, T)>);
 
 impl<T: Send + 'static> LeaderBatcher<T> {
-    /// Has `commit` called with each round, until this is dropped. To be called within a runtime.
+    /// Spawns a task that calls `commit` for each round until the batcher is dropped. Must be called within a runtime.
     pub fn start<F>(commit: impl Fn(Vec<T>) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -41,7 +43,7 @@ impl<T: Send + 'static> LeaderBatcher<T> {
         LeaderBatcher(sender)
     }
 
-    /// Adds a member's entry to the next round. It is dropped if the runtime is ending.
+    /// Adds a member's entry to the next round. The entry is dropped if the runtime is shutting down.
     pub async fn add(&self, member: MemberId, entry: T) {
         let _ = self.0.send((member, entry)).await;
     }
@@ -115,20 +117,20 @@ mod tests {
             Log { intake, rounds }
         }
 
-        /// How long entries take, one after the other, that these members propose in turn.
+        /// Proposes entries one at a time, rotating through `members`, and returns the total time.
         async fn work(&self, members: &[u64]) -> Duration {
             let began = Instant::now();
             for member in members.iter().cycle().take(EACH as usize) {
                 let (done, answer) = oneshot::channel();
                 self.intake.add(MemberId(*member), done).await;
                 answer.await.unwrap();
-                // The way there and back.
+                // Stands in for the network round trip.
                 tokio::task::yield_now().await;
             }
             began.elapsed()
         }
 
-        /// The same for three members at once, which begin out of step.
+        /// Runs `work` for three members concurrently, with staggered starts.
         async fn crowd(&self) -> Vec<Duration> {
             let work = async |member: u32| {
                 sleep(member * MS).await;

@@ -1,4 +1,4 @@
-//! Proposals of this node that wait for their answer.
+//! The table of this node's proposals that await their results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use nexus_kernel::{Error, Outcome, Result};
 use parking_lot::{Condvar, Mutex};
 
-/// Where an answer arrives.
+/// A one-shot slot for the result of a proposal.
 #[derive(Default)]
 pub struct Answer {
     slot: Mutex<Option<Result<Outcome>>>,
@@ -20,7 +20,7 @@ impl Answer {
         self.arrived.notify_all();
     }
 
-    /// Waits for the answer, at most that long.
+    /// Waits up to `at_most` for the result.
     pub fn wait(&self, at_most: Duration) -> Option<Result<Outcome>> {
         let mut slot = self.slot.lock();
         if slot.is_none() {
@@ -30,7 +30,7 @@ impl Answer {
     }
 }
 
-/// All that wait, by number.
+/// The pending proposals, by sequence number.
 #[derive(Default)]
 pub struct Pending {
     waiting: Mutex<Waiting>,
@@ -39,13 +39,13 @@ pub struct Pending {
 #[derive(Default)]
 struct Waiting {
     next: u64,
-    /// Most that have waited at once since that was asked.
+    /// The most proposals pending at once since the last reset.
     crowd: usize,
     answers: BTreeMap<u64, Arc<Answer>>,
 }
 
 impl Pending {
-    /// A new number, and where its answer will be.
+    /// Allocates a sequence number and the slot for its result.
     pub fn add(&self) -> (u64, Arc<Answer>) {
         let mut waiting = self.waiting.lock();
         waiting.next += 1;
@@ -56,24 +56,24 @@ impl Pending {
         (seq, answer)
     }
 
-    /// Most that have waited at once since [`Pending::count_anew`].
+    /// The most proposals pending at once since [`Pending::reset_peak`].
     pub fn crowd(&self) -> usize {
         self.waiting.lock().crowd
     }
 
-    /// The crowd is those that wait now.
+    /// Resets the peak to the number of proposals pending now.
     pub fn count_anew(&self) {
         let mut waiting = self.waiting.lock();
         waiting.crowd = waiting.answers.len();
     }
 
-    /// Below this, nobody waits.
+    /// The lowest sequence number that is pending or not yet allocated.
     pub fn floor(&self) -> u64 {
         let waiting = self.waiting.lock();
         waiting.answers.keys().next().copied().unwrap_or(waiting.next + 1)
     }
 
-    /// Answers a number; who has given up hears nothing.
+    /// Delivers the result of a proposal. Does nothing if it is no longer pending.
     pub fn answer(&self, seq: u64, answer: Result<Outcome>) {
         let waiting = self.waiting.lock().answers.remove(&seq);
         if let Some(waiting) = waiting {
@@ -81,18 +81,18 @@ impl Pending {
         }
     }
 
-    /// Whether anybody still waits for one of these.
+    /// Whether any of these proposals is still pending.
     pub fn wants(&self, seqs: impl IntoIterator<Item = u64>) -> bool {
         let waiting = self.waiting.lock();
         seqs.into_iter().any(|seq| waiting.answers.contains_key(&seq))
     }
 
-    /// Numbers that wait.
+    /// The sequence numbers of all pending proposals.
     pub fn numbers(&self) -> Vec<u64> {
         self.waiting.lock().answers.keys().copied().collect()
     }
 
-    /// Answers all with the same failure.
+    /// Fails all pending proposals with `error`.
     pub fn fail_all(&self, error: &Error) {
         let all = std::mem::take(&mut self.waiting.lock().answers);
         for answer in all.into_values() {
@@ -114,6 +114,6 @@ mod tests {
         pending.add();
         assert_eq!(pending.crowd(), 2);
         pending.count_anew();
-        assert_eq!(pending.crowd(), 1, "the other has not come back");
+        assert_eq!(pending.crowd(), 1, "the second caller has not proposed again");
     }
 }

@@ -1,5 +1,7 @@
-//! Sends this node's proposals to the leader: many in one entry, several entries at once, and
-//! each until it is known to be applied or its time is over.
+//! Sends this node's proposals and ReadIndex requests to the leader.
+//!
+//! Commands are batched into entries, and entries are pipelined. Each is retried until it is known to be applied or its
+//! deadline passes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,29 +26,29 @@ use crate::cluster::raft::read::read_index::ReadIndexBatcher;
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::zone::next_leader;
 
-/// Proposals that wait to be sent; who comes then waits for room.
+/// The capacity of the queue. When it is full, callers block.
 const QUEUE: usize = 4096;
-/// Entries on their way at once.
+/// The most entries in flight.
 const IN_FLIGHT: usize = 8;
-/// How long no leader is heard of before other members are asked for one: longer than it takes to elect one.
+/// How long to go without a known leader before asking other members for one. Longer than an election takes.
 const LOST: Duration = Duration::from_secs(3);
-/// How long commands wait for those on their way to return, so that more share the next entry.
+/// How long a batch waits for the previous entry to commit, so that more commands can join it.
 const GATHERING: Duration = Duration::from_millis(5);
-/// How long they then wait for the next commands of those who were just answered, where other members make entries, too.
+/// When other members are proposing too, how much longer a batch waits for the callers that just got their results.
 const RETURNING: Duration = Duration::from_millis(2);
-/// How often it is looked whether what was proposed is applied here, or will not be in time.
+/// How often to check whether a proposal has been applied locally or has timed out.
 const LOOK: Duration = Duration::from_millis(50);
-/// Most commands and bytes of one entry.
+/// The most commands and bytes in one entry.
 const BATCH_COMMANDS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
-/// How long to wait for word of another leader before the last one is tried again.
+/// How long to wait for news of another leader before retrying the last one.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Proposals that have their numbers, and go into one entry.
+/// Commands that must go into the same entry.
 pub struct Queued {
-    /// The number of each, and the encoded command, in the order in which they are to be applied.
+    /// Sequence numbers and encoded commands, in the order in which to apply them.
     pub commands: SmallVec<[(u64, Bytes); 2]>,
-    /// When to give up.
+    /// The deadline.
     pub until: Instant,
 }
 
@@ -56,7 +58,7 @@ impl Queued {
     }
 }
 
-/// Takes proposals.
+/// The handle through which proposals and ReadIndex requests are submitted.
 pub struct Proposer {
     sender: mpsc::Sender<Queued>,
     courier: Arc<Courier>,
@@ -66,21 +68,21 @@ pub struct Proposer {
     vantage: Arc<ReadLease>,
 }
 
-/// Brings batches to the leader.
+/// Finds the leader and sends requests to it, with retries.
 struct Courier {
     replica: Arc<Replica>,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
     vantage: Arc<ReadLease>,
     succession: Arc<FastFailover>,
-    /// Entries on their way.
+    /// Limits the entries in flight.
     places: Arc<Semaphore>,
-    /// Taken by one of them at a time: who comes while it is gone waits for a while.
+    /// Held by one in-flight entry at a time. The next batch waits for it for up to `BATCH_DELAY`.
     turn: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Starts taking proposals.
+    /// Spawns the batching task.
     pub fn start(replica: Arc<Replica>, group: Arc<dyn Consensus>, links: Arc<dyn Links>, runtime: Handle) -> Proposer {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (places, turn) = (Arc::new(Semaphore::new(IN_FLIGHT)), Arc::new(Semaphore::new(1)));
@@ -99,18 +101,18 @@ impl Proposer {
         }
     }
 
-    /// Where its tasks run.
+    /// The runtime of the proposer's tasks.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// Queues proposals. Waits for room; not to be called by a task.
+    /// Queues commands, blocking while the queue is full. Must not be called from an async task.
     pub fn send(&self, queued: Queued) -> Result<()> {
         self.sender.blocking_send(queued).map_err(|_| Error::Unavailable("the zone is closed".into()))
     }
 
-    /// Asks the leader how far a reader must have come; who asks at the same time shares the question.
-    /// Not to be called by a task.
+    /// Performs a ReadIndex request, shared with concurrent callers, and renews the read lease if possible. Must not be
+    /// called from an async task.
     pub fn read_index(&self, until: Instant) -> Result<u64> {
         self.questions.ask(|| self.runtime.block_on(self.courier.read_index(until)))
     }
@@ -139,17 +141,17 @@ impl Proposer {
         });
     }
 
-    /// Who leads after the one that does.
+    /// The group's fast failover logic.
     pub fn succession(&self) -> &Arc<FastFailover> {
         &self.courier.succession
     }
 
-    /// Whether the leader has to be asked.
+    /// This member's read lease.
     pub fn vantage(&self) -> &ReadLease {
         &self.vantage
     }
 
-    /// Takes nothing more.
+    /// Stops accepting proposals.
     pub fn stop(&self) {
         if let Some(task) = self.task.lock().take() {
             task.abort();
@@ -159,7 +161,7 @@ impl Proposer {
 
 async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
     let mut next = None;
-    // Where the log ended before the last entry, and how many more commands than callers that had.
+    // The log end before the previous entry, and by how many that entry's commands outnumbered its callers.
     let (mut end, mut surplus) = (0, 0);
     loop {
         let first = match next.take() {
@@ -169,13 +171,14 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
                 None => return,
             },
         };
-        // While it waits for its turn to be sent, others join it.
+        // More commands accumulate while this batch waits.
         let turn = tokio::time::timeout(GATHERING, courier.turn.clone().acquire_owned()).await;
         let Ok(place) = courier.places.clone().acquire_owned().await else { return };
         let (mut bytes, mut commands) = (first.bytes(), first.commands.len());
         let mut batch = vec![first];
-        // Callers fall into two groups, of which one works while the other is on its way. That is best for a member
-        // alone; beside others, the disks are busy anyway, and one entry for both groups halves their work.
+        // Callers tend to split into two groups, one working while the other's entry is in flight. That is best when
+        // only this member writes. When others write too, the disks are busy anyway, and one entry for both groups
+        // halves their work.
         let is_alone = courier.group.tail().end() <= end + 1;
         let expected =
             if is_alone || turn.is_err() { 0 } else { courier.replica.pending.crowd().saturating_sub(surplus) };
@@ -207,7 +210,7 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
 }
 
 impl Courier {
-    /// Has a batch applied, or fails those who wait for it.
+    /// Proposes a batch until it is applied, or fails its callers at the deadline.
     async fn deliver<P>(&self, queued: Vec<Queued>, place: P) {
         let pending = &self.replica.pending;
         let until = queued.iter().map(|some| some.until).max().unwrap_or_else(Instant::now);
@@ -221,7 +224,7 @@ impl Courier {
             Err(error) => return fail(&error),
         };
         let (mut leader, began) = (self.group.status().leader, Instant::now());
-        let mut why = "no member leads it".to_owned();
+        let mut why = "the zone has no leader".to_owned();
         while pending.wants(seqs.iter().copied()) {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -236,7 +239,7 @@ impl Courier {
                         () = self.answered(&seqs) => return,
                     };
                     match proposed {
-                        // It is committed, and so will be applied here.
+                        // The entry is committed, so it will be applied here.
                         Ok(Ok(at)) => {
                             drop(place);
                             if leader != self.replica.me() {
@@ -257,15 +260,15 @@ impl Courier {
         }
     }
 
-    /// Done once nobody waits for these any more. This node may apply them long before the leader, which answers only then:
-    /// its disk may be full. Others are not to wait for their place until it has room.
+    /// Resolves once none of these proposals is pending. The leader replies only after it has applied the entry, which
+    /// takes long if its disk is full. This node may apply it much earlier, and must then free the in-flight slot.
     async fn answered(&self, seqs: &[u64]) {
         while self.replica.pending.wants(seqs.iter().copied()) {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// What is committed is answered when this node applies it, which may be cut off.
+    /// Waits for a committed entry to be applied locally. That can time out, for example in a network partition.
     async fn await_answers(&self, seqs: &[u64], until: Instant) {
         while self.replica.pending.wants(seqs.iter().copied()) {
             if Instant::now() >= until {
@@ -287,8 +290,8 @@ impl Courier {
         }
     }
 
-    /// Whom to ask once `last` has refused. Where no leader is heard of for long, any other member may know one: whom the others
-    /// look for at an old address hears of none.
+    /// Chooses the member to try after `last` has refused. After a long time without a leader, it tries the other
+    /// members in turn: a member whose address has changed never hears from the leader, but the others may know it.
     async fn whom_next(
         &self,
         refusal: &Refusal,
@@ -324,7 +327,7 @@ impl Courier {
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(Error::Unavailable("no leader of the zone has answered in time".into()));
+                return Err(Error::Unavailable("the zone's leader did not respond in time".into()));
             }
             let (sent, pledge) = (steady_now(), self.vantage.is_open());
             let asked = async {

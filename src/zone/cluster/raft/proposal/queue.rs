@@ -1,4 +1,7 @@
-//! [`ProposalQueue`]: where this node's commands are handed in, and their answers waited for.
+//! [`ProposalQueue`]: the blocking interface that submits this node's commands and waits for their results.
+//!
+//! It also does what must precede a proposal: it makes the command's content durable, recalls conflicting write
+//! delegations, and waits while the zone is paused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,32 +25,31 @@ use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::timeout::QuorumTimeout;
 use crate::cluster::raft::write_behind::Sink;
 
-/// How often a change that waits for a pause to end looks at all.
+/// The polling interval while waiting for a pause or a delegation to end.
 const LOOK: Duration = Duration::from_millis(100);
-/// Longest that changes wait while a directory is shared.
+/// The longest time that a change waits for a pause to end.
 const MOST_PAUSE: Duration = Duration::from_secs(300);
-/// How long whoever has the zone to itself may give no sign of life before it is taken away: a little more than it
-/// needs to be started anew, and to propose what it has answered.
+/// How long the holder of a recalled delegation may show no progress before the delegation is revoked. Slightly longer
+/// than the holder needs to restart and replay its intent journal.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long a command waits that was answered already: until this node ends.
+/// The timeout of a command that was already acknowledged under a delegation: in effect, until the node shuts down.
 const FOREVER: Duration = Duration::from_secs(24 * 3600);
-/// How much longer than its patience a change waits for whoever is to give it up.
+/// How long past the quorum timeout a caller waits for the proposer to fail its command.
 const BACKSTOP: Duration = Duration::from_secs(5);
 
-/// Hands commands in.
+/// Submits commands to the Raft group and waits for their results.
 pub struct ProposalQueue {
     replica: Arc<Replica>,
     proposer: Proposer,
     content: Arc<dyn ContentSync>,
     copies: Arc<dyn Copies>,
-    /// How long a change waits for a majority before it is given up.
     patience: Arc<QuorumTimeout>,
     closed: AtomicBool,
-    /// Held by who asks for a zone that another member has to itself.
+    /// Serializes recalls of other members' delegations.
     recalling: Mutex<()>,
 }
 
-/// A command that is on its way.
+/// A submitted command that awaits its result.
 struct Handed {
     seq: u64,
     answer: Arc<Answer>,
@@ -55,7 +57,7 @@ struct Handed {
 }
 
 impl ProposalQueue {
-    /// For the commands of a replica's node.
+    /// Creates the queue for the node that `replica` is on.
     pub fn new(
         replica: Arc<Replica>,
         proposer: Proposer,
@@ -74,39 +76,40 @@ impl ProposalQueue {
         }
     }
 
-    /// What brings the commands to the leader.
+    /// The proposer that sends commands to the leader.
     pub fn proposer(&self) -> &Proposer {
         &self.proposer
     }
 
-    /// Who hands content to other members.
+    /// The content replicator.
     pub fn copies(&self) -> &dyn Copies {
         &*self.copies
     }
 
-    /// Refuses commands from now on.
+    /// Rejects all further commands.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Whether commands are refused.
+    /// Whether commands are rejected.
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// How long a change waits for a majority before it is given up.
+    /// How long a change waits for a quorum before it fails.
     pub fn patience(&self) -> Duration {
         self.patience.get()
     }
 
-    /// Has all members answer a command, whose content is safe before.
+    /// Makes the command's content durable, then commits the command and returns its result.
     pub fn agree(&self, command: &Command) -> Result<Outcome> {
         self.keep_content(std::iter::once(command))?;
         self.propose(command)
     }
 
-    /// Has the next round of commands applied that this node has answered, in this order, if it has what `holder` says
-    /// still. Waits for the answers as long as it takes; fails where nothing was proposed.
+    /// Commits the next round of commands acknowledged under a delegation, in order, on condition that this member's
+    /// delegation record still equals `holder`. Waits for the results indefinitely. An outer error means that nothing
+    /// was proposed.
     pub fn carry(&self, holder: &Holder, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
         self.keep_content(commands.iter())?;
         let (expect, value) = (Some(holder.encode()?), Some(holder.next().encode()?));
@@ -116,13 +119,13 @@ impl ProposalQueue {
         Ok(handed.iter().map(|handed| self.answer_of(handed)).skip(1).collect())
     }
 
-    /// Whether all content is there, and unharmed, that a command refers to.
+    /// Whether all content that a command refers to is present and matches its checksums.
     pub fn has_content(&self, command: &Command) -> bool {
         command.pieces().all(|piece| matches!(self.content.verify(piece), Ok(true)))
     }
 
-    /// Waits until no other member has this to itself that had it when this was called: each is asked to give back what
-    /// it has, and loses it if it is silent.
+    /// Recalls the delegations of other members that currently overlap `access`, and waits until they have ended. A
+    /// holder that does not respond has its delegation revoked.
     pub fn recall(&self, concern: &AccessSet) -> Result<()> {
         let concerned = self.replica.held.concerned(self.replica.me(), concern);
         if concerned.is_empty() {
@@ -148,9 +151,7 @@ impl ProposalQueue {
                 (seen, heard) = (now, Instant::now());
             }
             if heard.elapsed() >= SILENCE {
-                tracing::warn!(
-                    "member {member} had a part of a zone to itself and does not answer: it is taken from it"
-                );
+                tracing::warn!("member {member} does not respond to a recall; revoking its write delegation");
                 let (key, expect) = (holder_key(member), Some(holder.encode()?));
                 match self.propose(&Command::CompareSys { key, expect, value: None }) {
                     Ok(_) | Err(Error::Conflict) => continue,
@@ -163,8 +164,8 @@ impl ProposalQueue {
         Ok(())
     }
 
-    /// Changes the setting that a member looks at that has something to itself, and who waits for that: it says what is
-    /// wanted, and is never twice the same.
+    /// Writes a new recall marker for `member`. The marker names the wanted inode (0 for everything) and never repeats.
+    /// The holder takes a change as a recall, and members that wait for the holder take it as a sign of progress.
     pub fn mark_recall(&self, member: MemberId, concern: &AccessSet) -> Result<()> {
         let wanted = match concern {
             AccessSet::Inodes(inodes) => inodes.first().map_or(0, |ino| ino.0),
@@ -175,8 +176,8 @@ impl ProposalQueue {
         self.propose(&Command::SetSys { key: recall_key(member), value: Some(mark) }).map(drop)
     }
 
-    /// Makes content safe that commands are about to refer to: once others know of it, it must not be lost with
-    /// this node's power or disk.
+    /// Syncs and replicates the content that `commands` refer to. Once other members know of it, it must survive the
+    /// loss of this node's power or disk.
     pub fn keep_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
         let spans: Vec<Span> = commands.flat_map(Command::pieces).map(Span::from).collect();
         if spans.is_empty() {
@@ -187,12 +188,12 @@ impl ProposalQueue {
         copying()
     }
 
-    /// Proposes, and waits for the answer; while the zone is paused, for that to end first.
+    /// Proposes a command and waits for its result. If the zone is paused, first waits for it to resume.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
         self.propose_after(command, false)
     }
 
-    /// As [`ProposalQueue::propose`]; `paused` says that the command has waited for a pause already.
+    /// Implements [`ProposalQueue::propose`]. `paused` says that the command has already run into a pause.
     fn propose_after(&self, command: &Command, paused: bool) -> Result<Outcome> {
         self.check_version(command)?;
         let (mut waited, mut concern, mut is_first) = (paused, AccessSet::of(command), true);
@@ -208,12 +209,14 @@ impl ProposalQueue {
                 waited = true;
             }
             if waited && below_detached(&self.replica.state(), &command.inodes())? {
-                // Its directory has become a zone meanwhile: whoever came by a path finds that there.
+                // The directory has become a zone in the meantime. A caller that used a path looks it up again and
+                // finds the new zone.
                 return Err(Error::Stale);
             }
             match self.ask(command) {
                 Err(Error::Paused) if !waited => waited = true,
-                // It is about more than it names: what has that name, or had.
+                // The command touches a delegated inode that it does not name, such as the file behind a name. Recall
+                // everything.
                 Err(Error::Paused) => concern = AccessSet::Everything,
                 Err(Error::NotEmpty) if is_first && self.replica.held.is_by_others(self.replica.me()) => {
                     (is_first, concern) = (false, AccessSet::Everything);
@@ -225,13 +228,13 @@ impl ProposalQueue {
 
     fn check_version(&self, command: &Command) -> Result<()> {
         if command.version() > self.replica.commands() {
-            tracing::debug!("a command of version {} has to wait until all members know it", command.version());
+            tracing::debug!("not all members support command version {} yet", command.version());
             return Err(Error::NotSupported);
         }
         Ok(())
     }
 
-    /// Waits until the zone is not paused any more, or nobody seems to look after the pause.
+    /// Waits until the zone resumes. Fails if the pause is no longer renewed or lasts too long.
     pub fn await_resumption(&self) -> Result<()> {
         let most = Instant::now() + MOST_PAUSE;
         let (mut seen, mut until) = (None, Instant::now() + self.patience.get());
@@ -246,7 +249,9 @@ impl ProposalQueue {
             }
             self.check()?;
             if Instant::now() >= until.min(most) {
-                return Err(Error::Io("a directory of the zone is being shared, which takes too long".into()));
+                return Err(Error::Io(
+                    "timed out while a directory of the zone is being shared; try again later".into(),
+                ));
             }
             self.replica.wait_change(applied, LOOK);
         }
@@ -255,7 +260,7 @@ impl ProposalQueue {
     fn check(&self) -> Result<()> {
         match self.closed.load(Ordering::Acquire) {
             true => Err(Error::Unavailable("the zone is closed".into())),
-            // The others may take it, but nobody here would hear of that.
+            // The other members might commit the command, but this node could not apply it to learn the result.
             false if self.replica.room.is_short() => Err(Error::NoSpace),
             false => Ok(()),
         }
@@ -263,10 +268,10 @@ impl ProposalQueue {
 
     fn ask(&self, command: &Command) -> Result<Outcome> {
         let handed = self.hand_in(&[command], self.patience())?;
-        handed.first().map_or_else(|| Err(unclear("it was not handed in")), |handed| self.answer_of(handed))
+        handed.first().map_or_else(|| Err(unclear("it was not submitted")), |handed| self.answer_of(handed))
     }
 
-    /// Hands commands in that are applied together, in this order.
+    /// Submits commands that go into one entry, in this order.
     fn hand_in(&self, commands: &[&Command], patience: Duration) -> Result<SmallVec<[Handed; 2]>> {
         self.check()?;
         let payloads: SmallVec<[Bytes; 2]> =
@@ -284,12 +289,12 @@ impl ProposalQueue {
 
     fn answer_of(&self, handed: &Handed) -> Result<Outcome> {
         loop {
-            // The proposer answers where the time is over; this is only its backstop.
+            // The proposer normally fails a command at its deadline. This is only a backstop.
             if let Some(outcome) = handed.answer.wait(self.patience.get() + BACKSTOP) {
                 return outcome;
             }
             if Instant::now() >= handed.until {
-                self.replica.pending.answer(handed.seq, Err(unclear("nobody has answered")));
+                self.replica.pending.answer(handed.seq, Err(unclear("there was no response")));
             }
         }
     }
@@ -300,11 +305,11 @@ impl Sink for ProposalQueue {
         if let Err(error) = self.keep_content(commands.iter()) {
             return commands.iter().map(|_| Err(error.clone())).collect();
         }
-        // Handed in together, so that they share an entry.
+        // Submit all before waiting for any, so that they share an entry.
         let handed: Vec<_> = commands.iter().map(|command| self.hand_in(&[command], self.patience())).collect();
         let answer = |handed: SmallVec<[Handed; 2]>| handed.first().map(|handed| self.answer_of(handed));
         let answers =
-            handed.into_iter().map(|handed| answer(handed?).unwrap_or_else(|| Err(unclear("it was not handed in"))));
+            handed.into_iter().map(|handed| answer(handed?).unwrap_or_else(|| Err(unclear("it was not submitted"))));
         let answers = commands.iter().zip(answers).map(|(command, answer)| match answer {
             Err(Error::Paused) => self.propose_after(command, true),
             other => other,
@@ -330,7 +335,7 @@ impl Sink for ProposalQueue {
         let mut answers = handed.iter().map(|handed| self.answer_of(handed));
         [first, then].map(|command| match answers.next() {
             Some(Err(Error::Paused)) => self.propose_after(command, true),
-            answer => answer.unwrap_or_else(|| Err(unclear("it was not handed in"))),
+            answer => answer.unwrap_or_else(|| Err(unclear("it was not submitted"))),
         })
     }
 
@@ -347,9 +352,9 @@ impl Sink for ProposalQueue {
     }
 }
 
-/// The answer where it is not known whether a change was made.
+/// The error for a change whose outcome is unknown.
 pub(crate) fn unclear(why: &str) -> Error {
     Error::NoMajority(format!(
-        "no majority of the zone's members has taken the change in time ({why}); it may still be made"
+        "no majority of the zone's members confirmed the change in time ({why}); it may still take effect"
     ))
 }

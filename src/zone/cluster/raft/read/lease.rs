@@ -1,5 +1,6 @@
-//! [`ReadLease`]: whether this member may read its own state without asking the leader, by a pledge that it
-//! holds; see [`super::lease_grantor`].
+//! The holder's side of a read lease: decides whether a read can be served without contacting the leader.
+//!
+//! [`super::lease_grantor`] describes the protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,25 +12,25 @@ use super::lease_grantor::{PLEDGE, SINCE, steady_now};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
-/// What has to happen before a read.
+/// What must happen before a read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCheck {
-    /// Nothing: what is here is what there is.
+    /// Nothing: the local state is current.
     Current,
-    /// Entries before this one have to be applied here.
+    /// All entries before this index must be applied.
     WaitFor(u64),
-    /// The leader has to be asked.
+    /// There is no valid lease, so the leader must be asked.
     NeedsReadIndex,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Pledge {
     until: Duration,
-    /// Entries before this one may have been committed when it was given.
+    /// Entries before this index may already have been committed when the lease was granted.
     index: u64,
 }
 
-/// What this member holds.
+/// This member's read lease.
 pub struct ReadLease {
     replica: Arc<Replica>,
     tail: Arc<UnappliedEntries>,
@@ -37,17 +38,17 @@ pub struct ReadLease {
 }
 
 impl ReadLease {
-    /// Nothing yet.
+    /// Starts without a lease.
     pub fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
         ReadLease { replica, tail, pledge: Mutex::default() }
     }
 
-    /// Whether to ask for a pledge.
+    /// Whether all members support read leases, so that one may be requested.
     pub fn is_open(&self) -> bool {
         self.replica.commands() >= SINCE
     }
 
-    /// The leader has given a pledge to who asked at `sent`, by [`steady_now`].
+    /// Records a granted lease. `sent` is the [`steady_now`] time at which it was requested.
     pub fn pledged(&self, sent: Duration, index: u64) {
         let mut pledge = self.pledge.lock();
         if sent + PLEDGE > pledge.until {
@@ -55,25 +56,27 @@ impl ReadLease {
         }
     }
 
-    /// Whether it is certain that what this member has to itself, by the state here, is its own still.
+    /// Whether the delegation that the local state shows for this member is certainly still valid: the lease holds, and
+    /// no unapplied entry may revoke the delegation.
     pub fn is_holder(&self) -> bool {
         let pledge = *self.pledge.lock();
         let (end, recalled) = self.tail.end_and_recalled();
-        // Not before it was looked how far the log is.
+        // Read the clock after the log end, so that the lease covers the moment of that read.
         steady_now() < pledge.until && end >= pledge.index && self.replica.applied() >= recalled
     }
 
-    /// The same, once what has come is applied, if that is soon.
+    /// Waits briefly for entries that may revoke the delegation to be applied, then returns
+    /// [`Self::is_delegation_valid`].
     pub fn await_holder(&self) -> bool {
         let (_, recalled) = self.tail.end_and_recalled();
         (recalled == 0 || self.replica.wait_applied(recalled - 1, PLEDGE)) && self.is_holder()
     }
 
-    /// What a reader has to wait for.
+    /// Decides what a read of `interest` must wait for.
     pub fn standing(&self, interest: Interest<'_>) -> ReadCheck {
         let pledge = *self.pledge.lock();
         let end = self.tail.end().max(pledge.index);
-        // Not before it was looked how far the log is.
+        // Read the clock after the log end, so that the lease covers the moment of that read.
         if steady_now() >= pledge.until {
             return ReadCheck::NeedsReadIndex;
         }

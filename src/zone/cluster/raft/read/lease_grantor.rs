@@ -1,20 +1,21 @@
-//! [`ReadLeaseGrantor`]: what the leader has promised to members that read their own state without asking it.
+//! The leader's side of read leases (quorum leases, as in Paxos Quorum Leases and Megastore).
 //!
-//! A pledge says: for [`PLEDGE`] from when you asked, nothing is committed that your log does not have. Who
-//! holds one and has applied its own log sees all that was acknowledged to anybody, and needs to ask nobody.
+//! A lease is the promise that, for [`LEASE_DURATION`] after the holder requested it, no entry commits that the
+//! holder's log lacks. A holder that has applied its own log therefore sees every acknowledged change and can read
+//! locally. The RPCs call a lease a "pledge".
 //!
-//! - The leader keeps its word by taking another member's "I have it" into account only once all who hold a
-//!   pledge have said so, too, or theirs has run out ([`ReadLeaseGrantor::pass`]). A commit needs a majority, and so,
-//!   where there are others, at least one of those answers.
-//! - It gives its word, and only then has a majority confirm that it leads still. Its successor is elected
-//!   after that, so later than the member asked, and takes each member to hold a pledge for [`HELD`] from
-//!   when it began to lead. So nothing depends on how leaders' times in office lie to one another.
-//! - Times are differences on one machine's clock that also counts while the machine sleeps. Where clocks
-//!   run alike to a quarter, a pledge has run out for who holds it before it has for who gave it. Who holds one
-//!   looks at the clock within each call, after it looked how far its log is: a process that was stopped
-//!   before finds it run out, and what is told after a stop is what was true when it looked.
-//! - Members of older builds know of no pledges and would, elected, not wait for them: none is asked for before
-//!   all members announced [`SINCE`].
+//! - The leader enforces leases by withholding each follower's acknowledgement from Raft until every holder has
+//!   acknowledged the entry too, or its lease has expired ([`ReadLeaseGrantor::wait_for_holders`]). With more than one
+//!   voter, a commit needs at least one such acknowledgement.
+//! - The leader records the lease first, then confirms its leadership with a quorum. Any later leader is thus elected
+//!   after the lease was requested, and it assumes that every member holds a lease for [`GRANT_DURATION`] from the
+//!   start of its own leadership. So the protocol assumes nothing about how leaders' terms overlap in time.
+//! - All times are intervals on one machine's clock, which keeps running during suspend. If clock rates differ by at
+//!   most 25%, a lease expires at the holder before it expires at the leader.
+//! - The holder reads the clock in every call, after it has read its log end. If the process was stopped before that,
+//!   it finds the lease expired. If it is stopped afterwards, the result was still true at a moment within the call.
+//! - A leader running an older build would not honour leases, so none is requested until all members have announced
+//!   [`LEASE_VERSION`].
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -25,59 +26,59 @@ use tokio::sync::Notify;
 
 use crate::cluster::raft::log::entry::{MemberId, Vote};
 
-/// The version of commands from which on members know of pledges.
+/// The command version that introduced read leases.
 pub const SINCE: u8 = 9;
-/// How long a pledge is of use to who asked for it, from when it did. All builds must agree on this.
+/// How long the holder may use a lease, counted from its request. All builds must agree on this.
 pub const PLEDGE: Duration = Duration::from_millis(300);
-/// How long it is kept, from when it was given.
+/// How long the leader honours a lease, counted from the grant. The margin covers clock drift.
 pub const HELD: Duration = Duration::from_millis(375);
-/// A member that all others had to wait for so long is given none...
+/// A holder that delays a commit this long is denied further leases for a while.
 const LATE: Duration = Duration::from_millis(100);
-/// ...for this time: it may ask, as one without pledges does.
+/// How long a slow holder is denied leases. Meanwhile it reads through ReadIndex.
 const UNFIT: Duration = Duration::from_secs(10);
 
-/// Time since some point in the past, also while the machine sleeps.
+/// A monotonic time that includes suspend (`CLOCK_BOOTTIME`).
 #[cfg(not(test))]
 pub fn steady_now() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)
 }
 
-/// The same in tests: of the simulation, where there is one.
+/// A monotonic time that follows tokio's clock, which the simulator controls.
 #[cfg(test)]
 pub fn steady_now() -> Duration {
     static BEGAN: OnceLock<std::time::Instant> = OnceLock::new();
     let began = *BEGAN.get_or_init(std::time::Instant::now);
-    // A simulation that began before this was first asked is behind it.
+    // The offset keeps the result positive in a simulation whose clock is behind `BEGAN`.
     let now = tokio::time::Instant::now().into_std() + Duration::from_secs(3600);
     now.saturating_duration_since(began)
 }
 
-/// What is known of another member.
+/// The leader's lease record for another member.
 #[derive(Clone, Copy, Default, Debug)]
 struct MemberLease {
-    /// It may hold a pledge until then.
+    /// When the member's lease expires at the latest.
     until: Duration,
-    /// One more than the index up to which its log is like this one's.
+    /// One past the member's match index.
     matched: u64,
-    /// It is given none until then.
+    /// The member is denied leases until this time.
     unfit: Duration,
 }
 
 #[derive(Default)]
 struct State {
-    /// The vote by which this member leads, or led last.
+    /// The vote of this member's current or most recent leadership.
     vote: Vote,
-    /// Until then, also members that are not known may hold one.
+    /// Until this time, members missing from `members` may hold leases too.
     strangers: Duration,
     members: BTreeMap<MemberId, MemberLease>,
-    /// One more than the last index that may be committed by now.
+    /// One past the last index released for commit.
     passed: u64,
 }
 
 type Others = Box<dyn Fn() -> Vec<MemberId> + Send + Sync>;
 
-/// Pledges of one group, at one of its members.
+/// The read leases that one member has granted as the leader of a group.
 #[derive(Default)]
 pub struct ReadLeaseGrantor {
     state: Mutex<State>,
@@ -86,7 +87,7 @@ pub struct ReadLeaseGrantor {
 }
 
 impl State {
-    /// Until when the entry at `index` has to wait for members' pledges; `None`: not at all.
+    /// The time until which leases block the commit of `index`, or `None` if none does.
     fn waits(&self, index: u64, now: Duration) -> Option<Duration> {
         let lacking = self.members.values().filter(|held| held.matched <= index && held.until > now);
         let strangers = (self.strangers > now).then_some(self.strangers);
@@ -95,12 +96,12 @@ impl State {
 }
 
 impl ReadLeaseGrantor {
-    /// How to find out who the other members are, by the newest entry about them that there is.
+    /// Sets the function that lists the other members, according to the newest membership entry.
     pub fn know(&self, others: Others) {
         let _ = self.others.set(others);
     }
 
-    /// This member leads by `vote`, as replies to it tell.
+    /// Notes that this member leads with `vote`. A new leader assumes that every member holds a lease.
     fn lead(&self, state: &mut State, vote: Vote, now: Duration) {
         if (vote.term, vote.candidate) <= (state.vote.term, state.vote.candidate) {
             return;
@@ -117,8 +118,8 @@ impl ReadLeaseGrantor {
         }
     }
 
-    /// Promises a member, which votes, to commit nothing without it; answers the index, plus one, of the last
-    /// entry that may be committed without it already.
+    /// Grants a lease to a voter, unless it was recently slow. Returns one past the last index that may already have
+    /// committed without that voter.
     pub fn grant(&self, member: MemberId) -> Option<u64> {
         let now = steady_now();
         let mut state = self.state.lock();
@@ -130,12 +131,12 @@ impl ReadLeaseGrantor {
         Some(state.passed)
     }
 
-    /// Whether a member may hold one.
+    /// Whether a member may hold a lease.
     pub fn holds(&self, member: MemberId) -> bool {
         self.state.lock().members.get(&member).is_some_and(|held| held.until > steady_now())
     }
 
-    /// A member has answered by `vote` that its log is like this one's up to `index`.
+    /// Records that `member` has acknowledged the log up to `index`, in reply to a request sent with `vote`.
     pub fn acked(&self, vote: Vote, member: MemberId, index: u64) {
         let mut state = self.state.lock();
         self.lead(&mut state, vote, steady_now());
@@ -148,7 +149,7 @@ impl ReadLeaseGrantor {
         self.moved.notify_waiters();
     }
 
-    /// Waits until the entry at `index` may be committed.
+    /// Waits until every lease holder has the entry at `index` or its lease has expired, so that the entry may commit.
     pub async fn pass(&self, index: u64) {
         let began = steady_now();
         loop {
@@ -186,7 +187,7 @@ mod tests {
         Vote { term, candidate: MemberId(1), committed: true }
     }
 
-    /// Runs with the simulation's time.
+    /// Runs `work` on a paused tokio clock.
     fn timed(work: impl Future<Output = ()>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(work);
@@ -232,11 +233,11 @@ mod tests {
             pledges.pass(5).await;
             tokio::time::sleep(2 * HELD).await;
             pledges.acked(vote(1), A, 9);
-            assert!(takes(&pledges, 9).await.is_zero(), "nobody holds one");
-            assert_eq!(pledges.grant(B), Some(10), "what has passed before is to be seen by who gets one now");
+            assert!(takes(&pledges, 9).await.is_zero(), "no lease is held");
+            assert_eq!(pledges.grant(B), Some(10), "a new holder must see the entries already released");
             pledges.acked(vote(1), A, 12);
-            assert!(near(takes(&pledges, 12).await, HELD), "it has run out");
-            assert_eq!(pledges.grant(B), None, "who is late gets none");
+            assert!(near(takes(&pledges, 12).await, HELD), "the commit waits for the lease to expire");
+            assert_eq!(pledges.grant(B), None, "a slow holder is denied a lease");
             tokio::time::sleep(UNFIT).await;
             assert_eq!(pledges.grant(B), Some(13));
             pledges.acked(vote(1), A, 13);
@@ -249,7 +250,7 @@ mod tests {
             assert_eq!(pledges.grant(B), Some(14));
             pledges.acked(vote(0), B, 99);
             pledges.acked(vote(1), A, 14);
-            assert!(near(takes(&pledges, 14).await, HELD), "an earlier time in office says nothing");
+            assert!(near(takes(&pledges, 14).await, HELD), "an acknowledgement from an earlier term is ignored");
         });
     }
 }

@@ -1,10 +1,11 @@
-//! [`ReadIndexBatcher`]: those who want to know how far the leader is share one question. One that was asked
-//! after they came answers them all.
+//! ReadIndex batching: concurrent readers share one request to the leader.
+//!
+//! A reader may use the result of any request that started after the reader arrived.
 
 use nexus_kernel::Result;
 use parking_lot::{Condvar, Mutex};
 
-/// Questions, one at a time.
+/// Runs one ReadIndex request at a time and shares its result.
 #[derive(Default)]
 pub struct ReadIndexBatcher {
     state: Mutex<State>,
@@ -13,14 +14,14 @@ pub struct ReadIndexBatcher {
 
 #[derive(Default)]
 struct State {
-    /// How many were asked, and whether the last one waits for its answer.
+    /// How many requests have started, and whether the last one is in flight.
     asked: u64,
     waits: bool,
     answer: Option<Result<u64>>,
 }
 
 impl ReadIndexBatcher {
-    /// The answer to a question that is asked after this call has begun, by this caller's `ask` or another one's.
+    /// Returns the result of a request that started after this call did: either this caller's `request` or another's.
     pub fn ask(&self, ask: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let mut state = self.state.lock();
         let mine = state.asked + 1;
@@ -52,7 +53,7 @@ mod tests {
 
     use super::*;
 
-    /// Nobody is given what was true before they asked, and fewer questions are asked than there are callers.
+    /// No caller gets a result from before its call, and there are no more requests than callers.
     #[test]
     fn answers_are_never_older_than_the_question() {
         const EACH: u64 = 500;
@@ -75,6 +76,6 @@ mod tests {
         });
         assert!(asked.load(Ordering::SeqCst) <= 8 * EACH);
         assert_eq!(questions.ask(|| Err(Error::Stale)), Err(Error::Stale));
-        assert_eq!(questions.ask(|| Ok(7)), Ok(7), "an error is nobody else's");
+        assert_eq!(questions.ask(|| Ok(7)), Ok(7), "an error is not returned to later callers");
     }
 }

@@ -1,29 +1,30 @@
-//! [`Listener`]: who is told what a zone's entries change on this node.
+//! [`Listener`]: callbacks for the changes that a zone's entries make on this node.
 
 use nexus_kernel::{Command, Ino, Outcome};
 
-/// Is told what entries change on this node, while no other entry is applied.
+/// Receives change notifications. No other entry is applied while a callback runs.
 pub trait Listener: Send + Sync {
-    /// A command was applied.
+    /// Called after a command was applied.
     fn applied(&self, change: &Change<'_>);
 
-    /// A command is about to be applied that this node has proposed in an earlier run: this disk may have lost what it had
-    /// written for it.
+    /// Called before applying a command that an earlier process on this node proposed. The local disk may have lost the
+    /// content written for it.
     fn inherited(&self, _command: &Command) {}
 
-    /// The state is about to tell of the content that another member's command brings; `None`: of any.
+    /// Called before the content of another member's command becomes visible in the state. `None` means that any
+    /// content may become visible, as with a Raft snapshot.
     fn publishes(&self, _command: Option<&Command>) {}
 
-    /// Everything may have changed.
+    /// Called after a Raft snapshot replaced the state, so that anything may have changed.
     fn replaced(&self);
 
-    /// Writes to this file were lost that this node had taken note of.
+    /// Called when buffered writes to this file were lost.
     fn lost(&self, _ino: Ino) {}
 
-    /// Changes of these inodes were acknowledged on this node, and are lost.
+    /// Called when changes to these inodes, acknowledged under a write delegation, were lost.
     fn undone(&self, _inodes: &[Ino]) {}
 
-    /// All entries before `next` are applied, or in the state that has come.
+    /// Called once all entries before `next` are applied, or included in an installed Raft snapshot.
     fn reached(&self, _next: u64) {}
 }
 
@@ -31,15 +32,15 @@ pub trait Listener: Send + Sync {
 pub struct Change<'a> {
     /// The command.
     pub command: &'a Command,
-    /// What came of it.
+    /// Its result.
     pub outcome: &'a Outcome,
     /// The inodes that it changed.
     pub inodes: &'a [Ino],
-    /// Whether this node has proposed it.
+    /// Whether this process proposed it.
     pub ours: bool,
 }
 
-/// A listener that hears nothing.
+/// A [`Listener`] that ignores all notifications.
 pub struct NoopListener;
 
 impl Listener for NoopListener {

@@ -1,5 +1,6 @@
-//! [`Replica`]: a replicated zone's state on this node. Entries that are committed are applied
-//! here, in order; what is newer than the metastore is in memory, and drained behind.
+//! [`Replica`]: a replicated zone's state machine on this node.
+//!
+//! Committed entries are applied in order to a memtable, which is flushed to the metastore in the background.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,103 +28,103 @@ use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_answ
 use crate::cluster::raft::proposal::pending::Pending;
 use crate::replica::{Base, MemTable, Reader, State};
 
-/// How often an apply that waits for a drain looks again.
+/// How often an apply that is stalled behind a flush checks again.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// How far a replica's metastore has come; at [`APPLIED_KEY`] of its `sys` table.
+/// The applied position and membership of a state. The metastore stores it at [`APPLIED_KEY`] in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedState {
     /// The last entry that the state includes.
     pub applied: Option<Position>,
-    /// The entry that the members are from.
+    /// The entry that set `membership`.
     pub membership_at: Option<Position>,
-    /// The members by then.
+    /// The membership as of `applied`.
     pub membership: Membership,
 }
 
 impl AppliedState {
-    /// Bytes for the network.
+    /// Encodes the value for the network.
     pub fn encode(&self) -> Result<bytes::Bytes> {
-        encode("mark", self).map(bytes::Bytes::from)
+        encode("applied state", self).map(bytes::Bytes::from)
     }
 
-    /// A mark from the network.
+    /// Decodes a value from the network.
     pub fn decode(bytes: &[u8]) -> Result<AppliedState> {
-        decode("mark", bytes)
+        decode("applied state", bytes)
     }
 }
 
-/// Makes and replaces a replica's metastore.
+/// Creates and replaces a replica's metastore when a Raft snapshot is installed.
 pub trait Metastores: Send + Sync {
-    /// An empty metastore for a snapshot that comes in. Several may at once; those that nobody has any more are removed.
+    /// Creates an empty metastore for an incoming Raft snapshot. Several may exist at once. Those no longer referenced
+    /// are removed.
     fn stage(&self) -> Result<Arc<dyn Metastore>>;
 
-    /// Puts a staged metastore in place of the one in use, durably. Whoever still reads the old one may go on.
+    /// Durably replaces the current metastore with a staged one. Readers of the old one may continue.
     fn promote(&self, staged: &Arc<dyn Metastore>) -> Result<()>;
 }
 
 /// Settings of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// Bytes of changes in memory at which they are drained into the metastore; up to three
-    /// times as much can be there while that goes on.
+    /// The memtable size that triggers a flush. Up to three times as much may be in memory during a flush.
     pub memtable_bytes: u64,
-    /// Bytes of the caches of inodes and directory entries.
+    /// The combined size of the inode and directory entry caches.
     pub cache_bytes: u64,
 }
 
-/// The state of a zone that others have too.
+/// The state machine of a replicated zone.
 pub struct Replica {
     me: MemberId,
-    /// Whether it keeps no more than who the members are.
+    /// Whether this is a witness, which keeps only the membership records.
     is_witness: bool,
     session: u64,
     config: ReplicaConfig,
     metastores: Arc<dyn Metastores>,
     listener: Arc<dyn Listener>,
-    /// Proposals of this node.
+    /// This node's proposals that await their results.
     pub pending: Pending,
-    /// Tells of changes of locks.
+    /// Signalled when file locks change.
     pub locks: Arc<LockSignal>,
-    /// What members have to themselves.
+    /// The write delegations of all members.
     pub held: DelegationTable,
-    /// Whether this node's disk has room for more.
+    /// Stalls this replica while the disk is full.
     pub room: Arc<DiskFullGate>,
     state: RwLock<Arc<State>>,
     applying: Mutex<Applying>,
     /// Held while the metastore is written. Taken before `applying`.
     drain: Mutex<()>,
-    /// What the table that is being drained comes up to.
+    /// The position that the frozen memtable reaches.
     frozen: Mutex<Option<AppliedState>>,
-    /// One more than the index of the last entry applied.
+    /// One past the index of the last applied entry.
     applied: AtomicU64,
     changed: Condvar,
     waiting: Mutex<()>,
     closed: AtomicBool,
-    /// Whether the state has a mark at [`machine::PAUSED_KEY`].
+    /// Whether the state has a pause marker at [`machine::PAUSED_KEY`].
     paused: AtomicBool,
-    /// How often a command has changed records of the zone (members, settings).
+    /// Counts the commands that changed `sys` records, such as members and settings.
     records: AtomicU64,
-    /// The newest version of commands that all members know.
+    /// The newest command version that all members support.
     commands: AtomicU8,
-    /// Whether the entry that is being applied announces what a member knows.
+    /// Whether the entry being applied announces a member's command version.
     announced: AtomicBool,
 }
 
-/// What applying goes on from.
+/// The state protected by the apply lock.
 #[derive(Default)]
 struct Applying {
     mark: AppliedState,
-    /// What the metastore has.
+    /// The position that the metastore has reached.
     drained: AppliedState,
     sessions: HashMap<MemberId, Session>,
-    /// Changes that each member has made since this was opened.
+    /// The number of changes by each member since the replica was opened.
     made: BTreeMap<MemberId, u64>,
     failed: Option<Error>,
 }
 
 impl Replica {
-    /// The replica in `metastore`, which may be empty.
+    /// Opens the replica stored in `metastore`, which may be empty.
     pub fn open(
         me: MemberId,
         session: u64,
@@ -166,67 +167,67 @@ impl Replica {
         })
     }
 
-    /// The same of a witness.
+    /// Turns this into the replica of a witness.
     pub fn of_witness(self) -> Replica {
         Replica { is_witness: true, ..self }
     }
 
-    /// Whether it keeps no more than who the members are.
+    /// Whether this is a witness, which keeps only the membership records.
     pub fn is_witness(&self) -> bool {
         self.is_witness
     }
 
-    /// The mark that the zone is paused by, if it is.
+    /// The pause marker, if the zone is paused.
     pub fn paused(&self) -> Result<Option<bytes::Bytes>> {
         if self.paused.load(Ordering::Acquire) { pause_mark(&self.state()) } else { Ok(None) }
     }
 
-    /// How often records of the zone (members, settings) were changed here. Counted after each change.
+    /// A counter that increases after each change to `sys` records, such as members and settings.
     pub fn records(&self) -> u64 {
         self.records.load(Ordering::Acquire)
     }
 
-    /// The newest version of commands that all members know.
+    /// The newest command version that all members support.
     pub fn commands(&self) -> u8 {
         self.commands.load(Ordering::Acquire)
     }
 
-    /// The newest state.
+    /// The current state.
     pub fn state(&self) -> Arc<State> {
         self.state.read().clone()
     }
 
-    /// Who this node is in the zone.
+    /// This node's member id in the zone.
     pub fn me(&self) -> MemberId {
         self.me
     }
 
-    /// This node's session.
+    /// This process's session number.
     pub fn session(&self) -> u64 {
         self.session
     }
 
-    /// How far entries are applied.
+    /// The last applied position, and the membership at that point.
     pub fn mark(&self) -> AppliedState {
         self.applying.lock().mark.clone()
     }
 
-    /// Changes that each member has made since this was opened.
+    /// The number of changes by each member since the replica was opened.
     pub fn made(&self) -> BTreeMap<MemberId, u64> {
         self.applying.lock().made.clone()
     }
 
-    /// How far the metastore has come.
+    /// The position that the metastore has reached.
     pub fn drained(&self) -> AppliedState {
         self.applying.lock().drained.clone()
     }
 
-    /// One more than the index of the last entry applied.
+    /// One past the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// Waits until the entry at `index` is applied; `false` if it is not in that time.
+    /// Waits up to `at_most` for the entry at `index` to be applied. Returns whether it was.
     pub fn wait_applied(&self, index: u64, at_most: Duration) -> bool {
         let until = std::time::Instant::now() + at_most;
         let mut waiting = self.waiting.lock();
@@ -238,7 +239,7 @@ impl Replica {
         true
     }
 
-    /// Waits until more is applied than `seen` says, or the zone is closed, at most that long.
+    /// Waits up to `at_most` for [`Replica::applied`] to exceed `seen`, or for the replica to close.
     pub fn wait_change(&self, seen: u64, at_most: Duration) {
         let until = std::time::Instant::now() + at_most;
         let mut waiting = self.waiting.lock();
@@ -249,13 +250,13 @@ impl Replica {
         }
     }
 
-    /// Whether the metastore has all that is applied.
+    /// Whether every applied entry is in the metastore.
     pub fn is_drained(&self) -> bool {
         let applying = self.applying.lock();
         applying.mark == applying.drained
     }
 
-    /// Has whoever waits for room give up.
+    /// Ends the waits for memtable space and those in [`Replica::wait_change`].
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.tell();
@@ -266,7 +267,7 @@ impl Replica {
         self.changed.notify_all();
     }
 
-    /// Applies a committed entry. An error is a failure of this node: it must apply nothing more.
+    /// Applies a committed entry. An error means that this replica has failed and applies nothing further.
     pub fn apply(&self, entry: &Entry) -> Result<()> {
         self.room.find(|| self.make_room())?;
         let mut applying = self.applying.lock();
@@ -276,7 +277,7 @@ impl Replica {
         let applied = self.apply_in_turn(&mut applying, entry);
         if let Err(error) = &applied {
             tracing::error!(
-                "entry {} of a zone can't be applied here: {error}; this node takes no more part",
+                "cannot apply entry {} of a zone: {error}; this node stops taking part in the zone",
                 entry.position
             );
             applying.failed = Some(error.clone());
@@ -338,7 +339,7 @@ impl Replica {
                     return Err(Error::Paused);
                 }
                 let answer = self.apply_command(&state, at, &command, batch.member, ours);
-                // What follows was answered by a member that took the zone for its own.
+                // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
                 is_refused |= answer.is_err() && is_condition(&command);
                 answer
             });
@@ -357,7 +358,7 @@ impl Replica {
         }
         applying.sessions.insert(batch.member, session);
         *applying.made.entry(batch.member).or_default() += made;
-        // Not before all of it is there: an answer may be followed by a read.
+        // Deliver results only after the whole batch is applied, because a caller may read straight away.
         if ours {
             answers.into_iter().for_each(|(seq, answer)| self.pending.answer(seq, answer));
         }
@@ -378,7 +379,8 @@ impl Replica {
         if self.paused.load(Ordering::Acquire) && !command.passes_pause() {
             return Err(Error::Paused);
         }
-        // What it names, before it can fail by what others have changed since.
+        // Check the named inodes first: executing the command could fail on state that the delegation's holder has
+        // since changed.
         let held = (self.commands() >= delegation::SINCE).then_some(&self.held);
         held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
         let applied = {
@@ -418,12 +420,12 @@ impl Replica {
         Ok(outcome)
     }
 
-    /// Who is told of what changes.
+    /// The replica's change listener.
     pub fn listener(&self) -> &dyn Listener {
         &*self.listener
     }
 
-    /// Whether what is applied next waits for no drain.
+    /// Whether the next entry can be applied without waiting for a flush.
     pub fn has_room(&self) -> bool {
         let state = self.state();
         let (active, frozen) = {
@@ -433,7 +435,7 @@ impl Replica {
         active < self.config.memtable_bytes || (frozen > 0 && active < 2 * self.config.memtable_bytes)
     }
 
-    /// Waits while too much is in memory, and has a drain begin when it is time.
+    /// Applies backpressure: freezes a full memtable for flushing, and waits while too much is in memory.
     fn make_room(&self) -> Result<()> {
         loop {
             if self.has_room() {
@@ -455,18 +457,18 @@ impl Replica {
         }
     }
 
-    /// Whether changes wait to be drained.
+    /// Whether a frozen memtable awaits a flush.
     pub fn wants_drain(&self) -> bool {
         self.frozen.lock().is_some()
     }
 
-    /// Drains what was put aside, if anything.
+    /// Flushes the frozen memtable, if there is one.
     pub fn drain(&self) -> Result<()> {
         let _turn = self.drain.lock();
         self.drain_frozen()
     }
 
-    /// Brings everything applied so far into the metastore, durably.
+    /// Durably writes everything applied so far to the metastore.
     pub fn checkpoint(&self) -> Result<()> {
         let turn = self.drain.lock();
         self.drain_frozen()?;
@@ -474,11 +476,11 @@ impl Replica {
         self.drain_frozen()
     }
 
-    /// Puts changes aside. Waits for an earlier drain, if that had to leave something.
+    /// Freezes the active memtable, after flushing any frozen one that is left.
     fn freeze(&self, _turn: &parking_lot::MutexGuard<'_, ()>) -> Result<()> {
         self.drain_frozen()?;
         let applying = self.applying.lock();
-        // A part of an entry that failed would be done once more after the next start.
+        // Never flush a partly applied entry: its first part would be applied again after a restart.
         if applying.failed.is_some() || applying.mark == applying.drained {
             return Ok(());
         }
@@ -503,8 +505,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The newest state that is in the metastore, and how far it goes. Brings it up to date
-    /// first, if that is wanted.
+    /// Returns a Raft snapshot: a read transaction on the metastore, and its position. If `newest` is set, checkpoints
+    /// first.
     pub fn snapshot(&self, newest: bool) -> Result<(AppliedState, Arc<dyn MetaSnapshot>)> {
         if newest {
             self.checkpoint()?;
@@ -513,17 +515,17 @@ impl Replica {
         Ok((read_mark(&*snapshot)?, snapshot))
     }
 
-    /// Takes a state in that comes, beside the one in use.
+    /// Prepares to receive a Raft snapshot into a new metastore.
     pub fn stage(&self) -> Result<Incoming> {
         let staged = self.metastores.stage()?;
         Ok(if self.is_witness { Incoming::at_witness(staged) } else { Incoming::new(staged) })
     }
 
-    /// Goes on with the state in `staged`, which must go as far as `expect`.
+    /// Replaces the state with the Raft snapshot in `staged`, whose position must be `expect`.
     pub fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
         let mark = read_mark(&*staged.snapshot()?)?;
         if mark.applied != expect {
-            return Err(Error::Corrupt("a zone's snapshot does not go as far as it says".into()));
+            return Err(Error::Corrupt("a zone's Raft snapshot does not end at the position that it claims".into()));
         }
         let _turn = self.drain.lock();
         let mut applying = self.applying.lock();
@@ -534,7 +536,7 @@ impl Replica {
         *self.frozen.lock() = None;
         let (failed, made) = (applying.failed.take(), std::mem::take(&mut applying.made));
         *applying = Applying { drained: mark.clone(), mark, sessions: HashMap::new(), made, failed };
-        // Before anybody relies on how far it is.
+        // Invalidate caches before readers can see the new position.
         self.listener.replaced();
         self.applied.store(expect.map_or(0, |at| at.index + 1), Ordering::Release);
         self.records.fetch_add(1, Ordering::AcqRel);
@@ -549,7 +551,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers proposals of this node that a snapshot brought: of those only the errno is left.
+    /// Completes this node's proposals that an installed Raft snapshot includes. Only their errnos are known.
     fn answer_from(&self, state: &State) -> Result<()> {
         let Some(bytes) = state.fetch(Table::Sys, &keys::sys(&Session::key(self.me)))? else { return Ok(()) };
         let session = Session::decode(&bytes)?;
@@ -571,7 +573,7 @@ impl Replica {
     }
 }
 
-/// Commits a table of changes that brings the state up to `mark`.
+/// Writes a memtable and the position that it reaches to the metastore, in one durable commit.
 fn commit(metastore: &dyn Metastore, changes: &MemTable, mark: &AppliedState) -> Result<()> {
     let mut batch = WriteBatch::default();
     batch.writes.reserve_exact(changes.len() + 1);
@@ -584,7 +586,7 @@ fn pause_mark(state: &State) -> Result<Option<bytes::Bytes>> {
     state.fetch(Table::Sys, &keys::sys(machine::PAUSED_KEY))
 }
 
-/// How far a replica's metastore has come.
+/// Reads the position that a replica's metastore has reached.
 pub fn read_mark(state: &dyn MetaRead) -> Result<AppliedState> {
     match state.get(Table::Sys, &keys::sys(APPLIED_KEY))? {
         Some(bytes) => model::decode("applied", &bytes),
@@ -592,7 +594,7 @@ pub fn read_mark(state: &dyn MetaRead) -> Result<AppliedState> {
     }
 }
 
-/// A number for the memory table, which wants them to rise.
+/// Maps a log position to the increasing LSN that the memtable expects.
 fn lsn(at: Position) -> Lsn {
     Lsn(at.index + 1)
 }

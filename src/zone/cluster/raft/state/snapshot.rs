@@ -1,4 +1,6 @@
-//! A zone's state on its way to another member: its pairs in order, in pieces. To a witness goes what that keeps.
+//! Raft snapshot transfer: streams a zone's state as chunks of key-value pairs, in key order.
+//!
+//! A witness receives only the records that it keeps.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::witness;
 use crate::cluster::raft::log::entry::{decode, encode};
 
-/// About how many bytes of pairs a piece holds.
+/// The approximate size of a chunk.
 const PIECE_BYTES: usize = 512 << 10;
 /// Greater than every key.
 const LAST: [u8; 600] = [0xff; 600];
@@ -21,26 +23,26 @@ struct Piece {
     pairs: Vec<(u8, Bytes, Bytes)>,
 }
 
-/// Hands a state out in pieces.
+/// The sending side of a Raft snapshot.
 pub struct Outgoing {
     state: Arc<dyn MetaSnapshot>,
-    /// Where to go on.
+    /// The table index and key to resume from.
     next: Option<(usize, Vec<u8>)>,
     to_witness: bool,
 }
 
 impl Outgoing {
-    /// All of `state`.
+    /// Sends all of `state`.
     pub fn new(state: Arc<dyn MetaSnapshot>) -> Outgoing {
         Outgoing { state, next: Some((0, Vec::new())), to_witness: false }
     }
 
-    /// What a witness keeps of `state`.
+    /// Sends only the records of `state` that a witness keeps.
     pub fn to_witness(state: Arc<dyn MetaSnapshot>) -> Outgoing {
         Outgoing { to_witness: true, ..Outgoing::new(state) }
     }
 
-    /// The next piece; `None` after the last.
+    /// Returns the next encoded chunk, or `None` after the last.
     pub fn piece(&mut self) -> Result<Option<Bytes>> {
         let mut piece = Piece { pairs: Vec::new() };
         let mut bytes = 0;
@@ -75,30 +77,31 @@ impl Outgoing {
     }
 }
 
-/// Takes pieces in.
+/// The receiving side of a Raft snapshot.
 pub struct Incoming {
     staged: Arc<dyn Metastore>,
     at_witness: bool,
 }
 
 impl Incoming {
-    /// Into an empty metastore.
+    /// Receives into an empty metastore.
     pub fn new(staged: Arc<dyn Metastore>) -> Incoming {
         Incoming { staged, at_witness: false }
     }
 
-    /// The same at a witness, which takes what it keeps of any state.
+    /// Receives into an empty metastore, dropping the records that a witness does not keep.
     pub fn at_witness(staged: Arc<dyn Metastore>) -> Incoming {
         Incoming { staged, at_witness: true }
     }
 
-    /// Takes a piece in.
+    /// Stores an encoded chunk.
     pub fn take(&mut self, piece: &[u8]) -> Result<()> {
         let Piece { pairs } = decode("snapshot", piece)?;
         let mut batch = WriteBatch::default();
         for (table, key, value) in pairs {
             let table = Table::ALL.into_iter().find(|known| *known as u8 == table);
-            let table = table.ok_or_else(|| Error::UnknownVersion("snapshot: a table is not known".into()))?;
+            let table =
+                table.ok_or_else(|| Error::UnknownVersion("a Raft snapshot contains an unknown table".into()))?;
             batch.writes.push((table, Key::from_slice(&key), Some(value)));
         }
         if self.at_witness {
@@ -107,7 +110,7 @@ impl Incoming {
         self.staged.commit(&batch, Durability::Buffered)
     }
 
-    /// Makes it durable, and hands it over.
+    /// Makes the received state durable and returns its metastore.
     pub fn finish(self) -> Result<Arc<dyn Metastore>> {
         self.staged.commit(&WriteBatch::default(), Durability::Durable)?;
         Ok(self.staged)

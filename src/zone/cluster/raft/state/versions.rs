@@ -1,5 +1,7 @@
-//! Which commands all members of a zone know: each announces in the state the newest version that its build
-//! knows, and nobody proposes what another can't apply. So members are upgraded one after the other.
+//! Command version negotiation, which allows rolling upgrades.
+//!
+//! Each member announces in the state the newest command version that its build supports. No member proposes a command
+//! that another cannot apply.
 
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{MetaRead, Result, Table};
@@ -7,12 +9,12 @@ use nexus_kernel::{MetaRead, Result, Table};
 use crate::cluster::raft::log::entry::{MemberId, Membership};
 use crate::replica::State;
 
-/// What names of members' versions in the `sys` table begin with.
+/// The prefix of the `sys` keys that hold announced versions.
 pub const VERSION_PREFIX: &str = "version/";
-/// The newest version that was known before members announced theirs.
+/// The version assumed for a member that has announced none: the last one before announcements existed.
 pub const BEFORE_ANNOUNCEMENTS: u8 = 6;
 
-/// Name of a member's version.
+/// The `sys` key of a member's announced version.
 pub fn version_key(id: MemberId) -> String {
     format!("{VERSION_PREFIX}{id}")
 }
@@ -23,7 +25,7 @@ pub fn announced(state: &dyn MetaRead, id: MemberId) -> Result<Option<u8>> {
     found.map(|bytes| model::decode("version of a member", &bytes)).transpose()
 }
 
-/// The newest version that all members know, by a replica's state.
+/// The newest version that all members support, according to a replica's current state.
 pub fn agreed_version(state: &State, membership: &Membership) -> Result<u8> {
     let mut version = 0;
     state.read(&mut |state| {
@@ -33,7 +35,7 @@ pub fn agreed_version(state: &State, membership: &Membership) -> Result<u8> {
     Ok(version)
 }
 
-/// The same, by a state that is being read.
+/// The newest version that all members support, according to `state`.
 pub fn agreed(state: &dyn MetaRead, membership: &Membership) -> Result<u8> {
     let mut agreed = u8::MAX;
     for id in membership.members.keys() {

@@ -1,18 +1,20 @@
-//! What a witness keeps: it votes and holds the log, so that a zone goes on without one of two other members,
-//! and has none of the zone's files. Of the state it keeps who the members are, a few records of the `sys` table,
-//! as it has to know whom to answer, and whose certificate to take.
+//! The subset of the state that a witness keeps.
+//!
+//! A witness votes and stores the log, so that a zone with two other members survives the loss of either. It has none
+//! of the zone's files. It keeps only the `sys` records about members, which it needs to know whom to serve and which
+//! certificates to accept.
 
 use nexus_kernel::metastore::Key;
 use nexus_kernel::zone::APPLIED_KEY;
 use nexus_kernel::{Command, Table};
 
-/// The version of commands from which on all members know what a witness is.
+/// The command version that introduced witnesses.
 pub const WITNESS_VERSION: u8 = 8;
-/// Name of the index (u64) up to which every member that is no witness has the log. A witness keeps what is
-/// behind it: it may be the only one that can hand it on.
+/// The `sys` key of the log index (a `u64`) that every member other than witnesses has reached. A witness retains the
+/// later entries, because it may be the only member that can pass them on.
 pub const EVERYWHERE_KEY: &str = "zone/everywhere";
 
-/// What names of records begin with that a witness keeps.
+/// The key prefixes of the records that a witness keeps.
 const KEPT: [&str; 9] =
     ["zone/", "member/", "pin/", "version/", "opening/", "invite/", "session/", "joining/", "leaving/"];
 
@@ -22,7 +24,7 @@ pub fn keeps(table: Table, key: &[u8]) -> bool {
     table == Table::Sys && (key == APPLIED_KEY.as_bytes() || KEPT.iter().any(kept))
 }
 
-/// Whether a command changes nothing but such records, on whichever member.
+/// Whether a witness applies a command, which it does if the command changes only records that witnesses keep.
 pub fn takes(command: &Command) -> bool {
     match command {
         Command::SetSys { key, .. } | Command::CompareSys { key, .. } => {
@@ -32,7 +34,7 @@ pub fn takes(command: &Command) -> bool {
     }
 }
 
-/// Leaves of a batch's pairs those that a witness keeps.
+/// Removes the writes to records that a witness does not keep.
 pub fn cut_down(writes: &mut Vec<(Table, Key, Option<bytes::Bytes>)>) {
     writes.retain(|(table, key, _)| keeps(*table, key));
 }

@@ -1,4 +1,4 @@
-//! A member that has the zone to itself is answered at once; nobody misses anything for it.
+//! Tests of write delegations: the holder acknowledges changes at once, and no member misses a change.
 
 use std::ops::ControlFlow;
 
@@ -10,7 +10,7 @@ use nexus_kernel::{MetaRead, Outcome, Table};
 use super::*;
 use crate::testing::{Random, Ticks};
 
-/// Files whose changes were lost.
+/// Collects the inodes whose changes were lost.
 #[derive(Default)]
 struct Undone(Mutex<Vec<Ino>>);
 
@@ -22,12 +22,12 @@ impl Listener for Undone {
     }
 }
 
-/// Three members of which each may have the zone to itself.
+/// Three members that may all take delegations.
 fn three(cluster: &Cluster) -> [RaftZone; 3] {
     three_heard(cluster, Arc::new(NoopListener))
 }
 
-/// The same, where the second is listened to.
+/// Three members that may all take delegations, with `listener` on the second.
 fn three_heard(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZone; 3] {
     cluster.alone.store(true, Ordering::SeqCst);
     let a = cluster.found(1);
@@ -43,17 +43,17 @@ fn is_alone(zone: &RaftZone) -> bool {
     zone.replica().held.by(zone.replica().me()).is_some()
 }
 
-/// Creates files until the member has the zone to itself; answers how many.
+/// Creates files until the member holds a delegation. Returns how many it created.
 fn take(zone: &RaftZone, name: &str) -> usize {
     let until = Instant::now() + Duration::from_secs(20);
     for n in 0.. {
         create(zone, &format!("{name} {n}")).unwrap();
         if is_alone(zone) {
-            // Those are the first that it answers.
+            // This is the first speculative create.
             create(zone, &format!("{name} {}", n + 1)).unwrap();
             return n + 2;
         }
-        assert!(Instant::now() < until, "it never gets the zone");
+        assert!(Instant::now() < until, "no delegation was acquired");
         std::thread::sleep(Duration::from_millis(5));
     }
     unreachable!()
@@ -67,7 +67,7 @@ fn sees(zone: &RaftZone, name: &str) -> bool {
 fn await_company(zone: &RaftZone) {
     let until = Instant::now() + Duration::from_secs(20);
     while is_alone(zone) {
-        assert!(Instant::now() < until, "it still has the zone to itself");
+        assert!(Instant::now() < until, "the delegation was not released");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -80,13 +80,13 @@ fn what_it_has_answered_others_see_and_no_change_of_theirs_is_missed() {
     let last = create(&b, "last").unwrap();
     assert!(has(&b, "last") && b.inode(last).unwrap().is_some());
     assert!(sees(&c, "last") && sees(&c, &format!("b {}", count - 1)));
-    // Another has asked for it; the others know that before it does.
+    // The delegation was recalled. Other members may apply its release before the holder does.
     await_company(&b);
     take(&b, "again");
     assert_eq!(create(&c, "last"), Err(Error::Exists));
     create(&c, "c").unwrap();
     assert_eq!(create(&b, "c"), Err(Error::Exists));
-    // It gives the zone back when it does nothing, and for what concerns more than its files.
+    // The holder releases its delegation when idle, and before a command that affects the whole zone.
     take(&a, "a");
     await_company(&a);
     take(&a, "once more");
@@ -104,18 +104,19 @@ fn what_was_synced_outlives_it_and_what_was_not_is_told() {
     take(&b, "b");
     let synced = create(&b, "synced").unwrap();
     b.sync_file(synced).unwrap();
-    // It does not lead, so nobody hears of what it does from now on. The zone is its own as long as its pledge holds.
+    // The holder is not the leader, so nothing that it does from here on commits. Its delegation stays valid until its
+    // lease expires.
     cluster.net.cut_of(MemberId(2)).store(true, Ordering::SeqCst);
     let lost = create(&b, "lost").unwrap();
     assert!(has(&b, "lost"));
     let since = Instant::now();
     assert!(sees(&c, "synced"));
-    println!("the others had the zone after {:?}", since.elapsed());
+    println!("the delegation was revoked after {:?}", since.elapsed());
     create(&c, "lost").unwrap();
     cluster.net.cut_of(MemberId(2)).store(false, Ordering::SeqCst);
     let until = Instant::now() + Duration::from_secs(20);
     while !undone.0.lock().contains(&lost) {
-        assert!(Instant::now() < until, "nobody is told that a file is lost");
+        assert!(Instant::now() < until, "the lost file was not reported");
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(!undone.0.lock().contains(&synced));
@@ -161,7 +162,7 @@ fn entries(zone: &RaftZone, folder: Ino) -> usize {
     count
 }
 
-/// Who works in a directory of its own is answered at once, though others work elsewhere in the zone.
+/// A member that works in its own directory gets a delegation even while others work elsewhere in the zone.
 #[test]
 fn each_has_its_own_directory_to_itself() {
     let cluster = Cluster::new();
@@ -178,7 +179,7 @@ fn each_has_its_own_directory_to_itself() {
                 while !done.load(Ordering::SeqCst) {
                     assert!(Instant::now() < until);
                     create_in(zone, folder, &format!("{count}"), NewKind::Regular).unwrap();
-                    // A new directory is its maker's own.
+                    // A new directory is covered by its creator's delegation.
                     if count % 50 == 0 {
                         inner = Some(create_in(zone, folder, &format!("dir {count}"), NewKind::Directory).unwrap());
                     }
@@ -190,7 +191,7 @@ fn each_has_its_own_directory_to_itself() {
         };
         let workers = [scope.spawn(work(&a, folders[0])), scope.spawn(work(&b, folders[1]))];
         while !both.load(Ordering::SeqCst) {
-            assert!(Instant::now() < until, "never both");
+            assert!(Instant::now() < until, "the members never held delegations at the same time");
             both.store(is_alone(&a) && is_alone(&b), Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -199,12 +200,12 @@ fn each_has_its_own_directory_to_itself() {
         workers.map(|worker| worker.join().unwrap())
     });
     println!("{counts:?} files in each");
-    // Whoever looks into a directory sees all of it.
+    // A reader on another member sees each directory in full.
     for (folder, count) in folders.into_iter().zip(counts) {
         c.catch_up(Interest::Inode(folder)).unwrap();
         assert_eq!(entries(&c, folder), count + count.div_ceil(50));
     }
-    // One is not empty, as its owner alone knows; nor is the other, where a file is left.
+    // rmdir must fail on a non-empty directory, even if only the holder knows of its entries.
     let remove = |zone: &RaftZone, name: &str| {
         let (parent, name, now) = (Ino::ROOT, SmallBytes::from_slice(name.as_bytes()), zone.now());
         zone.propose(&Command::RemoveDir { parent, name, keep: false, now })
@@ -220,7 +221,7 @@ fn each_has_its_own_directory_to_itself() {
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
-/// One after the other, members change the same few names; each is answered as if there was but one machine.
+/// Members take turns changing the same few names. Each gets the results that a single machine would give.
 #[test]
 fn members_that_take_turns_are_answered_as_by_one() {
     const NOBODY: Timestamp = Timestamp { sec: 1, nsec: 0 };
@@ -254,7 +255,7 @@ fn members_that_take_turns_are_answered_as_by_one() {
             std::thread::sleep(Duration::from_micros(random.below(1500)));
         }
     }
-    println!("{alone} were answered by one member");
+    println!("{alone} commands ran under a delegation");
     assert!(alone > 100);
     agree(&zones.each_ref());
     zones.iter().for_each(|zone| zone.close().unwrap());

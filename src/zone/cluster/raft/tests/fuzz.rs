@@ -1,5 +1,4 @@
-//! Everything of a group that is read from a disk or another node takes anything without a panic:
-//! entries, proposals, sessions, marks, states on their way, and records of the log.
+//! Fuzz tests: no input from the disk or from another node may panic a Raft decoder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -69,7 +68,7 @@ fn states_on_their_way() {
     fuzz(310, &piece, |bytes| Incoming::new(Arc::new(MemoryMetastore::new())).take(bytes).is_ok());
 }
 
-/// Records with a valid checksum and a senseless content: what is refused says so, at the start.
+/// Records with a valid checksum but corrupt content. Those that are rejected fail when the log is opened.
 #[test]
 fn records_of_the_log() {
     let mut random = Random(320);

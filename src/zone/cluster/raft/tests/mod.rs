@@ -1,4 +1,4 @@
-//! Groups of several members in one process, with links in memory.
+//! Tests of Raft groups whose members run in one process, connected by in-memory links.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Metastores for InMemory {
 
 type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 
-/// All members, and which of them are cut off.
+/// All members, and which of them are partitioned.
 #[derive(Default)]
 struct Net {
     members: Mutex<HashMap<MemberId, Peer>>,
@@ -170,9 +170,9 @@ struct Cluster {
     net: Arc<Net>,
     config: GroupConfig,
     groups: Mutex<HashMap<u64, Arc<Group>>>,
-    /// Whether members may have the zone to themselves.
+    /// Whether members may take write delegations.
     alone: Arc<AtomicBool>,
-    /// Where the next member keeps what it has answered by itself.
+    /// The intent journal directory for the next member to start.
     folder: Mutex<Option<std::path::PathBuf>>,
 }
 
@@ -200,7 +200,7 @@ impl Cluster {
         self.runtime.handle().clone()
     }
 
-    /// A member that is not in the group yet.
+    /// Starts a member that has not joined the group yet.
     fn start(&self, id: u64) -> RaftZone {
         self.start_heard(id, Arc::new(NoopListener))
     }
@@ -236,7 +236,7 @@ impl Cluster {
         RaftZone::new(parts, config).unwrap()
     }
 
-    /// A group of one member, formatted.
+    /// Creates a formatted zone with one member.
     fn found(&self, id: u64) -> RaftZone {
         self.found_heard(id, Arc::new(NoopListener))
     }
@@ -288,7 +288,7 @@ fn has(zone: &RaftZone, name: &str) -> bool {
     zone.lookup(Ino::ROOT, nexus_kernel::Name::new(name.as_bytes()).unwrap()).unwrap().is_some()
 }
 
-/// All have the same state once nothing more comes.
+/// Waits until all members have the same state.
 fn agree(zones: &[&RaftZone]) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
@@ -332,7 +332,7 @@ fn a_late_member_gets_a_snapshot_and_a_leader_that_is_cut_off_is_replaced() {
     }
     let b = cluster.join(&a, 2);
     let c = cluster.join(&a, 3);
-    assert!(a.group().status().purged.is_some(), "the log is cut off");
+    assert!(a.group().status().purged.is_some(), "the log was purged");
     b.catch_up(Interest::Anything).unwrap();
     assert!(has(&b, "early 0") && has(&b, "early 399"));
     agree(&[&a, &b, &c]);
@@ -358,7 +358,7 @@ fn a_new_member_has_no_vote_before_it_has_the_log() {
     let cluster = Cluster::new();
     let a = cluster.found(1);
     create(&a, "before").unwrap();
-    // Nobody reaches it.
+    // The new member is unreachable.
     let add = || cluster.runtime.block_on(a.group().add(MemberId(9), member(9))).unwrap();
     assert!(!add() && !add());
     create(&a, "meanwhile").unwrap();
@@ -371,7 +371,7 @@ fn a_new_member_has_no_vote_before_it_has_the_log() {
     [a, b, late].iter().for_each(|zone| zone.close().unwrap());
 }
 
-/// As one whose disk is full.
+/// Models a leader whose disk is full.
 #[test]
 fn a_leader_that_applies_nothing_holds_up_nobody_else() {
     let (cluster, gate) = (Cluster::new(), Arc::new(paused::Gate::default()));
@@ -403,7 +403,7 @@ fn a_member_that_was_taken_in_by_half_is_taken_in_by_the_next_leader() {
     assert_eq!(a.group().status().membership.voters.len(), 2);
     while !cluster.runtime.block_on(a.group().add(MemberId(3), member(3))).unwrap() {}
     assert_eq!(a.group().status().membership.voters, [std::collections::BTreeSet::from([1, 2, 3].map(MemberId))]);
-    // So it goes on without one of those who were there before.
+    // So the group survives the loss of one of the original voters.
     cluster.net.cut_of(MemberId(2)).store(true, Ordering::SeqCst);
     create(&c, "without b").unwrap();
     cluster.net.cut_of(MemberId(2)).store(false, Ordering::SeqCst);
@@ -489,7 +489,7 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
             std::thread::spawn(move || create_in(&zone, parent, name, NewKind::Regular))
         })
         .collect();
-    // Settings can be changed meanwhile, and upkeep is told to come back.
+    // Settings can change during the pause, and maintenance commands are told to retry.
     b.propose(&Command::SetSys { key: "k".into(), value: Some(vec![1]) }).unwrap();
     let upkeep = b.propose(&Command::SealBlob { blob: nexus_kernel::BlobId(1), len: 1 });
     assert!(matches!(upkeep, Err(Error::Unavailable(_))));
@@ -501,10 +501,14 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
     let (parent, name, now) = (Ino::ROOT, SmallBytes::from_slice(b"dir"), a.now());
     pause.end_with(|mark| Command::MountFilled { parent, name, mark, target, now }).unwrap();
     let answers: Vec<_> = waiting.into_iter().map(|waiting| waiting.join().unwrap().map(drop)).collect();
-    assert_eq!(answers, [Ok(()), Err(Error::Stale), Err(Error::Stale)], "what is shared is looked for anew");
+    assert_eq!(
+        answers,
+        [Ok(()), Err(Error::Stale), Err(Error::Stale)],
+        "paths into the shared directory must be looked up again"
+    );
     a.catch_up(Interest::Anything).unwrap();
     assert!(has(&a, "one"));
-    // One that is given up ends, too, and its mark is of no use any more.
+    // Dropping a pause ends it and invalidates its marker.
     let pause = Pause::begin(&b, [3; 16]).unwrap();
     drop(pause);
     create(&a, "after").unwrap();
@@ -553,7 +557,7 @@ fn nothing_is_kept_of_an_entry_that_failed_halfway() {
     replica.checkpoint().unwrap();
     let set = |key: &str| Bytes::from(Command::SetSys { key: key.into(), value: Some(vec![1]) }.encode().unwrap());
     apply(1, &[set("whole")]).unwrap();
-    // Of a build that is not there yet: after the next start it may be, and then all of the entry is applied.
+    // A command from a newer build. After an upgrade and restart, the whole entry is applied.
     assert!(apply(2, &[set("half"), Bytes::from_static(&[0xff])]).is_err());
     let (mark, state) = replica.snapshot(true).unwrap();
     assert!(mark.applied < Some(Position { term: 1, index: 2 }));

@@ -1,5 +1,5 @@
-//! Changes that were on their way when a zone was paused, in a directory that has become a zone by the time that they
-//! are told so: they must not be made in what nobody sees any more.
+//! Tests of changes that are in flight when a zone is paused and their directory becomes a zone. They must not be
+//! applied to the detached directory, where they would be invisible.
 
 use parking_lot::Condvar;
 
@@ -10,10 +10,10 @@ use crate::cluster::raft::write_behind::Sink;
 
 const MARK: &[u8] = b"mark";
 
-/// Holds up whatever comes behind a setting.
+/// A listener that blocks the state machine when the `gate` setting is applied.
 #[derive(Default)]
 pub(super) struct Gate {
-    /// Whether it is shut, and whether the setting has come to it.
+    /// Whether the gate is shut, and whether the setting has reached it.
     state: Mutex<(bool, bool)>,
     changed: Condvar,
 }
@@ -70,7 +70,7 @@ fn create_command(zone: &RaftZone, parent: Ino, name: &str) -> Command {
     }
 }
 
-/// Has a zone stand where a directory of this name was, which ends the pause.
+/// The command that replaces the directory `name` with a zone and ends the pause.
 fn fill(zone: &RaftZone, name: &str) -> Command {
     let target = nexus_kernel::model::MountTarget { zone: [9; 16], name: name.into(), addresses: Vec::new() };
     let target = nexus_kernel::model::encode(&target).unwrap().to_vec();
@@ -81,7 +81,7 @@ fn fill(zone: &RaftZone, name: &str) -> Command {
 fn wait_for(zone: &RaftZone, pending: usize) {
     let until = Instant::now() + Duration::from_secs(20);
     while zone.replica().pending.numbers().len() < pending {
-        assert!(Instant::now() < until, "it was not handed in");
+        assert!(Instant::now() < until, "the command was not submitted");
         std::thread::yield_now();
     }
 }
@@ -94,7 +94,7 @@ fn what_was_on_its_way_into_a_directory_that_became_a_zone_is_stale() {
     create_in(&zone, dir, "before", NewKind::Regular).unwrap();
     let inodes = zone.usage().unwrap().inodes;
     gate.shut();
-    // Nothing of this is applied before all of it is in the log, in this order.
+    // None of these is applied until all are submitted, in this order.
     let (create, fill) = (create_command(&zone, dir, "late"), fill(&zone, "dir"));
     let gated = Command::SetSys { key: "gate".into(), value: Some(vec![1]) };
     let handed: Vec<_> = [gated, pause(), create, fill]
@@ -113,7 +113,7 @@ fn what_was_on_its_way_into_a_directory_that_became_a_zone_is_stale() {
     gate.open();
     let answers: Vec<_> = handed.into_iter().map(|thread| thread.join().unwrap()).collect();
     assert_eq!(answers, [Ok(()), Ok(()), Err(Error::Stale), Ok(())]);
-    assert_eq!(zone.usage().unwrap().inodes, inodes, "a file was made where nobody sees it");
+    assert_eq!(zone.usage().unwrap().inodes, inodes, "a file was created in the detached directory");
     zone.close().unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! [`DirtyExtents`]: writes of one file that no member has been told of yet, and the file as it is with them.
+//! [`DirtyExtents`]: one layer of a file's buffered writes, and its effect on the inode and the extent map.
 
 use std::collections::BTreeMap;
 
@@ -8,70 +8,70 @@ use nexus_kernel::model::{Extent, FileKind, Inode, Piece};
 use nexus_kernel::{Command, Ino, StoreId, Timestamp};
 use smallvec::SmallVec;
 
-/// Bytes and writes at which there is no room for more.
+/// The bytes and writes at which a layer is full.
 pub const MOST_BYTES: u64 = 16 << 20;
 const MOST_WRITES: usize = 1024;
 
-/// Writes, in their order, and what of the file they cover.
+/// Buffered writes to one file, in order, and the extents that they cover.
 #[derive(Clone, Default)]
 pub struct DirtyExtents {
     writes: Vec<FileRange>,
-    /// What they cover, by offset in the file, the newest where they overlap.
+    /// The covered extents, by file offset. Where writes overlap, the newest wins.
     runs: BTreeMap<u64, Extent>,
-    /// The furthest end of any.
+    /// The highest end offset of any write.
     end: u64,
     bytes: u64,
     store: StoreId,
     kill_privileges: bool,
-    /// When the newest was made.
+    /// The time of the newest write.
     now: Timestamp,
-    /// When attributes were set to what they are, if there are no writes.
+    /// The new `ctime`, if that is the layer's only change.
     touched: Option<Timestamp>,
     handles: SmallVec<[u64; 2]>,
 }
 
 impl DirtyExtents {
-    /// Whether there are none, and it changes nothing.
+    /// Whether the layer changes nothing.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty() && self.touched.is_none()
     }
 
-    /// Whether it changes no more than `ctime`.
+    /// Whether the layer changes only `ctime`.
     pub fn is_touch(&self) -> bool {
         self.touched.is_some()
     }
 
-    /// Changes `ctime`, where there are no writes.
+    /// Sets `ctime`. Only for a layer without writes.
     pub fn touch(&mut self, now: Timestamp) {
         self.touched = Some(now);
     }
 
-    /// How many there are, not counting those that go on where the last one ended.
+    /// The number of writes, after merging contiguous ones.
     pub fn len(&self) -> usize {
         self.writes.len()
     }
 
-    /// Bytes of all.
+    /// The total bytes written.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether who writes more has to wait.
+    /// Whether further writers must wait.
     pub fn is_full(&self) -> bool {
         self.bytes >= MOST_BYTES || self.writes.len() >= MOST_WRITES
     }
 
-    /// The open files that they were made through.
+    /// The file handles that the writes came through.
     pub fn handles(&self) -> &[u64] {
         &self.handles
     }
 
-    /// Whether a write can be one of these: all go into one store.
+    /// Whether `write` can join the layer. All writes of a layer go to the same store.
     pub fn takes(&self, write: &FileWrite) -> bool {
         self.writes.is_empty() || self.store == write.store
     }
 
-    /// Adds a write, behind all others.
+    /// Appends a write.
     pub fn add(&mut self, write: &FileWrite) {
         let mut at = write.offset;
         for piece in &write.pieces {
@@ -90,7 +90,7 @@ impl DirtyExtents {
         }
     }
 
-    /// Lengthens the last write by one that goes on where it ended, in the file and in its blob.
+    /// Merges `write` into the last write if it is contiguous in both the file and the blob. Returns whether it was.
     fn goes_on(&mut self, write: &FileWrite) -> bool {
         let [next] = write.pieces.as_slice() else { return false };
         let Some(last) = self.writes.last_mut() else { return false };
@@ -107,7 +107,7 @@ impl DirtyExtents {
         true
     }
 
-    /// Has `[at, at + extent.len)` covered by `extent`, instead of what covered it.
+    /// Maps `[at, at + extent.len)` to `extent`, replacing whatever covered that range.
     fn cover(&mut self, at: u64, extent: Extent) {
         let end = at + extent.len;
         let before = self.runs.range(..at).next_back().map(|(&start, &run)| (start, run));
@@ -133,8 +133,7 @@ impl DirtyExtents {
         self.runs.insert(at, extent);
     }
 
-    /// The commands that make the file so for all members, one after the other: a single one, where members know
-    /// that by the version that they go by.
+    /// The commands that commit this layer, in order. A single one suffices if the command `version` supports it.
     pub fn commands(&self, ino: Ino, version: u8) -> Vec<Command> {
         let (store, kill_privileges, now) = (self.store, self.kill_privileges, self.now);
         if let Some(now) = self.touched {
@@ -154,7 +153,7 @@ impl DirtyExtents {
         self.writes.iter().map(one).collect()
     }
 
-    /// The inode as it is with these. What fills holes is counted as allocated only later.
+    /// Applies the layer to an inode. Writes that fill holes count as allocated only once they are committed.
     pub fn over(&self, below: Inode) -> Inode {
         if let Some(ctime) = self.touched {
             return Inode { ctime, ..below };
@@ -173,13 +172,13 @@ impl DirtyExtents {
         }
     }
 
-    /// What these cover from `from` on and before `to`, by where it begins.
+    /// The layer's extents that start in `from..to`.
     pub fn runs(&self, from: u64, to: u64) -> impl DoubleEndedIterator<Item = (u64, Extent)> {
         let range = (from < to).then(|| self.runs.range(from..to));
         range.into_iter().flatten().map(|(start, run)| (*start, *run))
     }
 
-    /// The parts of an extent below that these leave to be seen, in order.
+    /// The parts of a lower extent that this layer does not cover, in order.
     pub fn leaves(&self, at: u64, extent: Extent) -> SmallVec<[(u64, Extent); 2]> {
         let (mut left, end, mut from) = (SmallVec::new(), at + extent.len, at);
         let before = self.runs.range(..=at).next_back().map(|(&start, run)| start + run.len);

@@ -1,10 +1,12 @@
-//! [`WriteBehindBuffer`]: writes that this node has acknowledged and the other members have not been told of.
-//! Those of a file that come within some milliseconds are proposed as one command.
+//! The write-behind buffer: file writes that this node has acknowledged but not yet committed.
 //!
-//! A file has at most two layers: the one that takes writes, and the one that is being proposed.
-//! Readers of this node see both over the state. A layer that is applied is taken away only
-//! afterwards, and from those who began to read before only when they have ended; laid over the state
-//! that has it, it changes nothing. So no reader sees less than before.
+//! Writes to a file that arrive within a few milliseconds are proposed as one command. A file has at most two layers of
+//! [`DirtyExtents`]: the open layer accepts writes, and the in-flight layer is being proposed. Readers on this node see
+//! both on top of the zone's state.
+//!
+//! A layer is retired only after it has been applied, and readers that started earlier keep seeing it until they
+//! finish. Overlaying a layer on a state that already includes it changes nothing. So no reader ever sees a write
+//! disappear.
 
 mod dirty_extents;
 mod overlay;
@@ -28,44 +30,44 @@ use dirty_extents::DirtyExtents;
 use overlay::OverlayState;
 use views::Views;
 
-/// How long a write waits for others to be proposed with it.
+/// How long a write waits for others to be proposed with.
 pub const DELAY: Duration = Duration::from_millis(20);
-/// Bytes and writes of a file at which they wait no longer.
+/// The bytes and writes at which a layer is proposed without further delay.
 const ENOUGH_BYTES: u64 = 4 << 20;
 const ENOUGH_WRITES: usize = 256;
-/// Writes of all files at which writers wait.
+/// The number of buffered writes, over all files, at which writers block.
 const MOST_IN_ALL: usize = 1 << 16;
 
-/// How long a node that ends waits for writes that are put off.
+/// How long a node that is shutting down waits for buffered changes to commit.
 pub const PARTING: Duration = Duration::from_secs(2);
 
-/// What proposes.
+/// The stage below the buffer, which commits its commands.
 pub trait Sink: Send + Sync {
-    /// Makes the content of these commands safe, proposes all, and waits until each is answered.
+    /// Makes the commands' content durable, proposes them, and waits for all results.
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>>;
 
-    /// The same of two, which are applied in this order, as a rule with nothing between them.
+    /// Like [`Sink::propose_all`] for two commands, which are applied in this order and usually in one entry.
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2];
 
-    /// The newest version of commands that all members know.
+    /// The newest command version that all members support.
     fn version(&self) -> u8;
 
-    /// An inode, as the members have it.
+    /// Reads an inode, without buffered writes.
     fn inode(&self, ino: Ino) -> Result<Option<Inode>>;
 
-    /// A file is again as the members have it: what was put off of its writes is lost.
+    /// Reports that a file's buffered writes were lost, so that it has reverted to its committed state.
     fn lost(&self, ino: Ino);
 }
 
-/// The layers of a file, from the lowest on; two at the most.
+/// A file's layers, oldest first. Usually at most two.
 type Layers = SmallVec<[Arc<DirtyExtents>; 2]>;
-/// What became of a layer, once that is known.
+/// The result of proposing a layer, set once it is known.
 type Fate = Arc<OnceLock<Result<()>>>;
 type Pins = Vec<Box<dyn Send>>;
-/// Who reads a state.
+/// A callback that reads a state.
 type Reader<'a> = dyn FnMut(&dyn MetaRead) -> Result<()> + 'a;
 
-/// Writes that are put off, and the thread that ends that.
+/// The buffered writes of a zone, and the thread that proposes them when they are due.
 pub struct WriteBehindBuffer {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -75,29 +77,29 @@ struct Shared {
     sink: Arc<dyn Sink>,
     delay: Duration,
     state: Mutex<State>,
-    /// Files that have layers, readable without the lock.
+    /// The number of files with layers, readable without the lock.
     files: AtomicUsize,
-    /// Layers that have ended, readable without the lock.
+    /// The number of layers retired so far, readable without the lock.
     ended: AtomicU64,
-    /// For the thread: something is due earlier than it knows.
+    /// Wakes the thread when a layer is due earlier than it planned.
     due: Condvar,
-    /// The fate of a layer is known.
+    /// Signalled when a layer has been taken for proposing or has been retired.
     told: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     files: HashMap<Ino, File>,
-    /// What is to be told to open files that have had a part in a layer that was lost.
+    /// Errors to report to the file handles whose writes were lost.
     lost: HashMap<(Ino, u64), Error>,
-    /// When files' layers are to be proposed at the latest.
+    /// The deadline for proposing each file's open layer.
     due: BTreeSet<(Instant, Ino)>,
-    /// When the thread will look; `None` if it has to be woken.
+    /// When the thread next wakes by itself; `None` if it must be notified.
     looks: Option<Instant>,
     views: Views,
-    /// Writes in all layers.
+    /// The number of writes in all layers.
     writes: usize,
-    /// The thread proposes, and takes nothing meanwhile.
+    /// Whether the thread is busy proposing and so cannot take another layer.
     running: bool,
     stopping: bool,
     stopped: bool,
@@ -111,7 +113,7 @@ struct File {
     going: Option<(Arc<DirtyExtents>, Fate)>,
 }
 
-/// A layer on its way.
+/// An in-flight layer.
 struct Round {
     ino: Ino,
     layer: Arc<DirtyExtents>,
@@ -119,7 +121,7 @@ struct Round {
     fate: Fate,
 }
 
-/// What to do until a layer's fate is known.
+/// The next step towards learning a layer's result.
 enum Next {
     Run(Box<Round>),
     Await(Fate),
@@ -135,7 +137,7 @@ impl File {
         going.chain((!self.open.is_empty()).then(|| self.open.clone())).collect()
     }
 
-    /// The fate of its newest layer.
+    /// The result slot of the file's newest layer.
     fn newest(&self) -> Fate {
         match &self.going {
             Some((_, fate)) if self.open.is_empty() => fate.clone(),
@@ -145,7 +147,7 @@ impl File {
 }
 
 impl State {
-    /// Takes the layer of a file that none is on its way of.
+    /// Turns a file's open layer into its in-flight layer, unless it already has one.
     fn take(&mut self, ino: Ino) -> Option<Round> {
         let file = self.files.get_mut(&ino).filter(|file| file.going.is_none() && !file.open.is_empty())?;
         self.due.remove(&(file.due, ino));
@@ -154,7 +156,7 @@ impl State {
         Some(Round { ino, layer, pins: std::mem::take(&mut file.pins), fate })
     }
 
-    /// Has a file's open layer looked at by then; answers whether the thread has to be woken.
+    /// Sets the deadline of a file's open layer. Returns whether the thread must be woken.
     fn schedule(&mut self, ino: Ino, at: Instant) -> bool {
         let Some(file) = self.files.get_mut(&ino) else { return false };
         self.due.remove(&(file.due, ino));
@@ -165,7 +167,7 @@ impl State {
 }
 
 impl WriteBehindBuffer {
-    /// Begins to take note.
+    /// Creates an empty buffer and starts its thread.
     pub fn start(sink: Arc<dyn Sink>, delay: Duration) -> Result<WriteBehindBuffer> {
         let shared = Arc::new(Shared {
             sink,
@@ -178,18 +180,18 @@ impl WriteBehindBuffer {
         });
         let worker = shared.clone();
         let thread = std::thread::Builder::new().name("nexus-behind".into()).spawn(move || worker.run_due());
-        let thread = thread.map_err(|error| Error::from_io("start the thread that proposes writes", &error))?;
+        let thread = thread.map_err(|error| Error::from_io("start the write-behind thread", &error))?;
         Ok(WriteBehindBuffer { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// An inode as it is with what was put off; `below` tells it as the members have it.
+    /// Returns an inode with its buffered writes applied. `below` reads it without them.
     pub fn inode(&self, ino: Ino, below: impl FnOnce() -> Result<Option<Inode>>) -> Result<Option<Inode>> {
-        // Looked at first: what is taken away afterwards is in the state by then.
+        // Fetch the layers first: a layer retired before this point is already in the state read below.
         let layers = self.shared.layers(ino);
         Ok(below()?.map(|inode| layers.iter().fold(inode, |inode, layer| layer.over(inode))))
     }
 
-    /// Runs `read` on a state with what was put off. `on` takes a state, which does not change then.
+    /// Runs `read` on the state overlaid with buffered writes. `on` runs its argument in a read transaction.
     pub fn read(&self, on: impl Fn(&mut Reader<'_>) -> Result<()>, read: &mut Reader<'_>) -> Result<()> {
         loop {
             let ended = self.shared.ended.load(Ordering::SeqCst);
@@ -208,18 +210,18 @@ impl WriteBehindBuffer {
         }
     }
 
-    /// Proposes what was put off of a file, and waits for it; how that went.
+    /// Proposes a file's buffered writes and waits for the result.
     pub fn settle(&self, ino: Ino) -> Result<()> {
         if self.shared.is_clean() { Ok(()) } else { self.shared.settle(ino) }
     }
 
-    /// Proposes what was put off of a file together with a command that follows it, and waits for both: the answer
-    /// to that; `None` where they can't go together, and the command has yet to be proposed.
+    /// Proposes a file's buffered writes together with the command `then`, waits for both, and returns the result of
+    /// `then`. Returns `None` if they cannot be combined; the caller must then propose the command itself.
     pub fn settle_with(&self, ino: Ino, then: &Command) -> Option<Result<Outcome>> {
         if self.shared.is_clean() { None } else { self.shared.settle_with(ino, then) }
     }
 
-    /// Proposes all that was put off, and waits at most so long.
+    /// Makes all buffered writes due at once, and waits up to `at_most` for them to commit.
     pub fn hurry(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut state = self.shared.state.lock();
@@ -236,7 +238,8 @@ impl WriteBehindBuffer {
         }
     }
 
-    /// Ends the thread, or has it end by itself once what it waits for has failed. What is still put off is lost.
+    /// Stops the thread. If it is stuck in a proposal, it exits once that fails. Writes that are still buffered are
+    /// lost.
     pub fn stop(&self) {
         let until = Instant::now() + PARTING;
         let mut state = self.shared.state.lock();
@@ -251,7 +254,7 @@ impl WriteBehindBuffer {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that proposes writes has panicked");
+            tracing::error!("the write-behind thread has panicked");
         }
     }
 }
@@ -275,7 +278,7 @@ impl WriteBehind for WriteBehindBuffer {
         if self.shared.is_only_touched(ino) {
             return Ok(());
         }
-        // Whose part failed is noted for each open file.
+        // A failure is recorded for each affected file handle.
         let _ = self.settle(ino);
         self.shared.state.lock().lost.get(&(ino, handle)).cloned().map_or(Ok(()), Err)
     }
@@ -293,14 +296,14 @@ impl WriteBehind for WriteBehindBuffer {
         if !rounds.is_empty() {
             self.shared.run(rounds);
         }
-        // All are waited for, whatever became of one.
+        // Wait for every file, even if one has failed.
         let settled: Vec<_> = dirty.into_iter().map(|(ino, fate)| self.shared.settle_to(ino, &fate)).collect();
         settled.into_iter().collect()
     }
 
     fn released(&self, ino: Ino, handle: u64) {
         if let Some(error) = self.shared.state.lock().lost.remove(&(ino, handle)) {
-            tracing::debug!("nobody has asked what became of writes to inode {ino}: {error}");
+            tracing::debug!("inode {ino} was closed with an unreported write error: {error}");
         }
     }
 }
@@ -317,13 +320,13 @@ impl Shared {
         self.state.lock().files.get(&ino).map(File::layers).unwrap_or_default()
     }
 
-    /// An inode as the members have it, and the layers that belong over that.
+    /// Reads an inode without buffered writes, and locks the layers that are consistent with it.
     fn below(&self, ino: Ino) -> Result<(Inode, MutexGuard<'_, State>)> {
         loop {
             let ended = self.ended.load(Ordering::SeqCst);
             let below = self.sink.inode(ino)?.ok_or(Error::Stale)?;
             let state = self.state.lock();
-            // What has ended meanwhile may be in neither.
+            // A layer retired in between might be neither in the inode nor in `state`.
             if self.ended.load(Ordering::SeqCst) == ended {
                 return Ok((below, state));
             }
@@ -339,7 +342,7 @@ impl Shared {
             }
             let full = state.writes >= MOST_IN_ALL;
             match state.files.get(&ino).map(|file| &file.open) {
-                // How it went is noted for who has had a part in it.
+                // A failure is recorded for each affected file handle.
                 Some(open) if full || !open.takes(&write) => {
                     drop(state);
                     let _ = self.settle(ino);
@@ -350,11 +353,11 @@ impl Shared {
         }
     }
 
-    /// Waits until a file's open layer, which is full, may be on its way: then another one takes writes meanwhile.
+    /// Waits for a file's full open layer to go in flight, so that a new layer can accept writes.
     fn await_room(&self, ino: Ino, mut state: MutexGuard<'_, State>) {
         let is_going = state.files.get(&ino).is_some_and(|file| file.going.is_some());
         if is_going || !(state.running || state.stopping) {
-            // It ends, or the thread takes the open one, which is due.
+            // Either the in-flight layer is retired, or the thread takes the open layer, which is due.
             self.told.wait(&mut state);
         } else {
             drop(state);
@@ -379,7 +382,7 @@ impl Shared {
         Ok(Some(inode))
     }
 
-    /// Whether nothing was put off of a file but a new `ctime`, which nobody has to wait for.
+    /// Whether a file's only buffered change is a new `ctime`, which closing the file need not wait for.
     fn is_only_touched(&self, ino: Ino) -> bool {
         let state = self.state.lock();
         let is_touch = |file: &File| file.open.is_touch() && file.going.is_none();
@@ -415,7 +418,7 @@ impl Shared {
         newest.map_or(Ok(()), |fate| self.settle_to(ino, &fate))
     }
 
-    /// Has a file's layers proposed until the fate of one is known.
+    /// Proposes a file's layers until the result `wanted` is known.
     fn settle_to(&self, ino: Ino, wanted: &Fate) -> Result<()> {
         loop {
             let mut state = self.state.lock();
@@ -460,13 +463,13 @@ impl Shared {
         rounds.into_iter().zip(results).for_each(|(round, result)| self.end(round, result));
     }
 
-    /// What became of each.
+    /// Proposes the layers and returns the result of each.
     fn propose(&self, rounds: &[Round]) -> Vec<Result<()>> {
         let version = self.sink.version();
         let commands = |round: &Round| round.layer.commands(round.ino, version);
         let mut queues: Vec<_> = rounds.iter().map(|round| commands(round).into_iter()).collect();
         let mut results: Vec<Result<()>> = rounds.iter().map(|_| Ok(())).collect();
-        // The first of each file at once; those behind it, if any, only when it has gone well.
+        // Propose one command per file at a time, and continue with a file only while it succeeds.
         loop {
             let left = queues.iter_mut().zip(&results).enumerate().filter(|(_, (_, result))| result.is_ok());
             let (places, heads): (Vec<usize>, Vec<Command>) =
@@ -486,7 +489,7 @@ impl Shared {
     fn end(&self, round: Round, result: Result<()>) {
         let Round { ino, layer, mut pins, fate } = round;
         if result.as_ref().is_err_and(Error::is_unclear) {
-            // It may be taken after all, so its bytes must stay as long as this process knows.
+            // The command may still commit, so its content must stay pinned for the life of this process.
             pins.drain(..).for_each(std::mem::forget);
         }
         let mut state = self.state.lock();
@@ -497,7 +500,7 @@ impl Shared {
         if let Some(file) = state.files.get_mut(&ino) {
             file.going = None;
             if let (Err(error), false) = (&result, file.open.is_empty()) {
-                // A file has no writes behind ones that are lost.
+                // Later writes must not outlive lost ones, so drop the open layer too.
                 let behind = std::mem::take(&mut file.open);
                 pins.append(&mut file.pins);
                 state.writes = state.writes.saturating_sub(behind.len());
@@ -516,7 +519,7 @@ impl Shared {
         }
         if let Err(error) = &result {
             match error {
-                Error::Stale => tracing::debug!("writes to inode {ino} came after its end"),
+                Error::Stale => tracing::debug!("dropped buffered writes to deleted inode {ino}"),
                 _ if layer.is_touch() => tracing::debug!("a change of inode {ino}'s ctime is lost: {error}"),
                 error => tracing::error!("writes to inode {ino} that were not synced are lost: {error}"),
             }
@@ -524,7 +527,7 @@ impl Shared {
         }
         self.files.store(state.files.len(), Ordering::SeqCst);
         if result.is_err() {
-            // Before anybody is told that it is so.
+            // Invalidate caches before any waiter learns of the failure.
             self.sink.lost(ino);
         }
         let _ = fate.set(result);
@@ -543,13 +546,14 @@ impl Shared {
                 rounds.extend(state.take(ino));
             }
             if !rounds.is_empty() {
-                // Whatever becomes due meanwhile is looked at afterwards.
+                // Layers that become due in the meantime are picked up afterwards.
                 (state.looks, state.running) = (Some(now), true);
-                // Who waits for room has it.
+                // Writers that wait for an empty open layer can continue.
                 self.told.notify_all();
                 MutexGuard::unlocked(&mut state, || {
                     let results = self.propose(&rounds);
-                    // Before their ends are told: whoever waits for room leaves the next ones to this thread.
+                    // Clear this before the results are published, so that blocked writers leave the next layers to
+                    // this thread.
                     self.state.lock().running = false;
                     rounds.into_iter().zip(results).for_each(|(round, result)| self.end(round, result));
                 });

@@ -1,4 +1,4 @@
-//! [`OverlayState`]: a state, with what was written on this node and put off laid over it.
+//! [`OverlayState`]: a zone's state overlaid with this node's buffered writes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,23 +11,22 @@ use nexus_kernel::{Error, Ino, MetaRead, Result, Table};
 use super::Layers;
 use super::dirty_extents::DirtyExtents;
 
-/// Tells of inodes, and of extents in scans within one file, as they are with the layers. All else is the
-/// state's own.
+/// Applies the layers to inode reads and to extent scans within one file. All other reads go straight to the state.
 pub struct OverlayState<'a> {
-    /// The state.
+    /// The underlying state.
     pub state: &'a dyn MetaRead,
-    /// The layers of a file.
+    /// Returns a file's layers.
     pub layers: &'a dyn Fn(Ino) -> Layers,
 }
 
 impl OverlayState<'_> {
-    /// Runs `read` on what the layers over a range's file make of it.
+    /// Runs `read` on the state overlaid with the layers of the file that `range` belongs to.
     fn within(&self, range: Range, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
         over(self.state, &(self.layers)(range.ino), range, read)
     }
 }
 
-/// Runs `read` on a state with layers over it, the lowest first.
+/// Runs `read` on a state overlaid with `layers`, oldest first.
 fn over(
     below: &dyn MetaRead,
     layers: &[Arc<DirtyExtents>],
@@ -73,7 +72,7 @@ impl MetaRead for OverlayState<'_> {
     }
 }
 
-/// Offsets of one file.
+/// A range of offsets in one file.
 #[derive(Clone, Copy)]
 struct Range {
     ino: Ino,
@@ -82,7 +81,7 @@ struct Range {
 }
 
 impl Range {
-    /// What two keys delimit, if that are extents of one file.
+    /// The range between two keys, if both are extent keys of one file.
     fn of(table: Table, start: &[u8], end: &[u8]) -> Option<Range> {
         let place = |key: &[u8]| match key.len() {
             8 => keys::parse_one(key).ok().map(|ino| (ino, 0)),
@@ -103,7 +102,7 @@ impl Range {
     }
 }
 
-/// One file's extents, with a layer over them.
+/// One file's extents, overlaid with one layer.
 struct Over<'a> {
     below: &'a dyn MetaRead,
     layer: &'a DirtyExtents,
@@ -119,7 +118,7 @@ fn parse(key: &[u8], value: &[u8]) -> Result<(u64, Extent)> {
     }
 }
 
-/// Shows extents to a visitor, until that has seen enough or something is wrong.
+/// Passes extents to a visitor until it stops or an error occurs.
 struct Show<'a, 'v> {
     ino: Ino,
     visit: &'a mut Visitor<'v>,
@@ -138,7 +137,7 @@ impl Show<'_, '_> {
         }
     }
 
-    /// Has `show` show what an extent below becomes.
+    /// Decodes a lower extent and passes it to `emit`.
     fn take(&mut self, key: &[u8], value: &[u8], show: impl FnOnce(&mut Self, u64, Extent)) -> ControlFlow<()> {
         match parse(key, value) {
             Ok((at, extent)) => show(self, at, extent),
@@ -149,7 +148,7 @@ impl Show<'_, '_> {
 }
 
 impl Over<'_> {
-    /// The extent below that begins before the range, and may reach into it.
+    /// Visits the last lower extent that starts before the range, since it may reach into it.
     fn before(&self, take: &mut Visitor<'_>) -> Result<()> {
         let (start, end) = (keys::extent(self.range.ino, 0), keys::extent(self.range.ino, self.range.from));
         self.below.scan_back(Table::Extent, &start, &end, &mut |key, value| {

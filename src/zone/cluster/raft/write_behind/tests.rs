@@ -1,5 +1,5 @@
-//! What is put off is seen by this node's readers as if it were there, is proposed in order, and is
-//! never lost in silence.
+//! Tests of the write-behind buffer: buffered writes are visible locally, are proposed in order, and are never lost
+//! silently.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicBool;
@@ -28,7 +28,7 @@ fn zone() -> DirectZone {
 }
 
 fn apply(zone: &DirectZone, layer: &DirtyExtents, ino: Ino) {
-    // Whether in one command or in several, it comes to the same.
+    // One command and several commands must give the same result.
     let version = if layer.bytes().is_multiple_of(2) { COMMAND_VERSION } else { 6 };
     for command in layer.commands(ino, version) {
         zone.propose(&command).unwrap();
@@ -42,7 +42,7 @@ fn file(zone: &dyn Zone, name: &str) -> Ino {
     ino
 }
 
-/// `len` bytes at `offset`, whose content begins at `place` of a blob.
+/// A write of `len` bytes at `offset`, whose content starts at `place` in a blob.
 fn write(ino: Ino, offset: u64, len: u64, place: u64, tick: u32) -> FileWrite {
     let piece = Piece { len, blob: BlobId(9), blob_offset: place, crc: 1 };
     let now = Timestamp { sec: 100, nsec: tick };
@@ -59,12 +59,12 @@ fn write(ino: Ino, offset: u64, len: u64, place: u64, tick: u32) -> FileWrite {
     }
 }
 
-/// Proposes to a zone; as told, lets nothing through, or fails.
+/// A sink that proposes to a zone, and can be made to block or fail.
 struct Lab {
     zone: DirectZone,
     fails: Mutex<Option<Error>>,
     shut: Mutex<bool>,
-    /// Lets the next proposal through what is shut.
+    /// Lets one proposal through while blocked.
     passes: AtomicBool,
     opened: Condvar,
     waits: AtomicBool,
@@ -100,7 +100,7 @@ impl Lab {
         self.opened.notify_all();
     }
 
-    /// Until a proposal stands before what is shut.
+    /// Waits until a proposal is blocked.
     fn await_waiting(&self) {
         while !self.waits.load(Ordering::SeqCst) {
             std::thread::yield_now();
@@ -129,7 +129,7 @@ impl Sink for Lab {
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        // Only the first fails, if it is to.
+        // Only the first command can be made to fail.
         let first = self.propose_all(std::slice::from_ref(first)).remove(0);
         self.seen.lock().push(then.clone());
         [first, self.zone.propose(then)]
@@ -159,7 +159,8 @@ fn size(lab: &Lab, behind: &WriteBehindBuffer, ino: Ino) -> u64 {
     behind.inode(ino, || lab.zone.inode(ino)).unwrap().unwrap().size
 }
 
-/// Each byte's place in its blob; 0 in holes. Holds extents to what readers rely on.
+/// Maps each byte to its offset in the blob, or 0 in a hole. Asserts that the extents are sorted, non-empty and
+/// disjoint.
 fn places(found: &[(u64, Extent)], len: u64) -> Vec<u64> {
     let mut places = vec![0; len as usize];
     let mut end = 0;
@@ -188,7 +189,7 @@ fn scanned(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, back: bool, limit
     found
 }
 
-/// Layers over a state read as the state does that has them.
+/// A state overlaid with layers reads the same as a state to which they were applied.
 #[test]
 fn what_is_put_off_reads_as_if_it_were_there() {
     const LEN: u64 = 120;
@@ -201,7 +202,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
         let mut next = |random: &mut Random| {
             tick += 1;
             let offset = random.below(LEN - 20);
-            // Often where the last one ended, also in the blob.
+            // Each write gets its own region of the blob.
             write(ino, offset, 1 + random.below(20), 1_000 * u64::from(tick), tick)
         };
         for _ in 0..random.below(8) {
@@ -336,14 +337,14 @@ fn a_new_ctime_alone_is_waited_for_by_nobody_but_a_sync() {
     behind.sync(ino, HANDLE).unwrap();
     assert!(lab.seen.lock().len() == 1 && behind.shared.is_clean());
     assert_eq!((lab.zone.inode(ino).unwrap().unwrap().ctime, ctime()), (at(301), at(301)));
-    // A write has a newer one.
+    // A write supersedes the buffered ctime.
     behind.touch(ino, at(302)).unwrap().unwrap();
     let written = behind.write(write(ino, 0, 10, 100, 1)).unwrap();
     assert_eq!((written.ctime, written.size), (Timestamp { sec: 100, nsec: 1 }, 10));
     assert_eq!(behind.touch(ino, at(303)), Ok(None), "it goes with the write");
     behind.flush(ino, HANDLE).unwrap();
     assert!(lab.seen.lock().len() == 2 && lab.size(ino) == 10 && behind.shared.is_clean());
-    // What became of a write is told all the same.
+    // A buffered ctime does not hide an earlier write error.
     *lab.fails.lock() = Some(Error::Unavailable("nobody is there".into()));
     behind.write(write(ino, 10, 10, 200, 2)).unwrap();
     assert!(behind.flush(ino, HANDLE).is_err());
@@ -359,24 +360,24 @@ fn what_follows_writes_goes_with_them_where_it_can() {
     let then = Timestamp { sec: 5, nsec: 5 };
     let change = AttrChange { mtime: Some(then), ..AttrChange::default() };
     let touch = Command::SetAttr { ino, change, now: Timestamp { sec: 200, nsec: 0 } };
-    assert!(behind.settle_with(ino, &touch).is_none(), "there is nothing to go with");
+    assert!(behind.settle_with(ino, &touch).is_none(), "nothing is buffered");
     behind.write(write(ino, 0, 10, 100, 1)).unwrap();
     let inode = behind.settle_with(ino, &touch).unwrap().unwrap().inode.unwrap().1;
     assert_eq!((inode.size, inode.mtime), (10, then), "in their order");
     assert!(behind.shared.is_clean() && lab.seen.lock().len() == 2);
-    // Where it takes several commands, they go first.
+    // A layer that needs several commands is proposed separately, first.
     lab.version.store(6, Ordering::SeqCst);
     behind.write(write(ino, 20, 10, 300, 2)).unwrap();
     behind.write(write(ino, 40, 10, 500, 3)).unwrap();
     assert!(behind.settle_with(ino, &touch).is_none());
     assert!(behind.shared.is_clean() && lab.seen.lock().len() == 4 && lab.size(ino) == 50);
-    // Each has its own fate.
+    // The write and the command fail independently.
     *lab.fails.lock() = Some(Error::Io("no majority".into()));
     behind.write(write(ino, 60, 10, 700, 4)).unwrap();
     let inode = behind.settle_with(ino, &touch).unwrap().unwrap().inode.unwrap().1;
-    assert_eq!((inode.size, inode.mtime), (50, then), "what follows is made all the same");
+    assert_eq!((inode.size, inode.mtime), (50, then), "the command succeeds regardless");
     *lab.fails.lock() = None;
-    assert!(behind.sync(ino, HANDLE).is_err() && lab.size(ino) == 50, "writers are told");
+    assert!(behind.sync(ino, HANDLE).is_err() && lab.size(ino) == 50, "the writer gets the error");
 }
 
 #[test]
@@ -394,24 +395,24 @@ fn what_is_lost_is_told_to_each_open_file_and_takes_along_what_is_behind_it() {
         behind.write(through(2, 4)).unwrap();
         behind.write(write(other, 0, 1, 5000, 1)).unwrap();
         lab.shut(false);
-        assert_eq!(flushing.join().unwrap(), Ok(()), "who had no part in it closes in peace");
+        assert_eq!(flushing.join().unwrap(), Ok(()), "an unaffected handle closes without error");
     });
-    assert_eq!((size(&lab, &behind, ino), size(&lab, &behind, other)), (0, 1), "what is lost is seen no more");
-    assert_eq!(*lab.lost.lock(), [ino], "who keeps what was told of the file hears of it");
-    assert_eq!(lab.seen.lock().len(), 1, "what came behind is not proposed");
+    assert_eq!((size(&lab, &behind, ino), size(&lab, &behind, other)), (0, 1), "lost writes are no longer visible");
+    assert_eq!(*lab.lost.lock(), [ino], "caches of the file are invalidated");
+    assert_eq!(lab.seen.lock().len(), 1, "later writes are not proposed");
     *lab.fails.lock() = None;
-    assert_eq!(behind.write(through(2, 8)).map(drop), Err(error.clone()), "a write tells it");
+    assert_eq!(behind.write(through(2, 8)).map(drop), Err(error.clone()), "the next write reports the error");
     behind.write(through(2, 8)).unwrap();
-    assert_eq!(behind.flush(ino, 2), Ok(()), "once");
+    assert_eq!(behind.flush(ino, 2), Ok(()), "a write reports it only once");
     for _ in 0..2 {
-        assert_eq!(behind.flush(ino, 1), Err(error.clone()), "and so does each close");
+        assert_eq!(behind.flush(ino, 1), Err(error.clone()), "every close reports the error");
     }
-    assert_eq!(behind.sync(ino, 1), Err(error), "until it is asked for");
+    assert_eq!(behind.sync(ino, 1), Err(error), "until an fsync consumes it");
     assert_eq!((behind.sync(ino, 1), behind.flush(ino, 1)), (Ok(()), Ok(())));
     assert_eq!(lab.size(ino), 12);
     behind.flush_all().unwrap();
     assert_eq!(lab.size(other), 1);
-    // Who syncs is told, whoever has written.
+    // A sync reports the error, whichever handle wrote.
     *lab.fails.lock() = Some(Error::Stale);
     behind.write(through(3, 0)).unwrap();
     assert_eq!(behind.settle(ino), Err(Error::Stale));
@@ -419,7 +420,7 @@ fn what_is_lost_is_told_to_each_open_file_and_takes_along_what_is_behind_it() {
     assert!(behind.shared.state.lock().lost.is_empty());
 }
 
-/// Members of before this command are told of each write, in order, and of none behind one that failed.
+/// Members too old for `WriteMany` get one command per write, in order, and none after a failed one.
 #[test]
 fn older_members_are_told_of_each_write() {
     let (lab, behind, ino) = begin(NEVER);
@@ -452,7 +453,7 @@ fn much_is_proposed_at_once_and_too_much_makes_writers_wait() {
         let waits = scope.spawn(|| behind.write(write(ino, at, 1, 0, 3)).map(drop));
         std::thread::sleep(Duration::from_millis(20));
         assert!(!waits.is_finished());
-        // It goes on while what filled the file's room is on its way.
+        // The writer continues while the full layer is in flight.
         lab.let_one_through();
         lab.await_waiting();
         let until = Instant::now() + Duration::from_secs(10);
@@ -468,7 +469,7 @@ fn much_is_proposed_at_once_and_too_much_makes_writers_wait() {
     assert_eq!(lab.size(ino), at + 1);
 }
 
-/// What ends after a reader's state was taken is in its sight until it has read, and no longer.
+/// A layer retired after a reader's transaction began stays visible to it, and is freed when it finishes.
 #[test]
 fn a_reader_sees_what_ends_after_its_state_was_taken() {
     let (lab, behind, ino) = begin(NEVER);
@@ -493,7 +494,11 @@ fn a_reader_sees_what_ends_after_its_state_was_taken() {
             Ok(())
         })
         .unwrap();
-    assert_eq!((seen, states.load(Ordering::SeqCst)), (Some((10, 10)), 2), "before it looks, another state is taken");
+    assert_eq!(
+        (seen, states.load(Ordering::SeqCst)),
+        (Some((10, 10)), 2),
+        "a retirement before the read starts forces a new transaction"
+    );
 
     behind.write(write(ino, 10, 10, 2000, 2)).unwrap();
     let mut seen = Vec::new();
@@ -507,13 +512,12 @@ fn a_reader_sees_what_ends_after_its_state_was_taken() {
             Ok(())
         })
         .unwrap();
-    assert_eq!(seen, [(20, 20), (30, 30), (40, 40)], "and when it has begun, it keeps what there was");
+    assert_eq!(seen, [(20, 20), (30, 30), (40, 40)], "a running read keeps retired layers");
     behind.settle(ino).unwrap();
-    assert!(behind.shared.state.lock().views.is_empty(), "nothing is kept for those who are gone");
+    assert!(behind.shared.state.lock().views.is_empty(), "nothing is retained after the readers finish");
 }
 
-/// Threads that write, sync and cut files, and readers: nobody sees a file shorter than what was
-/// acknowledged.
+/// Concurrent writers, flushes and readers: no reader sees a file shorter than what was acknowledged.
 #[test]
 fn readers_never_see_less_than_was_acknowledged() {
     let (lab, behind, _) = begin(Duration::from_millis(1));

@@ -1,5 +1,7 @@
-//! [`View`]: the layers as they were when a reader's state was taken. Those that end while it reads stay
-//! in its sight, because its state does not have them.
+//! Keeps retired layers visible to the readers that started before they were retired.
+//!
+//! Such a reader's transaction does not include the layer's writes, so it still needs the layer. This is epoch-based
+//! reclamation, with the number of retired layers as the epoch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,24 +12,24 @@ use nexus_kernel::Ino;
 use super::dirty_extents::DirtyExtents;
 use super::{File, Layers, Shared};
 
-/// Who reads, and the layers that have ended meanwhile.
+/// The active readers, and the retired layers that they still need.
 #[derive(Default)]
 pub struct Views {
-    /// How many read a state in which so many layers had ended.
+    /// The number of active readers for each epoch.
     open: BTreeMap<u64, usize>,
-    /// Layers, each with its number among all that have ended.
+    /// Retired layers, each with the epoch that its retirement began.
     kept: VecDeque<(u64, Ino, Arc<DirtyExtents>)>,
 }
 
 impl Views {
-    /// Keeps a layer that ends for those who read.
+    /// Retains a retired layer if any reader is active.
     pub fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<DirtyExtents>) {
         if !self.open.is_empty() {
             self.kept.push_back((number, ino, layer.clone()));
         }
     }
 
-    /// Whether nobody reads, and nothing is kept.
+    /// Whether there are no readers and no retained layers.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.open.is_empty() && self.kept.is_empty()
@@ -47,16 +49,16 @@ impl Views {
     }
 }
 
-/// One reader's.
+/// One reader's registration.
 pub struct View<'a> {
     shared: &'a Shared,
-    /// How many layers had ended; `None` where there were none to see.
+    /// The reader's epoch; `None` if the buffer was empty.
     since: Option<u64>,
 }
 
 impl Shared {
-    /// A view for a reader whose state was taken after `ended` layers had ended; `None` if more have by now,
-    /// which that state may not have.
+    /// Registers a reader whose transaction began after `retired` layers had been retired. Returns `None` if more have
+    /// been retired since, because the transaction may lack them.
     pub fn view(&self, ended: u64) -> Option<View<'_>> {
         let is_current = || self.ended.load(Ordering::SeqCst) == ended;
         if self.is_clean() {
@@ -71,12 +73,12 @@ impl Shared {
 }
 
 impl View<'_> {
-    /// Whether nothing was put off.
+    /// Whether the buffer was empty when the reader started.
     pub fn is_clean(&self) -> bool {
         self.since.is_none()
     }
 
-    /// The layers of a file, from the lowest on.
+    /// The layers of a file that this reader must see, oldest first.
     pub fn layers(&self, ino: Ino) -> Layers {
         let Some(since) = self.since else { return Layers::new() };
         let state = self.shared.state.lock();

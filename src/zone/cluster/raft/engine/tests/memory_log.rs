@@ -1,4 +1,4 @@
-//! A log in memory, for tests: what is appended is durable at once.
+//! An in-memory Raft log for tests. Appends complete at once.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,5 +1,5 @@
-//! The library's runtime in this crate's tests: tokio's, but chance comes from a seed where a thread
-//! has one, so that a simulation runs the same way again.
+//! openraft's async runtime for tests: tokio, with randomness from a per-thread seed so that simulations are
+//! reproducible.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -18,12 +18,12 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Has all chance on this thread come from `seed` from now on.
+/// Derives all of openraft's randomness on this thread from `seed`.
 pub fn seed(seed: u64) {
     SEED.set(Some(seed));
 }
 
-/// The next seed of this thread; any, where it was given none.
+/// The thread's next seed, or a random one if the thread is not seeded.
 fn next() -> u64 {
     match SEED.get() {
         Some(now) => {
@@ -34,7 +34,7 @@ fn next() -> u64 {
     }
 }
 
-/// See the head of this file.
+/// The tokio runtime with seeded randomness.
 #[derive(Debug)]
 pub struct SeededRuntime(TokioRuntime);
 

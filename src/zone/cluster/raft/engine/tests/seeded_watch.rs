@@ -1,5 +1,4 @@
-//! The library's watched values in this crate's tests: tokio's, but whoever waits is woken in the order in which
-//! they came, where tokio leaves that to chance.
+//! openraft's watch channel for tests. It wakes waiters in FIFO order, whereas tokio's order is random.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use openraft::{OptionalSend, OptionalSync};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// See the head of this file.
+/// A watch channel with a deterministic wake-up order.
 pub struct SeededWatch;
 
 #[derive(Default)]
@@ -32,7 +31,7 @@ impl Bell {
     }
 }
 
-/// Wakes all when the last sender is gone.
+/// Wakes all receivers when the last sender is dropped.
 struct Ringer(Arc<Bell>);
 
 impl Drop for Ringer {
@@ -42,7 +41,7 @@ impl Drop for Ringer {
     }
 }
 
-/// Sends.
+/// The sending half.
 pub struct Sender<T> {
     value: watch::Sender<T>,
     ringer: Arc<Ringer>,
@@ -54,7 +53,7 @@ impl<T> Clone for Sender<T> {
     }
 }
 
-/// Receives.
+/// The receiving half.
 pub struct Receiver<T> {
     value: watch::Receiver<T>,
     bell: Arc<Bell>,

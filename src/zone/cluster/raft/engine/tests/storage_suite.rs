@@ -1,4 +1,4 @@
-//! The library's own suite of storages, on ours.
+//! Runs openraft's storage conformance suite on our log and state machine.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,12 +1,10 @@
-//! [`GroupLog`]: a replicated zone's log, as records of the node's log, so that one sync serves
-//! all zones of the node.
+//! [`GroupLog`]: a Raft log stored as records in the node's WAL, so that one sync serves all zones of the node.
 //!
-//! What is acknowledged as durable is never cut off by a recovery. That looks at the content
-//! of local zones' commands, and cuts the log before the first whose content is not there. But
-//! a sync of the log covers the content of all records before it: where any record is durable,
-//! so is the content of those before.
+//! Recovery never truncates a record that was acknowledged as durable. It truncates the WAL before the first local-zone
+//! command whose content is missing. But a WAL sync also covers the content of all earlier records, so no such command
+//! can precede a durable record.
 //!
-//! Entries that are not purged are all in memory; the group is to purge in time.
+//! All unpurged entries are held in memory, so the group must purge regularly.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,29 +18,29 @@ use super::entry::{Entry, Position, Vote, decode, encode};
 use super::flusher::{Flushed, Flusher};
 use crate::wal::SpaceClass;
 
-/// Full segments that a group may hold back before it writes what it needs of them once more.
+/// How many full WAL segments a group may pin before it rewrites its live records at the end of the WAL.
 const HELD_SEGMENTS: u64 = 4;
 
-/// What a record says.
+/// The payload of a group's WAL record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Record {
     /// The next entry.
     Entry(Entry),
-    /// A vote; none before it counts.
+    /// A vote, which replaces all earlier ones.
     Vote(Vote),
-    /// Entries behind this one are gone.
+    /// Removes the entries after this one.
     TruncateAfter(Option<Position>),
-    /// Entries up to this one are gone.
+    /// Removes the entries up to and including this one.
     Purge(Position),
-    /// Up to here, entries are committed.
+    /// The commit position.
     Committed(Position),
-    /// All that counts follows, in so many records...
+    /// Starts a rewrite: the next `records` records hold the group's complete live state.
     Anew { records: u64, purged: Option<Position> },
-    /// ...of which this was the last.
+    /// Completes a rewrite.
     AnewEnd,
 }
 
-/// What a group knows when it starts.
+/// The persistent Raft state that a group starts from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GroupState {
     /// The last entry that was purged.
@@ -51,7 +49,7 @@ pub struct GroupState {
     pub last: Option<Position>,
     /// The vote.
     pub vote: Option<Vote>,
-    /// Up to here, entries are known to be committed.
+    /// The last entry known to be committed.
     pub committed: Option<Position>,
 }
 
@@ -61,7 +59,7 @@ struct Kept {
     bytes: usize,
 }
 
-/// What the log amounts to.
+/// The state that results from a group's records.
 #[derive(Default)]
 struct Content {
     purged: Option<Position>,
@@ -69,20 +67,20 @@ struct Content {
     committed: Option<Position>,
     entries: VecDeque<Kept>,
     bytes: usize,
-    /// The oldest record that is needed beside entries.
+    /// The oldest record that is still needed, other than entries.
     marks: Option<Lsn>,
-    /// The record that tells of the last purge. Before it is durable, what it purged is needed.
+    /// The record of the last purge. The purged entries are needed until it is durable.
     purged_by: Lsn,
 }
 
-/// What the records so far amount to.
+/// The state built up while the records are replayed.
 #[derive(Default)]
 struct Replay {
     content: Content,
-    /// All that counts, as it is written anew: in so many records, of which so many were read.
+    /// A rewrite in progress: its expected and seen record counts, and its state so far.
     anew: Option<(u64, u64, Content)>,
-    /// What does not fit together. Of no concern once all that counts was written anew: the log may begin in the midst of
-    /// what is not needed any more.
+    /// The first inconsistency found. A completed rewrite clears it, because the WAL may begin in the middle of
+    /// obsolete records.
     wrong: Option<Error>,
 }
 
@@ -98,7 +96,7 @@ impl Replay {
                     (self.content, self.wrong) = (fresh, None);
                     Ok(())
                 }
-                _ => Err(Error::Corrupt(format!("record {lsn} of the log ends what did not begin"))),
+                _ => Err(Error::Corrupt(format!("WAL record {lsn} ends a Raft log rewrite whose start is missing"))),
             },
             record => self.take_one(record, lsn, bytes),
         };
@@ -107,8 +105,8 @@ impl Replay {
         }
     }
 
-    /// Where writing anew was cut short, by a kill or a full disk, it has changed nothing, and other records follow. So
-    /// until its end comes, all goes into what was there before as well.
+    /// A rewrite interrupted by a kill or a full disk has no effect, and ordinary records follow it. So until its end
+    /// record arrives, each record is applied to the previous state as well.
     fn take_one(&mut self, record: Record, lsn: Lsn, bytes: usize) -> Result<()> {
         if let Some((_, seen, fresh)) = &mut self.anew {
             *seen += 1;
@@ -124,7 +122,7 @@ impl Replay {
     }
 }
 
-/// One zone's log. Calls that change it come one at a time, in order.
+/// One zone's Raft log. Callers must serialize the calls that modify it.
 pub struct GroupLog {
     flusher: Arc<Flusher>,
     zone: ZoneIndex,
@@ -132,11 +130,11 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    /// The log of `zone` in the node's log.
+    /// Replays the Raft log of `zone` from the WAL.
     pub fn open(flusher: Arc<Flusher>, zone: ZoneIndex) -> Result<GroupLog> {
         let mut replay = Replay::default();
         flusher.log().replay_group(zone, &mut |lsn, payload| {
-            replay.take(decode("record of a group", payload)?, lsn, payload.len());
+            replay.take(decode("Raft log record", payload)?, lsn, payload.len());
             Ok(())
         })?;
         match replay.wrong {
@@ -145,18 +143,18 @@ impl GroupLog {
         }
     }
 
-    /// What there is.
+    /// Returns the current vote and log positions.
     pub fn state(&self) -> GroupState {
         let content = self.content.lock();
         GroupState { purged: content.purged, last: content.last(), vote: content.vote, committed: content.committed }
     }
 
-    /// Bytes of entries that are kept.
+    /// The total size of the retained entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.content.lock().bytes
     }
 
-    /// The newest entry that may be cut off so that about `bytes` of entries are left; none if there are no more.
+    /// The index to purge up to so that about `bytes` of entries remain. `None` if the log is already that small.
     pub fn beyond(&self, bytes: usize) -> Option<u64> {
         let content = self.content.lock();
         let mut left = content.bytes;
@@ -168,13 +166,13 @@ impl GroupLog {
         cut.last().map(|kept| kept.entry.position.index)
     }
 
-    /// Bytes of entries behind `index`.
+    /// The total size of the entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> usize {
         let content = self.content.lock();
         content.entries.iter().rev().take_while(|kept| kept.entry.position.index > index).map(|kept| kept.bytes).sum()
     }
 
-    /// Saves a vote, and has `flushed` called once it is durable.
+    /// Saves a vote, and calls `flushed` once it is durable.
     pub fn save_vote(&self, vote: Vote, flushed: Flushed) -> Result<()> {
         let mut content = self.content.lock();
         let lsn = self.record(&mut content, Record::Vote(vote), SpaceClass::Reserved)?;
@@ -182,14 +180,13 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Notes up to where entries are committed. Not made durable by itself.
+    /// Saves the commit position, without requesting a sync.
     pub fn save_committed(&self, committed: Position) -> Result<()> {
         let mut content = self.content.lock();
         self.record(&mut content, Record::Committed(committed), SpaceClass::Reserved).map(drop)
     }
 
-    /// Adds entries, which can be read when this returns. `flushed` is called once they, and all
-    /// that was appended before, are durable.
+    /// Appends entries, which are readable on return. Calls `flushed` once they and all earlier records are durable.
     pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) -> Result<()> {
         let mut last = Lsn(0);
         for entry in &entries {
@@ -199,23 +196,23 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Adds an entry, which can be read when this returns; answers what [`GroupLog::flush`] wants to know.
+    /// Appends an entry, which is readable on return. Returns the LSN to pass to [`GroupLog::flush`].
     pub fn add(&self, entry: &Entry) -> Result<Lsn> {
         self.record(&mut self.content.lock(), Record::Entry(entry.clone()), SpaceClass::Normal)
     }
 
-    /// Has `flushed` called once all up to there is durable. To be called in the order of the entries.
+    /// Calls `flushed` once the WAL is durable up to `upto`. Calls must be made in entry order.
     pub fn flush(&self, upto: Lsn, flushed: Flushed) {
         self.flusher.flush(upto, flushed);
     }
 
-    /// Removes the entries behind `last`; answers what [`GroupLog::flush`] wants to know.
+    /// Removes the entries after `last`. Returns the LSN to pass to [`GroupLog::flush`].
     pub fn truncate_after(&self, last: Option<Position>) -> Result<Lsn> {
         let mut content = self.content.lock();
         self.record(&mut content, Record::TruncateAfter(last), SpaceClass::Reserved)
     }
 
-    /// Removes the entries up to `upto`.
+    /// Removes the entries up to and including `upto`.
     pub fn purge(&self, upto: Position) -> Result<()> {
         let mut content = self.content.lock();
         let lsn = self.record(&mut content, Record::Purge(upto), SpaceClass::Reserved)?;
@@ -223,7 +220,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// The entries in `range` that are there, in order, without a gap.
+    /// The retained entries within `range`, in order and without gaps.
     pub fn entries(&self, range: Range<u64>) -> Vec<Entry> {
         let content = self.content.lock();
         let Some(first) = content.entries.front().map(|kept| kept.entry.position.index) else { return Vec::new() };
@@ -233,8 +230,8 @@ impl GroupLog {
         content.entries.iter().skip(skip).take(count).map(|kept| kept.entry.clone()).collect()
     }
 
-    /// Tells the node's log what it need not keep, and, where this group holds much of it back
-    /// for little, writes what it needs once more. To be called now and then.
+    /// Releases the WAL records that the group no longer needs. If it still pins many segments, rewrites its live
+    /// records at the end of the WAL. Must be called periodically.
     pub fn relieve(&self) -> Result<()> {
         let mut content = self.content.lock();
         let log = self.flusher.log();
@@ -259,7 +256,7 @@ impl GroupLog {
         self.let_go(&content)
     }
 
-    /// Gives up the zone's records.
+    /// Releases all of the zone's WAL records.
     pub fn forget(&self) -> Result<()> {
         self.flusher.log().forget(self.zone)
     }
@@ -273,7 +270,7 @@ impl GroupLog {
     }
 
     fn write(&self, record: &Record, claim: SpaceClass) -> Result<(Lsn, usize)> {
-        let payload = encode("record of a group", record)?;
+        let payload = encode("Raft log record", record)?;
         Ok((self.flusher.log().append_group(self.zone, claim, &payload)?, payload.len()))
     }
 
@@ -290,13 +287,13 @@ impl Content {
         self.entries.back().map(|kept| kept.entry.position).or(self.purged)
     }
 
-    /// Refuses what would leave a hole.
+    /// Rejects an entry that would leave a gap in the log.
     fn check(&self, record: &Record) -> Result<()> {
         let Record::Entry(entry) = record else { return Ok(()) };
         let Some(next) = self.last().map(|last| last.index + 1) else { return Ok(()) };
         if entry.position.index != next {
             return Err(Error::Corrupt(format!(
-                "a group's log goes on with entry {}, though the next is {next}",
+                "gap in a Raft log: found entry {}, expected index {next}",
                 entry.position
             )));
         }
@@ -336,7 +333,7 @@ impl Content {
         Ok(())
     }
 
-    /// Marks are never given up but by writing them anew.
+    /// Notes a record that is not an entry. Only a rewrite releases such records.
     fn marked(&mut self, lsn: Lsn) {
         self.marks.get_or_insert(lsn);
     }

@@ -1,4 +1,4 @@
-//! Kills, power cuts and long lives of groups' logs, on a simulated disk.
+//! Tests of Raft logs on a simulated disk: kills, power cuts and long runs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +28,7 @@ fn command(number: u64) -> Vec<u8> {
     Command::SetSys { key: format!("{number}"), value: Some(vec![7; 100]) }.encode().unwrap()
 }
 
-/// What a group's log must hold.
+/// The expected state of a group's log.
 #[derive(Clone, Default, PartialEq, Debug)]
 struct Model {
     entries: BTreeMap<u64, Entry>,
@@ -43,7 +43,7 @@ impl Model {
     }
 }
 
-/// Does a random thing to a group; answers whether it is known to be durable by then.
+/// Performs a random operation on a group. Returns whether it is known to be durable on return.
 fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, between: &mut Vec<Model>) -> bool {
     let (tell, told) = std::sync::mpsc::channel();
     let flushed: Flushed = Box::new(move |done| drop(tell.send(done)));
@@ -109,7 +109,7 @@ fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
         let disk = SimDisk::new();
         let (log, groups) = open(&disk);
         let mut models = [Model::default(), Model::default()];
-        // All states of each group since what is known to be durable.
+        // Every state of each group since its last known durable one.
         let mut since: [Vec<Model>; 2] = [vec![Model::default()], vec![Model::default()]];
         for number in 0..250 {
             if random.below(3) == 0 {
@@ -121,7 +121,7 @@ fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
             let now = |model: &Model| Model { term: 0, ..model.clone() };
             since[which].push(now(&models[which]));
             if durable {
-                // One log: what came before in the other group is durable too.
+                // The groups share a WAL, so the other group's earlier records are durable too.
                 for (states, model) in since.iter_mut().zip(&models) {
                     *states = vec![now(model)];
                 }
@@ -176,7 +176,7 @@ fn an_entry_that_leaves_a_hole_is_refused() {
     assert!(groups[0].entries(2..9).is_empty());
 }
 
-/// A kill or a full disk cuts it short at any record, and the group goes on.
+/// A kill or a full disk can interrupt a rewrite at any record, after which the group continues.
 #[test]
 fn what_was_written_anew_only_in_part_has_changed_nothing() {
     let disk = SimDisk::new();
@@ -187,7 +187,7 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
     group.append((0..8).map(entry).collect(), Box::new(|_| ())).unwrap();
     group.purge(entry(2).position).unwrap();
     group.save_vote(vote(1), Box::new(|_| ())).unwrap();
-    // The last time all of it but the end.
+    // The last case writes everything but the end record.
     for written in [0, 1, 2, 4, 99] {
         let state = group.state();
         let head = Record::Anew { records: 99, purged: state.purged };
@@ -196,7 +196,7 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
         for record in records.take(1 + written) {
             group.write(&record, SpaceClass::Normal).unwrap();
         }
-        // What is acknowledged after that is there after the next start.
+        // Changes acknowledged after the interruption must survive a restart.
         let next = state.last.unwrap().index + 1;
         group.truncate_after(Some(entry(next - 2).position)).unwrap();
         group.append([next - 1, next].map(entry).to_vec(), Box::new(|_| ())).unwrap();
@@ -216,7 +216,7 @@ fn a_log_may_begin_in_the_midst_of_what_was_written_anew() {
     groups[0].append((0..30).map(entry).collect(), Box::new(|_| ())).unwrap();
     let before = log.last().0;
     groups[0].relieve().unwrap();
-    // Others need the second half of that, while the group writes all once more, and needs none of it.
+    // Another zone pins the second half of that rewrite, while the group rewrites again and needs none of it.
     log.checkpointed(LOCAL, Lsn(before + (log.last().0 - before) / 2)).unwrap();
     groups[0].relieve().unwrap();
     let (_log, again) = open(&disk.fork());

@@ -1,5 +1,5 @@
-//! Clients of the simulation: each brings commands to the leader as a node does, again and again
-//! until its own replica has the answer, and writes down what it was told.
+//! Simulated clients. Each retries a command, as a node does, until its own replica has the result, and records that
+//! result in the history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,10 +17,10 @@ use crate::cluster::raft::read::lease::ReadCheck;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::testing::Random;
 
-/// The register that all clients fight for.
+/// The register that all clients contend for.
 pub const REGISTER: &str = "register";
 
-/// What became of a compare-and-swap.
+/// The outcome of a compare-and-swap, as its client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Told {
     Done,
@@ -44,21 +44,21 @@ pub struct Read {
     pub value: u64,
     pub start: u64,
     pub end: u64,
-    /// Whether the leader was not asked.
+    /// Whether the read was served under a lease, without contacting the leader.
     pub pledged: bool,
 }
 
-/// What all clients did.
+/// The history of all clients.
 #[derive(Default)]
 pub struct Record {
     pub swaps: Vec<Swap>,
     pub reads: Vec<Read>,
-    /// Of each client's own counter: the highest acknowledged, and the highest proposed.
+    /// The highest acknowledged and the highest proposed value of each client's counter.
     pub counters: std::collections::BTreeMap<u64, (u64, u64)>,
     next: u64,
 }
 
-/// What clients share.
+/// The state that clients share.
 pub struct Common {
     pub began: Instant,
     pub record: Mutex<Record>,
@@ -74,7 +74,7 @@ impl Common {
     }
 }
 
-/// Reads a number of the state.
+/// Reads an integer from the `sys` table.
 pub fn number(running: &Running, key: &str) -> u64 {
     let value = running.replica.state().fetch(Table::Sys, &keys::sys(key)).unwrap();
     value.map_or(0, |bytes| u64::from_be_bytes(bytes.as_ref().try_into().unwrap()))
@@ -84,7 +84,7 @@ fn bytes(number: u64) -> Option<Vec<u8>> {
     (number > 0).then(|| number.to_be_bytes().to_vec())
 }
 
-/// Works until its member dies or `until`.
+/// Runs a client until its member dies or the time `until`.
 pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: u64, until: Duration) {
     let mut random = Random(seed);
     while running.alive.load(Ordering::SeqCst) && common.began.elapsed() < until {
@@ -110,7 +110,7 @@ pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: 
             let mut record = common.record.lock();
             record.next += 1;
             let value = record.next;
-            // It may be done though this client never comes to say so.
+            // Record the swap first: it may take effect even if this client never learns so.
             record.swaps.push(Swap { expect, value, start, end: start, told: Told::Nothing });
             value
         };
@@ -127,7 +127,7 @@ pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: 
     }
 }
 
-/// Reads the register as a node's programs do, unless this member dies, or nobody answers.
+/// Reads the register as a node does. Records nothing if the member dies or the leader does not respond.
 async fn read(running: &Running, common: &Common) {
     let start = common.now();
     let standing = running.vantage.standing(Interest::Anything);
@@ -157,7 +157,7 @@ async fn read(running: &Running, common: &Common) {
     }
 }
 
-/// Has a command applied; `None` if this member died before it could be told.
+/// Proposes a command until it is applied. Returns `None` if the outcome is unknown, as when the member dies.
 pub async fn propose(running: &Running, command: &Command, twice: bool) -> Option<Result<(), Error>> {
     let pending = &running.replica.pending;
     let (seq, answer) = pending.add();
@@ -194,11 +194,11 @@ pub async fn propose(running: &Running, command: &Command, twice: bool) -> Optio
             tokio::spawn(async move { succession.replace(leader).await });
         }
         if proposed.is_err() || (twice && sent == 1) {
-            // Once more: to whoever leads by then, or though it is done already.
+            // Send it again: to the new leader after a failure, or as a deliberate duplicate.
             running.group.other_leader(leader, Duration::from_millis(60)).await;
             continue;
         }
-        // It is committed; this member hears of it, unless it is cut off, or dies.
+        // The entry is committed. This member applies it unless it is partitioned or dies.
         for _ in 0..200 {
             if !running.replica.pending.wants([seq]) {
                 break;

@@ -1,5 +1,4 @@
-//! A machine of the simulation: a disk and a metastore that outlive its member, and the member
-//! while it runs.
+//! A simulated machine: a disk and a metastore that survive restarts, and the member process that runs on them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use crate::cluster::raft::{
 use crate::testing::Random;
 use crate::{Preallocate, Wal, WalConfig};
 
-/// A metastore as a file: what was put in its place is what the next start finds.
+/// Stands in for the metastore's file: the next start finds whichever metastore was last promoted.
 struct Place(Mutex<Arc<dyn Metastore>>);
 
 impl Metastores for Place {
@@ -47,7 +46,7 @@ fn copy(state: Arc<dyn MetaSnapshot>) -> Arc<dyn Metastore> {
     into.finish().unwrap()
 }
 
-/// A member that runs.
+/// A running member.
 pub struct Running {
     pub group: Arc<dyn Consensus>,
     pub replica: Arc<Replica>,
@@ -71,13 +70,13 @@ pub struct Host {
 }
 
 impl Host {
-    /// An empty one.
+    /// Creates a machine with an empty disk.
     pub fn new(id: MemberId, is_witness: bool) -> Host {
         let (disk, store) = (SimDisk::new(), Arc::new(MemoryMetastore::new()));
         Host { id, is_witness, running: None, disk, store, session: 0 }
     }
 
-    /// Starts its member.
+    /// Starts the member.
     pub async fn start(&mut self, net: &Arc<Net>, seed: u64, config: &GroupConfig) {
         self.session += 1;
         let settings = WalConfig {
@@ -119,7 +118,7 @@ impl Host {
         self.running = Some(Arc::new(running));
     }
 
-    /// Ends its member at once: by SIGKILL, or with the power, which takes what was not synced.
+    /// Kills the member, as by SIGKILL or, given a seed in `power`, by a power cut that loses unsynced data.
     pub fn stop(&mut self, net: &Net, power: Option<u64>) {
         let Some(running) = self.running.take() else { return };
         running.alive.store(false, Ordering::SeqCst);
@@ -130,7 +129,7 @@ impl Host {
         };
         self.store = copy(running.place.0.lock().snapshot().unwrap());
         running.flushing.abort();
-        // What is left of it in this process must find an end, and can't do any harm.
+        // The dead member's tasks must terminate. They can no longer affect anything.
         let gone = Error::Unavailable("killed".into());
         running.flusher.step(Some(&gone));
         running.replica.pending.fail_all(&gone);

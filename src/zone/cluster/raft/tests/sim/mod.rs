@@ -1,12 +1,13 @@
-//! A simulation of the zone layer, deterministic to the last bit: several members in one thread,
-//! with time, chance, network and disks of the simulation. Real are the consensus library, the
-//! groups' logs on the node's log, the replicas with their state machine, and snapshots.
+//! Deterministic simulation testing of replicated zones.
 //!
-//! What must hold, whatever happens: nobody votes twice in a term, a term has one leader, members that
-//! have applied the same entries have the same state, and what was acknowledged was done, once, in an order that
-//! keeps to the times of the calls. When all is well again, all go on and agree.
+//! Several members run in one thread, with simulated time, randomness, network and disks. openraft, the Raft logs on
+//! the WAL, the replicas and Raft snapshots are the real code.
 //!
-//! `NEXUS_SIM_SEED` and `NEXUS_SIM_COUNT` run other seeds than CI does.
+//! Safety: under any faults, no member votes twice in a term, each term has at most one leader, members that have
+//! applied the same entries have the same state, and the history is linearizable, with each acknowledged command
+//! applied exactly once. Liveness: once the faults end, all members make progress and converge.
+//!
+//! Set `NEXUS_SIM_SEED` and `NEXUS_SIM_COUNT` to run other seeds than CI does.
 
 mod client;
 mod host;
@@ -27,9 +28,9 @@ use client::{Common, REGISTER, Read, Swap, Told, number};
 use host::{Host, Running};
 use net::Net;
 
-/// How long there is trouble.
+/// How long faults are injected.
 const TROUBLE: Duration = Duration::from_millis(2500);
-/// Within this all go on once all is well.
+/// How soon after the faults end all members must make progress.
 const LIVENESS: Duration = Duration::from_secs(20);
 
 struct World {
@@ -39,14 +40,14 @@ struct World {
     config: GroupConfig,
     random: Random,
     clients: u64,
-    /// State sums by how many entries are applied.
+    /// State digests, by the number of applied entries.
     digests: BTreeMap<u64, u128>,
     /// Leaders by term.
     leaders: BTreeMap<u64, MemberId>,
     trace: Vec<String>,
-    /// Reads for which nobody was asked.
+    /// The number of reads served under a lease.
     pledged: usize,
-    /// Whether all is said at once, with one seed.
+    /// Whether to print events as they happen. Set when a single seed runs.
     is_loud: bool,
 }
 
@@ -105,7 +106,7 @@ impl World {
         }
     }
 
-    /// A group of all, formatted.
+    /// Creates a formatted zone with all hosts as members, and starts the clients.
     async fn found(&mut self) {
         for place in 0..self.hosts.len() {
             let seed = self.random.next();
@@ -140,7 +141,7 @@ impl World {
         }
     }
 
-    /// Something goes wrong, or is mended.
+    /// Injects or heals a random fault.
     async fn trouble(&mut self) {
         let count = self.hosts.len() as u64;
         let place = self.random.below(count) as usize;
@@ -149,31 +150,31 @@ impl World {
         let ids: Vec<MemberId> = self.hosts.iter().map(|host| host.id).collect();
         match self.random.below(10) {
             0 | 1 => {
-                self.note(format!("{one} is cut off"));
+                self.note(format!("{one} is partitioned"));
                 ids.iter().for_each(|id| self.net.cut(one, *id));
                 ids.iter().for_each(|id| self.net.cut(*id, one));
             }
             2 => {
-                self.note(format!("{one} is not heard by {two}"));
+                self.note(format!("{one} cannot reach {two}"));
                 self.net.cut(one, two);
             }
             3 => {
-                self.note(format!("{one} is heard by nobody"));
+                self.note(format!("{one} cannot reach any member"));
                 ids.iter().for_each(|id| self.net.cut(one, *id));
             }
             4 | 5 => {
-                self.note("connections are mended".into());
+                self.note("the network is healed".into());
                 self.net.heal();
             }
             6 | 7 => {
                 let power = (self.random.below(2) == 0).then(|| self.random.next());
-                self.note(format!("{one} is gone, power: {power:?}"));
+                self.note(format!("{one} is killed, power: {power:?}"));
                 self.hosts[place].stop(&self.net, power);
             }
             _ => {
                 for place in 0..self.hosts.len() {
                     if self.hosts[place].running.is_none() {
-                        self.note(format!("{} is back", self.hosts[place].id));
+                        self.note(format!("{} restarts", self.hosts[place].id));
                         self.start(place).await;
                     }
                 }
@@ -181,7 +182,7 @@ impl World {
         }
     }
 
-    /// What each member's state has, for a person to compare.
+    /// Prints each member's state, for debugging.
     fn tell_states(&self) {
         for running in self.running() {
             println!(
@@ -203,7 +204,7 @@ impl World {
         }
     }
 
-    /// What must hold at any time.
+    /// Checks the safety invariants.
     fn check(&mut self) {
         let mut seen = Vec::new();
         for running in self.hosts.iter().filter_map(|host| host.running.as_ref()) {
@@ -235,7 +236,7 @@ impl World {
         assert!(self.net.wrong.lock().is_empty(), "{:?}", self.net.wrong.lock());
     }
 
-    /// Ends all trouble, and waits until all are at the same point.
+    /// Heals all faults and waits for the members to converge.
     async fn mend(&mut self) {
         self.net.heal();
         for place in 0..self.hosts.len() {
@@ -244,13 +245,13 @@ impl World {
             }
         }
         let since = self.common.now();
-        // One more change of each, which so has to be as far as all before it.
+        // One more change through each member forces it to catch up.
         for running in self.running().cloned().collect::<Vec<_>>() {
             let key = format!("mended/{}", running.replica.me());
             let command = Command::SetSys { key, value: Some(vec![1]) };
             let done = tokio::time::timeout(LIVENESS, client::propose(&running, &command, false)).await;
             let late = done.as_ref().map_or(true, |told| *told != Some(Ok(())));
-            assert!(!late, "{} is not served: {done:?}, {:?}", running.replica.me(), running.group.status());
+            assert!(!late, "{} makes no progress: {done:?}, {:?}", running.replica.me(), running.group.status());
         }
         loop {
             let applied: BTreeSet<u64> = self.running().map(|running| running.replica.applied()).collect();
@@ -264,7 +265,7 @@ impl World {
         self.check();
     }
 
-    /// Whether what clients were told fits what is there.
+    /// Checks the clients' history against the final state.
     fn judge(&mut self) {
         let last = self.running().next().map(|running| number(running, REGISTER)).unwrap();
         let record = std::mem::take(&mut *self.common.record.lock());
@@ -275,7 +276,7 @@ impl World {
             let found = number(self.running().next().unwrap(), &format!("counter/{client}"));
             assert!(
                 (*acknowledged..=*proposed).contains(&found),
-                "client {client} counted to {acknowledged}, and was told so; it is {found} of {proposed}"
+                "the counter of client {client} is {found}, but {acknowledged} was acknowledged and {proposed} proposed"
             );
         }
         for swap in &record.swaps {
@@ -284,20 +285,20 @@ impl World {
     }
 }
 
-/// The values that the register had, from the last one back, must be a chain in which all that was
-/// acknowledged is, nothing that was refused, and all in an order that keeps to the times.
+/// Follows the register's values back from the last one. The chain must contain every acknowledged swap and no rejected
+/// one, in an order consistent with real time.
 fn judge_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
     let by_value: BTreeMap<u64, &Swap> = swaps.iter().map(|swap| (swap.value, swap)).collect();
     let mut chain = Vec::new();
     let mut value = last;
     while value != 0 {
-        let Some(swap) = by_value.get(&value) else { return Err(format!("{value} is from nobody")) };
+        let Some(swap) = by_value.get(&value) else { return Err(format!("{value} was never written")) };
         if swap.told == Told::Refused {
-            return Err(format!("{swap:?} was refused, and done"));
+            return Err(format!("{swap:?} was rejected but took effect"));
         }
         chain.push(*swap);
         if chain.len() > swaps.len() {
-            return Err("a swap was done twice".into());
+            return Err("a swap took effect twice".into());
         }
         value = swap.expect;
     }
@@ -311,25 +312,25 @@ fn judge_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
     }
     let mut latest_start = 0;
     for swap in &chain {
-        // Of one that nobody answered the end is not known.
+        // The end time of a swap with an unknown outcome is meaningless.
         if swap.told == Told::Done && swap.end < latest_start {
-            return Err(format!("{swap:?} ended before one began that came before it"));
+            return Err(format!("{swap:?} ended before one of its predecessors began"));
         }
         latest_start = latest_start.max(swap.start);
     }
     Ok(chain)
 }
 
-/// No read is of what was replaced before it began, of what was begun after it ended, or of what is older than what a
-/// read before it was told.
+/// Checks that reads are linearizable: none returns a value that was replaced before it began, that was written after
+/// it ended, or that is older than an earlier read's.
 fn judge_reads(chain: &[&Swap], reads: &[Read]) -> Result<(), String> {
     let places: BTreeMap<u64, usize> = chain.iter().enumerate().map(|(at, swap)| (swap.value, at + 1)).collect();
     let mut placed = Vec::new();
     for read in reads {
         let place = if read.value == 0 { Some(0) } else { places.get(&read.value).copied() };
-        placed.push((place.ok_or_else(|| format!("{read:?} is of what nobody wrote"))?, read));
+        placed.push((place.ok_or_else(|| format!("{read:?} returned a value that was never written"))?, read));
     }
-    // What had ended before a read began, in order of its ends: the newest of it is the least that the read may tell.
+    // Sort the operations by end time. A read must be at least as new as all that ended before it began.
     let done = chain.iter().zip(1..).filter(|(swap, _)| swap.told == Told::Done);
     let mut told: Vec<(u64, usize, &dyn Debug)> = done.map(|(swap, at)| (swap.end, at, swap as &dyn Debug)).collect();
     told.extend(placed.iter().map(|(place, read)| (read.end, *place, *read as &dyn Debug)));
@@ -346,13 +347,13 @@ fn judge_reads(chain: &[&Swap], reads: &[Read]) -> Result<(), String> {
         }
         let (before, _) = chain.split_at(place);
         if let Some(early) = before.iter().rev().find(|swap| swap.start > read.end) {
-            return Err(format!("{read:?} is of {early:?}"));
+            return Err(format!("{read:?} saw the future write {early:?}"));
         }
     }
     Ok(())
 }
 
-/// Runs a seed; answers what happened.
+/// Runs one seed. Returns its trace and the number of reads served under a lease.
 fn simulate(seed: u64, has_witness: bool) -> (Vec<String>, usize) {
     seeded::seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -388,7 +389,7 @@ fn run_seeds(count: u64, has_witness: bool) {
             ended.inspect_err(|_| println!("seed {seed} failed: NEXUS_SIM_SEED={seed} NEXUS_SIM_COUNT=1")).is_err()
         })
         .collect();
-    println!("{count} seeds from {first}: {events} events, {pledged} reads by pledges in {:.1?}", began.elapsed());
+    println!("{count} seeds from {first}: {events} events, {pledged} lease reads in {:.1?}", began.elapsed());
     assert!(pledged > 0);
     assert!(failed.is_empty(), "seeds that failed: {failed:?}");
 }
@@ -404,7 +405,7 @@ fn many_seeds_with_a_witness() {
     run_seeds(500, true);
 }
 
-/// After a power cut a leader may lack entries of its term that others have: it must not go on in that term.
+/// After a power cut, a leader may lack entries of its own term that others have, so it must not resume that term.
 #[test]
 fn who_led_is_elected_anew_after_a_power_cut() {
     seeded::seed(1);
@@ -425,8 +426,8 @@ fn who_led_is_elected_anew_after_a_power_cut() {
     });
 }
 
-/// Where the leader's process has ended, or hands on before it does, the others do not wait for an election by the clock. Where
-/// it is only cut off, they do.
+/// If the leader's process exits, or hands over first, the others do not wait for the election timeout. If it is only
+/// partitioned, they do.
 #[test]
 fn who_led_and_has_ended_is_replaced_at_once() {
     const BY_THE_CLOCK: Duration = Duration::from_secs(5);
@@ -436,7 +437,7 @@ fn who_led_and_has_ended_is_replaced_at_once() {
         for ends in [true, false] {
             let mut world = World::new(1, false);
             world.config.election = BY_THE_CLOCK;
-            // A lost vote has to wait for the clock.
+            // A lost vote request would have to wait for the election timeout.
             Arc::get_mut(&mut world.net).unwrap().loss = u64::MAX;
             world.found().await;
             let (first, second) = (world.hosts[0].running.clone().unwrap(), world.hosts[1].running.clone().unwrap());
@@ -484,16 +485,16 @@ fn what_is_wrong_is_found() {
     let chain = judge_swaps(&right, 3).unwrap();
     let read = |value, start, end| Read { value, start, end, pledged: true };
     assert_eq!(judge_reads(&chain, &[read(0, 0, 9), read(1, 3, 8), read(2, 6, 9), read(3, 8, 20)]), Ok(()));
-    assert!(judge_reads(&chain, &[read(0, 6, 9)]).is_err(), "what was acknowledged is missed");
-    assert!(judge_reads(&chain, &[read(2, 3, 5)]).is_err(), "of what is not begun");
-    assert!(judge_reads(&chain, &[read(3, 7, 8), read(1, 8, 9)]).is_ok(), "at the same time");
+    assert!(judge_reads(&chain, &[read(0, 6, 9)]).is_err(), "stale read");
+    assert!(judge_reads(&chain, &[read(2, 3, 5)]).is_err(), "read of a future write");
+    assert!(judge_reads(&chain, &[read(3, 7, 8), read(1, 8, 9)]).is_ok(), "concurrent reads");
     assert!(judge_reads(&chain, &[read(2, 6, 7), read(1, 8, 9)]).is_err(), "back in time");
-    assert!(judge_reads(&chain, &[read(7, 6, 7)]).is_err(), "from nobody");
+    assert!(judge_reads(&chain, &[read(7, 6, 7)]).is_err(), "never written");
     assert!(judge_swaps(&right, 1).is_err(), "lost");
-    assert!(judge_swaps(&right, 4).is_err(), "from nobody");
+    assert!(judge_swaps(&right, 4).is_err(), "never written");
     let twice = [swap(1, 0, 0, 5, Told::Done), swap(2, 0, 6, 8, Told::Done)];
-    assert!(judge_swaps(&twice, 2).is_err(), "two on the same");
+    assert!(judge_swaps(&twice, 2).is_err(), "two swaps of the same value");
     assert!(judge_swaps(&[swap(1, 0, 0, 5, Told::Refused)], 1).is_err());
     let late = [swap(1, 0, 10, 12, Told::Done), swap(2, 1, 0, 5, Told::Done)];
-    assert!(judge_swaps(&late, 2).is_err(), "before its time");
+    assert!(judge_swaps(&late, 2).is_err(), "violates real-time order");
 }

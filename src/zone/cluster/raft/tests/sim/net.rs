@@ -1,5 +1,5 @@
-//! The network of the simulation: messages take time, get lost, and are cut off in one direction or
-//! both. It also sees to it that no member votes twice.
+//! The simulated network: delays, message loss, and one-way or two-way partitions. It also checks that no member votes
+//! twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,11 +28,11 @@ pub struct Net {
     /// From whom to whom nothing comes through.
     cuts: Mutex<BTreeSet<(MemberId, MemberId)>>,
     random: Mutex<Random>,
-    /// One in so many messages is lost.
+    /// One in this many messages is lost.
     pub loss: u64,
-    /// Whom each member voted for in each term.
+    /// Each member's vote in each term.
     votes: Mutex<BTreeMap<(u64, MemberId), MemberId>>,
-    /// What must never be.
+    /// The invariant violations seen.
     pub wrong: Mutex<Vec<String>>,
 }
 
@@ -66,7 +66,7 @@ impl Net {
         self.cuts.lock().clear();
     }
 
-    /// A message's way; how it ends.
+    /// Simulates the delivery of one message.
     async fn pass(&self, from: MemberId, to: MemberId) -> Result<()> {
         let (delay, lost) = {
             let mut random = self.random.lock();
@@ -75,7 +75,7 @@ impl Net {
         };
         tokio::time::sleep(Duration::from_millis(delay)).await;
         if lost || self.cuts.lock().contains(&(from, to)) {
-            // Nobody tells the sender.
+            // The sender learns of the loss only through a timeout.
             tokio::time::sleep(Duration::from_millis(300)).await;
             return Err(Error::Unavailable("lost".into()));
         }
@@ -94,7 +94,7 @@ impl Net {
     }
 }
 
-/// A member's ways to the others.
+/// One member's links to the others.
 pub struct SimLinks {
     pub net: Arc<Net>,
     pub from: MemberId,
@@ -108,13 +108,13 @@ impl Links for SimLinks {
 }
 
 impl SimLinks {
-    /// The way to one.
+    /// The link to one member.
     pub fn to(&self, id: MemberId) -> SimLink {
         SimLink { net: self.net.clone(), from: self.from, to: id, alive: self.alive.clone() }
     }
 }
 
-/// The way to a member.
+/// A link to one member.
 #[derive(Clone)]
 pub struct SimLink {
     net: Arc<Net>,
@@ -124,7 +124,7 @@ pub struct SimLink {
 }
 
 impl SimLink {
-    /// There; who it is.
+    /// Delivers a request and returns its recipient.
     async fn there(&self) -> Result<Peer> {
         self.check()?;
         self.net.pass(self.from, self.to).await?;
@@ -132,7 +132,7 @@ impl SimLink {
         self.net.peer(self.to)
     }
 
-    /// And back.
+    /// Delivers the reply.
     async fn back(&self) -> Result<()> {
         self.net.pass(self.to, self.from).await?;
         self.check()
@@ -194,7 +194,7 @@ impl Link for SimLink {
         let this = self.clone();
         async move {
             let (group, _) = this.there().await?;
-            // One after the other, as a connection has it; the first that is lost breaks it.
+            // Requests arrive in order, as on a connection, and the first lost one breaks it.
             let there = this.clone();
             let arriving = appends.then(move |append| {
                 let there = there.clone();
