@@ -43,7 +43,7 @@ struct Export<'a> {
     bytes: usize,
     usage: Usage,
     /// Directories still to be listed, each with its inode number in the new zone.
-    ahead: Vec<(Ino, Ino)>,
+    to_visit: Vec<(Ino, Ino)>,
     /// Files with hard links that have not all been seen: the number remaining, and one name.
     linked: HashMap<Ino, (u32, Vec<u8>)>,
     /// The bytes of each blob that the subtree refers to.
@@ -63,14 +63,14 @@ pub fn export(
         batch: Vec::new(),
         bytes: 0,
         usage: Usage { next_ino: state.usage()?.next_ino, ..Usage::default() },
-        ahead: vec![(top, Ino::ROOT)],
+        to_visit: vec![(top, Ino::ROOT)],
         linked: HashMap::new(),
         live: BTreeMap::new(),
     };
     let mut root = state.inode(top)?.ok_or(Error::Stale)?;
     root.parent = Ino::ROOT;
     export.inode(top, Ino::ROOT, root)?;
-    while let Some((dir, renamed)) = export.ahead.pop() {
+    while let Some((dir, renamed)) = export.to_visit.pop() {
         export.directory(dir, renamed)?;
     }
     if let Some((ino, (_, name))) = export.linked.iter().next() {
@@ -79,7 +79,7 @@ pub fn export(
     export.blobs()?;
     let usage = export.usage;
     export.put(Table::Sys, keys::sys(Usage::KEY), &model::encode(&usage)?)?;
-    export.hand_out()?;
+    export.emit_batch()?;
     Ok(usage)
 }
 
@@ -87,10 +87,10 @@ impl Export<'_> {
     fn put(&mut self, table: Table, key: Key, value: &[u8]) -> Result<()> {
         self.bytes += key.len() + value.len() + 8;
         self.batch.push((table as u8, key.to_vec(), value.to_vec()));
-        if self.bytes >= BATCH_BYTES { self.hand_out() } else { Ok(()) }
+        if self.bytes >= BATCH_BYTES { self.emit_batch() } else { Ok(()) }
     }
 
-    fn hand_out(&mut self) -> Result<()> {
+    fn emit_batch(&mut self) -> Result<()> {
         self.bytes = 0;
         (self.emit)(std::mem::take(&mut self.batch))
     }
@@ -147,7 +147,7 @@ impl Export<'_> {
             match dentry.kind {
                 FileKind::Directory => {
                     inode.parent = renamed;
-                    self.ahead.push((dentry.ino, dentry.ino));
+                    self.to_visit.push((dentry.ino, dentry.ino));
                 }
                 FileKind::Mount => {
                     inode.parent = renamed;

@@ -202,7 +202,7 @@ const FUZZ_ROUNDS: usize = 4_000;
 const FUZZ_TARGETS: u32 = 40;
 
 /// Returns a mutation of `valid`, or occasionally random bytes.
-fn broken(random: &mut Random, valid: &[u8]) -> Vec<u8> {
+fn mutate(random: &mut Random, valid: &[u8]) -> Vec<u8> {
     if random.below(8) == 0 {
         return (0..random.below(300)).map(|_| random.next() as u8).collect();
     }
@@ -230,11 +230,11 @@ pub fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (u
     let mut random = Random(seed.wrapping_add(setting("NEXUS_FUZZ_SEED").unwrap_or(0) << 32));
     let until = setting("NEXUS_FUZZ_SECONDS")
         .map(|seconds| std::time::Instant::now() + std::time::Duration::from_secs(seconds) / FUZZ_TARGETS);
-    let (mut taken, mut rounds) = (0, 0);
+    let (mut accepted, mut rounds) = (0, 0);
     while rounds < FUZZ_ROUNDS || until.is_some_and(|until| std::time::Instant::now() < until) {
-        taken += usize::from(parse(&broken(&mut random, valid)));
+        accepted += usize::from(parse(&mutate(&mut random, valid)));
         rounds += 1;
     }
-    assert!(taken < rounds, "some mutation must be rejected");
-    (taken, rounds)
+    assert!(accepted < rounds, "some mutation must be rejected");
+    (accepted, rounds)
 }

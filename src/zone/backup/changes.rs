@@ -7,9 +7,9 @@ use nexus_kernel::{Error, Result, Table};
 use serde::{Deserialize, Serialize};
 
 /// The most ranges that are tracked separately. Each takes about 100 bytes of memory.
-const MOST_RANGES: usize = 1 << 16;
+const MAX_RANGES: usize = 1 << 16;
 /// Greater than every key.
-const BEHIND_ALL: [u8; 9] = [0xff; 9];
+const MAX_KEY: [u8; 9] = [0xff; 9];
 
 /// Half-open key ranges that cover every changed key. When there are too many, adjacent ranges are merged together with
 /// the gap between them, which makes a backup larger but never wrong.
@@ -25,9 +25,7 @@ struct Stored(Vec<(u8, Key, Key)>);
 impl Changes {
     /// Marks every key as changed.
     pub fn all() -> Changes {
-        Changes {
-            ranges: Table::ALL.iter().map(|table| ((*table, Key::new()), Key::from_slice(&BEHIND_ALL))).collect(),
-        }
+        Changes { ranges: Table::ALL.iter().map(|table| ((*table, Key::new()), Key::from_slice(&MAX_KEY))).collect() }
     }
 
     /// Whether nothing has changed.
@@ -52,7 +50,7 @@ impl Changes {
         let mut end = start.1.clone();
         end.push(0);
         self.ranges.insert(start, end);
-        if self.ranges.len() > MOST_RANGES {
+        if self.ranges.len() > MAX_RANGES {
             self.coarsen();
         }
     }
@@ -71,7 +69,7 @@ impl Changes {
                 _ => drop(self.ranges.insert((table, start), end)),
             }
         }
-        while self.ranges.len() > MOST_RANGES {
+        while self.ranges.len() > MAX_RANGES {
             self.coarsen();
         }
     }
@@ -116,7 +114,7 @@ mod tests {
     use crate::testing::Random;
 
     fn covers(changes: &Changes, table: Table, key: &[u8]) -> bool {
-        changes.ranges().any(|(there, start, end)| there == table && start <= key && key < end)
+        changes.ranges().any(|(range_table, start, end)| range_table == table && start <= key && key < end)
     }
 
     fn assert_apart(changes: &Changes) {
@@ -126,11 +124,11 @@ mod tests {
     }
 
     #[test]
-    fn all_that_changed_is_in_it_however_much_it_was() {
+    fn coarsened_ranges_cover_every_change() {
         let mut random = Random(7);
         let (mut changes, mut parts) = (Changes::default(), Changes::default());
         let mut noted = BTreeSet::new();
-        for step in 0..3 * MOST_RANGES {
+        for step in 0..3 * MAX_RANGES {
             let table = Table::ALL[random.below(3) as usize];
             let key = random.below(1 << 40).to_be_bytes();
             let part = if step % 2 == 0 { &mut changes } else { &mut parts };
@@ -138,7 +136,7 @@ mod tests {
             noted.insert((table, key));
         }
         changes.add(parts);
-        assert!(changes.ranges.len() <= MOST_RANGES);
+        assert!(changes.ranges.len() <= MAX_RANGES);
         assert_apart(&changes);
         for (table, key) in noted.iter().step_by(1000) {
             assert!(covers(&changes, *table, key));
@@ -147,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_are_told_apart() {
+    fn few_changes_are_tracked_exactly() {
         let mut changes = Changes::default();
         assert!(changes.is_empty());
         for key in [b"b", b"a", b"b"] {

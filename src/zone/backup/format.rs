@@ -32,8 +32,8 @@ const END: u8 = 0;
 const RANGE: u8 = 1;
 const PAIR: u8 = 2;
 /// The longest header and the longest value that a reader accepts.
-const MOST_HEADER: u32 = 16 << 20;
-const MOST_VALUE: u32 = 16 << 20;
+const MAX_HEADER_BYTES: u32 = 16 << 20;
+const MAX_VALUE_BYTES: u32 = 16 << 20;
 /// The approximate size of each commit during a restore.
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -54,7 +54,7 @@ pub struct Header {
 
 /// Writes a backup of the ranges of `state` that `changes` lists. Returns the number of pairs written.
 pub fn write(out: &mut dyn Write, header: &Header, changes: &Changes, state: &dyn MetaRead) -> Result<u64> {
-    let mut out = Summed { inner: out, crc: 0 };
+    let mut out = Checksummed { inner: out, crc: 0 };
     let failed = |error: io::Error| Error::from_io("write a backup of the metadata", &error);
     let encoded = postcard::to_allocvec(header)
         .map_err(|error| Error::Corrupt(format!("cannot encode the header of a backup: {error}")))?;
@@ -107,18 +107,18 @@ fn put_key(out: &mut impl Write, key: &[u8]) -> io::Result<()> {
 
 /// Reads only the header of a backup.
 pub fn read_header(from: &mut dyn Read) -> Result<Header> {
-    let mut from = Summed { inner: from, crc: 0 };
+    let mut from = Checksummed { inner: from, crc: 0 };
     header(&mut from)
 }
 
-fn header(from: &mut Summed<'_, dyn Read + '_>) -> Result<Header> {
+fn header(from: &mut Checksummed<'_, dyn Read + '_>) -> Result<Header> {
     if take::<8>(from)? != *MAGIC {
         return Err(Error::Corrupt(
             "not a metadata backup, or one in a format that this version does not support".to_owned(),
         ));
     }
     let len = u32::from_be_bytes(take(from)?);
-    let bytes = take_many(from, len, MOST_HEADER)?;
+    let bytes = take_many(from, len, MAX_HEADER_BYTES)?;
     postcard::from_bytes(&bytes).map_err(|_| damaged("its header is invalid"))
 }
 
@@ -158,7 +158,7 @@ pub fn verify(from: &mut dyn Read) -> Result<Header> {
 }
 
 fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Result<Header> {
-    let mut from = Summed { inner: from, crc: 0 };
+    let mut from = Checksummed { inner: from, crc: 0 };
     let header = header(&mut from)?;
     let (mut table, mut pairs) = (None, 0u64);
     loop {
@@ -174,7 +174,7 @@ fn walk(from: &mut dyn Read, visit: &mut dyn FnMut(Part) -> Result<()>) -> Resul
                 let table = table.ok_or_else(|| damaged("a pair precedes the first range"))?;
                 let key = take_key(&mut from)?;
                 let len = u32::from_be_bytes(take(&mut from)?);
-                visit(Part::Pair(table, key, take_many(&mut from, len, MOST_VALUE)?.into()))?;
+                visit(Part::Pair(table, key, take_many(&mut from, len, MAX_VALUE_BYTES)?.into()))?;
                 pairs += 1;
             }
             [END] => break,
@@ -212,12 +212,12 @@ impl Batch<'_> {
 }
 
 /// A stream that computes the checksum of the bytes that pass through it.
-struct Summed<'a, T: ?Sized> {
+struct Checksummed<'a, T: ?Sized> {
     inner: &'a mut T,
     crc: u32,
 }
 
-impl Write for Summed<'_, dyn Write + '_> {
+impl Write for Checksummed<'_, dyn Write + '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.crc = crc32c::crc32c_append(self.crc, bytes.get(..written).unwrap_or_default());
@@ -229,21 +229,21 @@ impl Write for Summed<'_, dyn Write + '_> {
     }
 }
 
-fn take<const N: usize>(from: &mut Summed<'_, dyn Read + '_>) -> Result<[u8; N]> {
+fn take<const N: usize>(from: &mut Checksummed<'_, dyn Read + '_>) -> Result<[u8; N]> {
     let mut bytes = [0; N];
     fill(from, &mut bytes)?;
     Ok(bytes)
 }
 
-fn take_key(from: &mut Summed<'_, dyn Read + '_>) -> Result<Key> {
+fn take_key(from: &mut Checksummed<'_, dyn Read + '_>) -> Result<Key> {
     let len = u16::from_be_bytes(take(from)?);
     let mut key = Key::from_elem(0, len.into());
     fill(from, &mut key)?;
     Ok(key)
 }
 
-fn take_many(from: &mut Summed<'_, dyn Read + '_>, len: u32, most: u32) -> Result<Vec<u8>> {
-    if len > most {
+fn take_many(from: &mut Checksummed<'_, dyn Read + '_>, len: u32, max: u32) -> Result<Vec<u8>> {
+    if len > max {
         return Err(damaged("it contains an invalid length"));
     }
     let mut bytes = vec![0; len as usize];
@@ -251,7 +251,7 @@ fn take_many(from: &mut Summed<'_, dyn Read + '_>, len: u32, most: u32) -> Resul
     Ok(bytes)
 }
 
-fn fill(from: &mut Summed<'_, dyn Read + '_>, out: &mut [u8]) -> Result<()> {
+fn fill(from: &mut Checksummed<'_, dyn Read + '_>, out: &mut [u8]) -> Result<()> {
     from.inner.read_exact(out).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged("it is truncated"),
         _ => Error::from_io("read a backup of the metadata", &error),

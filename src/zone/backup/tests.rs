@@ -46,7 +46,7 @@ fn take(recorder: &Recorder, base: Option<u64>) -> Vec<u8> {
 }
 
 #[test]
-fn each_backup_brings_the_state_that_was() {
+fn each_backup_restores_its_state() {
     let mut random = Random(11);
     let recorder = Recorder::new(Arc::new(MemoryMetastore::new()), Changes::all());
     let restored = MemoryMetastore::new();
@@ -63,7 +63,7 @@ fn each_backup_brings_the_state_that_was() {
 }
 
 #[test]
-fn a_backup_that_failed_is_made_up_for_by_the_next() {
+fn next_backup_includes_the_changes_of_a_failed_one() {
     let mut random = Random(12);
     let recorder = Recorder::new(Arc::new(MemoryMetastore::new()), Changes::all());
     change(&recorder, &mut random);

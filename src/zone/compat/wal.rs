@@ -1,4 +1,6 @@
-//! Earlier names of the WAL's types.
+//! Earlier names of the WAL's types and the local zone's methods.
+
+use nexus_kernel::{Command, Outcome, Result};
 
 pub use crate::wal::SpaceClass as Claim;
 
@@ -10,3 +12,11 @@ pub type LogConfig = crate::WalConfig;
 pub type LogStats = crate::WalStats;
 #[deprecated(note = "use `Wal`")]
 pub type NodeLog = crate::Wal;
+
+impl crate::LocalZone {
+    #[deprecated(note = "use `replace_subtree`")]
+    #[doc(hidden)]
+    pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, crate::Subtree)>) -> Result<Outcome> {
+        self.replace_subtree(decide)
+    }
+}

@@ -48,9 +48,9 @@ impl ZoneMetastores for InMemory {
     }
 }
 
-struct Nobody;
+struct NoListeners;
 
-impl Listeners for Nobody {
+impl Listeners for NoListeners {
     fn listener(&self, _index: ZoneIndex) -> Arc<dyn Listener> {
         Arc::new(NoopListener)
     }
@@ -81,7 +81,7 @@ fn node(folder: &std::path::Path, writer: u32) -> Arc<ZoneNode> {
         writer,
         name: format!("node {writer}"),
         metastores: Arc::new(InMemory::default()),
-        listeners: Arc::new(Nobody),
+        listeners: Arc::new(NoListeners),
         clock: Arc::new(SystemClock),
         replica: ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 },
         zone: RaftZoneConfig::default(),

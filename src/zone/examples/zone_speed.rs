@@ -19,9 +19,9 @@ use nexus_kernel::{BlobId, Clock, Command, Ino, Name, Result, StoreId, SystemClo
 use nexus_zone::{Background, LocalZone, NewZone, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 /// A content store in which all content is present and durable.
-struct Given;
+struct PresentContent;
 
-impl ContentSync for Given {
+impl ContentSync for PresentContent {
     fn sync(&self) -> Result<()> {
         Ok(())
     }
@@ -31,11 +31,11 @@ impl ContentSync for Given {
     }
 }
 
-fn open(folder: &Path, config: ZoneConfig) -> LocalZone {
+fn open(temp: &Path, config: ZoneConfig) -> LocalZone {
     let disk = Arc::new(RealDisk::new());
-    let log = Wal::open(disk.clone(), &folder.join("log"), Arc::new(Given), WalConfig::default()).unwrap();
+    let log = Wal::open(disk.clone(), &temp.join("log"), Arc::new(PresentContent), WalConfig::default()).unwrap();
     let options = RedbOptions::default();
-    let metastore = Arc::new(RedbMetastore::open_or_create(disk, &folder.join("meta.redb"), options).unwrap());
+    let metastore = Arc::new(RedbMetastore::open_or_create(disk, &temp.join("meta.redb"), options).unwrap());
     let parts = ZoneParts { zone: ZoneIndex(0), log, metastore, clock: Arc::new(SystemClock) };
     match LocalZone::open(parts.clone(), config.clone()) {
         Ok(zone) => zone,
@@ -97,16 +97,16 @@ fn time(what: &str, count: u64, mut work: impl FnMut(u64)) {
 }
 
 fn main() {
-    let folder = match std::env::args().nth(1) {
+    let temp = match std::env::args().nth(1) {
         Some(below) => tempfile::tempdir_in(below).unwrap(),
         None => tempfile::tempdir().unwrap(),
     };
     if std::env::args().nth(2).is_some_and(|mode| mode == "stalls") {
-        return stalls(&open(folder.path(), ZoneConfig::default()));
+        return stalls(&open(temp.path(), ZoneConfig::default()));
     }
     const N: u64 = 50_000;
     let quiet = ZoneConfig { background: Background::Inline, memtable_bytes: 1 << 30, ..ZoneConfig::default() };
-    let zone = open(folder.path(), quiet);
+    let zone = open(temp.path(), quiet);
     println!("Without background flushes:");
     let new_dir = create(&zone, Ino::ROOT, "new", NewKind::Directory);
     let mut inos = Vec::with_capacity(2 * N as usize);
@@ -138,8 +138,8 @@ fn main() {
         zone.read(&mut |state| nexus_kernel::machine::apply(state, &named(i)).map(|applied| drop(black_box(applied))))
             .unwrap();
     });
-    let log_folder = folder.path().join("other log");
-    let log = Wal::open(Arc::new(RealDisk::new()), &log_folder, Arc::new(Given), WalConfig::default()).unwrap();
+    let log_dir = temp.path().join("other log");
+    let log = Wal::open(Arc::new(RealDisk::new()), &log_dir, Arc::new(PresentContent), WalConfig::default()).unwrap();
     let payload = named(0).encode().unwrap();
     log.append(ZoneIndex(1), nexus_zone::SpaceClass::Normal, &payload).unwrap();
     time("part: appending to the WAL", N, |_| {
@@ -195,7 +195,7 @@ fn main() {
     });
     drop(zone);
     println!("As the daemon runs it:");
-    let zone = open(folder.path(), ZoneConfig::default());
+    let zone = open(temp.path(), ZoneConfig::default());
     let dirs: Vec<Ino> = (0..1000).map(|i| create(&zone, Ino::ROOT, &format!("dir {i}"), NewKind::Directory)).collect();
     time("create in random directories, with flushes", 600_000, |i| {
         create(&zone, dirs[(i * 7919 % 1000) as usize], &format!("file {i}"), NewKind::Regular);

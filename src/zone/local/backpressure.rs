@@ -10,9 +10,9 @@ use super::config::{Background, ZoneConfig};
 use super::inner::Inner;
 
 /// The longest delay of a command below the hard limit.
-const SLOWEST: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(1);
 /// How often a stalled command checks whether the zone has failed.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tracks how much unflushed data the zone holds.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub struct Backpressure {
     /// WAL bytes written since the last freeze.
     logged: AtomicU64,
     /// The bytes of journaled data already counted in `logged`.
-    imaged: AtomicU64,
+    journaled: AtomicU64,
     /// Whether the last flush failed for lack of disk space.
     stuck: AtomicBool,
     changed: Condvar,
@@ -39,8 +39,8 @@ impl Backpressure {
     }
 
     /// Records the WAL's total of journaled data, which uses WAL space just as commands do.
-    pub fn imaged(&self, bytes: u64) {
-        let before = self.imaged.swap(bytes, Ordering::Relaxed);
+    pub fn journaled(&self, bytes: u64) {
+        let before = self.journaled.swap(bytes, Ordering::Relaxed);
         if bytes != before {
             self.logged.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);
         }
@@ -53,7 +53,7 @@ impl Backpressure {
     }
 
     /// Records the end of a flush. If it found no disk space, the frozen memtable is still in memory.
-    pub fn drained(&self, found_no_space: bool) {
+    pub fn flushed(&self, found_no_space: bool) {
         self.stuck.store(found_no_space, Ordering::Relaxed);
         if !found_no_space {
             self.frozen.store(0, Ordering::Relaxed);
@@ -68,7 +68,7 @@ impl Backpressure {
     }
 
     /// Whether a flush is due.
-    pub fn wants_drain(&self, config: &ZoneConfig) -> bool {
+    pub fn wants_flush(&self, config: &ZoneConfig) -> bool {
         self.active.load(Ordering::Relaxed) >= config.memtable_bytes
             || self.logged.load(Ordering::Relaxed) >= config.checkpoint_log_bytes
     }
@@ -87,25 +87,25 @@ impl Inner {
         let limit = self.config.memtable_bytes;
         let hard = limit.saturating_mul(if command.frees_space() { 5 } else { 3 });
         loop {
-            let active = self.pressure.active.load(Ordering::Relaxed);
+            let active = self.backpressure.active.load(Ordering::Relaxed);
             if active <= limit {
                 return Ok(());
             }
-            let all = active.saturating_add(self.pressure.frozen.load(Ordering::Relaxed));
-            if self.pressure.is_stuck() {
+            let all = active.saturating_add(self.backpressure.frozen.load(Ordering::Relaxed));
+            if self.backpressure.is_stuck() {
                 return if all < hard { Ok(()) } else { self.retry_stuck() };
             }
             if self.config.background == Background::Inline {
                 return Ok(());
             }
-            self.wake.want_drain();
+            self.wake.request_flush();
             if all < hard {
                 let over = (active - limit) as f64 / limit as f64;
-                self.pressure.wait(SLOWEST.mul_f64((over * over).min(1.0)));
+                self.backpressure.wait(MAX_DELAY.mul_f64((over * over).min(1.0)));
                 return Ok(());
             }
             self.writer.lock().check()?;
-            self.pressure.wait(LOOK);
+            self.backpressure.wait(POLL_INTERVAL);
         }
     }
 

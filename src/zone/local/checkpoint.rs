@@ -20,15 +20,15 @@ impl Inner {
         if self.config.access == Access::ReadOnly {
             return Ok(());
         }
-        let turn = self.drain.lock();
+        let guard = self.flush_lock.lock();
         // First finish any earlier flush that failed.
-        self.drain_frozen()?;
+        self.flush_frozen()?;
         let idle_at = self.freeze()?;
-        self.drain_frozen()?;
+        self.flush_frozen()?;
         if let Some(lsn) = idle_at {
-            self.step_forward(lsn)?;
+            self.advance_idle_checkpoint(lsn)?;
         }
-        drop(turn);
+        drop(guard);
         Ok(())
     }
 
@@ -41,29 +41,29 @@ impl Inner {
             return Ok(Some(self.log.last()));
         }
         view.freeze();
-        self.pressure.frozen();
+        self.backpressure.frozen();
         Ok(None)
     }
 
-    fn drain_frozen(&self) -> Result<()> {
+    fn flush_frozen(&self) -> Result<()> {
         let Some(frozen) = self.state.view.read_recursive().frozen.clone() else { return Ok(()) };
-        let drained = self.drain_into_metastore(&frozen);
-        let no_space = matches!(drained, Err(Error::NoSpace | Error::QuotaExceeded));
-        if let Err(error) = &drained {
+        let flushed = self.flush_to_metastore(&frozen);
+        let no_space = matches!(flushed, Err(Error::NoSpace | Error::QuotaExceeded));
+        if let Err(error) = &flushed {
             if no_space {
                 tracing::warn!("the metastore's disk is full; {} changes stay in memory and in the WAL", frozen.len());
             } else {
                 self.fail(error);
             }
         }
-        self.pressure.drained(no_space);
-        drained?;
+        self.backpressure.flushed(no_space);
+        flushed?;
         // Freeing this much memory is slow, so do it outside the state's lock.
         drop(frozen);
         self.log.checkpointed(self.zone, Lsn(self.checkpoint.load(Ordering::Acquire)))
     }
 
-    fn drain_into_metastore(&self, frozen: &MemTable) -> Result<()> {
+    fn flush_to_metastore(&self, frozen: &MemTable) -> Result<()> {
         let last = frozen.last();
         // The metastore must never be ahead of the durable WAL.
         self.log.sync_to(last)?;
@@ -80,7 +80,7 @@ impl Inner {
 
     /// Advances the checkpoint of an idle zone, so that it does not pin segments that hold only marks and other zones'
     /// records.
-    fn step_forward(&self, lsn: Lsn) -> Result<()> {
+    fn advance_idle_checkpoint(&self, lsn: Lsn) -> Result<()> {
         if lsn.0 <= self.checkpoint.load(Ordering::Acquire) || !self.log.keeps_segments() {
             return Ok(());
         }

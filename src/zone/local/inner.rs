@@ -25,9 +25,9 @@ pub struct Inner {
     /// Held while a command is applied, which serializes commands.
     pub writer: Mutex<Writing>,
     /// Held while the metastore is written.
-    pub drain: Mutex<()>,
+    pub flush_lock: Mutex<()>,
     pub moved: Moved,
-    pub pressure: Backpressure,
+    pub backpressure: Backpressure,
     pub wake: Wake,
     /// The LSN of this zone's last command.
     pub last: AtomicU64,
@@ -70,7 +70,7 @@ impl Inner {
 
     /// Checkpoints if this zone pins full WAL segments. Returns whether another try may succeed.
     fn free_log_segments(&self) -> bool {
-        !self.pressure.is_stuck() && self.log.held_back_by(self.zone) > 0 && self.checkpoint().is_ok()
+        !self.backpressure.is_stuck() && self.log.held_back_by(self.zone) > 0 && self.checkpoint().is_ok()
     }
 
     fn propose_once(&self, command: &Command) -> Result<Outcome> {
@@ -83,12 +83,12 @@ impl Inner {
         self.moved.check(command, shared)?;
         let outcome = self.order(&mut writer, command, &payload)?;
         drop(writer);
-        self.drain_if_due();
+        self.flush_if_due();
         Ok(outcome)
     }
 
     /// Runs `decide` and applies the command that it returns, with no other command in between.
-    pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
+    pub fn replace_subtree(&self, decide: impl FnOnce() -> Result<(Command, Subtree)>) -> Result<Outcome> {
         if self.config.access == Access::ReadOnly {
             return Err(Error::ReadOnly);
         }
@@ -98,7 +98,7 @@ impl Inner {
         let outcome = self.order(&mut writer, &command, &command.encode()?)?;
         self.moved.add(&tree);
         drop(writer);
-        self.drain_if_due();
+        self.flush_if_due();
         Ok(outcome)
     }
 
@@ -114,8 +114,8 @@ impl Inner {
             self.log.check()?;
             return Ok(applied.outcome);
         }
-        let claim = if command.frees_space() { SpaceClass::Reserved } else { SpaceClass::Normal };
-        let lsn = self.log.append(self.zone, claim, payload)?;
+        let class = if command.frees_space() { SpaceClass::Reserved } else { SpaceClass::Normal };
+        let lsn = self.log.append(self.zone, class, payload)?;
         let outcome = applied.outcome.clone();
         self.note_inos(&applied);
         let (taken, active) = {
@@ -128,8 +128,8 @@ impl Inner {
             return Err(error);
         }
         self.last.store(lsn.0, Ordering::Release);
-        self.pressure.appended(active, payload.len() as u64);
-        self.pressure.imaged(self.log.image_bytes());
+        self.backpressure.appended(active, payload.len() as u64);
+        self.backpressure.journaled(self.log.image_bytes());
         Ok(outcome)
     }
 
@@ -143,12 +143,12 @@ impl Inner {
     }
 
     /// If a flush is due, wakes the flush thread, or in inline mode flushes directly.
-    fn drain_if_due(&self) {
-        if !self.pressure.wants_drain(&self.config) {
+    fn flush_if_due(&self) {
+        if !self.backpressure.wants_flush(&self.config) {
             return;
         }
         match self.config.background {
-            Background::Thread => self.wake.want_drain(),
+            Background::Thread => self.wake.request_flush(),
             Background::Inline => {
                 // The next command reports any failure.
                 let _ = self.checkpoint();

@@ -82,8 +82,8 @@ impl LocalZone {
         if view.info().is_none() {
             return Err(Error::NotFound);
         }
-        let pressure = Backpressure::default();
-        pressure.appended(view.active.bytes(), 0);
+        let backpressure = Backpressure::default();
+        backpressure.appended(view.active.bytes(), 0);
         let inner = Arc::new(Inner {
             zone,
             log,
@@ -92,8 +92,8 @@ impl LocalZone {
             state: State::new(metastore, caches, view),
             writer: Mutex::new(Writing::Open),
             moved: Default::default(),
-            drain: Mutex::new(()),
-            pressure,
+            flush_lock: Mutex::new(()),
+            backpressure,
             wake: Wake::default(),
             last: AtomicU64::new(last.0),
             checkpoint: AtomicU64::new(applied.0),
@@ -112,7 +112,7 @@ impl LocalZone {
     /// durably. Close the WAL only after its zones.
     pub fn close(&self) -> Result<()> {
         drop(self.threads.lock().take());
-        let drained = match self.inner.checkpoint() {
+        let flushed = match self.inner.checkpoint() {
             Err(Error::NoSpace | Error::QuotaExceeded) => self.inner.sync(),
             other => other,
         };
@@ -121,7 +121,7 @@ impl LocalZone {
             *writer = Writing::Closed;
         }
         drop(writer);
-        drained?;
+        flushed?;
         // Sync any commands that arrived during the checkpoint. Usually there are none.
         if self.inner.last.load(Ordering::Acquire) > self.inner.log.durable().0 { self.inner.sync() } else { Ok(()) }
     }

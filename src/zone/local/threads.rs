@@ -16,37 +16,37 @@ use super::inner::Inner;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How many times in a row a periodic sync may be postponed.
-const MOST_WAITED: u32 = 4;
+const MAX_POSTPONED: u32 = 4;
 
 /// Wakes the threads.
 #[derive(Default)]
 pub struct Wake {
-    drain: AtomicBool,
+    flush: AtomicBool,
     stop: Mutex<bool>,
     changed: Condvar,
 }
 
 impl Wake {
     /// Requests a flush.
-    pub fn want_drain(&self) {
-        if !self.drain.swap(true, Ordering::AcqRel) {
+    pub fn request_flush(&self) {
+        if !self.flush.swap(true, Ordering::AcqRel) {
             drop(self.stop.lock());
             self.changed.notify_all();
         }
     }
 
     /// Waits up to `at_most` for a flush request, and returns whether one came. `None` means that the thread must exit.
-    fn wait_drain(&self, at_most: Duration) -> Option<bool> {
+    fn wait_for_flush_request(&self, at_most: Duration) -> Option<bool> {
         let mut stop = self.stop.lock();
-        let wanted = || self.drain.swap(false, Ordering::AcqRel);
+        let wanted = || self.flush.swap(false, Ordering::AcqRel);
         if *stop {
             return None;
         }
-        let mut drain = wanted();
-        if !drain && !self.changed.wait_for(&mut stop, at_most).timed_out() {
-            drain = wanted();
+        let mut flush = wanted();
+        if !flush && !self.changed.wait_for(&mut stop, at_most).timed_out() {
+            flush = wanted();
         }
-        (!*stop).then_some(drain)
+        (!*stop).then_some(flush)
     }
 
     /// Sleeps for `time`. Returns `false` if the thread must exit.
@@ -73,7 +73,7 @@ impl Threads {
     /// Starts the threads.
     pub fn start(inner: &Arc<Inner>) -> Result<Threads> {
         let mut threads = Threads { inner: inner.clone(), handles: Vec::new() };
-        threads.spawn("nexus-drain", run_drain)?;
+        threads.spawn("nexus-drain", run_flush)?;
         threads.spawn("nexus-sync", run_sync)?;
         Ok(threads)
     }
@@ -98,9 +98,9 @@ impl Drop for Threads {
 }
 
 /// Fails the zone if the flush thread panics, so that stalled writers do not wait forever.
-struct Ended<'a>(&'a Inner);
+struct PanicGuard<'a>(&'a Inner);
 
-impl Drop for Ended<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.fail(&Error::Io("the flush thread has panicked".into()));
@@ -108,13 +108,13 @@ impl Drop for Ended<'_> {
     }
 }
 
-fn run_drain(inner: &Inner) {
-    let _ended = Ended(inner);
+fn run_flush(inner: &Inner) {
+    let _guard = PanicGuard(inner);
     let mut last_seen = 0;
     loop {
-        let stuck = inner.pressure.is_stuck();
+        let stuck = inner.backpressure.is_stuck();
         let pause = if stuck { RETRY } else { inner.config.checkpoint_idle };
-        let Some(wanted) = inner.wake.wait_drain(pause) else { return };
+        let Some(wanted) = inner.wake.wait_for_flush_request(pause) else { return };
         let last = inner.last.load(Ordering::Acquire);
         let idle = last == last_seen;
         last_seen = last;
@@ -130,7 +130,7 @@ fn run_drain(inner: &Inner) {
 fn run_sync(inner: &Inner) {
     let (mut last_seen, mut waited) = (0, 0);
     while inner.wake.sleep(inner.config.sync_interval) {
-        if waited < MOST_WAITED && inner.log.may_wait() {
+        if waited < MAX_POSTPONED && inner.log.may_wait() {
             waited += 1;
             continue;
         }

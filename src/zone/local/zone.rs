@@ -24,8 +24,8 @@ pub struct LocalZone {
 impl LocalZone {
     /// Atomically replaces a subtree with a zone. `decide` reads the state and returns the command that does so, while
     /// all other changes wait. Later changes to the subtree are rejected.
-    pub fn give_away(&self, decide: impl FnOnce() -> Result<(Command, super::Subtree)>) -> Result<Outcome> {
-        self.inner.give_away(decide)
+    pub fn replace_subtree(&self, decide: impl FnOnce() -> Result<(Command, super::Subtree)>) -> Result<Outcome> {
+        self.inner.replace_subtree(decide)
     }
 
     /// [`crate::digest`] of the zone's state.
@@ -72,8 +72,8 @@ impl Zone for LocalZone {
         if self.inner.config.access == Access::ReadOnly {
             return Ok(());
         }
-        let drained = if self.inner.log.held_back_by(self.inner.zone) > 0 { self.inner.checkpoint() } else { Ok(()) };
-        self.inner.log.shrink().and(drained)
+        let flushed = if self.inner.log.held_back_by(self.inner.zone) > 0 { self.inner.checkpoint() } else { Ok(()) };
+        self.inner.log.shrink().and(flushed)
     }
 
     fn allocate_ino(&self) -> Result<Ino> {

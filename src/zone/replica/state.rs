@@ -88,7 +88,7 @@ impl State {
             if let Some(change) = view.pending(Table::Dentry, &key) {
                 return Ok(change.clone());
             }
-            if view.is_unborn(Table::Dentry, &key) {
+            if view.is_newer_than_base(Table::Dentry, &key) {
                 return Ok(None);
             }
         }
@@ -102,7 +102,7 @@ impl State {
             if let Some(change) = view.pending(table, key) {
                 return Ok(change.clone());
             }
-            if view.is_unborn(table, key) {
+            if view.is_newer_than_base(table, key) {
                 return Ok(None);
             }
             view.base().clone()

@@ -107,7 +107,7 @@ impl SegmentHeader {
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_USED] {
         let mut out = [0; HEADER_USED];
-        let mut fill = Fill(&mut out);
+        let mut fill = WriteCursor(&mut out);
         fill.put(&MAGIC);
         fill.put(&FORMAT_VERSION.to_be_bytes());
         fill.put(&self.epoch.to_be_bytes());
@@ -126,7 +126,7 @@ impl SegmentHeader {
         let Some((front, crc)) = bytes.get(..HEADER_USED).and_then(|bytes| bytes.split_last_chunk::<4>()) else {
             return ParsedHeader::Bad;
         };
-        let mut take = Take(front);
+        let mut take = ReadCursor(front);
         if take.bytes::<8>() != Some(MAGIC) || crc32c::crc32c(front) != u32::from_be_bytes(*crc) {
             return ParsedHeader::Bad;
         }
@@ -178,7 +178,7 @@ impl RecordHeader {
     /// Parses the record at the start of `bytes`. Returns its header and payload if it is intact.
     pub fn parse(bytes: &[u8]) -> Option<(RecordHeader, &[u8])> {
         let (crc, rest) = bytes.split_first_chunk::<4>()?;
-        let mut take = Take(rest);
+        let mut take = ReadCursor(rest);
         let len = take.u32()?;
         let checked = rest.get(..(RECORD_HEADER_BYTES - 4).checked_add(len as usize)?)?;
         let epoch = take.u32()?;
@@ -195,7 +195,7 @@ impl RecordHeader {
 
     /// Reads the epoch and LSN of a possible record without validating it, which saves a search most checksums.
     pub fn peek(bytes: &[u8]) -> Option<(u32, Lsn)> {
-        let mut take = Take(bytes.get(8..)?);
+        let mut take = ReadCursor(bytes.get(8..)?);
         let epoch = take.u32()?;
         take.u32()?;
         Some((epoch, Lsn(take.u64()?)))
@@ -205,7 +205,7 @@ impl RecordHeader {
 /// Encodes the start of an image's payload. The data follows it.
 pub fn image_header(blob: BlobId, offset: u64) -> [u8; IMAGE_HEADER_BYTES] {
     let mut out = [0; IMAGE_HEADER_BYTES];
-    let mut fill = Fill(&mut out);
+    let mut fill = WriteCursor(&mut out);
     fill.put(&blob.0.to_be_bytes());
     fill.put(&offset.to_be_bytes());
     out
@@ -223,7 +223,7 @@ pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
 
 /// Parses the unmasked payload of an image.
 pub fn parse_image(payload: &[u8]) -> Option<Image<'_>> {
-    let mut take = Take(payload);
+    let mut take = ReadCursor(payload);
     let (blob, offset) = (BlobId(take.u64()?), take.u64()?);
     offset.checked_add(take.0.len() as u64)?;
     Some(Image { blob, offset, bytes: take.0 })
@@ -235,9 +235,9 @@ pub fn stored_bytes(len: usize) -> usize {
 }
 
 /// A cursor that writes into a byte slice.
-struct Fill<'a>(&'a mut [u8]);
+struct WriteCursor<'a>(&'a mut [u8]);
 
-impl Fill<'_> {
+impl WriteCursor<'_> {
     fn put(&mut self, bytes: &[u8]) {
         let rest = std::mem::take(&mut self.0);
         if let Some((front, rest)) = rest.split_at_mut_checked(bytes.len()) {
@@ -248,9 +248,9 @@ impl Fill<'_> {
 }
 
 /// A cursor that reads big-endian integers from a byte slice.
-struct Take<'a>(&'a [u8]);
+struct ReadCursor<'a>(&'a [u8]);
 
-impl Take<'_> {
+impl ReadCursor<'_> {
     fn bytes<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (front, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flipped_bit_and_no_cut_passes() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let whole = header().encode();
         for bit in 0..whole.len() * 8 {
             let mut bytes = whole;
@@ -359,20 +359,20 @@ mod tests {
         }
         let mut whole = Vec::new();
         record().encode(b"hello", &mut whole);
-        let meaning = RECORD_HEADER_BYTES + 5;
-        for bit in 0..meaning * 8 {
+        let used_bytes = RECORD_HEADER_BYTES + 5;
+        for bit in 0..used_bytes * 8 {
             let mut bytes = whole.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(RecordHeader::parse(&bytes), None, "bit {bit}");
         }
-        for len in 0..meaning {
+        for len in 0..used_bytes {
             assert_eq!(RecordHeader::parse(&whole[..len]), None);
             assert_eq!(SegmentHeader::parse(&header().encode()[..len]), ParsedHeader::Bad);
         }
     }
 
     #[test]
-    fn another_version_is_told_apart_from_damage() {
+    fn unknown_version_is_distinguished_from_corruption() {
         let mut bytes = header().encode();
         bytes[11] = 4;
         let crc = crc32c::crc32c(&bytes[..60]);

@@ -31,17 +31,17 @@ struct State {
 }
 
 /// A running round. Dropping it publishes the outcome and wakes the waiters, even after a panic.
-struct Turn<'a> {
-    rounds: &'a GroupCommit,
+struct Round<'a> {
+    group_commit: &'a GroupCommit,
     outcome: Result<Lsn>,
 }
 
 impl GroupCommit {
     /// Starts with everything up to `durable` already durable.
     pub fn new(durable: Lsn) -> GroupCommit {
-        let rounds = GroupCommit::default();
-        rounds.advance(durable);
-        rounds
+        let group_commit = GroupCommit::default();
+        group_commit.advance(durable);
+        group_commit
     }
 
     /// The highest durable LSN.
@@ -95,9 +95,9 @@ impl GroupCommit {
         state.busy = true;
         state.round += 1;
         drop(state);
-        let mut turn = Turn { rounds: self, outcome: Err(Error::Io("the sync has panicked".into())) };
-        turn.outcome = work();
-        match turn.outcome.clone() {
+        let mut round_guard = Round { group_commit: self, outcome: Err(Error::Io("the sync has panicked".into())) };
+        round_guard.outcome = work();
+        match round_guard.outcome.clone() {
             Ok(target) if target < lsn => Err(Some(Error::Invalid)),
             Ok(_) => Ok(()),
             Err(error) => Err(Some(error)),
@@ -117,22 +117,22 @@ impl State {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Round<'_> {
     fn drop(&mut self) {
-        let rounds = self.rounds;
+        let group_commit = self.group_commit;
         match &self.outcome {
-            Ok(target) => rounds.advance(*target),
-            Err(error) => rounds.fail(error),
+            Ok(target) => group_commit.advance(*target),
+            Err(error) => group_commit.fail(error),
         }
-        let mut state = rounds.state.lock();
+        let mut state = group_commit.state.lock();
         state.busy = false;
         let (round, failed) = (state.round, state.failure.is_some());
         drop(state);
-        rounds.ended_of(round).notify_all();
+        group_commit.ended_of(round).notify_all();
         if failed {
-            rounds.ended_of(round + 1).notify_all();
+            group_commit.ended_of(round + 1).notify_all();
         } else {
-            rounds.ended_of(round + 1).notify_one();
+            group_commit.ended_of(round + 1).notify_one();
         }
     }
 }
@@ -145,13 +145,13 @@ mod tests {
 
     /// Records are modelled as numbers. A round makes durable those that existed when it started.
     #[test]
-    fn everybody_returns_with_what_they_asked_for_and_rounds_are_shared() {
+    fn callers_return_once_durable_and_share_rounds() {
         const THREADS: u64 = 16;
         const EACH: u64 = 300;
-        let rounds = GroupCommit::default();
+        let group_commit = GroupCommit::default();
         let (last, run) = (AtomicU64::new(0), AtomicU64::new(0));
         let sync = |lsn| {
-            rounds.run(lsn, || {
+            group_commit.run(lsn, || {
                 run.fetch_add(1, Ordering::SeqCst);
                 let target = last.load(Ordering::SeqCst);
                 std::thread::yield_now();
@@ -160,13 +160,13 @@ mod tests {
         };
         std::thread::scope(|scope| {
             for thread in 0..THREADS {
-                let (rounds, last, sync) = (&rounds, &last, &sync);
+                let (group_commit, last, sync) = (&group_commit, &last, &sync);
                 scope.spawn(move || {
                     for step in 0..EACH {
                         let lsn = Lsn(last.fetch_add(1, Ordering::SeqCst) + 1);
                         if (step + thread) % 3 != 0 {
                             sync(lsn).unwrap();
-                            assert!(rounds.durable() >= lsn);
+                            assert!(group_commit.durable() >= lsn);
                         }
                     }
                 });
@@ -178,25 +178,26 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_or_a_panic_reaches_everybody() {
+    fn failure_or_panic_reaches_all_waiters() {
         for panics in [false, true] {
-            let rounds = GroupCommit::default();
+            let group_commit = GroupCommit::default();
             let gate = Mutex::new(());
             let shut = gate.lock();
             std::thread::scope(|scope| {
-                let (rounds, gate) = (&rounds, &gate);
+                let (group_commit, gate) = (&group_commit, &gate);
                 let leader = scope.spawn(move || {
-                    rounds.run(Lsn(1), || {
+                    group_commit.run(Lsn(1), || {
                         drop(gate.lock());
                         assert!(!panics, "on purpose");
                         Err(Error::Io("gone".into()))
                     })
                 });
-                while !rounds.state.lock().busy {
+                while !group_commit.state.lock().busy {
                     std::thread::yield_now();
                 }
-                let waiting: Vec<_> =
-                    (1..9).map(|lsn| scope.spawn(move || rounds.run(Lsn(lsn), || panic!("no more rounds")))).collect();
+                let waiting: Vec<_> = (1..9)
+                    .map(|lsn| scope.spawn(move || group_commit.run(Lsn(lsn), || panic!("no more rounds"))))
+                    .collect();
                 drop(shut);
                 match leader.join() {
                     Ok(outcome) => assert_eq!(outcome, Err(Some(Error::Io("gone".into())))),
@@ -206,8 +207,8 @@ mod tests {
                     assert_eq!(waiting.join().unwrap(), Err(None));
                 }
             });
-            assert!(matches!(rounds.check(), Err(Error::Io(_))));
-            assert_eq!(rounds.run(Lsn(1), || Ok(Lsn(1))), Err(None));
+            assert!(matches!(group_commit.check(), Err(Error::Io(_))));
+            assert_eq!(group_commit.run(Lsn(1), || Ok(Lsn(1))), Err(None));
         }
     }
 }

@@ -80,8 +80,8 @@ impl Pool {
     }
 
     /// Takes a spare. Waits while one is being created, but fails if the disk is full.
-    pub fn take(&self, claim: SpaceClass) -> Result<Spare> {
-        let kept_back = match claim {
+    pub fn take(&self, class: SpaceClass) -> Result<Spare> {
+        let kept_back = match class {
             SpaceClass::Normal => WANTED - 1,
             SpaceClass::Reserved => 0,
         };
@@ -102,7 +102,7 @@ impl Pool {
     }
 
     /// Tries to refill the pool. Returns whether it is full.
-    pub fn relieve(&self) -> bool {
+    pub fn try_refill(&self) -> bool {
         let mut state = self.state.lock();
         self.refill(&mut state, WANTED);
         state.ready.len() >= WANTED
@@ -229,9 +229,9 @@ fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> 
     if disk.space(dir).is_ok_and(|space| space.total > 0 && space.free < len) {
         return Err(Error::NoSpace);
     }
-    let draft = unfinished_path(dir, serial);
+    let unfinished = unfinished_path(dir, serial);
     let made = (|| {
-        let file = disk.create(&draft)?;
+        let file = disk.create(&unfinished)?;
         // Detects a full disk early and cheaply.
         match file.allocate(0, len) {
             Ok(()) | Err(Error::NotSupported) => {}
@@ -249,13 +249,13 @@ fn make_spare(disk: &dyn Disk, dir: &std::path::Path, serial: u64, len: u64) -> 
             }
         }
         file.sync_data()?;
-        disk.rename(&draft, &spare_path(dir, serial))?;
+        disk.rename(&unfinished, &spare_path(dir, serial))?;
         disk.sync_dir(dir)?;
         disk.open_in_place(&spare_path(dir, serial))
     })();
     if made.is_err() {
         // If this fails, the next recovery removes the file.
-        let _ = disk.remove(&draft);
+        let _ = disk.remove(&unfinished);
     }
     made
 }

@@ -97,26 +97,26 @@ pub fn scan_damaged(
     disk: &dyn Disk,
     dir: &Path,
     content: &dyn ContentSync,
-    has: Lsn,
+    checkpoint: Lsn,
 ) -> Result<(Scan, Option<Truncation>)> {
     let mut damage = Damage { cuts: true, first: None };
     let mut scan = scan_with(disk, dir, content, &mut damage)?;
     let first = scan.segments.first().map_or(scan.end, |segment| segment.header.first);
-    let goes_on = scan.end > has && first.0 <= has.0 + 1;
-    if !goes_on {
+    let continues = scan.end > checkpoint && first.0 <= checkpoint.0 + 1;
+    if !continues {
         damage.found(format!(
-            "the WAL in {} holds records {first} to {}, but the metastore ends at record {has}: WAL segments \
+            "the WAL in {} holds records {first} to {}, but the metastore ends at record {checkpoint}: WAL segments \
              are missing",
             dir.display(),
             scan.end.0 - 1
         ))?;
     }
     let Some(problem) = damage.first else { return Ok((scan, None)) };
-    if !goes_on {
+    if !continues {
         scan.unused.extend(scan.segments.drain(..).map(|segment| segment.header.number));
-        scan.end = Lsn(has.0 + 1);
+        scan.end = Lsn(checkpoint.0 + 1);
     }
-    let changes = if scan.durable < has { None } else { Some(count_lost(disk, dir, &scan)?) };
+    let changes = if scan.durable < checkpoint { None } else { Some(count_lost(disk, dir, &scan)?) };
     scan.durable = scan.durable.min(Lsn(scan.end.0 - 1));
     Ok((scan, Some(Truncation { problem, changes })))
 }
@@ -137,10 +137,10 @@ fn count_lost(disk: &dyn Disk, dir: &Path, scan: &Scan) -> Result<u64> {
 }
 
 fn scan_with(disk: &dyn Disk, dir: &Path, content: &dyn ContentSync, damage: &mut Damage) -> Result<Scan> {
-    let mut found = look(disk, dir, damage)?;
+    let mut found = scan_files(disk, dir, damage)?;
     if reread_tail(&found, disk, dir)? {
         damage.first = None;
-        found = look(disk, dir, damage)?;
+        found = scan_files(disk, dir, damage)?;
     }
     let Found { mut scan, candidates, ends } = found;
     restore_images(&mut scan, disk, dir, &ends, content)?;
@@ -168,7 +168,7 @@ fn reread_tail(found: &Found, disk: &dyn Disk, dir: &Path) -> Result<bool> {
     Ok(any)
 }
 
-fn look(disk: &dyn Disk, dir: &Path, damage: &mut Damage) -> Result<Found> {
+fn scan_files(disk: &dyn Disk, dir: &Path, damage: &mut Damage) -> Result<Found> {
     let mut scan = Scan { end: Lsn(1), ..Scan::default() };
     let mut candidates = Vec::new();
     let names = match disk.list(dir) {
@@ -388,7 +388,8 @@ fn cut_unverified(scan: &mut Scan, disk: &dyn Disk, dir: &Path, content: &dyn Co
         let path = segment_path(dir, segment.header.number);
         let bytes = read_file(disk, &path, segment.header.segment_bytes)?;
         for (record, payload) in Records::new(&bytes, &segment.header, segment.end) {
-            if record.lsn > scan.durable && record.kind == RecordKind::Command && !is_content_there(payload, content)? {
+            if record.lsn > scan.durable && record.kind == RecordKind::Command && !is_content_intact(payload, content)?
+            {
                 tracing::warn!(
                     "{}: the content that record {} refers to did not reach the disk before the crash; the last {} changes, which were never synced, are lost",
                     path.display(),
@@ -413,7 +414,7 @@ fn cut_unverified(scan: &mut Scan, disk: &dyn Disk, dir: &Path, content: &dyn Co
     Ok(())
 }
 
-fn is_content_there(payload: &[u8], content: &dyn ContentSync) -> Result<bool> {
+fn is_content_intact(payload: &[u8], content: &dyn ContentSync) -> Result<bool> {
     let command = Command::decode(payload)?;
     for piece in command.pieces() {
         if !content.verify(piece)? {

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_roles() {
+    fn file_names_map_to_roles() {
         let dir = Path::new("log");
         let role = |path: PathBuf| FileRole::of(path.file_name().unwrap().to_str().unwrap());
         assert_eq!(role(segment_path(dir, 0x1f)), FileRole::Segment(0x1f));

@@ -129,7 +129,7 @@ impl Writer {
     pub fn append(
         &mut self,
         pool: &Pool,
-        claim: SpaceClass,
+        class: SpaceClass,
         zone: ZoneIndex,
         kind: RecordKind,
         payload: &[u8],
@@ -138,7 +138,7 @@ impl Writer {
         if payload.len() > self.config.max_payload() {
             return Err(Error::TooLong);
         }
-        self.make_room(pool, claim, stored_bytes(payload.len()) as u64, durable)?;
+        self.ensure_space(pool, class, stored_bytes(payload.len()) as u64, durable)?;
         let len = u32::try_from(payload.len()).map_err(|_| Error::TooLong)?;
         let record = RecordHeader { len, epoch: self.epoch, zone, kind, lsn: self.next, durable };
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -189,14 +189,14 @@ impl Writer {
         if self.images.last > self.images.settled { self.images.bytes - self.images.settled_bytes } else { 0 }
     }
 
-    fn make_room(&mut self, pool: &Pool, claim: SpaceClass, bytes: u64, durable: Lsn) -> Result<()> {
+    fn ensure_space(&mut self, pool: &Pool, class: SpaceClass, bytes: u64, durable: Lsn) -> Result<()> {
         let left = self.config.segment_bytes - self.offset;
         if bytes > left {
-            return self.roll(pool, claim, durable);
+            return self.roll(pool, class, durable);
         }
-        if claim == SpaceClass::Normal && pool.is_short() {
+        if class == SpaceClass::Normal && pool.is_short() {
             let kept_back = left - bytes < self.config.reserve() || pool.len() == 0;
-            if kept_back && !pool.relieve() {
+            if kept_back && !pool.try_refill() {
                 return Err(Error::NoSpace);
             }
         }
@@ -204,8 +204,8 @@ impl Writer {
     }
 
     /// Switches to the next segment.
-    fn roll(&mut self, pool: &Pool, claim: SpaceClass, durable: Lsn) -> Result<()> {
-        let Spare { serial, file } = pool.take(claim)?;
+    fn roll(&mut self, pool: &Pool, class: SpaceClass, durable: Lsn) -> Result<()> {
+        let Spare { serial, file } = pool.take(class)?;
         let number = self.number + 1;
         let header = SegmentHeader {
             epoch: self.epoch,

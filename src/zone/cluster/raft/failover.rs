@@ -17,12 +17,12 @@ use super::log::entry::{MemberId, Membership, Position, Vote};
 use super::messages::{Links, TransferLeader, VoteRequest};
 
 /// How long to wait for members to report their last log positions.
-const ASK: Duration = Duration::from_millis(400);
+const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A member that could become leader. The greatest has the newest log. Ties are broken deterministically, so that all
 /// members pick the same one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Other {
+struct Candidate {
     last: Option<Position>,
     has_files: bool,
     id: Reverse<MemberId>,
@@ -34,74 +34,76 @@ pub struct FastFailover {
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
     /// Allows one failover attempt at a time. Concurrent callers return immediately.
-    turn: Semaphore,
+    running: Semaphore,
 }
 
 impl FastFailover {
     /// Creates the failover logic for the member `me`.
     pub fn new(me: MemberId, group: Arc<dyn Consensus>, links: Arc<dyn Links>) -> FastFailover {
-        FastFailover { me, group, links, turn: Semaphore::new(1) }
+        FastFailover { me, group, links, running: Semaphore::new(1) }
     }
 
     /// Asks the most up-to-date voter to take over, if `leader` is the current leader and its process has exited.
     pub async fn replace(&self, leader: MemberId) {
-        let Ok(_turn) = self.turn.try_acquire() else { return };
+        let Ok(_running) = self.running.try_acquire() else { return };
         let status = self.group.status();
-        let Some(about) = status.membership.members.get(&leader) else { return };
-        if status.leader != Some(leader) || leader == self.me || !self.links.link(leader, about).is_gone().await {
+        let Some(member) = status.membership.members.get(&leader) else { return };
+        if status.leader != Some(leader) || leader == self.me || !self.links.link(leader, member).is_gone().await {
             return;
         }
         let from = Vote { term: status.term, candidate: leader, committed: true };
-        let newest = self.others(&status.membership, from).await.into_iter().max();
+        let newest = self.candidates(&status.membership, from).await.into_iter().max();
         // A witness has no files and should not lead. If it has the newest log, leave the choice to the election
         // timeout.
-        let Some(Other { id: Reverse(heir), has_files: true, .. }) = newest else { return };
-        tracing::info!("leader {leader} has exited; member {heir} takes over");
-        let request = TransferLeader { from, to: heir, last: None };
-        let asked = match status.membership.members.get(&heir) {
-            Some(about) if heir != self.me => self.links.link(heir, about).transfer_leader(request).await,
+        let Some(Candidate { id: Reverse(successor), has_files: true, .. }) = newest else { return };
+        tracing::info!("leader {leader} has exited; member {successor} takes over");
+        let request = TransferLeader { from, to: successor, last: None };
+        let sent = match status.membership.members.get(&successor) {
+            Some(member) if successor != self.me => self.links.link(successor, member).transfer_leader(request).await,
             _ => self.group.on_transfer_leader(request).await,
         };
-        if let Err(error) = asked {
-            tracing::debug!("member {heir} cannot take over as leader: {error}");
+        if let Err(error) = sent {
+            tracing::debug!("member {successor} cannot take over as leader: {error}");
         }
     }
 
     /// Transfers leadership before this member exits. Returns `true` if it is not the leader, or if another member
     /// leads within `at_most`.
-    pub async fn hand_on(&self, at_most: Duration) -> bool {
+    pub async fn hand_over(&self, at_most: Duration) -> bool {
         let status = self.group.status();
         if status.role != Role::Leader {
             return true;
         }
         let from = Vote { term: status.term, candidate: self.me, committed: true };
-        let others = self.others(&status.membership, from).await.into_iter();
+        let candidates = self.candidates(&status.membership, from).await.into_iter();
         // The transfer first sends the successor any entries that it lacks.
-        let Some(Other { id: Reverse(heir), .. }) = others.filter(|other| other.has_files).max() else { return false };
-        self.group.transfer(heir).await.is_ok() && self.group.other_leader(Some(self.me), at_most).await.is_some()
+        let Some(Candidate { id: Reverse(successor), .. }) = candidates.filter(|other| other.has_files).max() else {
+            return false;
+        };
+        self.group.transfer(successor).await.is_ok() && self.group.other_leader(Some(self.me), at_most).await.is_some()
     }
 
     /// Polls the voters other than the leader in `from` with a PreVote. Returns none if an election is already under
     /// way.
-    async fn others(&self, membership: &Membership, from: Vote) -> Vec<Other> {
+    async fn candidates(&self, membership: &Membership, from: Vote) -> Vec<Candidate> {
         let vote = Vote { term: from.term + 1, candidate: self.me, committed: false };
-        let question = VoteRequest { vote, last: None, pre: true, transfer: false };
+        let pre_vote = VoteRequest { vote, last: None, pre: true, transfer: false };
         let voters = membership
             .members
             .iter()
             .filter(|(id, _)| **id != from.candidate && membership.voters.iter().any(|voters| voters.contains(id)));
-        let asked = voters.map(|(id, about)| async move {
-            let answer = match *id == self.me {
-                true => self.group.on_vote(question),
-                false => self.links.link(*id, about).vote(question),
+        let sent = voters.map(|(id, member)| async move {
+            let reply = match *id == self.me {
+                true => self.group.on_vote(pre_vote),
+                false => self.links.link(*id, member).vote(pre_vote),
             };
-            let answer = tokio::time::timeout(ASK, answer).await.ok()?.ok()?;
-            Some((answer.vote.term, Other { last: answer.last, has_files: !about.witness, id: Reverse(*id) }))
+            let reply = tokio::time::timeout(POLL_TIMEOUT, reply).await.ok()?.ok()?;
+            Some((reply.vote.term, Candidate { last: reply.last, has_files: !member.witness, id: Reverse(*id) }))
         });
-        let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        match answers.iter().any(|(term, _)| *term > from.term) {
+        let replies: Vec<_> = join_all(sent).await.into_iter().flatten().collect();
+        match replies.iter().any(|(term, _)| *term > from.term) {
             true => Vec::new(),
-            false => answers.into_iter().map(|(_, other)| other).collect(),
+            false => replies.into_iter().map(|(_, other)| other).collect(),
         }
     }
 }

@@ -43,7 +43,7 @@ pub use log::group_log::{GroupLog, GroupState};
 pub use log::unapplied::UnappliedEntries;
 pub use messages::{Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest};
 pub use pause::{LEASE as PAUSE_LEASE, Pause};
-pub use proposal::batch::{Batch, Session};
+pub use proposal::batch::{Batch, DedupResult, Session};
 pub use quiescence::{ProcessId, QuiesceOffer, Quiescence, QuiescenceConfig, Timers};
 pub use state::listener::{Change, Listener, NoopListener};
 pub use state::replica::{AppliedState, Metastores, Replica, ReplicaConfig};

@@ -19,11 +19,11 @@ use super::zone::RaftZone;
 use crate::replica::State;
 
 /// How often the pause marker is renewed.
-const RENEWAL: Duration = Duration::from_secs(2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a pause marker may stay unchanged before it counts as abandoned.
 pub const LEASE: Duration = Duration::from_secs(15);
 /// The longest time that a zone may stay paused.
-const MOST: Duration = Duration::from_secs(240);
+const MAX_DURATION: Duration = Duration::from_secs(240);
 
 /// A pause owned by this node. Dropping it resumes the zone.
 pub struct Pause {
@@ -39,7 +39,7 @@ struct Shared {
 }
 
 struct Renewing {
-    beat: u64,
+    renewals: u64,
     stop: bool,
     lost: Option<Error>,
 }
@@ -54,7 +54,7 @@ impl Pause {
         let shared = Arc::new(Shared {
             zone: zone.clone(),
             token,
-            state: Mutex::new(Renewing { beat: 0, stop: false, lost: None }),
+            state: Mutex::new(Renewing { renewals: 0, stop: false, lost: None }),
             changed: Condvar::new(),
         });
         let first = Command::Pause { expect: None, mark: Some(shared.mark(0)) };
@@ -74,9 +74,9 @@ impl Pause {
     /// Ends the pause by replacing a directory with a zone. `command` builds the [`Command::MountFilled`] from the
     /// current pause marker.
     pub fn end_with(mut self, command: impl FnOnce(Vec<u8>) -> Command) -> Result<()> {
-        let beat = self.stop();
+        let renewals = self.stop();
         self.check()?;
-        self.shared.zone.propose(&command(self.shared.mark(beat))).map(drop)
+        self.shared.zone.propose(&command(self.shared.mark(renewals))).map(drop)
     }
 
     /// Stops the renewal thread and returns the number of renewals.
@@ -86,14 +86,14 @@ impl Pause {
         if let Some(renewing) = self.renewing.take() {
             let _ = renewing.join();
         }
-        self.shared.state.lock().beat
+        self.shared.state.lock().renewals
     }
 }
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        let beat = self.stop();
-        let end = Command::Pause { expect: Some(self.shared.mark(beat)), mark: None };
+        let renewals = self.stop();
+        let end = Command::Pause { expect: Some(self.shared.mark(renewals)), mark: None };
         match self.shared.zone.propose(&end) {
             // A conflict means that the pause has already ended, usually through `end_with`.
             Ok(_) | Err(Error::Conflict) => {}
@@ -103,26 +103,26 @@ impl Drop for Pause {
 }
 
 impl Shared {
-    fn mark(&self, beat: u64) -> Vec<u8> {
-        [self.token.as_slice(), &beat.to_be_bytes()].concat()
+    fn mark(&self, renewals: u64) -> Vec<u8> {
+        [self.token.as_slice(), &renewals.to_be_bytes()].concat()
     }
 
     fn renew(&self) {
-        let end = Instant::now() + MOST;
+        let end = Instant::now() + MAX_DURATION;
         let mut state = self.state.lock();
         while !state.stop && state.lost.is_none() {
-            if !self.changed.wait_for(&mut state, RENEWAL).timed_out() {
+            if !self.changed.wait_for(&mut state, RENEW_INTERVAL).timed_out() {
                 continue;
             }
             if Instant::now() >= end {
                 state.lost = Some(Error::Unavailable("sharing takes too long: share smaller directories".into()));
                 return;
             }
-            let beat = state.beat;
-            let renewal = Command::Pause { expect: Some(self.mark(beat)), mark: Some(self.mark(beat + 1)) };
+            let renewals = state.renewals;
+            let renewal = Command::Pause { expect: Some(self.mark(renewals)), mark: Some(self.mark(renewals + 1)) };
             let proposed = parking_lot::MutexGuard::unlocked(&mut state, || self.zone.propose(&renewal));
             match proposed {
-                Ok(_) => state.beat = beat + 1,
+                Ok(_) => state.renewals = renewals + 1,
                 Err(error) => state.lost = Some(error),
             }
         }
@@ -130,19 +130,19 @@ impl Shared {
 }
 
 /// Whether any inode in `wanted` is inside a directory that has been replaced by a zone.
-pub(super) fn below_detached(state: &State, wanted: &[Ino]) -> Result<bool> {
+pub(super) fn is_detached(state: &State, wanted: &[Ino]) -> Result<bool> {
     let mut found = false;
     state.read(&mut |state| {
-        let mut ahead = detached(state)?;
-        let mut seen: HashSet<Ino> = ahead.iter().copied().collect();
+        let mut to_visit = detached(state)?;
+        let mut seen: HashSet<Ino> = to_visit.iter().copied().collect();
         found = wanted.iter().any(|ino| seen.contains(ino));
-        while let Some(dir) = ahead.pop().filter(|_| !found) {
+        while let Some(dir) = to_visit.pop().filter(|_| !found) {
             let (start, end) = keys::prefix(dir.0);
             state.try_scan(Table::Dentry, &start, &end, &mut |_, value| {
                 let dentry = Dentry::decode(&Bytes::copy_from_slice(value))?;
                 found |= wanted.contains(&dentry.ino);
                 if dentry.kind == FileKind::Directory && seen.insert(dentry.ino) {
-                    ahead.push(dentry.ino);
+                    to_visit.push(dentry.ino);
                 }
                 Ok(ControlFlow::Continue(()))
             })?;

@@ -17,7 +17,7 @@ use super::log::entry::{MemberId, Membership, Position, Vote};
 /// Extra delay per follower, in order of id, before it considers the leader lost. Avoids split votes.
 const STAGGER: Duration = Duration::from_millis(150);
 /// How long a leader may take to agree on quiescence with its followers.
-const AGREEING: Duration = Duration::from_secs(5);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When a group becomes quiescent, and when it wakes.
 #[derive(Clone, Debug)]
@@ -101,8 +101,8 @@ pub struct Quiescence {
     config: QuiescenceConfig,
     timers: Box<dyn Timers>,
     /// Whether the phase is not `Awake`. Checked on every message without taking the lock.
-    resting: AtomicBool,
-    born: Instant,
+    quiescent: AtomicBool,
+    created: Instant,
     /// When the leader was last heard, in milliseconds since `created`.
     heard_ms: AtomicU64,
     state: Mutex<State>,
@@ -116,8 +116,8 @@ impl Quiescence {
         Quiescence {
             config,
             timers,
-            resting: AtomicBool::new(false),
-            born: now,
+            quiescent: AtomicBool::new(false),
+            created: now,
             heard_ms: AtomicU64::new(0),
             state,
             awake: watch::Sender::new(true),
@@ -125,15 +125,15 @@ impl Quiescence {
     }
 
     fn enter(&self, state: &mut State, phase: Phase) {
-        let resting = !matches!(phase, Phase::Awake);
+        let quiescent = !matches!(phase, Phase::Awake);
         state.phase = phase;
-        self.resting.store(resting, Ordering::Release);
-        self.awake.send_if_modified(|awake| std::mem::replace(awake, !resting) == resting);
+        self.quiescent.store(quiescent, Ordering::Release);
+        self.awake.send_if_modified(|awake| std::mem::replace(awake, !quiescent) == quiescent);
     }
 
     /// Whether the group's timers are stopped.
-    pub fn is_resting(&self) -> bool {
-        self.resting.load(Ordering::Acquire)
+    pub fn is_quiescent(&self) -> bool {
+        self.quiescent.load(Ordering::Acquire)
     }
 
     /// Resolves once the group is awake.
@@ -144,18 +144,18 @@ impl Quiescence {
     }
 
     /// Records activity that involves other members, and wakes the group.
-    pub fn stir(&self, now: Instant) {
+    pub fn note_activity(&self, now: Instant) {
         let mut state = self.state.lock();
         state.active = now;
         self.wake(&mut state);
     }
 
     /// Records a Raft message from the leader, and wakes this member if it is quiescent.
-    pub fn hear(&self, now: Instant) {
-        let since = now.saturating_duration_since(self.born).as_millis();
+    pub fn note_leader_contact(&self, now: Instant) {
+        let since = now.saturating_duration_since(self.created).as_millis();
         self.heard_ms.store(u64::try_from(since).unwrap_or(u64::MAX), Ordering::Relaxed);
-        if self.is_resting() {
-            self.stir(now);
+        if self.is_quiescent() {
+            self.note_activity(now);
         }
     }
 
@@ -225,7 +225,7 @@ impl Quiescence {
 
     /// Handles a coalesced heartbeat from a process that claims to be the quiescent leader of `term`. Returns whether
     /// this member is quiescent and follows that leader.
-    pub fn heard(&self, from: ProcessId, term: u64, now: Instant) -> bool {
+    pub fn note_heartbeat(&self, from: ProcessId, term: u64, now: Instant) -> bool {
         match &mut self.state.lock().phase {
             Phase::Following { vote, process, heard, .. } if *process == from && vote.term == term => {
                 *heard = now;
@@ -236,7 +236,7 @@ impl Quiescence {
     }
 
     /// On a quiescent leader: its vote, and the followers that need coalesced heartbeats.
-    pub fn vouches(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
+    pub fn heartbeat_targets(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
         match &self.state.lock().phase {
             Phase::Leading { vote, followers, .. } => {
                 Some((*vote, followers.iter().map(|follower| (follower.id, follower.process)).collect()))
@@ -264,12 +264,12 @@ impl Quiescence {
 
     /// On a member that is not the leader: the time since the leader was last heard.
     pub fn leader_silent(&self, now: Instant) -> Duration {
-        let heard = self.born + Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
-        let pulse = match &self.state.lock().phase {
+        let heard = self.created + Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
+        let heartbeat = match &self.state.lock().phase {
             Phase::Following { heard, .. } => *heard,
             _ => heard,
         };
-        now.saturating_duration_since(heard.max(pulse))
+        now.saturating_duration_since(heard.max(heartbeat))
     }
 
     /// Whether this member has evidence of a live leader other than Raft heartbeats.
@@ -283,13 +283,13 @@ impl Quiescence {
 
     /// Wakes a follower that has lost its leader, or a leader that has lost its quorum. Must be called frequently.
     pub fn check(&self, now: Instant) {
-        if !self.is_resting() {
+        if !self.is_quiescent() {
             return;
         }
         let mut state = self.state.lock();
         let lost = match &state.phase {
             Phase::Awake => false,
-            Phase::Agreeing { since } => now.saturating_duration_since(*since) > AGREEING,
+            Phase::Agreeing { since } => now.saturating_duration_since(*since) > AGREEMENT_TIMEOUT,
             Phase::Leading { me, membership, followers, .. } => {
                 majority_silent(*me, membership, followers, now).is_none_or(|silent| silent > self.config.lost)
             }
@@ -334,15 +334,15 @@ mod tests {
     use super::*;
 
     #[derive(Default, Clone)]
-    struct Noted(Arc<Mutex<Vec<&'static str>>>);
+    struct RecordedTimers(Arc<Mutex<Vec<&'static str>>>);
 
-    impl Noted {
+    impl RecordedTimers {
         fn take(&self) -> Vec<&'static str> {
             std::mem::take(&mut self.0.lock())
         }
     }
 
-    impl Timers for Noted {
+    impl Timers for RecordedTimers {
         fn stop(&self) {
             self.0.lock().push("stop");
         }
@@ -365,77 +365,77 @@ mod tests {
         Membership { voters: vec![BTreeSet::from([1, 2, 3].map(MemberId))], ..Membership::default() }
     }
 
-    fn rest() -> (Quiescence, Noted, Instant) {
-        let (timers, now) = (Noted::default(), Instant::now());
+    fn quiescence() -> (Quiescence, RecordedTimers, Instant) {
+        let (timers, now) = (RecordedTimers::default(), Instant::now());
         (Quiescence::new(QuiescenceConfig::default(), Box::new(timers.clone()), now), timers, now)
     }
 
     const S: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_leader_rests_with_a_majority_and_wakes_at_a_change_or_without_one() {
-        let (rest, timers, t) = rest();
-        assert!(!rest.agree(t + 2 * S), "too early");
-        rest.stir(t + 2 * S);
-        assert!(!rest.agree(t + 4 * S) && rest.agree(t + 5 * S));
-        assert!(!rest.agreed((MemberId(1), VOTE), three(), Some(Vec::new()), t + 5 * S), "no quorum");
+    fn leader_quiesces_with_a_quorum_and_wakes_on_activity_or_quorum_loss() {
+        let (quiescence, timers, t) = quiescence();
+        assert!(!quiescence.agree(t + 2 * S), "too early");
+        quiescence.note_activity(t + 2 * S);
+        assert!(!quiescence.agree(t + 4 * S) && quiescence.agree(t + 5 * S));
+        assert!(!quiescence.agreed((MemberId(1), VOTE), three(), Some(Vec::new()), t + 5 * S), "no quorum");
         assert_eq!(timers.take(), ["stop", "lead"]);
-        assert!(!rest.agree(t + 7 * S), "no immediate retry");
-        assert!(rest.agree(t + 8 * S));
-        assert!(!rest.agreed((MemberId(1), VOTE), three(), None, t + 8 * S), "one refused");
-        assert!(rest.agree(t + 11 * S));
-        rest.stir(t + 11 * S);
+        assert!(!quiescence.agree(t + 7 * S), "no immediate retry");
+        assert!(quiescence.agree(t + 8 * S));
+        assert!(!quiescence.agreed((MemberId(1), VOTE), three(), None, t + 8 * S), "one refused");
+        assert!(quiescence.agree(t + 11 * S));
+        quiescence.note_activity(t + 11 * S);
         let two = Some(vec![(MemberId(2), OTHER)]);
-        assert!(!rest.agreed((MemberId(1), VOTE), three(), two.clone(), t + 11 * S), "activity in the meantime");
-        assert!(rest.agree(t + 14 * S));
-        assert!(rest.agreed((MemberId(1), VOTE), three(), two.clone(), t + 14 * S));
-        assert!(rest.is_resting() && rest.knows_leader(t + 14 * S));
-        assert_eq!(rest.vouches(), Some((VOTE, vec![(MemberId(2), OTHER)])));
+        assert!(!quiescence.agreed((MemberId(1), VOTE), three(), two.clone(), t + 11 * S), "activity in the meantime");
+        assert!(quiescence.agree(t + 14 * S));
+        assert!(quiescence.agreed((MemberId(1), VOTE), three(), two.clone(), t + 14 * S));
+        assert!(quiescence.is_quiescent() && quiescence.knows_leader(t + 14 * S));
+        assert_eq!(quiescence.heartbeat_targets(), Some((VOTE, vec![(MemberId(2), OTHER)])));
         timers.take();
-        rest.acked(MemberId(2), VOTE, t + 15 * S);
-        rest.acked(MemberId(2), Vote { term: 3, ..VOTE }, t + 20 * S);
-        rest.check(t + 16 * S);
-        assert_eq!((rest.is_resting(), rest.majority_silent(t + 16 * S)), (true, Some(S)));
-        rest.check(t + 17 * S);
-        assert_eq!((rest.is_resting(), timers.take()), (false, vec!["lead"]));
-        assert!(rest.agree(t + 20 * S) && rest.agreed((MemberId(1), VOTE), three(), two, t + 20 * S));
-        rest.stir(t + 20 * S);
-        assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stop", "lead"]));
+        quiescence.acked(MemberId(2), VOTE, t + 15 * S);
+        quiescence.acked(MemberId(2), Vote { term: 3, ..VOTE }, t + 20 * S);
+        quiescence.check(t + 16 * S);
+        assert_eq!((quiescence.is_quiescent(), quiescence.majority_silent(t + 16 * S)), (true, Some(S)));
+        quiescence.check(t + 17 * S);
+        assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["lead"]));
+        assert!(quiescence.agree(t + 20 * S) && quiescence.agreed((MemberId(1), VOTE), three(), two, t + 20 * S));
+        quiescence.note_activity(t + 20 * S);
+        assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["stop", "lead"]));
         // An agreement that takes too long is abandoned.
-        assert!(rest.agree(t + 30 * S));
-        rest.check(t + 36 * S);
-        assert!(!rest.is_resting());
+        assert!(quiescence.agree(t + 30 * S));
+        quiescence.check(t + 36 * S);
+        assert!(!quiescence.is_quiescent());
     }
 
     #[test]
-    fn a_follower_rests_while_it_hears_that_very_leader_and_stands_when_it_does_not() {
-        let (rest, timers, t) = rest();
+    fn follower_stays_quiescent_until_its_leaders_heartbeats_stop() {
+        let (quiescence, timers, t) = quiescence();
         let offer = QuiesceOffer { vote: VOTE, last: Position { term: 4, index: 7 }, process: PROCESS };
-        assert!(rest.follow(&offer, 0, t) && rest.is_resting());
+        assert!(quiescence.follow(&offer, 0, t) && quiescence.is_quiescent());
         assert_eq!(timers.take(), ["stop"]);
-        assert!(!rest.heard(OTHER, 4, t + S) && !rest.heard(PROCESS, 5, t + S));
-        assert!(rest.heard(PROCESS, 4, t + S) && rest.knows_leader(t + S));
-        assert_eq!(rest.leader_silent(t + 2 * S), S);
-        rest.check(t + 2 * S);
-        assert!(rest.is_resting() && !rest.knows_leader(t + 2 * S));
-        rest.check(t + S * 9 / 4 + STAGGER);
-        assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stand"]));
+        assert!(!quiescence.note_heartbeat(OTHER, 4, t + S) && !quiescence.note_heartbeat(PROCESS, 5, t + S));
+        assert!(quiescence.note_heartbeat(PROCESS, 4, t + S) && quiescence.knows_leader(t + S));
+        assert_eq!(quiescence.leader_silent(t + 2 * S), S);
+        quiescence.check(t + 2 * S);
+        assert!(quiescence.is_quiescent() && !quiescence.knows_leader(t + 2 * S));
+        quiescence.check(t + S * 9 / 4 + STAGGER);
+        assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["stand"]));
         // A follower of higher rank gives the first one time to be elected.
-        assert!(rest.follow(&offer, 1, t + 3 * S));
-        rest.check(t + 3 * S + QuiescenceConfig::default().lost + STAGGER);
-        assert!(rest.is_resting());
-        rest.hear(t + 5 * S);
-        assert_eq!((rest.is_resting(), timers.take()), (false, vec!["stop", "listen"]));
-        assert!(!rest.heard(PROCESS, 4, t + 5 * S), "an awake follower rejects the coalesced heartbeat");
+        assert!(quiescence.follow(&offer, 1, t + 3 * S));
+        quiescence.check(t + 3 * S + QuiescenceConfig::default().lost + STAGGER);
+        assert!(quiescence.is_quiescent());
+        quiescence.note_leader_contact(t + 5 * S);
+        assert_eq!((quiescence.is_quiescent(), timers.take()), (false, vec!["stop", "listen"]));
+        assert!(!quiescence.note_heartbeat(PROCESS, 4, t + 5 * S), "an awake follower rejects the coalesced heartbeat");
     }
 
     #[test]
-    fn a_leader_alone_is_its_own_majority() {
-        let (rest, _, t) = rest();
+    fn sole_voter_is_its_own_quorum() {
+        let (quiescence, _, t) = quiescence();
         let alone = Membership { voters: vec![BTreeSet::from([MemberId(1)])], ..Membership::default() };
-        assert!(rest.agree(t + 3 * S));
-        assert!(rest.agreed((MemberId(1), VOTE), alone, Some(Vec::new()), t + 3 * S));
-        rest.check(t + 3600 * S);
-        assert!(rest.is_resting());
+        assert!(quiescence.agree(t + 3 * S));
+        assert!(quiescence.agreed((MemberId(1), VOTE), alone, Some(Vec::new()), t + 3 * S));
+        quiescence.check(t + 3600 * S);
+        assert!(quiescence.is_quiescent());
     }
 }

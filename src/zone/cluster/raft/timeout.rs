@@ -11,9 +11,9 @@ pub struct QuorumTimeout(AtomicU64);
 impl QuorumTimeout {
     /// Creates a timeout of `wait`, rounded down to milliseconds.
     pub fn new(wait: Duration) -> QuorumTimeout {
-        let patience = QuorumTimeout(AtomicU64::new(0));
-        patience.set(wait);
-        patience
+        let timeout = QuorumTimeout(AtomicU64::new(0));
+        timeout.set(wait);
+        timeout
     }
 
     /// Returns the timeout.

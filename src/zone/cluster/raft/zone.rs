@@ -27,23 +27,23 @@ use super::copies::{Copies, Span};
 use super::delegation::{AccessSet, Delegate};
 use super::failover::FastFailover;
 use super::messages::{Links, Refusal};
-use super::pause::below_detached;
+use super::pause::is_detached;
 use super::proposal::proposer::Proposer;
-use super::proposal::queue::{ProposalQueue, unclear};
+use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::read::lease::ReadCheck;
 use super::read::outage::Outage;
 use super::state::replica::Replica;
 use super::timeout::QuorumTimeout;
-use super::write_behind::{DELAY, PARTING, WriteBehindBuffer};
+use super::write_behind::{DELAY, SHUTDOWN_TIMEOUT, WriteBehindBuffer};
 
 /// How many inode numbers a member reserves at a time.
 pub(super) const INO_BLOCK: u64 = 4096;
 /// How often the flush thread runs: it retries a failed flush and checks whether the zone is idle.
-const DRAIN_PAUSE: Duration = Duration::from_millis(500);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the flush thread wakes when the zone is unchanged and fully flushed.
-const CALM: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a reader with a lease waits for an appended entry to be applied before it falls back to ReadIndex.
-const SOON: Duration = Duration::from_micros(500);
+const APPLY_WAIT: Duration = Duration::from_micros(500);
 
 /// Settings of a replicated zone.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ pub struct RaftParts {
 /// A replicated zone.
 pub struct RaftZone {
     shared: Arc<Shared>,
-    desk: Arc<ProposalQueue>,
+    proposals: Arc<ProposalQueue>,
     delegate: Arc<Delegate>,
     behind: WriteBehindBuffer,
     clock: Arc<dyn Clock>,
@@ -104,7 +104,7 @@ pub struct RaftZone {
     inos: Arc<Mutex<Range<u64>>>,
     config: RaftZoneConfig,
     locks: OnceLock<Arc<dyn LockSessions>>,
-    drain: Mutex<Option<JoinHandle<()>>>,
+    flush_thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Shared {
@@ -127,20 +127,20 @@ impl RaftZone {
             stop: Mutex::new(false),
             changed: Condvar::new(),
         });
-        let desk =
+        let proposals =
             Arc::new(ProposalQueue::new(shared.replica.clone(), proposer, content, copies, config.patience.clone()));
         let inos = Arc::new(Mutex::new(0..0));
         let (replica, allowed) = (shared.replica.clone(), config.may_be_alone.clone());
-        let delegate = Arc::new(Delegate::start(desk.clone(), replica, allowed, folder, inos.clone())?);
+        let delegate = Arc::new(Delegate::start(proposals.clone(), replica, allowed, folder, inos.clone())?);
         let behind = WriteBehindBuffer::start(delegate.clone(), DELAY)?;
         let thread = {
             let (shared, idle) = (shared.clone(), config.checkpoint_idle);
-            std::thread::Builder::new().name("nexus-drain".into()).spawn(move || shared.run_drain(idle))
+            std::thread::Builder::new().name("nexus-drain".into()).spawn(move || shared.run_flush(idle))
         };
         let thread = thread.map_err(|error| Error::from_io("start a zone's flush thread", &error))?;
         Ok(RaftZone {
             shared,
-            desk,
+            proposals,
             delegate,
             behind,
             clock,
@@ -149,12 +149,12 @@ impl RaftZone {
             inos,
             config,
             locks: OnceLock::new(),
-            drain: Mutex::new(Some(thread)),
+            flush_thread: Mutex::new(Some(thread)),
         })
     }
 
     /// Sets the lock sessions that own this zone's file locks. Only the first call has an effect.
-    pub fn hold_locks_by(&self, sessions: Arc<dyn LockSessions>) {
+    pub fn set_lock_sessions(&self, sessions: Arc<dyn LockSessions>) {
         let _ = self.locks.set(sessions);
     }
 
@@ -164,8 +164,8 @@ impl RaftZone {
     }
 
     /// The zone's fast failover logic.
-    pub fn succession(&self) -> &FastFailover {
-        self.desk.proposer().succession()
+    pub fn failover(&self) -> &FastFailover {
+        self.proposals.proposer().failover()
     }
 
     /// The zone's state machine on this node.
@@ -191,9 +191,9 @@ impl RaftZone {
     /// Prepares for shutdown: briefly tries to commit buffered changes, then rejects new ones and fails those still
     /// waiting.
     pub fn stop_waiting(&self) {
-        self.behind.hurry(PARTING);
-        self.delegate.stop(PARTING);
-        self.desk.close();
+        self.behind.flush_within(SHUTDOWN_TIMEOUT);
+        self.delegate.stop(SHUTDOWN_TIMEOUT);
+        self.proposals.close();
         self.replica().pending.fail_all(&Error::Unavailable("this node is shutting down".into()));
     }
 
@@ -202,18 +202,18 @@ impl RaftZone {
         if self.shared.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        self.behind.hurry(PARTING);
-        self.delegate.stop(PARTING);
-        self.desk.close();
-        self.desk.proposer().stop();
+        self.behind.flush_within(SHUTDOWN_TIMEOUT);
+        self.delegate.stop(SHUTDOWN_TIMEOUT);
+        self.proposals.close();
+        self.proposals.proposer().stop();
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.behind.stop();
         self.replica().room.close();
-        self.desk.proposer().runtime().block_on(self.shared.group.shut_down());
+        self.proposals.proposer().runtime().block_on(self.shared.group.shut_down());
         self.replica().close();
         *self.shared.stop.lock() = true;
         self.shared.changed.notify_all();
-        if let Some(thread) = self.drain.lock().take()
+        if let Some(thread) = self.flush_thread.lock().take()
             && thread.join().is_err()
         {
             tracing::error!("a zone's flush thread has panicked");
@@ -225,14 +225,14 @@ impl RaftZone {
 
 impl Drop for RaftZone {
     fn drop(&mut self) {
-        self.desk.close();
-        self.desk.proposer().stop();
+        self.proposals.close();
+        self.proposals.proposer().stop();
         self.replica().pending.fail_all(&Error::Unavailable("the zone is closed".into()));
         self.replica().room.close();
         self.replica().close();
         *self.shared.stop.lock() = true;
         self.shared.changed.notify_all();
-        if let Some(thread) = self.drain.lock().take() {
+        if let Some(thread) = self.flush_thread.lock().take() {
             let _ = thread.join();
         }
     }
@@ -241,14 +241,14 @@ impl Drop for RaftZone {
 impl RaftZone {
     /// Waits until this node has applied every entry that was committed before the call and may affect `interest`.
     fn await_entries(&self, interest: Interest<'_>) -> Result<()> {
-        match self.desk.proposer().vantage().standing(interest) {
+        match self.proposals.proposer().lease().check(interest) {
             ReadCheck::Current => return Ok(()),
-            ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, SOON) => return Ok(()),
+            ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, APPLY_WAIT) => return Ok(()),
             // The ReadIndex round also delivers the commit index, which would otherwise wait for the next entry.
             ReadCheck::WaitFor(_) | ReadCheck::NeedsReadIndex => {}
         }
         let until = Instant::now() + self.config.read_patience;
-        let index = self.desk.proposer().read_index(until)?;
+        let index = self.proposals.proposer().read_index(until)?;
         let left = until.saturating_duration_since(Instant::now());
         if index == 0 || self.replica().wait_applied(index - 1, left) { Ok(()) } else { Err(is_behind()) }
     }
@@ -264,16 +264,16 @@ fn is_behind() -> Error {
 }
 
 impl Shared {
-    fn run_drain(&self, idle: Duration) {
+    fn run_flush(&self, idle: Duration) {
         let mut seen = (self.replica.applied(), Instant::now());
         loop {
             {
-                if self.replica.is_drained() {
-                    self.replica.wait_change(self.replica.applied(), CALM);
+                if self.replica.is_flushed() {
+                    self.replica.wait_change(self.replica.applied(), IDLE_INTERVAL);
                 }
                 let mut stop = self.stop.lock();
                 if !*stop {
-                    self.changed.wait_for(&mut stop, DRAIN_PAUSE);
+                    self.changed.wait_for(&mut stop, FLUSH_INTERVAL);
                 }
                 if *stop {
                     return;
@@ -283,9 +283,9 @@ impl Shared {
             if applied != seen.0 {
                 seen = (applied, Instant::now());
             }
-            let is_idle = seen.1.elapsed() >= idle && self.replica.drained() != self.replica.mark();
-            let drained = if is_idle { self.replica.checkpoint() } else { self.replica.drain() };
-            if let Err(error) = drained {
+            let is_idle = seen.1.elapsed() >= idle && self.replica.flushed_state() != self.replica.applied_state();
+            let flushed = if is_idle { self.replica.checkpoint() } else { self.replica.flush() };
+            if let Err(error) = flushed {
                 tracing::warn!("cannot flush a zone's changes to its metastore; they stay in memory: {error}");
             }
         }
@@ -300,7 +300,7 @@ impl Zone for RaftZone {
             _ => None,
         };
         let mut outcome = match together {
-            Some(answer) => answer?,
+            Some(result) => result?,
             None => {
                 if !command.is_upkeep() {
                     command.inodes().into_iter().for_each(|ino| drop(self.behind.settle(ino)));
@@ -364,7 +364,7 @@ impl Zone for RaftZone {
             let id = u128::from_be_bytes(self.info().id);
             tracing::warn!("zone {id:032x}: {error}; reads use the local replica until the leader responds");
             let outage = self.outage.clone();
-            self.desk.proposer().when_current(move || outage.end());
+            self.proposals.proposer().when_current(move || outage.end());
         }
         Ok(true)
     }
@@ -378,10 +378,10 @@ impl Zone for RaftZone {
     }
 
     fn await_resumption(&self, ino: Ino) -> Result<()> {
-        self.desk.await_resumption()?;
+        self.proposals.await_resumption()?;
         // Check in this order: an inode that has moved to the new zone is soon unlinked here.
         let has_gone =
-            below_detached(&self.replica().state(), &[ino])? || self.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
+            is_detached(&self.replica().state(), &[ino])? || self.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
         if has_gone { Err(Error::Stale) } else { Ok(()) }
     }
 
@@ -392,7 +392,7 @@ impl Zone for RaftZone {
         self.delegate.await_restored(Instant::now() + self.config.read_patience)?;
         self.await_entries(interest)?;
         // Another member may hold acknowledged but uncommitted changes under a delegation.
-        self.desk.recall(&AccessSet::read(interest))
+        self.proposals.recall(&AccessSet::read(interest))
     }
 
     fn is_replicated(&self) -> bool {
@@ -400,7 +400,7 @@ impl Zone for RaftZone {
     }
 
     fn is_entitled(&self, blob: BlobId, offset: u64, len: u64) -> bool {
-        self.desk.copies().is_disclosed(&Span { blob, offset, len })
+        self.proposals.copies().is_disclosed(&Span { blob, offset, len })
     }
 
     fn locks(&self) -> Option<&dyn LockSessions> {
@@ -414,9 +414,9 @@ impl Zone for RaftZone {
     fn allocate_ino(&self) -> Result<Ino> {
         let mut inos = self.inos.lock();
         if inos.is_empty() {
-            let first = self.desk.propose(&Command::ReserveInos { count: INO_BLOCK })?.count;
+            let first = self.proposals.propose(&Command::ReserveInos { count: INO_BLOCK })?.count;
             if first == 0 {
-                return Err(unclear("the result was lost"));
+                return Err(outcome_unknown("the result was lost"));
             }
             *inos = first..first + INO_BLOCK;
         }
@@ -447,7 +447,7 @@ impl Zone for RaftZone {
         Ok(ZoneStats {
             last: Lsn(status.last.map_or(0, |index| index + 1).max(applied)),
             durable: Lsn(applied),
-            checkpoint: Lsn(self.replica().drained().applied.map_or(0, |at| at.index + 1)),
+            checkpoint: Lsn(self.replica().flushed_state().applied.map_or(0, |at| at.index + 1)),
             pending_bytes,
             log_bytes: 0,
             metastore_bytes: state.metastore.stats()?.stored_bytes,

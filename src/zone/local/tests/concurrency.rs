@@ -35,7 +35,7 @@ impl Metastore for Gated {
 }
 
 #[test]
-fn reads_and_writes_go_on_during_a_drain() {
+fn reads_and_writes_continue_during_a_flush() {
     let disk = SimDisk::new();
     let metastore = Arc::new(Gated::default());
     let log = open_log(&disk, FileContent::open(&disk)).unwrap();
@@ -45,7 +45,7 @@ fn reads_and_writes_go_on_during_a_drain() {
     }
     metastore.gate.shut();
     std::thread::scope(|scope| {
-        let drain = scope.spawn(|| zone.checkpoint());
+        let flush = scope.spawn(|| zone.checkpoint());
         metastore.gate.await_visitor();
         // The flush is blocked at the gate, and must not block anything else.
         for ino in 50..90 {
@@ -66,7 +66,7 @@ fn reads_and_writes_go_on_during_a_drain() {
         }
         let before = zone.digest().unwrap();
         metastore.gate.open();
-        drain.join().unwrap().unwrap();
+        flush.join().unwrap().unwrap();
         assert_eq!(zone.digest().unwrap(), before, "a flush changed the state");
     });
     let digest = zone.digest().unwrap();
@@ -77,19 +77,19 @@ fn reads_and_writes_go_on_during_a_drain() {
 
 /// A metastore whose commits invalidate older read transactions, as reopening its file would, and then block at a gate.
 #[derive(Default)]
-struct Forgetful {
+struct Invalidating {
     store: MemoryMetastore,
     commits: Arc<AtomicU64>,
     gate: Gate,
 }
 
-struct Forgotten {
+struct InvalidatedRead {
     state: Arc<dyn MetaSnapshot>,
     commit: u64,
     commits: Arc<AtomicU64>,
 }
 
-impl Forgotten {
+impl InvalidatedRead {
     fn is_lost(&self) -> bool {
         self.commits.load(Ordering::SeqCst) != self.commit
     }
@@ -111,7 +111,7 @@ impl Forgotten {
     }
 }
 
-impl MetaRead for Forgotten {
+impl MetaRead for InvalidatedRead {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>> {
         if self.is_lost() { Err(Error::Unavailable("the state was lost".into())) } else { self.state.get(table, key) }
     }
@@ -125,10 +125,10 @@ impl MetaRead for Forgotten {
     }
 }
 
-impl Metastore for Forgetful {
+impl Metastore for Invalidating {
     fn snapshot(&self) -> Result<Arc<dyn MetaSnapshot>> {
         let commit = self.commits.load(Ordering::SeqCst);
-        Ok(Arc::new(Forgotten { state: self.store.snapshot()?, commit, commits: self.commits.clone() }))
+        Ok(Arc::new(InvalidatedRead { state: self.store.snapshot()?, commit, commits: self.commits.clone() }))
     }
 
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
@@ -145,9 +145,9 @@ impl Metastore for Forgetful {
 
 /// The base transaction may become invalid between a flush's commit and the switch to the new base.
 #[test]
-fn reads_go_on_when_a_drain_costs_the_metastore_its_older_states() {
+fn reads_continue_when_a_flush_invalidates_older_transactions() {
     let disk = SimDisk::new();
-    let metastore = Arc::new(Forgetful::default());
+    let metastore = Arc::new(Invalidating::default());
     let log = open_log(&disk, FileContent::open(&disk)).unwrap();
     let config = ZoneConfig { cache_bytes: 0, ..zone_config() };
     let zone = LocalZone::create(parts(log, metastore.clone()), config, &NEW).unwrap();
@@ -173,13 +173,13 @@ fn reads_go_on_when_a_drain_costs_the_metastore_its_older_states() {
     let (before, listed) = (zone.digest().unwrap(), backwards().unwrap());
     metastore.gate.shut();
     std::thread::scope(|scope| {
-        let drain = scope.spawn(|| zone.checkpoint());
+        let flush = scope.spawn(|| zone.checkpoint());
         metastore.gate.await_visitor();
         let digest = zone.digest();
         let found: Vec<_> = (2..40).map(|ino| zone.inode(Ino(ino))).collect();
         let again = backwards();
         metastore.gate.open();
-        drain.join().unwrap().unwrap();
+        flush.join().unwrap().unwrap();
         assert_eq!(digest.unwrap(), before);
         assert_eq!(again.unwrap(), listed);
         for (ino, found) in (2..40).zip(found) {
@@ -191,7 +191,7 @@ fn reads_go_on_when_a_drain_costs_the_metastore_its_older_states() {
 
 /// A stalled metastore blocks writers before memory runs out, and only until it resumes.
 #[test]
-fn writers_wait_for_a_slow_drain() {
+fn writers_stall_behind_a_slow_flush() {
     const LIMIT: u64 = 20_000;
     let disk = SimDisk::new();
     let metastore = Arc::new(Gated::default());
@@ -239,8 +239,8 @@ fn readers_never_see_an_older_state_than_before() {
                 scope.spawn(move || {
                     let mut random = Random(seed);
                     let mut seen = vec![0; FILES as usize];
-                    let mut looks = 0u64;
-                    while !done.load(Ordering::Acquire) || looks < 1000 {
+                    let mut reads = 0u64;
+                    while !done.load(Ordering::Acquire) || reads < 1000 {
                         let file = random.below(FILES);
                         let at_least = acknowledged[file as usize].load(Ordering::Acquire);
                         let mut size = 0;
@@ -259,7 +259,7 @@ fn readers_never_see_an_older_state_than_before() {
                         }
                         assert!(size >= seen[file as usize] && size >= at_least, "file {file} went back to {size}");
                         seen[file as usize] = size;
-                        looks += 1;
+                        reads += 1;
                     }
                 })
             })
@@ -290,17 +290,17 @@ fn lookups_are_exact_under_load() {
             let zone = &zone;
             scope.spawn(move || {
                 let mut random = Random(thread);
-                let mut there = [None; 20];
+                let mut expected = [None; 20];
                 for _ in 0..800 {
                     let which = random.below(20) as usize;
                     let text = format!("{thread} {which}");
                     let found = zone.lookup(Ino::ROOT, Name::new(text.as_bytes()).unwrap()).unwrap();
-                    assert_eq!(found.map(|(_, dentry)| dentry.ino), there[which], "{text}");
-                    match there[which] {
+                    assert_eq!(found.map(|(_, dentry)| dentry.ino), expected[which], "{text}");
+                    match expected[which] {
                         None => {
                             let ino = zone.allocate_ino().unwrap();
                             zone.propose(&create(ino.0, &text)).unwrap();
-                            there[which] = Some(ino);
+                            expected[which] = Some(ino);
                         }
                         Some(_) => {
                             let unlink = Command::Unlink {
@@ -310,7 +310,7 @@ fn lookups_are_exact_under_load() {
                                 now: Timestamp::default(),
                             };
                             zone.propose(&unlink).unwrap();
-                            there[which] = None;
+                            expected[which] = None;
                         }
                     }
                 }
@@ -322,12 +322,12 @@ fn lookups_are_exact_under_load() {
 /// Runs the zone as the daemon does: with real files, background threads and several callers.
 #[test]
 fn survives_a_crash_after_a_busy_time() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let disk = || Arc::new(RealDisk::new());
     let open = |config: &ZoneConfig| {
         let log_config = WalConfig { segment_bytes: 256 << 10, ..WalConfig::default() };
-        let log = Wal::open(disk(), &folder.path().join("log"), Arc::new(NoContent), log_config).unwrap();
-        let path = folder.path().join("meta.redb");
+        let log = Wal::open(disk(), &dir.path().join("log"), Arc::new(NoContent), log_config).unwrap();
+        let path = dir.path().join("meta.redb");
         let metastore = Arc::new(RedbMetastore::open_or_create(disk(), &path, RedbOptions::default()).unwrap());
         let parts = parts(log, metastore);
         match LocalZone::open(parts.clone(), config.clone()) {

@@ -32,7 +32,7 @@ impl History {
 }
 
 #[test]
-fn power_cuts_leave_a_prefix_whose_content_is_there() {
+fn power_cuts_leave_a_prefix_with_intact_content() {
     for seed in 1..=3 {
         println!("seed {seed}");
         let config = ZoneConfig { memtable_bytes: 12_000, ..zone_config() };
@@ -61,7 +61,7 @@ fn power_cuts_leave_a_prefix_whose_content_is_there() {
                 for piece in pieces {
                     assert!(content.verify(&piece).unwrap(), "{what}: content is missing");
                 }
-                assert_content_is_there(&zone, left.open(&PathBuf::from("/content")).unwrap().len().unwrap());
+                assert_content_is_present(&zone, left.open(&PathBuf::from("/content")).unwrap().len().unwrap());
                 zone.propose(&create(1 << 40, "after the cut")).unwrap();
                 zone.sync().unwrap();
                 counted.fetch_add(1, Ordering::Relaxed);
@@ -69,7 +69,7 @@ fn power_cuts_leave_a_prefix_whose_content_is_there() {
         });
         let mut commands = Commands::new(seed);
         for _ in 0..500 {
-            commands.look(&zone);
+            commands.refresh(&zone);
             let command = commands.next(&content);
             propose_noting(&zone, &command, &history);
             if commands.below(12) == 0 {
@@ -129,7 +129,7 @@ fn a_kill_at_any_moment_loses_nothing() {
     let (zone, content) = on_disk(&disk, ZoneConfig { memtable_bytes: 20_000, ..zone_config() }).unwrap();
     let mut commands = Commands::new(5);
     for step in 0..300 {
-        commands.look(&zone);
+        commands.refresh(&zone);
         let _ = zone.propose(&commands.next(&content));
         if step % 7 == 0 {
             let (found, _) = on_disk(&disk.fork(), zone_config()).unwrap();

@@ -111,7 +111,7 @@ impl Commands {
     }
 
     /// Reloads the existing entries, so that most commands have a valid target.
-    fn look(&mut self, zone: &dyn Zone) {
+    fn refresh(&mut self, zone: &dyn Zone) {
         self.entries.clear();
         let entries = &mut self.entries;
         zone.read(&mut |state| {
@@ -229,7 +229,7 @@ impl Commands {
 }
 
 /// Asserts that every extent lies within the content file.
-fn assert_content_is_there(zone: &LocalZone, content_len: u64) {
+fn assert_content_is_present(zone: &LocalZone, content_len: u64) {
     zone.read(&mut |state| {
         state.scan(Table::Extent, &[], &[0xff; 17], &mut |key, value| {
             let (ino, offset) = keys::parse_pair(key).unwrap();
@@ -247,7 +247,7 @@ fn assert_content_is_there(zone: &LocalZone, content_len: u64) {
 }
 
 #[test]
-fn a_zone_is_made_once_and_found_again() {
+fn zone_is_created_once_and_can_be_reopened() {
     let disk = SimDisk::new();
     let (zone, _) = on_disk(&disk, zone_config()).unwrap();
     assert_eq!(zone.info().id, NEW.id);
@@ -272,7 +272,7 @@ fn a_zone_is_made_once_and_found_again() {
 }
 
 #[test]
-fn time_stands_still_where_the_clock_falls_back_a_little_and_follows_where_it_was_set() {
+fn time_ignores_small_backward_steps_and_follows_large_ones() {
     struct Steps(AtomicU64);
     impl nexus_kernel::Clock for Steps {
         fn now(&self) -> Timestamp {
@@ -289,7 +289,7 @@ fn time_stands_still_where_the_clock_falls_back_a_little_and_follows_where_it_wa
 }
 
 #[test]
-fn reading_only_changes_no_file() {
+fn read_only_zone_modifies_no_file() {
     let disk = SimDisk::new();
     let (zone, _) = on_disk(&disk, zone_config()).unwrap();
     for ino in 2..40 {

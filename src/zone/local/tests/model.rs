@@ -56,7 +56,7 @@ fn run(seed: u64, steps: u64, config: ZoneConfig) {
     let mut commands = Commands::new(seed);
     let mut applied = 0;
     for step in 0..steps {
-        commands.look(&zone);
+        commands.refresh(&zone);
         let command = commands.next(&content);
         let (ours, theirs) = (zone.propose(&command), model.propose(&command));
         assert_eq!(ours, theirs, "seed {seed}, step {step}: {command:?}");
@@ -86,14 +86,14 @@ fn run(seed: u64, steps: u64, config: ZoneConfig) {
 }
 
 #[test]
-fn does_what_a_zone_without_a_log_does() {
+fn matches_the_model() {
     for seed in 1..=4 {
         run(seed, 1200, ZoneConfig { memtable_bytes: 60_000, ..zone_config() });
     }
 }
 
 #[test]
-fn also_with_tiny_caches_and_many_drains() {
+fn matches_the_model_with_tiny_caches_and_many_flushes() {
     for seed in 11..=13 {
         run(seed, 500, ZoneConfig { memtable_bytes: 6_000, cache_bytes: 0, ..zone_config() });
     }

@@ -9,18 +9,18 @@ use super::*;
 
 /// A metastore whose commits can be made to fail.
 #[derive(Default)]
-pub struct Moody {
+pub struct Failing {
     store: MemoryMetastore,
-    pub mood: Mutex<Option<Error>>,
+    pub failure: Mutex<Option<Error>>,
 }
 
-impl Metastore for Moody {
+impl Metastore for Failing {
     fn snapshot(&self) -> Result<Arc<dyn MetaSnapshot>> {
         self.store.snapshot()
     }
 
     fn commit(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
-        match &*self.mood.lock() {
+        match &*self.failure.lock() {
             Some(error) => Err(error.clone()),
             None => self.store.commit(batch, durability),
         }
@@ -31,9 +31,9 @@ impl Metastore for Moody {
     }
 }
 
-fn with_moody(config: ZoneConfig) -> (SimDisk, Arc<Moody>, LocalZone) {
+fn with_failing_metastore(config: ZoneConfig) -> (SimDisk, Arc<Failing>, LocalZone) {
     let disk = SimDisk::new();
-    let metastore = Arc::new(Moody::default());
+    let metastore = Arc::new(Failing::default());
     let log = open_log(&disk, FileContent::open(&disk)).unwrap();
     let zone = LocalZone::create(parts(log, metastore.clone()), config, &NEW).unwrap();
     (disk, metastore, zone)
@@ -42,8 +42,8 @@ fn with_moody(config: ZoneConfig) -> (SimDisk, Arc<Moody>, LocalZone) {
 #[test]
 fn a_full_metastore_refuses_growth_in_time_and_recovers() {
     let limit = 20_000;
-    let (disk, metastore, zone) = with_moody(ZoneConfig { memtable_bytes: limit, ..zone_config() });
-    *metastore.mood.lock() = Some(Error::NoSpace);
+    let (disk, metastore, zone) = with_failing_metastore(ZoneConfig { memtable_bytes: limit, ..zone_config() });
+    *metastore.failure.lock() = Some(Error::NoSpace);
     let mut ino = 2;
     let refused = loop {
         match zone.propose(&create(ino, &format!("file {ino}"))) {
@@ -75,7 +75,7 @@ fn a_full_metastore_refuses_growth_in_time_and_recovers() {
     }
     assert!(zone.stats().unwrap().pending_bytes < 6 * limit);
     let digest = zone.digest().unwrap();
-    *metastore.mood.lock() = None;
+    *metastore.failure.lock() = None;
     zone.propose(&create(ino, "space again")).unwrap();
     zone.propose(&Command::Unlink {
         parent: Ino::ROOT,
@@ -95,13 +95,13 @@ fn a_full_metastore_refuses_growth_in_time_and_recovers() {
 
 #[test]
 fn closing_with_a_full_metastore_keeps_everything_in_the_log() {
-    let (disk, metastore, zone) = with_moody(zone_config());
+    let (disk, metastore, zone) = with_failing_metastore(zone_config());
     zone.propose(&create(2, "file")).unwrap();
-    *metastore.mood.lock() = Some(Error::QuotaExceeded);
+    *metastore.failure.lock() = Some(Error::QuotaExceeded);
     let digest = zone.digest().unwrap();
     zone.close().unwrap();
     assert_eq!(zone.stats().unwrap().durable, zone.stats().unwrap().last);
-    *metastore.mood.lock() = None;
+    *metastore.failure.lock() = None;
     let left = disk.power_cut(1);
     let log = open_log(&left, FileContent::open(&left)).unwrap();
     let found = LocalZone::open(parts(log, metastore), zone_config()).unwrap();
@@ -110,11 +110,11 @@ fn closing_with_a_full_metastore_keeps_everything_in_the_log() {
 
 #[test]
 fn a_metastore_that_fails_ends_changes_but_not_reads() {
-    let (_disk, metastore, zone) = with_moody(zone_config());
+    let (_disk, metastore, zone) = with_failing_metastore(zone_config());
     zone.propose(&create(2, "file")).unwrap();
-    *metastore.mood.lock() = Some(Error::Io("the medium is gone".into()));
+    *metastore.failure.lock() = Some(Error::Io("the medium is gone".into()));
     assert_eq!(zone.checkpoint(), Err(Error::Io("the medium is gone".into())));
-    *metastore.mood.lock() = None;
+    *metastore.failure.lock() = None;
     for _ in 0..2 {
         let refused = zone.propose(&create(3, "other"));
         assert!(matches!(refused, Err(Error::Unavailable(text)) if text.contains("medium is gone")));
@@ -149,7 +149,7 @@ fn a_full_log_disk_lets_files_be_deleted() {
 }
 
 #[test]
-fn segments_are_given_back_by_checkpoints() {
+fn checkpoints_release_segments() {
     let disk = SimDisk::new();
     let config = ZoneConfig { checkpoint_log_bytes: 20 << 10, ..zone_config() };
     let (zone, _) = on_disk(&disk, config).unwrap();

@@ -21,7 +21,7 @@ pub struct View {
     pub frozen: Option<Arc<MemTable>>,
     base: Base,
     /// `base` has no record of any inode with this number or a higher one.
-    unborn: u64,
+    first_new_ino: u64,
     usage: Usage,
     info: Option<ZoneInfo>,
 }
@@ -30,7 +30,7 @@ impl View {
     /// Starts from `base`, with empty memtables.
     pub fn new(base: Base) -> Result<View> {
         let (usage, info) = (base.usage()?, base.zone_info()?);
-        Ok(View { active: MemTable::default(), frozen: None, base, unborn: usage.next_ino.0, usage, info })
+        Ok(View { active: MemTable::default(), frozen: None, base, first_new_ino: usage.next_ino.0, usage, info })
     }
 
     /// The zone's counters.
@@ -52,13 +52,13 @@ impl View {
     pub fn apply(&mut self, applied: Applied, lsn: Lsn, caches: &Caches) -> Result<()> {
         for (table, key, change) in applied.writes {
             match table {
-                Table::Dentry if !self.is_unborn(table, &key) => {
+                Table::Dentry if !self.is_newer_than_base(table, &key) => {
                     caches.put_dentry(keys::parse_pair(&key)?, change.clone())
                 }
                 Table::Sys => self.note_sys(&key, change.as_ref())?,
                 _ => {}
             }
-            if change.is_none() && self.is_only_here(table, &key) {
+            if change.is_none() && self.is_only_in_active(table, &key) {
                 self.active.remove(table, &key);
             } else {
                 self.active.insert(table, &key, change);
@@ -73,8 +73,9 @@ impl View {
 
     /// Whether no layer below the active memtable can have the key. Deleting it then needs no tombstone, so a file
     /// created and deleted between two flushes leaves no trace.
-    fn is_only_here(&self, table: Table, key: &[u8]) -> bool {
-        self.is_unborn(table, key) && self.frozen.as_ref().is_none_or(|frozen| frozen.get(table, key).is_none())
+    fn is_only_in_active(&self, table: Table, key: &[u8]) -> bool {
+        self.is_newer_than_base(table, key)
+            && self.frozen.as_ref().is_none_or(|frozen| frozen.get(table, key).is_none())
     }
 
     fn note_sys(&mut self, key: &[u8], change: Option<&Bytes>) -> Result<()> {
@@ -95,7 +96,7 @@ impl View {
     /// Switches to a base that includes the frozen memtable, and returns that memtable.
     pub fn rebase(&mut self, base: Base, base_usage: Usage) -> Option<Arc<MemTable>> {
         self.base = base;
-        self.unborn = base_usage.next_ino.0;
+        self.first_new_ino = base_usage.next_ino.0;
         self.frozen.take()
     }
 
@@ -106,12 +107,12 @@ impl View {
 
     /// Whether this key, and every greater key of its table, belongs to an inode created after the base. This avoids
     /// metastore lookups, above all for new directories and files.
-    pub fn is_unborn(&self, table: Table, key: &[u8]) -> bool {
+    pub fn is_newer_than_base(&self, table: Table, key: &[u8]) -> bool {
         let of_inode = match table {
             Table::Inode | Table::Dentry | Table::Extent | Table::Symlink | Table::Xattr | Table::Orphan => true,
             Table::Blob | Table::BlobRef | Table::Sys => false,
         };
-        of_inode && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.unborn)
+        of_inode && key.first_chunk::<8>().is_some_and(|ino| u64::from_be_bytes(*ino) >= self.first_new_ino)
     }
 }
 
@@ -125,15 +126,15 @@ pub struct Reader<'a> {
 
 impl MetaRead for Reader<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        let unborn = self.view.is_unborn(table, key);
-        let place = if table == Table::Dentry && !unborn { keys::parse_pair(key).ok() } else { None };
+        let is_new = self.view.is_newer_than_base(table, key);
+        let place = if table == Table::Dentry && !is_new { keys::parse_pair(key).ok() } else { None };
         if let Some(cached) = place.and_then(|place: Place| self.caches.dentry(place)) {
             return Ok(cached);
         }
         if let Some(change) = self.view.pending(table, key) {
             return Ok(change.clone());
         }
-        if unborn {
+        if is_new {
             return Ok(None);
         }
         let value = self.view.base.get(table, key)?;
@@ -145,7 +146,7 @@ impl MetaRead for Reader<'_> {
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_unborn(table, start) {
+        let below = |visit: &mut Visitor<'_>| match self.view.is_newer_than_base(table, start) {
             true => Ok(()),
             false => base.scan(table, start, end, visit),
         };
@@ -158,7 +159,7 @@ impl MetaRead for Reader<'_> {
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let View { active, frozen, base, .. } = self.view;
-        let below = |visit: &mut Visitor<'_>| match self.view.is_unborn(table, start) {
+        let below = |visit: &mut Visitor<'_>| match self.view.is_newer_than_base(table, start) {
             true => Ok(()),
             false => base.scan_back(table, start, end, visit),
         };

@@ -40,7 +40,7 @@ pub struct Wal {
     /// Held while full segments are read or released; taken before `state`. Segments are released oldest first, because
     /// recovery treats a gap as corruption.
     full: Mutex<()>,
-    rounds: GroupCommit,
+    group_commit: GroupCommit,
     syncs: AtomicU64,
     image_bytes: AtomicU64,
     /// All records after this LSN are retained, whatever the zones need. Changed with `state` held.
@@ -51,7 +51,7 @@ pub struct Wal {
 type SyncContent = fn(&dyn ContentSync) -> Result<()>;
 
 /// The value of `kept_after` when only the records that zones need are retained.
-const NOTHING: u64 = u64::MAX;
+const NO_RETENTION: u64 = u64::MAX;
 
 enum State {
     /// Scanned, and not yet modified.
@@ -96,10 +96,10 @@ impl Wal {
         dir: &Path,
         content: Arc<dyn ContentSync>,
         config: WalConfig,
-        has: Lsn,
+        checkpoint: Lsn,
     ) -> Result<(Arc<Wal>, Option<Truncation>)> {
         config.check()?;
-        let (found, cut) = scan_damaged(&*disk, dir, &*content, has)?;
+        let (found, cut) = scan_damaged(&*disk, dir, &*content, checkpoint)?;
         Ok((Self::with_found(disk, dir, content, config, found)?, cut))
     }
 
@@ -127,10 +127,10 @@ impl Wal {
             state: Mutex::new(State::Found(Box::new(found))),
             thread: Mutex::new(None),
             full: Mutex::new(()),
-            rounds: GroupCommit::new(durable),
+            group_commit: GroupCommit::new(durable),
             syncs: AtomicU64::new(0),
             image_bytes: AtomicU64::new(0),
-            kept_after: AtomicU64::new(NOTHING),
+            kept_after: AtomicU64::new(NO_RETENTION),
         }))
     }
 
@@ -145,7 +145,7 @@ impl Wal {
 
     /// Last record known to be durable.
     pub fn durable(&self) -> Lsn {
-        self.rounds.durable()
+        self.group_commit.durable()
     }
 
     /// Returns statistics for `status`.
@@ -175,36 +175,36 @@ impl Wal {
 
     /// Appends an encoded command of `zone`. `class` says whether it may use the reserved space. On [`Error::NoSpace`],
     /// nothing was appended.
-    pub fn append(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
+    pub fn append(&self, zone: ZoneIndex, class: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
         }
-        self.append_record(claim, zone, RecordKind::Command, payload)
+        self.append_record(class, zone, RecordKind::Command, payload)
     }
 
     /// Appends a record of a replicated zone's Raft log. Otherwise like [`Wal::append`].
-    pub fn append_group(&self, zone: ZoneIndex, claim: SpaceClass, payload: &[u8]) -> Result<Lsn> {
+    pub fn append_group(&self, zone: ZoneIndex, class: SpaceClass, payload: &[u8]) -> Result<Lsn> {
         if zone == NO_ZONE {
             return Err(Error::Invalid);
         }
-        self.append_record(claim, zone, RecordKind::Group, payload)
+        self.append_record(class, zone, RecordKind::Group, payload)
     }
 
-    fn append_record(&self, claim: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
-        match self.append_once(claim, zone, kind, payload) {
+    fn append_record(&self, class: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
+        match self.append_once(class, zone, kind, payload) {
             Err(Error::NoSpace | Error::QuotaExceeded) if self.keeps_more() => {
                 self.keep_after(None);
                 self.trim()?;
-                self.append_once(claim, zone, kind, payload)
+                self.append_once(class, zone, kind, payload)
             }
             appended => appended,
         }
     }
 
-    fn append_once(&self, claim: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
+    fn append_once(&self, class: SpaceClass, zone: ZoneIndex, kind: RecordKind, payload: &[u8]) -> Result<Lsn> {
         let mut state = self.writing()?;
         let State::Writing(writer) = &mut *state else { return Err(closed()) };
-        let appended = writer.append(&self.pool, claim, zone, kind, payload, self.durable());
+        let appended = writer.append(&self.pool, class, zone, kind, payload, self.durable());
         match &appended {
             Ok(_) | Err(Error::NoSpace | Error::QuotaExceeded | Error::TooLong) => {}
             Err(error) => self.poison(error),
@@ -226,7 +226,7 @@ impl Wal {
             return self.check();
         }
         self.activate()?;
-        match self.rounds.run(lsn, || self.sync_once(sync).inspect_err(|error| self.complain(error))) {
+        match self.group_commit.run(lsn, || self.sync_once(sync).inspect_err(|error| self.log_failure(error))) {
             Ok(()) => Ok(()),
             Err(Some(error)) => Err(error),
             Err(None) => self.check(),
@@ -235,7 +235,7 @@ impl Wal {
 
     /// Fails if the WAL no longer accepts writes.
     pub fn check(&self) -> Result<()> {
-        self.rounds.check().map_err(|error| refused(&error))
+        self.group_commit.check().map_err(|error| refused(&error))
     }
 
     /// Makes everything so far durable.
@@ -382,7 +382,7 @@ impl Wal {
         after: Lsn,
         visit: &mut dyn FnMut(Lsn, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let _stay = self.full.lock();
+        let _full = self.full.lock();
         for Scanned { header, end } in self.segments()?.0.iter().filter(|segment| segment.end.0 > after.0 + 1) {
             let path = segment_path(&self.dir, header.number);
             let bytes = read_file(&*self.disk, &path, header.segment_bytes)?;
@@ -434,11 +434,11 @@ impl Wal {
     }
 
     fn poison(&self, error: &Error) {
-        self.rounds.fail(error);
-        self.complain(error);
+        self.group_commit.fail(error);
+        self.log_failure(error);
     }
 
-    fn complain(&self, error: &Error) {
+    fn log_failure(&self, error: &Error) {
         tracing::error!("the WAL in {} has failed: {error}; all further changes are rejected", self.dir.display());
     }
 
@@ -451,7 +451,7 @@ impl Wal {
             State::Closed => return Err(closed()),
             State::Found(found) => {
                 let writer = self.recover(found)?;
-                self.rounds.advance(Lsn(found.end.0 - 1));
+                self.group_commit.advance(Lsn(found.end.0 - 1));
                 *state = State::Writing(Box::new(writer));
             }
         }

@@ -8,7 +8,7 @@ use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Lsn, ZoneIndex};
 
-use super::{NOTHING, State, Wal, closed};
+use super::{NO_RETENTION, State, Wal, closed};
 use crate::wal::format::{HEADER_BYTES, ParsedHeader, SegmentHeader};
 use crate::wal::pool::Spare;
 use crate::wal::scan::Scanned;
@@ -44,12 +44,12 @@ impl Wal {
     /// checkpoint or by [`Wal::trim`].
     pub fn keep_after(&self, lsn: Option<Lsn>) {
         let _state = self.state.lock();
-        self.kept_after.store(lsn.map_or(NOTHING, |lsn| lsn.0), Ordering::Relaxed);
+        self.kept_after.store(lsn.map_or(NO_RETENTION, |lsn| lsn.0), Ordering::Relaxed);
     }
 
     /// Whether extra retention ([`Wal::keep_after`]) is in effect.
     pub fn keeps_more(&self) -> bool {
-        self.kept_after.load(Ordering::Relaxed) != NOTHING
+        self.kept_after.load(Ordering::Relaxed) != NO_RETENTION
     }
 
     /// The number of retained full segments that no zone needs.
@@ -96,7 +96,7 @@ impl Wal {
         if waits {
             self.settle_all()?;
         }
-        let _alone = self.full.lock();
+        let _full = self.full.lock();
         let (mut covered, epoch) = match &mut *self.writing()? {
             State::Writing(writer) => (writer.take_covered(unkept()), writer.epoch()),
             State::Found(_) | State::Closed => return Err(closed()),
@@ -144,7 +144,7 @@ impl Wal {
             return Ok(());
         }
         let mut renamed = Vec::new();
-        let given = self.give_back(covered, epoch, &mut renamed);
+        let given = self.release_segments(covered, epoch, &mut renamed);
         // Sync the renames before any spare is reused, or a crash could bring back an old name with new records.
         self.disk.sync_dir(&self.dir)?;
         for serial in renamed {
@@ -154,12 +154,12 @@ impl Wal {
     }
 
     /// Renames or deletes segments, oldest first, and adds the serials of the new spares to `renamed`.
-    fn give_back(&self, covered: &mut VecDeque<Scanned>, epoch: u32, renamed: &mut Vec<u64>) -> Result<()> {
-        let room = self.config.max_spares.saturating_sub(self.pool.len());
+    fn release_segments(&self, covered: &mut VecDeque<Scanned>, epoch: u32, renamed: &mut Vec<u64>) -> Result<()> {
+        let free_slots = self.config.max_spares.saturating_sub(self.pool.len());
         while let Some(Scanned { header, .. }) = covered.front() {
             let path = segment_path(&self.dir, header.number);
             let is_fit = header.segment_bytes == self.config.segment_bytes && header.epoch == epoch;
-            let gone = if is_fit && renamed.len() < room {
+            let gone = if is_fit && renamed.len() < free_slots {
                 let serial = self.pool.new_serial();
                 self.disk.rename(&path, &spare_path(&self.dir, serial)).map(|()| renamed.push(serial))
             } else {

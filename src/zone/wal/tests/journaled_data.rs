@@ -36,7 +36,7 @@ fn config() -> WalConfig {
 }
 
 /// A WAL and its content store, on one disk.
-struct Subject {
+struct Fixture {
     disk: SimDisk,
     content: Arc<FileContent>,
     log: Arc<Wal>,
@@ -44,15 +44,15 @@ struct Subject {
     synced: Arc<Mutex<Vec<PathBuf>>>,
 }
 
-impl Subject {
-    fn open(disk: &SimDisk) -> Subject {
+impl Fixture {
+    fn open(disk: &SimDisk) -> Fixture {
         let content = FileContent::open(disk);
         let log = Wal::open(Arc::new(disk.clone()), dir(), content.clone(), config()).unwrap();
         log.activate().unwrap();
         let synced = Arc::<Mutex<Vec<PathBuf>>>::default();
         let sink = synced.clone();
         disk.on_sync(move |_, point| sink.lock().push(point.path.clone()));
-        Subject { disk: disk.clone(), content, log, synced }
+        Fixture { disk: disk.clone(), content, log, synced }
     }
 
     fn write(&self, data: &[u8]) -> (Lsn, Piece) {
@@ -105,43 +105,43 @@ fn data(random: &mut Random, len: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_sync_of_little_content_is_one_sync_of_the_log_and_one_of_nothing_is_none() {
-    let subject = Subject::open(&SimDisk::new());
+fn small_sync_touches_only_the_wal_and_empty_sync_is_free() {
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(1);
-    subject.write(&data(&mut random, 100));
-    subject.write(&data(&mut random, 200));
-    subject.log.sync().unwrap();
-    assert_eq!(subject.synced(), (0, 1));
-    let last = subject.log.last();
-    assert_eq!(images(&subject.disk).len(), 2);
-    subject.log.sync().unwrap();
-    assert_eq!((subject.synced(), subject.log.last()), ((0, 0), last), "nothing is new");
-    subject.log.append(ZONE, SpaceClass::Normal, b"no content").unwrap();
-    subject.log.sync().unwrap();
-    assert_eq!((subject.synced(), subject.log.last()), ((0, 1), Lsn(last.0 + 1)), "no range is journaled twice");
+    fixture.write(&data(&mut random, 100));
+    fixture.write(&data(&mut random, 200));
+    fixture.log.sync().unwrap();
+    assert_eq!(fixture.synced(), (0, 1));
+    let last = fixture.log.last();
+    assert_eq!(images(&fixture.disk).len(), 2);
+    fixture.log.sync().unwrap();
+    assert_eq!((fixture.synced(), fixture.log.last()), ((0, 0), last), "nothing is new");
+    fixture.log.append(ZONE, SpaceClass::Normal, b"no content").unwrap();
+    fixture.log.sync().unwrap();
+    assert_eq!((fixture.synced(), fixture.log.last()), ((0, 1), Lsn(last.0 + 1)), "no range is journaled twice");
     // Too large to be journaled.
-    subject.write(&data(&mut random, IMAGE_BYTES + 1));
-    subject.log.sync().unwrap();
-    assert_eq!(subject.synced(), (1, 1));
-    assert_eq!(images(&subject.disk).len(), 2);
+    fixture.write(&data(&mut random, IMAGE_BYTES + 1));
+    fixture.log.sync().unwrap();
+    assert_eq!(fixture.synced(), (1, 1));
+    assert_eq!(images(&fixture.disk).len(), 2);
 }
 
 #[test]
-fn content_comes_back_from_its_images() {
-    let subject = Subject::open(&SimDisk::new());
+fn content_is_restored_from_images() {
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(2);
     let (mut pieces, mut synced) = (Vec::new(), 0);
     for round in 0..60 {
         let len = 1 + random.below(700);
         let data = data(&mut random, len);
-        pieces.push(subject.write(&data).1);
+        pieces.push(fixture.write(&data).1);
         if round % 3 == 2 {
-            subject.log.sync().unwrap();
+            fixture.log.sync().unwrap();
             synced = pieces.len();
         }
         for cut in 0..4 {
-            let left = subject.disk.power_cut(round * 10 + cut);
-            let found = Subject::open(&left);
+            let left = fixture.disk.power_cut(round * 10 + cut);
+            let found = Fixture::open(&left);
             // After recovery the content is durable without the WAL, even across another power cut.
             let found = [found.content, FileContent::open(&left.power_cut(cut))];
             for (piece, content) in pieces[..synced].iter().flat_map(|piece| found.iter().map(move |c| (piece, c))) {
@@ -149,54 +149,54 @@ fn content_comes_back_from_its_images() {
             }
         }
     }
-    assert!(subject.content.given.load(std::sync::atomic::Ordering::Relaxed) > 10_000, "too little data was journaled");
+    assert!(fixture.content.given.load(std::sync::atomic::Ordering::Relaxed) > 10_000, "too little data was journaled");
 }
 
 /// Checkpointed records leave the WAL, so their content must be durable in place before its images are released.
 #[test]
-fn no_image_goes_before_its_content_is_durable() {
-    let subject = Subject::open(&SimDisk::new());
+fn images_are_released_only_after_content_is_durable() {
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(3);
     let mut pieces = Vec::new();
     for round in 0..40 {
         for _ in 0..1 + random.below(3) {
             let len = 1 + random.below(500);
             let data = data(&mut random, len);
-            pieces.push(subject.write(&data).1);
+            pieces.push(fixture.write(&data).1);
         }
-        subject.log.sync().unwrap();
-        let before = images(&subject.disk).len();
-        let (cuts, expected, log) = (Arc::new(Mutex::new(Vec::new())), pieces.clone(), subject.log.last());
+        fixture.log.sync().unwrap();
+        let before = images(&fixture.disk).len();
+        let (cuts, expected, log) = (Arc::new(Mutex::new(Vec::new())), pieces.clone(), fixture.log.last());
         let sink = cuts.clone();
-        subject.disk.on_sync(move |disk, point| {
+        fixture.disk.on_sync(move |disk, point| {
             sink.lock().extend((0..3).map(|cut| (point.clone(), disk.power_cut(point.number * 10 + cut))));
         });
-        subject.log.checkpointed(ZONE, log).unwrap();
-        subject.disk.clear_hook();
+        fixture.log.checkpointed(ZONE, log).unwrap();
+        fixture.disk.clear_hook();
         cuts.lock().extend((0..3).map(|cut| {
             let after = nexus_drivers::disk::SyncPoint { number: 0, path: PathBuf::new(), folder: false };
-            (after, subject.disk.power_cut(round * 10 + cut))
+            (after, fixture.disk.power_cut(round * 10 + cut))
         }));
         for (point, left) in cuts.lock().drain(..) {
-            let found = Subject::open(&left);
+            let found = Fixture::open(&left);
             for piece in &expected {
                 assert!(found.content.verify(piece).unwrap(), "round {round}, cut at {point:?}: {piece:?}");
             }
         }
         assert!(before < 100, "round {round}: images are never released");
     }
-    assert!(subject.log.stats().segments <= 2, "{:?}", subject.log.stats());
+    assert!(fixture.log.stats().segments <= 2, "{:?}", fixture.log.stats());
 }
 
 #[test]
 fn many_images_are_settled_by_a_sync() {
-    let subject = Subject::open(&SimDisk::new());
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(4);
     let (mut content, mut log) = (0, 0);
     for _ in 0..100 {
-        subject.write(&data(&mut random, 500));
-        subject.log.sync().unwrap();
-        let synced = subject.synced();
+        fixture.write(&data(&mut random, 500));
+        fixture.log.sync().unwrap();
+        let synced = fixture.synced();
         content += synced.0;
         log += synced.1;
     }
@@ -204,26 +204,26 @@ fn many_images_are_settled_by_a_sync() {
     let most = 100 * 500 / UNSETTLED_BYTES as usize;
     assert!((5..=most).contains(&content), "{content} syncs of content");
     assert!(log >= 100);
-    subject.log.sync_behind(subject.log.last()).unwrap();
-    assert!(subject.synced().0 <= 1);
-    subject.log.sync_behind(subject.log.last()).unwrap();
-    assert_eq!(subject.synced(), (0, 0), "all is settled");
+    fixture.log.sync_behind(fixture.log.last()).unwrap();
+    assert!(fixture.synced().0 <= 1);
+    fixture.log.sync_behind(fixture.log.last()).unwrap();
+    assert_eq!(fixture.synced(), (0, 0), "all is settled");
 }
 
 /// After a crash, space that no record refers to is reused. An old image must not overwrite the new data there.
 #[test]
-fn images_of_earlier_openings_do_not_come_back() {
+fn images_of_earlier_epochs_are_not_restored() {
     let disk = SimDisk::new();
-    let subject = Subject::open(&disk);
-    let (_, piece) = subject.write(b"old content");
-    subject.log.sync().unwrap();
+    let fixture = Fixture::open(&disk);
+    let (_, piece) = fixture.write(b"old content");
+    fixture.log.sync().unwrap();
     assert_eq!(images(&disk).len(), 1);
-    let again = Subject::open(&disk.power_cut(1));
+    let again = Fixture::open(&disk.power_cut(1));
     let file = again.disk.open(Path::new("/content")).unwrap();
     file.write_at(b"new content", piece.blob_offset).unwrap();
     file.sync_data().unwrap();
     for (how, left) in [("killed", again.disk.fork()), ("power cut", again.disk.power_cut(2))] {
-        let found = Subject::open(&left);
+        let found = Fixture::open(&left);
         assert_eq!(images(&left).len(), 1, "the image is still in the log");
         let mut bytes = [0; 11];
         found.disk.open(Path::new("/content")).unwrap().read_at(&mut bytes, piece.blob_offset).unwrap();
@@ -234,12 +234,12 @@ fn images_of_earlier_openings_do_not_come_back() {
 #[test]
 fn a_closed_log_needs_no_images() {
     let disk = SimDisk::new();
-    let subject = Subject::open(&disk);
-    let (_, piece) = subject.write(b"content");
-    subject.log.sync().unwrap();
-    subject.synced();
-    subject.log.close().unwrap();
-    assert_eq!(subject.synced().0, 1, "settled by closing");
+    let fixture = Fixture::open(&disk);
+    let (_, piece) = fixture.write(b"content");
+    fixture.log.sync().unwrap();
+    fixture.synced();
+    fixture.log.close().unwrap();
+    assert_eq!(fixture.synced().0, 1, "settled by closing");
     let left = disk.power_cut(5);
     let content = FileContent::open(&left);
     assert!(content.verify(&piece).unwrap(), "without the log");
@@ -249,22 +249,22 @@ fn a_closed_log_needs_no_images() {
 }
 
 #[test]
-fn a_damaged_image_is_refused_below_the_mark_and_cut_above_it() {
-    let subject = Subject::open(&SimDisk::new());
+fn damaged_image_is_corruption_below_the_watermark_and_truncated_above_it() {
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(6);
     let mut lsns = BTreeMap::new();
     for _ in 0..6 {
-        let (lsn, piece) = subject.write(&data(&mut random, 300));
-        subject.log.sync().unwrap();
+        let (lsn, piece) = fixture.write(&data(&mut random, 300));
+        fixture.log.sync().unwrap();
         lsns.insert(lsn, piece);
     }
     let open = |disk: &SimDisk| {
         Wal::open(Arc::new(disk.clone()), dir(), FileContent::open(disk), config()).map(|log| log.last())
     };
-    let all = images(&subject.disk);
+    let all = images(&fixture.disk);
     let (last, known) = all.split_last().unwrap();
     for (path, offset, record) in known {
-        let damaged = subject.disk.fork();
+        let damaged = fixture.disk.fork();
         damaged.damage(path, offset + 60, 4).unwrap();
         let before = bytes_of(&damaged);
         match open(&damaged) {
@@ -273,47 +273,47 @@ fn a_damaged_image_is_refused_below_the_mark_and_cut_above_it() {
         }
         assert!(bytes_of(&damaged) == before, "a refused log was changed");
     }
-    let torn = subject.disk.fork();
+    let torn = fixture.disk.fork();
     wipe(&torn, &last.0, last.1 + 40, 100);
     assert_eq!(open(&torn), Ok(Lsn(last.2.lsn.0 - 1)), "the command survives because its content is present");
 }
 
 #[test]
-fn where_the_log_has_no_room_content_is_synced_where_it_is() {
-    let subject = Subject::open(&SimDisk::new());
+fn content_is_synced_in_place_when_the_wal_is_full() {
+    let fixture = Fixture::open(&SimDisk::new());
     let mut random = Random(7);
-    subject.disk.set_capacity(Some(subject.disk.used_bytes() + 8192));
+    fixture.disk.set_capacity(Some(fixture.disk.used_bytes() + 8192));
     let (mut images, mut pieces) = (0, Vec::new());
     loop {
-        let piece = subject.content.write(&data(&mut random, 400));
-        match subject.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()) {
+        let piece = fixture.content.write(&data(&mut random, 400));
+        match fixture.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()) {
             Ok(_) => pieces.push(piece),
             Err(Error::NoSpace) => break,
             Err(error) => panic!("{error}"),
         }
-        subject.log.sync().unwrap();
-        let synced = subject.synced();
+        fixture.log.sync().unwrap();
+        let synced = fixture.synced();
         images += usize::from(synced.0 == 0);
     }
     assert!(images > 0 && pieces.len() > images, "{images} of {}", pieces.len());
-    let left = subject.disk.power_cut(3);
+    let left = fixture.disk.power_cut(3);
     left.set_capacity(None);
-    let found = Subject::open(&left);
+    let found = Fixture::open(&left);
     assert!(pieces.iter().all(|piece| found.content.verify(piece).unwrap()));
 }
 
 /// File data may look like WAL records, for example a copy of another volume's WAL. After a torn write, it must not
 /// count as evidence of what was durable.
 #[test]
-fn content_is_never_taken_for_records() {
+fn file_data_is_never_mistaken_for_records() {
     for offset in 0..9 {
-        let subject = Subject::open(&SimDisk::new());
-        subject
+        let fixture = Fixture::open(&SimDisk::new());
+        fixture
             .log
-            .append(ZONE, SpaceClass::Normal, &command(subject.content.write(b"first")).encode().unwrap())
+            .append(ZONE, SpaceClass::Normal, &command(fixture.content.write(b"first")).encode().unwrap())
             .unwrap();
-        subject.log.sync().unwrap();
-        let before = subject.log.last();
+        fixture.log.sync().unwrap();
+        let before = fixture.log.last();
         let mut forged = vec![1; offset];
         for lsn in 1..20 {
             let (epoch, lsn) = (1, Lsn(lsn));
@@ -321,12 +321,12 @@ fn content_is_never_taken_for_records() {
                 RecordHeader { len: 0, epoch, zone: ZONE, kind: RecordKind::Mark, lsn, durable: Lsn(lsn.0 - 1) };
             record.encode(b"", &mut forged);
         }
-        subject.write(&forged);
-        subject.log.sync().unwrap();
+        fixture.write(&forged);
+        fixture.log.sync().unwrap();
         // The command before the image is torn, and so is the head of the image.
-        let (path, image_at, _) = images(&subject.disk).pop().unwrap();
-        let torn = subject.disk.fork();
+        let (path, image_at, _) = images(&fixture.disk).pop().unwrap();
+        let torn = fixture.disk.fork();
         wipe(&torn, &path, image_at - 40, 48);
-        assert_eq!(Subject::open(&torn).log.last(), before, "offset {offset}");
+        assert_eq!(Fixture::open(&torn).log.last(), before, "offset {offset}");
     }
 }

@@ -39,8 +39,8 @@ fn open(disk: &SimDisk) -> Result<Arc<Wal>> {
     Wal::open(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config())
 }
 
-fn open_damaged(disk: &SimDisk, has: u64) -> (Arc<Wal>, Option<Truncation>) {
-    Wal::open_damaged(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config(), Lsn(has)).unwrap()
+fn open_damaged(disk: &SimDisk, checkpoint: u64) -> (Arc<Wal>, Option<Truncation>) {
+    Wal::open_damaged(Arc::new(disk.clone()), dir(), Arc::new(NoContent), config(), Lsn(checkpoint)).unwrap()
 }
 
 fn command(number: u64) -> Command {
@@ -98,7 +98,7 @@ fn assert_refused(disk: &SimDisk, what: &str) {
 }
 
 #[test]
-fn what_was_appended_survives_a_kill() {
+fn appended_records_survive_a_kill() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     assert!(disk.files().is_empty(), "opening makes no file");
@@ -123,10 +123,10 @@ fn a_torn_tail_is_cut_at_every_byte() {
     let log = open(&disk).unwrap();
     append_all(&log, 1..=8);
     let (path, offset, last) = records(&disk).pop().unwrap();
-    let meaning = 32 + u64::from(last.len);
-    for cut in 0..meaning {
+    let used_bytes = 32 + u64::from(last.len);
+    for cut in 0..used_bytes {
         let torn = disk.fork();
-        wipe(&torn, &path, offset + cut, meaning - cut);
+        wipe(&torn, &path, offset + cut, used_bytes - cut);
         let log = open(&torn).unwrap();
         assert_eq!(log.last(), Lsn(7), "cut at {cut}");
         // The WAL continues after the truncation, and truncated records never reappear.
@@ -138,7 +138,7 @@ fn a_torn_tail_is_cut_at_every_byte() {
 }
 
 #[test]
-fn a_tail_torn_before_its_end_takes_what_follows_with_it() {
+fn torn_record_truncates_all_later_records() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=40);
@@ -164,9 +164,9 @@ fn damage_below_the_watermark_is_corruption_and_above_it_a_torn_tail() {
     assert_eq!(all.len(), 50);
     let mut random = Random(1);
     for (path, offset, record) in &all {
-        let meaning = 32 + u64::from(record.len);
+        let used_bytes = 32 + u64::from(record.len);
         for _ in 0..6 {
-            let (byte, bit) = (random.below(meaning), random.below(8));
+            let (byte, bit) = (random.below(used_bytes), random.below(8));
             let what = format!("record {}, byte {byte}, bit {bit}", record.lsn);
             let bad = disk.fork();
             bad.damage(path, offset + byte, 1 << bit).unwrap();
@@ -180,7 +180,7 @@ fn damage_below_the_watermark_is_corruption_and_above_it_a_torn_tail() {
 }
 
 #[test]
-fn damaged_headers_are_told_from_torn_ones() {
+fn damaged_headers_are_distinguished_from_torn_ones() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=30);
@@ -203,7 +203,7 @@ fn damaged_headers_are_told_from_torn_ones() {
 }
 
 #[test]
-fn the_first_header_of_an_opening_is_never_taken_for_a_torn_one() {
+fn first_header_of_an_epoch_is_never_treated_as_torn() {
     let disk = SimDisk::new();
     append_all(&open(&disk).unwrap(), 1..=3);
     append_all(&open(&disk.clone()).unwrap(), 4..=6);
@@ -243,7 +243,7 @@ fn after_a_mark_or_a_clean_end_nothing_may_be_missing() {
 }
 
 #[test]
-fn a_repair_cuts_a_damaged_log_and_it_goes_on() {
+fn repair_truncates_a_damaged_wal_and_appends_resume() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=40);
@@ -251,17 +251,22 @@ fn a_repair_cuts_a_damaged_log_and_it_goes_on() {
     assert_eq!(open_damaged(&disk, 40).1, None);
     for (path, offset, record) in &records(&disk)[..40] {
         // The metastore includes either all records or half of them.
-        for has in [40, 20] {
+        for checkpoint in [40, 20] {
             let bad = disk.fork();
             bad.damage(path, offset + 9, 1).unwrap();
             let before = bytes_of(&bad);
-            let (log, cut) = open_damaged(&bad, has);
+            let (log, cut) = open_damaged(&bad, checkpoint);
             assert!(bytes_of(&bad) == before, "opening modified the WAL");
-            let left = has.max(record.lsn.0 - 1);
+            let left = checkpoint.max(record.lsn.0 - 1);
             assert_eq!((log.last().0, cut.unwrap().changes), (left, Some(40 - left)), "record {}", record.lsn);
             append(&log, left + 1).unwrap();
             let log = open(&bad.fork()).unwrap();
-            assert_eq!(replay(&log, ZONE, has).unwrap(), expected(has + 1..=left + 1), "record {}", record.lsn);
+            assert_eq!(
+                replay(&log, ZONE, checkpoint).unwrap(),
+                expected(checkpoint + 1..=left + 1),
+                "record {}",
+                record.lsn
+            );
         }
     }
     let bad = disk.fork();
@@ -273,7 +278,7 @@ fn a_repair_cuts_a_damaged_log_and_it_goes_on() {
 }
 
 #[test]
-fn missing_and_cut_files_are_noticed() {
+fn missing_and_truncated_files_are_detected() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=60);
@@ -320,7 +325,7 @@ fn another_format_version_is_refused() {
 }
 
 #[test]
-fn covered_segments_are_used_again_and_their_records_never_pass() {
+fn checkpointed_segments_are_recycled_without_reviving_records() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     let mut next = 1;
@@ -343,7 +348,7 @@ fn covered_segments_are_used_again_and_their_records_never_pass() {
 }
 
 #[test]
-fn a_zone_that_was_never_opened_holds_the_log() {
+fn unopened_zone_pins_the_wal() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     log.append(ZoneIndex(1), SpaceClass::Normal, &command(1).encode().unwrap()).unwrap();
@@ -359,7 +364,7 @@ fn a_zone_that_was_never_opened_holds_the_log() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_takes_space_and_lets_through_what_frees_it() {
+fn full_disk_admits_only_commands_that_free_space() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append(&log, 1).unwrap();
@@ -399,7 +404,7 @@ fn a_full_disk_refuses_what_takes_space_and_lets_through_what_frees_it() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_taken() {
+fn failed_sync_rejects_all_further_writes() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=3);
@@ -417,7 +422,7 @@ fn after_a_failed_sync_nothing_is_taken() {
 }
 
 #[test]
-fn syncs_that_meet_share_one() {
+fn concurrent_syncs_are_combined() {
     const CALLERS: u64 = 8;
     let disk = SimDisk::new();
     let content = Arc::new(GatedContent::default());
@@ -442,7 +447,7 @@ fn syncs_that_meet_share_one() {
 }
 
 #[test]
-fn content_that_is_not_there_cuts_the_log() {
+fn missing_content_truncates_the_wal() {
     struct Missing(u64);
     impl ContentSync for Missing {
         fn sync(&self) -> Result<()> {
@@ -484,7 +489,7 @@ fn content_that_is_not_there_cuts_the_log() {
 }
 
 #[test]
-fn what_is_settled_needs_no_proof() {
+fn settled_records_are_not_verified() {
     struct Nothing;
     impl ContentSync for Nothing {
         fn sync(&self) -> Result<()> {
@@ -522,9 +527,9 @@ fn what_is_settled_needs_no_proof() {
 
 #[test]
 fn works_on_a_real_disk_with_a_thread() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let config = WalConfig { segment_bytes: 64 << 10, preallocate: Preallocate::Background, ..WalConfig::default() };
-    let open = || Wal::open(Arc::new(RealDisk::new()), folder.path(), Arc::new(NoContent), config.clone()).unwrap();
+    let open = || Wal::open(Arc::new(RealDisk::new()), temp_dir.path(), Arc::new(NoContent), config.clone()).unwrap();
     let log = open();
     std::thread::scope(|scope| {
         for thread in 0..4u16 {
@@ -558,7 +563,7 @@ fn works_on_a_real_disk_with_a_thread() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused() {
+fn oversized_records_and_invalid_arguments_are_rejected() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     let fits = vec![1; SEGMENT as usize - 4096 - 32];

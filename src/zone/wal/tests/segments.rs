@@ -4,7 +4,7 @@ use super::*;
 
 /// If a segment cannot be released, no later one is: the gap would make the WAL look corrupt.
 #[test]
-fn segments_are_given_back_in_order_whatever_fails() {
+fn segments_are_released_in_order_despite_failures() {
     let mut failed = 0;
     for operation in 0..12 {
         let disk = SimDisk::new();
@@ -25,7 +25,7 @@ fn segments_are_given_back_in_order_whatever_fails() {
 }
 
 #[test]
-fn what_is_read_is_not_given_back_meanwhile() {
+fn segments_are_not_released_during_replay() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append(&log, 1).unwrap();
@@ -45,7 +45,7 @@ fn what_is_read_is_not_given_back_meanwhile() {
 
 /// A failed append must not lose the spare that is reserved for commands that free space.
 #[test]
-fn a_segment_that_could_not_be_taken_into_use_is_kept_for_the_next_try() {
+fn spare_is_kept_when_switching_to_it_fails() {
     let taken = |operation: u64| {
         let disk = SimDisk::new();
         let log = open(&disk).unwrap();
@@ -70,7 +70,7 @@ fn a_segment_that_could_not_be_taken_into_use_is_kept_for_the_next_try() {
 }
 
 #[test]
-fn what_is_kept_for_a_copy_is_there_until_the_next_one_or_until_the_disk_is_full() {
+fn records_are_retained_for_a_backup_until_the_next_or_a_full_disk() {
     let disk = SimDisk::new();
     let (mut log, mut next, mut copied) = (open(&disk).unwrap(), 1, 0);
     log.keep_after(Some(Lsn(copied)));

@@ -5,7 +5,7 @@ use super::*;
 /// A process that dies while copying a record into a mapped segment may leave any part of it: the start, the end, or
 /// both without the middle. The rest keeps its previous bytes.
 #[test]
-fn a_last_record_of_which_any_part_is_missing_is_cut() {
+fn last_record_with_any_part_missing_is_truncated() {
     for left_over in [0x00, 0xa5] {
         let disk = SimDisk::new();
         let log = open(&disk).unwrap();
@@ -34,7 +34,7 @@ fn a_last_record_of_which_any_part_is_missing_is_cut() {
 /// After a failed sync, Linux's page cache still shows the unwritten data. If recovery trusted it, the WAL would look
 /// corrupt after the next power cut.
 #[test]
-fn records_whose_sync_has_failed_are_cut() {
+fn records_whose_sync_failed_are_truncated() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     append_all(&log, 1..=3);

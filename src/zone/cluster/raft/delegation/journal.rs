@@ -26,11 +26,11 @@ use std::path::{Path, PathBuf};
 use nexus_kernel::{Command, Error, Result};
 
 const NAMES: [&str; 2] = ["answered.0", "answered.1"];
-const HEAD: usize = 40;
+const HEADER_BYTES: usize = 40;
 
 /// One round of commands that an earlier process acknowledged.
 #[derive(Debug)]
-pub struct Kept {
+pub struct JournalRound {
     /// That process's session.
     pub session: u64,
     /// The round number.
@@ -41,11 +41,11 @@ pub struct Kept {
     pub commands: Vec<Command>,
 }
 
-impl Kept {
+impl JournalRound {
     /// Finds the round that follows `round` in `session`. `done` is how many commands of `round` were replayed, if
     /// known. If a power cut lost some of them, no later round may be replayed.
-    pub fn next(left: &[Kept], (session, round): (u64, u64), done: Option<u64>) -> Option<&Kept> {
-        let next = left.iter().find(|kept| kept.session == session && kept.round == round + 1);
+    pub fn next(left: &[JournalRound], (session, round): (u64, u64), done: Option<u64>) -> Option<&JournalRound> {
+        let next = left.iter().find(|entry| entry.session == session && entry.round == round + 1);
         next.filter(|next| done.is_none_or(|done| done == next.before))
     }
 }
@@ -90,7 +90,7 @@ impl Journal {
     /// Appends an encoded command to the current round.
     pub fn add(&mut self, command: &[u8]) -> Result<()> {
         let len = u32::try_from(command.len()).map_err(|_| Error::Invalid)?;
-        let mut record = Vec::with_capacity(HEAD + command.len());
+        let mut record = Vec::with_capacity(HEADER_BYTES + command.len());
         record.extend([0; 4]);
         record.extend(len.to_le_bytes());
         [self.session, self.round, self.count, self.before]
@@ -110,7 +110,7 @@ impl Journal {
     }
 
     /// Reads the rounds that an earlier process left in `dir`, oldest first.
-    pub fn left_in(dir: &Path) -> Result<Vec<Kept>> {
+    pub fn read_rounds(dir: &Path) -> Result<Vec<JournalRound>> {
         let mut found = Vec::new();
         for name in NAMES {
             match std::fs::read(dir.join(name)) {
@@ -119,20 +119,20 @@ impl Journal {
                 Err(error) => return Err(failed(dir)(error)),
             }
         }
-        found.sort_by_key(|kept| (kept.session, kept.round));
+        found.sort_by_key(|entry| (entry.session, entry.round));
         Ok(found)
     }
 }
 
 /// Parses the round at the start of a file.
-fn round(mut bytes: &[u8]) -> Result<Option<Kept>> {
-    let mut found: Option<Kept> = None;
+fn round(mut bytes: &[u8]) -> Result<Option<JournalRound>> {
+    let mut found: Option<JournalRound> = None;
     while let Some(([session, round, count, before], command, rest)) = record(bytes) {
-        let kept = found.get_or_insert(Kept { session, round, before, commands: Vec::new() });
-        if (session, round, count) != (kept.session, kept.round, kept.commands.len() as u64) {
+        let entry = found.get_or_insert(JournalRound { session, round, before, commands: Vec::new() });
+        if (session, round, count) != (entry.session, entry.round, entry.commands.len() as u64) {
             break;
         }
-        kept.commands.push(Command::decode(command)?);
+        entry.commands.push(Command::decode(command)?);
         bytes = rest;
     }
     Ok(found)
@@ -145,11 +145,11 @@ fn record(bytes: &[u8]) -> Option<Record<'_>> {
     let (crc, rest) = bytes.split_first_chunk()?;
     let (len, _) = rest.split_first_chunk()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
-    let (covered, after) = rest.split_at_checked(HEAD - 4 + len)?;
+    let (covered, after) = rest.split_at_checked(HEADER_BYTES - 4 + len)?;
     if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
         return None;
     }
-    let (numbers, command) = covered.get(4..)?.split_at_checked(HEAD - 8)?;
+    let (numbers, command) = covered.get(4..)?.split_at_checked(HEADER_BYTES - 8)?;
     let mut numbers = numbers.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
     Some(([numbers.next()?, numbers.next()?, numbers.next()?, numbers.next()?], command, after))
 }
@@ -165,12 +165,12 @@ mod tests {
     }
 
     fn left(dir: &Path) -> Vec<(u64, u64, Vec<Command>)> {
-        let left = Journal::left_in(dir).unwrap();
-        left.into_iter().map(|kept| (kept.session, kept.round, kept.commands)).collect()
+        let left = Journal::read_rounds(dir).unwrap();
+        left.into_iter().map(|entry| (entry.session, entry.round, entry.commands)).collect()
     }
 
     #[test]
-    fn the_last_two_rounds_are_there_as_far_as_they_were_written() {
+    fn recovers_the_intact_prefix_of_the_last_two_rounds() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(left(dir.path()), []);
         let mut journal = Journal::open(dir.path(), 7).unwrap();
@@ -178,11 +178,14 @@ mod tests {
             journal.begin(round);
             (0..count).for_each(|number| journal.add(&command(number).encode().unwrap()).unwrap());
         }
-        assert_eq!(Journal::left_in(dir.path()).unwrap().iter().map(|kept| kept.before).collect::<Vec<_>>(), [3, 4]);
+        assert_eq!(
+            Journal::read_rounds(dir.path()).unwrap().iter().map(|entry| entry.before).collect::<Vec<_>>(),
+            [3, 4]
+        );
         let commands = |count| (0..count).map(command).collect::<Vec<_>>();
         assert_eq!(left(dir.path()), [(7, 3, commands(4)), (7, 4, commands(1))]);
-        let kept = Journal::left_in(dir.path()).unwrap();
-        let next = |after, done| Kept::next(&kept, after, done).map(|kept| kept.round);
+        let entry = Journal::read_rounds(dir.path()).unwrap();
+        let next = |after, done| JournalRound::next(&entry, after, done).map(|entry| entry.round);
         assert_eq!((next((7, 2), None), next((7, 3), Some(4)), next((7, 4), Some(1))), (Some(3), Some(4), None));
         assert_eq!((next((7, 3), Some(2)), next((6, 3), None), next((7, 1), None)), (None, None, None));
         // A new process overwrites the file. The old records after its own are ignored.
@@ -193,7 +196,7 @@ mod tests {
         // A truncated or corrupt record ends the round.
         let path = dir.path().join("answered.1");
         let whole = std::fs::read(&path).unwrap();
-        let one = HEAD + command(2).encode().unwrap().len();
+        let one = HEADER_BYTES + command(2).encode().unwrap().len();
         for cut in 0..one + 3 {
             std::fs::write(&path, &whole[..cut]).unwrap();
             assert_eq!(left(dir.path()).len(), if cut < one { 1 } else { 2 }, "{cut}");

@@ -37,36 +37,37 @@ use nexus_kernel::model::{self, Dentry, Inode, keys};
 use nexus_kernel::{Command, Error, Ino, MetaRead, Name, Outcome, Result, Table, machine};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::proposal::queue::{ProposalQueue, unclear};
+use super::proposal::queue::{ProposalQueue, outcome_unknown};
 use super::state::replica::Replica;
 use super::write_behind::Sink;
-use journal::{Journal, Kept};
+use journal::{Journal, JournalRound};
 use speculative::SpeculativeState;
-use table::{ends_delegation, is_draftable};
+use table::{can_speculate, ends_delegation};
 
 pub use table::{
-    AccessSet, DelegationScope, DelegationTable, Holder, SINCE, holder_key, is_condition, is_reserved, recall_key,
+    AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, DelegationTable, holder_key, is_delegation_guard,
+    recall_key, respects_delegations,
 };
 
 /// The most commands, command bytes and content bytes that may wait to be proposed. Beyond that, callers block.
-const MOST_COMMANDS: usize = 1024;
-const MOST_BYTES: usize = 512 << 10;
-const MOST_CONTENT: u64 = 16 << 20;
+const MAX_COMMANDS: usize = 1024;
+const MAX_BYTES: usize = 512 << 10;
+const MAX_CONTENT_BYTES: u64 = 16 << 20;
 /// How many changes this node makes before it requests a delegation for them.
-const ENOUGH: u32 = 16;
+const ACQUIRE_THRESHOLD: u32 = 16;
 /// The most inodes whose recent changes are counted.
-const MOST_COUNTED: usize = 4096;
+const MAX_COUNTED: usize = 4096;
 
 /// How this node's changes are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Mode {
     /// There is no delegation: every change is committed first.
     #[default]
-    All,
+    Replicated,
     /// The mode is changing, or a change needs exclusive access. Other changes wait.
-    Turning,
+    Switching,
     /// Changes within the delegation's scope are acknowledged locally.
-    Alone,
+    Delegated,
 }
 
 /// Routes each change either to speculative execution under a delegation or to the proposal queue.
@@ -76,22 +77,22 @@ pub struct Delegate {
 }
 
 struct Shared {
-    desk: Arc<ProposalQueue>,
+    proposals: Arc<ProposalQueue>,
     replica: Arc<Replica>,
     /// Whether this node may take delegations.
     allowed: Arc<AtomicBool>,
-    draft: SpeculativeState,
+    speculative: SpeculativeState,
     state: Mutex<State>,
     /// Signalled when `state` changes.
-    moved: Condvar,
+    changed: Condvar,
     /// Wakes the worker thread.
-    bell: Arc<LockSignal>,
+    signal: Arc<LockSignal>,
     /// The directory of the intent journal.
-    folder: Option<PathBuf>,
+    journal_dir: Option<PathBuf>,
     /// Inode numbers that this member has reserved and not yet used.
     inos: Arc<Mutex<Range<u64>>>,
     /// Whether the mode is [`Mode::Delegated`], readable without the lock.
-    is_alone: AtomicBool,
+    is_delegated: AtomicBool,
     /// Whether an earlier process's journal is still being replayed.
     is_restoring: AtomicBool,
 }
@@ -100,14 +101,14 @@ struct Shared {
 struct State {
     mode: Mode,
     /// The number of non-speculative proposals in flight.
-    agreeing: usize,
+    committing: usize,
     /// The scope of this member's delegation.
-    cover: DelegationScope,
+    scope: DelegationScope,
     /// Non-speculative changes since the last request for a delegation, in total and per inode.
     made: u32,
     recent: HashMap<Ino, u32>,
     /// The worker should request a larger delegation. New changes wait, or they could starve the worker.
-    wants: bool,
+    wants_more: bool,
     /// Commands that are acknowledged but not yet proposed.
     queue: Vec<Command>,
     /// The encoded size of the queued commands, and the size of their content.
@@ -116,12 +117,12 @@ struct State {
     /// The number of callers that wait for queued commands to commit.
     waiting: usize,
     /// How many commands were acknowledged speculatively, and how many of those have committed or failed.
-    drafted: u64,
+    speculated: u64,
     settled: u64,
     /// The error that currently prevents proposing.
     stuck: Option<Error>,
     /// The delegation must be released.
-    leaves: bool,
+    must_release: bool,
     /// The round that new commands join; 0 before the first delegation.
     round: u64,
     journal: Option<Journal>,
@@ -132,7 +133,7 @@ struct State {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.queue.len() >= MOST_COMMANDS || self.bytes >= MOST_BYTES || self.content >= MOST_CONTENT
+        self.queue.len() >= MAX_COMMANDS || self.bytes >= MAX_BYTES || self.content >= MAX_CONTENT_BYTES
     }
 }
 
@@ -147,13 +148,13 @@ fn created(command: &Command) -> Option<Ino> {
 /// How to handle a group of commands.
 enum Step {
     /// Commit them through Raft.
-    Agree,
+    Commit,
     /// Commit them through Raft, after all speculative commands so far.
-    AgreeBehind,
+    CommitAfterFlush,
     /// Execute them speculatively and acknowledge them at once.
     Speculate,
     /// Commit them through Raft, while all other changes on this node wait.
-    AgreeAlone,
+    CommitExclusive,
     /// Renew the read lease first, to confirm the delegation.
     Renew,
     /// Wait for the state to change.
@@ -166,29 +167,29 @@ impl Delegate {
     /// Creates the delegation logic of a zone. It takes delegations only while `allowed` is set. The intent journal is
     /// kept in `journal_dir`, if given, and commands that an earlier process left there are replayed first.
     pub fn start(
-        desk: Arc<ProposalQueue>,
+        proposals: Arc<ProposalQueue>,
         replica: Arc<Replica>,
         allowed: Arc<AtomicBool>,
-        folder: Option<PathBuf>,
+        journal_dir: Option<PathBuf>,
         inos: Arc<Mutex<Range<u64>>>,
     ) -> Result<Delegate> {
-        let left = folder.as_deref().map(Journal::left_in).transpose()?.unwrap_or_default();
+        let left = journal_dir.as_deref().map(Journal::read_rounds).transpose()?.unwrap_or_default();
         let shared = Shared {
-            desk,
-            bell: replica.held.changed.clone(),
+            proposals,
+            signal: replica.held.changed.clone(),
             replica,
             allowed,
-            draft: SpeculativeState::default(),
+            speculative: SpeculativeState::default(),
             state: Mutex::default(),
-            moved: Condvar::new(),
-            folder,
+            changed: Condvar::new(),
+            journal_dir,
             inos,
-            is_alone: AtomicBool::new(false),
+            is_delegated: AtomicBool::new(false),
             is_restoring: AtomicBool::new(!left.is_empty()),
         };
         let delegate = Delegate { shared: Arc::new(shared), thread: Mutex::new(None) };
         if !left.is_empty() {
-            delegate.shared.turn(&mut delegate.shared.state.lock(), Mode::Turning);
+            delegate.shared.set_mode(&mut delegate.shared.state.lock(), Mode::Switching);
             delegate.wake(left);
             if delegate.thread.lock().is_none() {
                 return Err(Error::Unavailable(
@@ -206,8 +207,8 @@ impl Delegate {
         }
         let mut state = self.shared.state.lock();
         while self.shared.is_restoring.load(Ordering::Acquire) {
-            if self.shared.moved.wait_until(&mut state, until).timed_out() {
-                return Err(unclear("earlier changes are not committed yet"));
+            if self.shared.changed.wait_until(&mut state, until).timed_out() {
+                return Err(outcome_unknown("earlier changes are not committed yet"));
             }
         }
         Ok(())
@@ -216,39 +217,40 @@ impl Delegate {
     /// Whether a valid delegation covers `interest`, so that the local state is current without a read barrier.
     pub fn knows(&self, interest: Interest<'_>) -> bool {
         let shared = &self.shared;
-        if !shared.is_alone.load(Ordering::Acquire) {
+        if !shared.is_delegated.load(Ordering::Acquire) {
             return false;
         }
-        let has = match (interest, &shared.state.lock().cover) {
-            (Interest::Anything, cover) => cover.everything,
-            (Interest::Name(ino, _) | Interest::Inode(ino), cover) => cover.has(ino),
+        let has = match (interest, &shared.state.lock().scope) {
+            (Interest::Anything, scope) => scope.everything,
+            (Interest::Name(ino, _) | Interest::Inode(ino), scope) => scope.has(ino),
         };
-        has && shared.is_alone.load(Ordering::Acquire) && shared.desk.proposer().vantage().is_holder()
+        has && shared.is_delegated.load(Ordering::Acquire) && shared.proposals.proposer().lease().is_delegation_valid()
     }
 
     /// Executes a command, speculatively if possible, and returns its result.
     pub fn propose(&self, command: &Command) -> Result<Outcome> {
-        if !is_reserved(command) {
+        if !respects_delegations(command) {
             if !command.passes_pause() {
                 // The command is based on reads that may have seen speculative changes, so commit those first.
                 self.flush()?;
             }
-            return self.shared.desk.agree(command);
+            return self.shared.proposals.commit(command);
         }
-        let answers = self.answer(&[command], || vec![self.shared.desk.agree(command)]);
-        answers.into_iter().next().unwrap_or_else(|| Err(unclear("there was no result")))
+        let results = self.execute(&[command], || vec![self.shared.proposals.commit(command)]);
+        results.into_iter().next().unwrap_or_else(|| Err(outcome_unknown("there was no result")))
     }
 
     /// Executes commands in order: speculatively if possible, and otherwise by calling `commit`.
-    fn answer(&self, commands: &[&Command], agree: impl FnOnce() -> Vec<Result<Outcome>>) -> Vec<Result<Outcome>> {
+    fn execute(&self, commands: &[&Command], commit: impl FnOnce() -> Vec<Result<Outcome>>) -> Vec<Result<Outcome>> {
         let shared = &self.shared;
-        let until = Instant::now() + shared.desk.patience();
+        let until = Instant::now() + shared.proposals.timeout();
         let fail = |error: Error| commands.iter().map(|_| Err(error.clone())).collect();
         let (mut state, mut behind) = (shared.state.lock(), None);
         loop {
             match shared.step(&mut state, commands) {
-                step @ (Step::Agree | Step::AgreeBehind) => {
-                    if matches!(step, Step::AgreeBehind) && state.settled < *behind.get_or_insert(state.drafted) {
+                step @ (Step::Commit | Step::CommitAfterFlush) => {
+                    if matches!(step, Step::CommitAfterFlush) && state.settled < *behind.get_or_insert(state.speculated)
+                    {
                         match shared.settle(state, until) {
                             Ok(settled) => state = settled,
                             Err(error) => return fail(error),
@@ -256,47 +258,47 @@ impl Delegate {
                         // The lock was released, so decide again.
                         continue;
                     }
-                    state.agreeing += 1;
+                    state.committing += 1;
                     let is_due = shared.count(&mut state, commands);
                     drop(state);
                     if is_due {
                         self.wake(Vec::new());
                     }
-                    let answers = agree();
-                    shared.state.lock().agreeing -= 1;
-                    shared.moved.notify_all();
-                    return answers;
+                    let results = commit();
+                    shared.state.lock().committing -= 1;
+                    shared.changed.notify_all();
+                    return results;
                 }
                 Step::Speculate => {
-                    let drafted = commands.iter().map(|command| shared.draft(&mut state, command));
+                    let speculated = commands.iter().map(|command| shared.speculate(&mut state, command));
                     // A command that touches more inodes than it names is always passed on its own; see `propose_all`.
-                    match drafted.collect::<Option<Vec<_>>>() {
-                        Some(answers) => return answers,
+                    match speculated.collect::<Option<Vec<_>>>() {
+                        Some(results) => return results,
                         // The delegated range of inode numbers is used up.
                         None if state.times.may_ask()
                             && commands.iter().any(|command| shared.is_new(&state, command)) =>
                         {
-                            state.wants = true;
-                            shared.bell.ring();
+                            state.wants_more = true;
+                            shared.signal.ring();
                         }
                         None => {
                             shared.count(&mut state, commands);
-                            return shared.agree_alone(state, until, agree).unwrap_or_else(fail);
+                            return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
                         }
                     }
                 }
-                Step::AgreeAlone => {
+                Step::CommitExclusive => {
                     shared.count(&mut state, commands);
-                    return shared.agree_alone(state, until, agree).unwrap_or_else(fail);
+                    return shared.commit_exclusive(state, until, commit).unwrap_or_else(fail);
                 }
                 Step::Renew => {
                     if MutexGuard::unlocked(&mut state, || shared.renew(until)).is_err() {
-                        return fail(unclear("the zone has no leader"));
+                        return fail(outcome_unknown("the zone has no leader"));
                     }
                 }
                 Step::Wait => {
-                    if shared.moved.wait_until(&mut state, until).timed_out() {
-                        return fail(unclear("earlier changes are not committed yet"));
+                    if shared.changed.wait_until(&mut state, until).timed_out() {
+                        return fail(outcome_unknown("earlier changes are not committed yet"));
                     }
                 }
                 Step::Fail(error) => return fail(error),
@@ -305,23 +307,23 @@ impl Delegate {
     }
 
     /// Wakes the worker thread. The first call starts it, with the journal rounds to replay.
-    fn wake(&self, left: Vec<Kept>) {
+    fn wake(&self, left: Vec<JournalRound>) {
         let mut thread = self.thread.lock();
         if thread.is_none() && !self.shared.state.lock().stopping {
             let shared = self.shared.clone();
             let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
             *thread = spawned.map_err(|error| tracing::warn!("cannot start the write delegation thread: {error}")).ok();
         }
-        self.shared.bell.ring();
+        self.shared.signal.ring();
     }
 
     /// Waits until all commands acknowledged so far have committed or failed.
     pub fn flush(&self) -> Result<()> {
-        if self.shared.draft.is_clean() {
+        if self.shared.speculative.is_clean() {
             return Ok(());
         }
         let state = self.shared.state.lock();
-        self.shared.settle(state, Instant::now() + self.shared.desk.patience()).map(drop)
+        self.shared.settle(state, Instant::now() + self.shared.proposals.timeout()).map(drop)
     }
 
     /// Stops taking delegations, and waits up to `at_most` for the current one to be released.
@@ -330,10 +332,10 @@ impl Delegate {
         let mut thread = self.thread.lock();
         let mut state = self.shared.state.lock();
         state.stopping = true;
-        self.shared.bell.ring();
+        self.shared.signal.ring();
         let Some(thread) = thread.take() else { return };
         while !state.stopped {
-            if self.shared.moved.wait_until(&mut state, until).timed_out() {
+            if self.shared.changed.wait_until(&mut state, until).timed_out() {
                 // The thread exits once its current proposal fails.
                 return;
             }
@@ -351,7 +353,7 @@ impl Delegate {
 
     /// Reads an inode, including speculative changes.
     pub fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
-        match self.shared.draft.get(Table::Inode, &keys::ino(ino)) {
+        match self.shared.speculative.get(Table::Inode, &keys::ino(ino)) {
             Some(change) => change.map(|bytes: Bytes| model::decode("inode", &bytes)).transpose(),
             None => self.shared.replica.state().inode(ino),
         }
@@ -359,7 +361,7 @@ impl Delegate {
 
     /// Looks up a directory entry and its position, including speculative changes.
     pub fn lookup(&self, parent: Ino, name: Name<'_>) -> Result<Option<(u64, Dentry)>> {
-        if self.shared.draft.is_clean() {
+        if self.shared.speculative.is_clean() {
             return self.shared.replica.state().lookup(parent, name);
         }
         let mut found = None;
@@ -379,7 +381,7 @@ impl Delegate {
 impl Drop for Delegate {
     fn drop(&mut self) {
         self.shared.state.lock().stopping = true;
-        self.shared.bell.ring();
+        self.shared.signal.ring();
     }
 }
 
@@ -387,30 +389,30 @@ impl Sink for Delegate {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
         let is_own = |command: &Command| {
             let state = self.shared.state.lock();
-            state.mode == Mode::Alone && command.inodes().iter().all(|ino| state.cover.has(*ino))
+            state.mode == Mode::Delegated && command.inodes().iter().all(|ino| state.scope.has(*ino))
         };
         // The commands outside the delegation share one entry.
         let own: Vec<bool> = commands.iter().map(is_own).collect();
         let others = commands.iter().zip(&own).filter(|(_, own)| !**own).map(|(command, _)| command);
         let others: Vec<Command> = others.cloned().collect();
         let all: Vec<&Command> = others.iter().collect();
-        let agreed =
-            if all.is_empty() { Vec::new() } else { self.answer(&all, || self.shared.desk.propose_all(&others)) };
-        let mut agreed = agreed.into_iter();
-        let answers = commands.iter().zip(own).map(|(command, own)| match own {
+        let committed =
+            if all.is_empty() { Vec::new() } else { self.execute(&all, || self.shared.proposals.propose_all(&others)) };
+        let mut committed = committed.into_iter();
+        let results = commands.iter().zip(own).map(|(command, own)| match own {
             true => self.propose(command),
-            false => agreed.next().unwrap_or_else(|| Err(unclear("there was no result"))),
+            false => committed.next().unwrap_or_else(|| Err(outcome_unknown("there was no result"))),
         });
-        answers.collect()
+        results.collect()
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        let answers = self.answer(&[first, then], || self.shared.desk.propose_in_order(first, then).into());
-        answers.try_into().unwrap_or_else(|_| [(); 2].map(|()| Err(unclear("there was no result"))))
+        let results = self.execute(&[first, then], || self.shared.proposals.propose_in_order(first, then).into());
+        results.try_into().unwrap_or_else(|_| [(); 2].map(|()| Err(outcome_unknown("there was no result"))))
     }
 
     fn version(&self) -> u8 {
-        self.shared.desk.version()
+        self.shared.proposals.version()
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -418,45 +420,45 @@ impl Sink for Delegate {
     }
 
     fn lost(&self, ino: Ino) {
-        self.shared.desk.lost(ino);
+        self.shared.proposals.lost(ino);
     }
 }
 
 impl Shared {
     fn step(&self, state: &mut State, commands: &[&Command]) -> Step {
         match state.mode {
-            Mode::All => return Step::Agree,
-            Mode::Turning => return Step::Wait,
-            Mode::Alone if state.leaves || state.wants => return Step::Wait,
-            Mode::Alone => {}
+            Mode::Replicated => return Step::Commit,
+            Mode::Switching => return Step::Wait,
+            Mode::Delegated if state.must_release || state.wants_more => return Step::Wait,
+            Mode::Delegated => {}
         }
-        if commands.iter().any(|command| !is_draftable(command) && ends_delegation(command)) {
-            state.leaves = true;
-            self.bell.ring();
+        if commands.iter().any(|command| !can_speculate(command) && ends_delegation(command)) {
+            state.must_release = true;
+            self.signal.ring();
             return Step::Wait;
         }
         let named = commands.iter().flat_map(|command| command.inodes());
         let (is_any, is_all) = named.fold((false, true), |(any, all), ino| {
-            let has = state.cover.has(ino);
+            let has = state.scope.has(ino);
             (any || has, all && has)
         });
         if !is_any {
-            return Step::AgreeBehind;
+            return Step::CommitAfterFlush;
         }
-        if !is_all || !commands.iter().all(|command| is_draftable(command)) {
-            return Step::AgreeAlone;
+        if !is_all || !commands.iter().all(|command| can_speculate(command)) {
+            return Step::CommitExclusive;
         }
         match &state.stuck {
             Some(error) => Step::Fail(error.clone()),
             None if state.is_full() => Step::Wait,
-            None if self.desk.proposer().vantage().is_holder() => Step::Speculate,
+            None if self.proposals.proposer().lease().is_delegation_valid() => Step::Speculate,
             None => Step::Renew,
         }
     }
 
     /// Whether a command creates an inode whose number is outside the delegation.
     fn is_new(&self, state: &State, command: &Command) -> bool {
-        created(command).is_some_and(|ino| !state.cover.has(ino))
+        created(command).is_some_and(|ino| !state.scope.has(ino))
     }
 
     /// Counts changes that could not be speculated. Returns whether requesting a delegation is now worthwhile.
@@ -464,33 +466,33 @@ impl Shared {
         if !self.allowed.load(Ordering::Relaxed) {
             return false;
         }
-        if state.recent.len() >= MOST_COUNTED {
+        if state.recent.len() >= MAX_COUNTED {
             state.recent.clear();
         }
-        for command in commands.iter().filter(|command| is_draftable(command)) {
+        for command in commands.iter().filter(|command| can_speculate(command)) {
             state.made = state.made.saturating_add(1);
             command.inodes().into_iter().for_each(|ino| *state.recent.entry(ino).or_default() += 1);
         }
-        state.wants = state.made >= ENOUGH && state.times.may_ask();
-        state.wants
+        state.wants_more = state.made >= ACQUIRE_THRESHOLD && state.times.may_ask();
+        state.wants_more
     }
 
     fn read(&self, read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>) -> Result<()> {
-        self.draft.read(|read| self.replica.state().read(read), read)
+        self.speculative.read(|read| self.replica.state().read(read), read)
     }
 
     /// Executes a command speculatively. Returns `None` if it touches an inode outside the delegation.
-    fn draft(&self, state: &mut State, command: &Command) -> Option<Result<Outcome>> {
-        let mut applied = Err(unclear("there was no result"));
+    fn speculate(&self, state: &mut State, command: &Command) -> Option<Result<Outcome>> {
+        let mut applied = Err(outcome_unknown("there was no result"));
         let read = self.read(&mut |below| {
             applied = machine::apply(below, command);
             Ok(())
         });
         match read.and(applied) {
             // The directory may be delegated to another member, which may have emptied it.
-            Err(Error::NotEmpty) if !state.cover.everything => None,
+            Err(Error::NotEmpty) if !state.scope.everything => None,
             Err(error) => Some(Err(error)),
-            Ok(applied) if applied.inodes.iter().any(|(ino, _)| !state.cover.has(*ino)) => None,
+            Ok(applied) if applied.inodes.iter().any(|(ino, _)| !state.scope.has(*ino)) => None,
             Ok(applied) => Some(self.note(state, command, applied)),
         }
     }
@@ -501,48 +503,53 @@ impl Shared {
             journal.add(&encoded)?;
         }
         let outcome = applied.outcome.clone();
-        self.draft.take(applied);
+        self.speculative.take(applied);
         let is_first = state.queue.is_empty();
         state.queue.push(command.clone());
         state.bytes += encoded.len();
         state.content += command.pieces().map(|piece| piece.len).sum::<u64>();
-        state.drafted += 1;
+        state.speculated += 1;
         state.times.used(is_first);
         if is_first || state.is_full() {
-            self.bell.ring();
+            self.signal.ring();
         }
         Ok(outcome)
     }
 
     /// Waits until all commands acknowledged so far have committed or failed.
     fn settle<'a>(&self, mut state: MutexGuard<'a, State>, until: Instant) -> Result<MutexGuard<'a, State>> {
-        let (wanted, mut in_time) = (state.drafted, true);
+        let (wanted, mut in_time) = (state.speculated, true);
         state.waiting += 1;
-        self.bell.ring();
+        self.signal.ring();
         while state.settled < wanted && in_time {
-            in_time = !self.moved.wait_until(&mut state, until).timed_out();
+            in_time = !self.changed.wait_until(&mut state, until).timed_out();
         }
         state.waiting -= 1;
         if state.settled < wanted {
-            return Err(state.stuck.clone().unwrap_or_else(|| unclear("it is not committed yet")));
+            return Err(state.stuck.clone().unwrap_or_else(|| outcome_unknown("it is not committed yet")));
         }
         Ok(state)
     }
 
     /// Commits all speculative commands and then runs `commit`, while other changes wait. The delegation is kept.
-    fn agree_alone<T>(&self, mut state: MutexGuard<'_, State>, until: Instant, agree: impl FnOnce() -> T) -> Result<T> {
-        self.turn(&mut state, Mode::Turning);
+    fn commit_exclusive<T>(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        until: Instant,
+        commit: impl FnOnce() -> T,
+    ) -> Result<T> {
+        self.set_mode(&mut state, Mode::Switching);
         let settled = self.settle(state, until).map(drop);
-        let answers = settled.map(|()| agree());
-        self.turn(&mut self.state.lock(), Mode::Alone);
+        let results = settled.map(|()| commit());
+        self.set_mode(&mut self.state.lock(), Mode::Delegated);
         // The worker may have been waiting for this.
-        self.bell.ring();
-        answers
+        self.signal.ring();
+        results
     }
 
-    fn turn(&self, state: &mut State, mode: Mode) {
+    fn set_mode(&self, state: &mut State, mode: Mode) {
         state.mode = mode;
-        self.is_alone.store(mode == Mode::Alone, Ordering::Release);
-        self.moved.notify_all();
+        self.is_delegated.store(mode == Mode::Delegated, Ordering::Release);
+        self.changed.notify_all();
     }
 }

@@ -28,12 +28,12 @@ pub struct SpeculativeState {
 #[derive(Default)]
 struct Layers {
     open: MemTable,
-    going: Option<Arc<MemTable>>,
+    in_flight: Option<Arc<MemTable>>,
 }
 
 impl Layers {
     fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.open.get(table, key).or_else(|| self.going.as_ref()?.get(table, key))
+        self.open.get(table, key).or_else(|| self.in_flight.as_ref()?.get(table, key))
     }
 }
 
@@ -55,7 +55,7 @@ impl SpeculativeState {
         // Lock the layers before the transaction begins, so that it includes any layer that has been dropped. The lock
         // is recursive because `read` may look up an inode separately.
         let layers = self.layers.read_recursive();
-        on(&mut |state| read(&Drafted { state, layers: &layers }))
+        on(&mut |state| read(&Overlay { state, layers: &layers }))
     }
 
     /// The speculative change of a key, if there is one.
@@ -73,16 +73,16 @@ impl SpeculativeState {
     }
 
     /// Turns the open layer into the in-flight layer.
-    pub fn go(&self) {
+    pub fn start_round(&self) {
         let mut layers = self.layers.write();
-        debug_assert!(layers.going.is_none());
-        layers.going = Some(Arc::new(std::mem::take(&mut layers.open)));
+        debug_assert!(layers.in_flight.is_none());
+        layers.in_flight = Some(Arc::new(std::mem::take(&mut layers.open)));
     }
 
     /// Drops the in-flight layer, once it is applied or abandoned.
-    pub fn arrive(&self) {
+    pub fn finish_round(&self) {
         let mut layers = self.layers.write();
-        let gone = layers.going.take();
+        let gone = layers.in_flight.take();
         self.is_some.store(!layers.open.is_empty(), Ordering::SeqCst);
         drop(layers);
         drop(gone);
@@ -96,12 +96,12 @@ impl SpeculativeState {
 }
 
 /// A state overlaid with speculative changes.
-struct Drafted<'a> {
+struct Overlay<'a> {
     state: &'a dyn MetaRead,
     layers: &'a Layers,
 }
 
-impl MetaRead for Drafted<'_> {
+impl MetaRead for Overlay<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         match self.layers.get(table, key) {
             Some(change) => Ok(change.clone()),
@@ -111,8 +111,8 @@ impl MetaRead for Drafted<'_> {
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let below = |visit: &mut Visitor<'_>| self.state.scan(table, start, end, visit);
-        let middle = |visit: &mut Visitor<'_>| match &self.layers.going {
-            Some(going) => overlay::merge(going.range(table, start, end), Direction::Forward, below, visit),
+        let middle = |visit: &mut Visitor<'_>| match &self.layers.in_flight {
+            Some(in_flight) => overlay::merge(in_flight.range(table, start, end), Direction::Forward, below, visit),
             None => below(visit),
         };
         overlay::merge(self.layers.open.range(table, start, end), Direction::Forward, middle, visit)
@@ -120,8 +120,10 @@ impl MetaRead for Drafted<'_> {
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let below = |visit: &mut Visitor<'_>| self.state.scan_back(table, start, end, visit);
-        let middle = |visit: &mut Visitor<'_>| match &self.layers.going {
-            Some(going) => overlay::merge(going.range(table, start, end).rev(), Direction::Backward, below, visit),
+        let middle = |visit: &mut Visitor<'_>| match &self.layers.in_flight {
+            Some(in_flight) => {
+                overlay::merge(in_flight.range(table, start, end).rev(), Direction::Backward, below, visit)
+            }
             None => below(visit),
         };
         overlay::merge(self.layers.open.range(table, start, end).rev(), Direction::Backward, middle, visit)
@@ -202,36 +204,36 @@ mod tests {
     /// Commands are speculated, proposed and applied one by one. At every step, readers see the effect of all of them,
     /// and each speculative result equals the committed one.
     #[test]
-    fn a_draft_reads_as_the_state_will() {
+    fn speculative_reads_match_the_committed_state() {
         for seed in 1..=30 {
             println!("seed {seed}");
-            let (mut random, behind, model, draft) = (Random(seed), zone(), zone(), SpeculativeState::default());
-            let (mut open, mut going) = (Vec::new(), std::collections::VecDeque::new());
+            let (mut random, behind, model, speculative) = (Random(seed), zone(), zone(), SpeculativeState::default());
+            let (mut open, mut in_flight) = (Vec::new(), std::collections::VecDeque::new());
             for _ in 0..300 {
                 match random.below(6) {
-                    0 if going.is_empty() && !open.is_empty() => {
-                        draft.go();
-                        going.extend(std::mem::take(&mut open));
+                    0 if in_flight.is_empty() && !open.is_empty() => {
+                        speculative.start_round();
+                        in_flight.extend(std::mem::take(&mut open));
                     }
-                    1 | 2 if !going.is_empty() => {
-                        let (command, answer) = going.pop_front().unwrap();
+                    1 | 2 if !in_flight.is_empty() => {
+                        let (command, answer) = in_flight.pop_front().unwrap();
                         assert_eq!(behind.propose(&command), answer);
-                        if going.is_empty() {
-                            draft.arrive();
+                        if in_flight.is_empty() {
+                            speculative.finish_round();
                         }
                     }
                     _ => {
                         let command = command(&model, &mut random);
-                        let mut drafted = None;
+                        let mut speculated = None;
                         let on = |read: &mut dyn FnMut(&dyn MetaRead) -> Result<()>| behind.read(read);
                         let read = &mut |state: &dyn MetaRead| {
-                            drafted = Some(machine::apply(state, &command));
+                            speculated = Some(machine::apply(state, &command));
                             Ok(())
                         };
-                        draft.read(on, read).unwrap();
-                        let answer = drafted.unwrap().map(|applied| {
+                        speculative.read(on, read).unwrap();
+                        let answer = speculated.unwrap().map(|applied| {
                             let outcome = applied.outcome.clone();
-                            draft.take(applied);
+                            speculative.take(applied);
                             outcome
                         });
                         assert_eq!(answer, model.propose(&command));
@@ -246,14 +248,14 @@ mod tests {
                     seen = listed(state);
                     Ok(())
                 };
-                draft.read(on, read).unwrap();
+                speculative.read(on, read).unwrap();
                 let read = &mut |state: &dyn MetaRead| {
                     expected = listed(state);
                     Ok(())
                 };
                 model.read(read).unwrap();
                 assert_eq!(seen, expected);
-                assert_eq!(draft.is_clean(), open.is_empty() && going.is_empty());
+                assert_eq!(speculative.is_clean(), open.is_empty() && in_flight.is_empty());
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::cluster::raft::log::entry::MemberId;
 use crate::replica::State;
 
 /// The command version that introduced delegations.
-pub const SINCE: u8 = 10;
+pub const DELEGATION_VERSION: u8 = 10;
 /// The prefix of the `sys` keys of delegation records.
 const HOLDER: &str = "delegated/";
 /// The prefix of the `sys` keys of recall markers. A marker changes on each recall, and periodically while the holder
@@ -63,7 +63,7 @@ impl DelegationScope {
 
 /// One member's delegation, as stored in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Holder {
+pub struct DelegationRecord {
     /// The holder's session. A restarted process does not inherit the delegation.
     pub session: u64,
     /// The holder's last applied round before this delegation began.
@@ -74,19 +74,19 @@ pub struct Holder {
     pub cover: DelegationScope,
 }
 
-impl Holder {
+impl DelegationRecord {
     /// Encodes the record.
     pub fn encode(&self) -> Result<Vec<u8>> {
         Ok(model::encode(self)?.to_vec())
     }
 
-    fn decode(bytes: &[u8]) -> Result<Holder> {
+    fn decode(bytes: &[u8]) -> Result<DelegationRecord> {
         model::decode("delegation record", bytes)
     }
 
     /// The record as it is after one more round.
-    pub fn next(&self) -> Holder {
-        Holder { round: self.round + 1, ..self.clone() }
+    pub fn next(&self) -> DelegationRecord {
+        DelegationRecord { round: self.round + 1, ..self.clone() }
     }
 }
 
@@ -116,10 +116,10 @@ impl AccessSet {
         }
     }
 
-    fn meets(&self, cover: &DelegationScope) -> bool {
+    fn overlaps(&self, scope: &DelegationScope) -> bool {
         match self {
             AccessSet::Everything => true,
-            AccessSet::Inodes(inodes) => cover.everything || inodes.iter().any(|ino| cover.has(*ino)),
+            AccessSet::Inodes(inodes) => scope.everything || inodes.iter().any(|ino| scope.has(*ino)),
         }
     }
 }
@@ -127,7 +127,7 @@ impl AccessSet {
 /// A replica's in-memory copy of all delegation records.
 #[derive(Default)]
 pub struct DelegationTable {
-    holders: RwLock<BTreeMap<MemberId, Holder>>,
+    holders: RwLock<BTreeMap<MemberId, DelegationRecord>>,
     /// The number of records, readable without the lock.
     count: AtomicUsize,
     /// Signalled when a record or a recall marker changes.
@@ -136,31 +136,31 @@ pub struct DelegationTable {
 
 impl DelegationTable {
     /// A member's delegation, if it has one.
-    pub fn by(&self, member: MemberId) -> Option<Holder> {
+    pub fn by(&self, member: MemberId) -> Option<DelegationRecord> {
         if self.count.load(Ordering::Acquire) == 0 { None } else { self.holders.read().get(&member).cloned() }
     }
 
     /// Whether any member other than `me` has a delegation.
-    pub fn is_by_others(&self, me: MemberId) -> bool {
+    pub fn is_held_by_others(&self, me: MemberId) -> bool {
         self.count.load(Ordering::Acquire) > 0 && self.holders.read().keys().any(|member| *member != me)
     }
 
     /// The delegations of members other than `me` that overlap `access`.
-    pub fn concerned(&self, me: MemberId, concern: &AccessSet) -> Vec<(MemberId, Holder)> {
+    pub fn overlapping(&self, me: MemberId, access: &AccessSet) -> Vec<(MemberId, DelegationRecord)> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
         let holders = self.holders.read();
-        let concerned = holders.iter().filter(|(member, holder)| **member != me && concern.meets(&holder.cover));
-        concerned.map(|(member, holder)| (*member, holder.clone())).collect()
+        let overlapping = holders.iter().filter(|(member, holder)| **member != me && access.overlaps(&holder.cover));
+        overlapping.map(|(member, holder)| (*member, holder.clone())).collect()
     }
 
     /// Reloads the records from the state.
-    pub fn look(&self, state: &State) -> Result<()> {
+    pub fn reload(&self, state: &State) -> Result<()> {
         let (mut found, end) = (BTreeMap::new(), HOLDER.replace('/', "0"));
         state.read(&mut |state| {
             state.try_scan(Table::Sys, &keys::sys(HOLDER), &keys::sys(&end), &mut |key, value| {
-                found.extend(member_of(key).map(|member| Ok((member, Holder::decode(value)?))).transpose()?);
+                found.extend(member_of(key).map(|member| Ok((member, DelegationRecord::decode(value)?))).transpose()?);
                 Ok(ControlFlow::Continue(()))
             })
         })?;
@@ -173,11 +173,11 @@ impl DelegationTable {
     /// Updates the table after a command was applied.
     pub fn applied(&self, command: &Command) -> Result<()> {
         match command {
-            Command::CompareSys { key, value, .. } if is_condition(command) => {
+            Command::CompareSys { key, value, .. } if is_delegation_guard(command) => {
                 let Some(member) = member_of(key.as_bytes()) else { return Ok(()) };
                 let mut holders = self.holders.write();
                 match value {
-                    Some(value) => drop(holders.insert(member, Holder::decode(value)?)),
+                    Some(value) => drop(holders.insert(member, DelegationRecord::decode(value)?)),
                     None => drop(holders.remove(&member)),
                 }
                 self.count.store(holders.len(), Ordering::Release);
@@ -208,11 +208,11 @@ impl DelegationTable {
         if self.overlaps(member, command) {
             return Err(Error::Conflict);
         }
-        if !is_reserved(command) {
+        if !respects_delegations(command) {
             return Ok(());
         }
-        let (concern, holders) = (AccessSet::of(command), self.holders.read());
-        let has = |cover: &DelegationScope| concern.meets(cover) || changed.iter().any(|(ino, _)| cover.has(*ino));
+        let (access, holders) = (AccessSet::of(command), self.holders.read());
+        let has = |scope: &DelegationScope| access.overlaps(scope) || changed.iter().any(|(ino, _)| scope.has(*ino));
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
         if others.any(|(_, holder)| has(&holder.cover)) { Err(Error::Paused) } else { Ok(()) }
     }
@@ -220,10 +220,10 @@ impl DelegationTable {
     /// Whether a command would give `member` a delegation that overlaps another member's.
     fn overlaps(&self, member: MemberId, command: &Command) -> bool {
         let Command::CompareSys { value: Some(value), .. } = command else { return false };
-        if !is_condition(command) {
+        if !is_delegation_guard(command) {
             return false;
         }
-        let Ok(wanted) = Holder::decode(value) else { return true };
+        let Ok(wanted) = DelegationRecord::decode(value) else { return true };
         let holders = self.holders.read();
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
         others.any(|(_, holder)| holder.cover.overlaps(&wanted.cover))
@@ -236,12 +236,12 @@ fn member_of(key: &[u8]) -> Option<MemberId> {
 }
 
 /// Whether a command is the compare-and-swap on a delegation record that guards the rest of its batch.
-pub fn is_condition(command: &Command) -> bool {
+pub fn is_delegation_guard(command: &Command) -> bool {
     matches!(command, Command::CompareSys { key, .. } if key.starts_with(HOLDER))
 }
 
 /// Whether a command must respect other members' delegations. Reaping orphans and content maintenance need not.
-pub fn is_reserved(command: &Command) -> bool {
+pub fn respects_delegations(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
         Command::Reap { .. } => false,
@@ -251,7 +251,7 @@ pub fn is_reserved(command: &Command) -> bool {
 
 /// Whether a holder may execute a command speculatively. Locks, changes fenced by locks, and zone mount points must be
 /// visible to all members at once.
-pub fn is_draftable(command: &Command) -> bool {
+pub fn can_speculate(command: &Command) -> bool {
     match command {
         Command::Create { .. }
         | Command::CreateUnnamed { .. }
@@ -304,8 +304,8 @@ mod tests {
     const A: MemberId = MemberId(1);
     const B: MemberId = MemberId(2);
 
-    fn gives(member: MemberId, cover: DelegationScope) -> Command {
-        let value = Some(Holder { session: 1, began: 0, round: 0, cover }.encode().unwrap());
+    fn gives(member: MemberId, scope: DelegationScope) -> Command {
+        let value = Some(DelegationRecord { session: 1, began: 0, round: 0, cover: scope }.encode().unwrap());
         Command::CompareSys { key: holder_key(member), expect: None, value }
     }
 
@@ -315,10 +315,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_has_nobody_else_changes_or_gets_until_it_is_gone() {
+    fn delegation_excludes_other_members_until_it_is_removed() {
         let held = DelegationTable::default();
-        let cover = DelegationScope { everything: false, inodes: vec![Ino(5), Ino(9)], ranges: vec![(100, 200)] };
-        held.applied(&gives(A, cover.clone())).unwrap();
+        let scope = DelegationScope { everything: false, inodes: vec![Ino(5), Ino(9)], ranges: vec![(100, 200)] };
+        held.applied(&gives(A, scope.clone())).unwrap();
         let admits = |member, command: &Command, changed: &[u64]| {
             let changed: Vec<_> = changed.iter().map(|ino| (Ino(*ino), None)).collect();
             held.admit(member, command, &changed)

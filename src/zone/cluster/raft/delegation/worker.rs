@@ -10,52 +10,52 @@ use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, Ino, Result, Table};
 use parking_lot::MutexGuard;
 
-use super::journal::{Journal, Kept};
-use super::table::{AccessSet, DelegationScope, Holder, SINCE, holder_key, recall_key};
+use super::journal::{Journal, JournalRound};
+use super::table::{AccessSet, DELEGATION_VERSION, DelegationRecord, DelegationScope, holder_key, recall_key};
 use super::{Mode, Shared, State, created};
 use crate::cluster::raft::write_behind::Sink;
 use crate::cluster::raft::zone::INO_BLOCK;
 
 /// How long other members must have made no change before the whole zone is requested.
-const QUIET: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// How long an acknowledged change waits for more to batch with, unless a caller is waiting for it.
-const GATHERING: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// How long an unused delegation is kept.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the read lease is renewed. It lasts three times as long.
-const RENEWAL: Duration = Duration::from_millis(100);
+const RENEW_INTERVAL: Duration = Duration::from_millis(100);
 /// The initial and maximum exponential backoff before a recalled scope is requested again.
-const HOLD_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// How long to wait for proposals in flight before postponing a request for a delegation.
-const DRAINING: Duration = Duration::from_millis(50);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(50);
 /// The most individual inodes in a scope, the recent changes that qualify an inode, and the most inode number ranges.
-const MOST_INODES: usize = 64;
-const OFTEN: u32 = 4;
-const MOST_RANGES: usize = 16;
+const MAX_INODES: usize = 64;
+const HOT_THRESHOLD: u32 = 4;
+const MAX_RANGES: usize = 16;
 /// How many recently allocated inode numbers a requested range includes, since their creates may still be on the way.
 const UNUSED: u64 = 64;
 /// The most inodes that are remembered as contested.
-const MOST_CONTESTED: usize = 4096;
+const MAX_CONTESTED: usize = 4096;
 /// How often the holder signals progress while it releases a recalled delegation.
-const BEAT: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a failed step is retried.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the worker sleeps when it has nothing to do.
-const LONG: Duration = Duration::from_secs(60);
+const IDLE_SLEEP: Duration = Duration::from_secs(60);
 
 /// The backoff of one scope: when it ends, and its current length.
 #[derive(Clone, Copy, Default)]
-struct Left {
+struct Backoff {
     until: Option<Instant>,
-    hold_off: Duration,
+    duration: Duration,
 }
 
-impl Left {
+impl Backoff {
     /// Starts a backoff after a recall. It doubles if the previous one was recent.
     fn recalled(&mut self, now: Instant) {
-        let again = self.until.is_some_and(|until| now < until + 2 * self.hold_off);
-        self.hold_off = if again { (2 * self.hold_off).min(HOLD_OFF.1) } else { HOLD_OFF.0 };
-        self.until = Some(now + self.hold_off);
+        let again = self.until.is_some_and(|until| now < until + 2 * self.duration);
+        self.duration = if again { (2 * self.duration).min(BACKOFF.1) } else { BACKOFF.0 };
+        self.until = Some(now + self.duration);
     }
 
     fn is_over(&self, now: Instant) -> bool {
@@ -76,8 +76,8 @@ pub struct Times {
     /// When the oldest queued command was acknowledged.
     first: Option<Instant>,
     /// The backoffs for the whole zone and for individual inodes.
-    everything: Left,
-    contested: HashMap<Ino, Left>,
+    everything: Backoff,
+    contested: HashMap<Ino, Backoff>,
     /// The recall marker from before the delegation was acquired.
     recall: Option<Bytes>,
 }
@@ -104,7 +104,7 @@ impl Times {
             self.not_before = self.everything.until;
             return;
         }
-        if self.contested.len() >= MOST_CONTESTED {
+        if self.contested.len() >= MAX_CONTESTED {
             self.contested.clear();
         }
         self.contested.entry(Ino(wanted)).or_default().recalled(now);
@@ -113,127 +113,132 @@ impl Times {
     /// The scope to request: `scope`, plus the uncontested inodes that changed often recently, plus the range `new`.
     fn wanted(
         &self,
-        cover: &DelegationScope,
+        scope: &DelegationScope,
         recent: &HashMap<Ino, u32>,
         new: (u64, u64),
         now: Instant,
     ) -> DelegationScope {
         let is_free = |ino: &Ino| self.contested.get(ino).is_none_or(|left| left.is_over(now));
-        let mut often: Vec<(u32, Ino)> =
-            recent.iter().filter(|(ino, count)| **count >= OFTEN && is_free(ino)).map(|(ino, n)| (*n, *ino)).collect();
+        let mut often: Vec<(u32, Ino)> = recent
+            .iter()
+            .filter(|(ino, count)| **count >= HOT_THRESHOLD && is_free(ino))
+            .map(|(ino, n)| (*n, *ino))
+            .collect();
         often.sort_unstable_by(|a, b| b.cmp(a));
-        let all = often.into_iter().map(|(_, ino)| ino).chain(cover.inodes.iter().copied());
-        let inodes: BTreeSet<Ino> = all.take(MOST_INODES).collect();
-        let is_new = new.0 < new.1 && !cover.has(Ino(new.1 - 1));
-        let ranges = cover.ranges.iter().copied().chain(is_new.then_some(new));
+        let all = often.into_iter().map(|(_, ino)| ino).chain(scope.inodes.iter().copied());
+        let inodes: BTreeSet<Ino> = all.take(MAX_INODES).collect();
+        let is_new = new.0 < new.1 && !scope.has(Ino(new.1 - 1));
+        let ranges = scope.ranges.iter().copied().chain(is_new.then_some(new));
         let ranges: Vec<(u64, u64)> = ranges.collect();
-        let ranges = ranges.get(ranges.len().saturating_sub(MOST_RANGES)..).unwrap_or_default().to_vec();
+        let ranges = ranges.get(ranges.len().saturating_sub(MAX_RANGES)..).unwrap_or_default().to_vec();
         DelegationScope { everything: false, inodes: inodes.into_iter().collect(), ranges }
     }
 }
 
 /// The worker's next action.
-enum Todo {
-    Carry,
-    Take,
-    GiveBack { recalled: bool },
+enum Action {
+    CommitRound,
+    Acquire,
+    Release { recalled: bool },
     Renew,
     Wait(Duration),
     End,
 }
 
 impl Shared {
-    pub(super) fn run(&self, left: &[Kept]) {
+    pub(super) fn run(&self, left: &[JournalRound]) {
         if !left.is_empty() {
             self.restore(left);
         }
         loop {
-            let seen = self.bell.count();
-            match self.todo() {
-                Todo::Carry => self.carry(),
-                Todo::Take => self.take(),
-                Todo::GiveBack { recalled } => self.give_back(recalled),
-                Todo::Renew => {
+            let seen = self.signal.count();
+            match self.next_action() {
+                Action::CommitRound => self.commit_round(),
+                Action::Acquire => self.acquire(),
+                Action::Release { recalled } => self.release(recalled),
+                Action::Renew => {
                     self.state.lock().times.renewed = Some(Instant::now());
-                    if let Err(error) = self.renew(Instant::now() + RENEWAL) {
+                    if let Err(error) = self.renew(Instant::now() + RENEW_INTERVAL) {
                         tracing::debug!("cannot renew a zone's read lease: {error}");
                     }
                 }
-                Todo::Wait(at_most) => self.bell.wait(seen, at_most),
-                Todo::End => break,
+                Action::Wait(at_most) => self.signal.wait(seen, at_most),
+                Action::End => break,
             }
         }
         self.state.lock().stopped = true;
-        self.moved.notify_all();
+        self.changed.notify_all();
     }
 
-    fn todo(&self) -> Todo {
+    fn next_action(&self) -> Action {
         let (now, is_ours) = (Instant::now(), self.held().is_some());
         let is_allowed = self.allowed.load(Ordering::Relaxed);
         let recall = if is_ours { self.recall_mark() } else { None };
         let state = self.state.lock();
         let times = &state.times;
-        let since = |at: Option<Instant>| at.map_or(LONG, |at| now.duration_since(at));
-        if state.mode == Mode::Alone {
+        let since = |at: Option<Instant>| at.map_or(IDLE_SLEEP, |at| now.duration_since(at));
+        if state.mode == Mode::Delegated {
             let recalled = !is_ours || recall != times.recall;
-            if recalled || state.stopping || state.leaves || !is_allowed || since(times.used) >= IDLE {
-                return Todo::GiveBack { recalled };
+            if recalled || state.stopping || state.must_release || !is_allowed || since(times.used) >= IDLE_TIMEOUT {
+                return Action::Release { recalled };
             }
-            if since(times.renewed) >= RENEWAL {
-                return Todo::Renew;
+            if since(times.renewed) >= RENEW_INTERVAL {
+                return Action::Renew;
             }
-            if state.wants {
-                return Todo::Take;
+            if state.wants_more {
+                return Action::Acquire;
             }
         }
         if !state.queue.is_empty() {
-            let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= GATHERING;
-            return if is_due { Todo::Carry } else { Todo::Wait(GATHERING - since(times.first)) };
+            let is_due = state.waiting > 0 || state.stopping || state.is_full() || since(times.first) >= BATCH_DELAY;
+            return if is_due { Action::CommitRound } else { Action::Wait(BATCH_DELAY - since(times.first)) };
         }
         match state.mode {
-            Mode::Turning => Todo::Wait(AGAIN),
-            Mode::Alone => Todo::Wait((RENEWAL - since(times.renewed)).min(IDLE - since(times.used))),
-            Mode::All if state.stopping => Todo::End,
+            Mode::Switching => Action::Wait(RETRY_DELAY),
+            Mode::Delegated => {
+                Action::Wait((RENEW_INTERVAL - since(times.renewed)).min(IDLE_TIMEOUT - since(times.used)))
+            }
+            Mode::Replicated if state.stopping => Action::End,
             // A request whose outcome was unknown has succeeded after all.
-            Mode::All if is_ours => Todo::GiveBack { recalled: false },
-            Mode::All if is_allowed && state.wants => Todo::Take,
-            Mode::All => Todo::Wait(LONG),
+            Mode::Replicated if is_ours => Action::Release { recalled: false },
+            Mode::Replicated if is_allowed && state.wants_more => Action::Acquire,
+            Mode::Replicated => Action::Wait(IDLE_SLEEP),
         }
     }
 
     /// Whether this process is shutting down.
-    fn is_ending(&self) -> bool {
-        self.desk.is_closed() || self.state.lock().stopping
+    fn is_shutting_down(&self) -> bool {
+        self.proposals.is_closed() || self.state.lock().stopping
     }
 
     /// This member's delegation record, if it belongs to this process.
-    fn held(&self) -> Option<Holder> {
+    fn held(&self) -> Option<DelegationRecord> {
         self.replica.held.by(self.replica.me()).filter(|holder| holder.session == self.replica.session())
     }
 
     /// Replays an earlier process's intent journal, provided that its delegation has not been revoked.
-    fn restore(&self, left: &[Kept]) {
+    fn restore(&self, left: &[JournalRound]) {
         while let Err(error) = self.replica_is_current() {
-            if self.is_ending() {
+            if self.is_shutting_down() {
                 return;
             }
             tracing::debug!("the replay of the intent journal is waiting for the zone: {error}");
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RETRY_DELAY);
         }
-        let is_left = |holder: &Holder| left.iter().any(|kept| holder.session == kept.session);
+        let is_left = |holder: &DelegationRecord| left.iter().any(|entry| holder.session == entry.session);
         let held_by_it = || self.replica.held.by(self.replica.me()).filter(is_left);
         let mut held = held_by_it();
         if held.is_none() {
-            let count: usize = left.iter().map(|kept| kept.commands.len()).sum();
+            let count: usize = left.iter().map(|entry| entry.commands.len()).sum();
             tracing::error!(
                 "another member has revoked this node's write delegation: {count} changes that were not synced may be lost"
             );
         }
         let mut last = None;
         while let Some(holder) = held {
-            let next = Kept::next(left, (holder.session, holder.round), last);
+            let next = JournalRound::next(left, (holder.session, holder.round), last);
             let commands = next.map_or(&[][..], |next| &next.commands);
-            let whole = commands.iter().take_while(|command| self.desk.has_content(command)).count();
+            let whole = commands.iter().take_while(|command| self.proposals.has_content(command)).count();
             if whole < commands.len() {
                 tracing::error!(
                     "{} changes that were not synced are lost: their content did not survive the power failure",
@@ -242,24 +247,24 @@ impl Shared {
             }
             let Some(commands) = commands.get(..whole).filter(|commands| !commands.is_empty()) else {
                 while let Err(error) = self.compare(Some(&holder), None) {
-                    if error == Error::Conflict || self.is_ending() {
+                    if error == Error::Conflict || self.is_shutting_down() {
                         break;
                     }
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 break;
             };
-            match self.desk.carry(&holder, commands) {
-                Ok(answers) => {
-                    if let Some(error) = answers.iter().find_map(|answer| answer.as_ref().err()) {
+            match self.proposals.commit_round(&holder, commands) {
+                Ok(results) => {
+                    if let Some(error) = results.iter().find_map(|answer| answer.as_ref().err()) {
                         tracing::error!("changes that were not synced are lost: {error}");
                     }
                     tracing::info!("replayed {whole} changes from the intent journal");
                     (last, held) = (Some(whole as u64), held_by_it());
                 }
-                Err(_) if self.is_ending() => return,
+                Err(_) if self.is_shutting_down() => return,
                 Err(_) => {
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RETRY_DELAY);
                     held = Some(holder);
                 }
             }
@@ -269,13 +274,13 @@ impl Shared {
             tracing::warn!("{error}");
         }
         self.is_restoring.store(false, Ordering::Release);
-        self.turn(&mut state, Mode::All);
+        self.set_mode(&mut state, Mode::Replicated);
     }
 
     /// Waits until every committed entry is applied locally.
     fn replica_is_current(&self) -> Result<()> {
-        let index = self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
-        match index == 0 || self.replica.wait_applied(index - 1, HOLD_OFF.0) {
+        let index = self.proposals.proposer().read_index(Instant::now() + BACKOFF.0)?;
+        match index == 0 || self.replica.wait_applied(index - 1, BACKOFF.0) {
             true => Ok(()),
             false => Err(Error::Unavailable("this member is behind".into())),
         }
@@ -285,7 +290,8 @@ impl Shared {
     fn begin_journal(&self, state: &mut State) -> Result<()> {
         state.round += 1;
         if state.journal.is_none() {
-            state.journal = self.folder.as_deref().map(|dir| Journal::open(dir, self.replica.session())).transpose()?;
+            state.journal =
+                self.journal_dir.as_deref().map(|dir| Journal::open(dir, self.replica.session())).transpose()?;
         }
         if let Some(journal) = &mut state.journal {
             journal.clear()?;
@@ -300,99 +306,101 @@ impl Shared {
 
     /// Renews the read lease. If the delegation cannot then be confirmed, schedules its release.
     pub(super) fn renew(&self, until: Instant) -> Result<()> {
-        let proposer = self.desk.proposer();
+        let proposer = self.proposals.proposer();
         proposer.read_index(until)?;
-        if !proposer.vantage().await_holder() {
-            self.state.lock().leaves = true;
-            self.bell.ring();
+        if !proposer.lease().await_delegation_valid() {
+            self.state.lock().must_release = true;
+            self.signal.ring();
         }
         Ok(())
     }
 
-    fn compare(&self, expect: Option<&Holder>, value: Option<&Holder>) -> Result<()> {
-        let encode = |holder: Option<&Holder>| holder.map(Holder::encode).transpose();
+    fn compare(&self, expect: Option<&DelegationRecord>, value: Option<&DelegationRecord>) -> Result<()> {
+        let encode = |holder: Option<&DelegationRecord>| holder.map(DelegationRecord::encode).transpose();
         let key = holder_key(self.replica.me());
         let command = Command::CompareSys { key, expect: encode(expect)?, value: encode(value)? };
-        self.desk.agree(&command).map(drop)
+        self.proposals.commit(&command).map(drop)
     }
 
     /// Requests a delegation: for the whole zone if no other member has changed anything recently, and otherwise for
     /// the current scope plus what this node is changing.
-    fn take(&self) {
+    fn acquire(&self) {
         let (now, me) = (Instant::now(), self.replica.me());
-        let others = self.replica.made().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
+        let others = self.replica.change_counts().iter().filter(|(id, _)| **id != me).map(|(_, made)| made).sum();
         let held = self.replica.held.by(me);
-        let may_take = self.replica.commands() >= SINCE && matches!(self.replica.paused(), Ok(None));
+        let may_take =
+            self.replica.command_version() >= DELEGATION_VERSION && matches!(self.replica.paused(), Ok(None));
         let new = {
             let inos = self.inos.lock();
             // Include numbers that are allocated but whose creates have not arrived yet.
             (inos.start.saturating_sub(UNUSED).max(inos.end.saturating_sub(INO_BLOCK)), inos.end)
         };
         let mut state = self.state.lock();
-        (state.made, state.wants) = (0, false);
+        (state.made, state.wants_more) = (0, false);
         // Let waiting callers continue in case no request is made.
-        self.moved.notify_all();
+        self.changed.notify_all();
         let recent = std::mem::take(&mut state.recent);
         let quiet = state.times.others.filter(|(count, _)| *count == others).map_or(now, |(_, since)| since);
         state.times.others = Some((others, quiet));
-        let is_quiet = now.duration_since(quiet) >= QUIET && !self.replica.held.is_by_others(me);
-        let cover = match is_quiet && state.times.everything.is_over(now) {
+        let is_quiet = now.duration_since(quiet) >= QUIET_PERIOD && !self.replica.held.is_held_by_others(me);
+        let scope = match is_quiet && state.times.everything.is_over(now) {
             true => DelegationScope { everything: true, ..DelegationScope::default() },
-            false => state.times.wanted(&state.cover, &recent, new, now),
+            false => state.times.wanted(&state.scope, &recent, new, now),
         };
         let was = state.mode;
-        if !may_take || was == Mode::Turning || cover == state.cover || cover == DelegationScope::default() {
-            state.times.not_before = Some(now + QUIET);
+        if !may_take || was == Mode::Switching || scope == state.scope || scope == DelegationScope::default() {
+            state.times.not_before = Some(now + QUIET_PERIOD);
             return;
         }
-        self.turn(&mut state, Mode::Turning);
-        while state.agreeing > 0 {
-            if self.moved.wait_until(&mut state, now + DRAINING).timed_out() {
-                state.times.not_before = Some(now + QUIET);
-                self.turn(&mut state, was);
+        self.set_mode(&mut state, Mode::Switching);
+        while state.committing > 0 {
+            if self.changed.wait_until(&mut state, now + IN_FLIGHT_TIMEOUT).timed_out() {
+                state.times.not_before = Some(now + QUIET_PERIOD);
+                self.set_mode(&mut state, was);
                 return;
             }
         }
-        let begun = if was == Mode::All { self.begin_journal(&mut state) } else { Ok(()) };
+        let begun = if was == Mode::Replicated { self.begin_journal(&mut state) } else { Ok(()) };
         let round = state.round - 1;
-        let began = held.as_ref().filter(|_| was == Mode::Alone).map_or(round, |held| held.began);
-        let ours = Holder { session: self.replica.session(), began, round, cover };
+        let began = held.as_ref().filter(|_| was == Mode::Delegated).map_or(round, |held| held.began);
+        let ours = DelegationRecord { session: self.replica.session(), began, round, cover: scope };
         let taken = MutexGuard::unlocked(&mut state, || {
             begun?;
             // Read the marker before the delegation becomes visible, so that any recall of it changes the marker.
             let recall = self.recall_mark();
             self.compare(held.as_ref(), Some(&ours))?;
-            self.desk.proposer().read_index(Instant::now() + HOLD_OFF.0)?;
+            self.proposals.proposer().read_index(Instant::now() + BACKOFF.0)?;
             Ok::<_, Error>(recall)
         });
         let now = Some(Instant::now());
         match taken {
             Ok(recall) => {
                 (state.times.used, state.times.renewed) = (now, now);
-                if was == Mode::All {
-                    (state.times.recall, state.leaves) = (recall, false);
+                if was == Mode::Replicated {
+                    (state.times.recall, state.must_release) = (recall, false);
                 }
                 tracing::debug!("acquired a write delegation: {:?}", ours.cover);
-                state.cover = ours.cover;
-                self.turn(&mut state, Mode::Alone);
+                state.scope = ours.cover;
+                self.set_mode(&mut state, Mode::Delegated);
             }
             Err(error) => {
                 tracing::debug!("cannot acquire a write delegation: {error}");
-                state.times.not_before = now.map(|now| now + QUIET);
-                self.turn(&mut state, was);
+                state.times.not_before = now.map(|now| now + QUIET_PERIOD);
+                self.set_mode(&mut state, was);
             }
         }
     }
 
     /// Commits the queued commands as one round.
-    fn carry(&self) {
+    fn commit_round(&self) {
         let (commands, holder) = {
             let mut state = self.state.lock();
-            self.draft.go();
+            self.speculative.start_round();
             // Use the stored record. If the delegation was revoked, use a placeholder that makes the condition fail.
             let (session, round) = (self.replica.session(), state.round - 1);
             let holder = self.held().filter(|holder| holder.round == round);
-            let holder = holder.unwrap_or(Holder { session, began: round, round, cover: DelegationScope::default() });
+            let holder =
+                holder.unwrap_or(DelegationRecord { session, began: round, round, cover: DelegationScope::default() });
             state.round += 1;
             let round = state.round;
             if let Some(journal) = &mut state.journal {
@@ -401,19 +409,20 @@ impl Shared {
             (state.bytes, state.content) = (0, 0);
             (std::mem::take(&mut state.queue), holder)
         };
-        self.moved.notify_all();
-        let answers = loop {
-            match self.desk.carry(&holder, &commands) {
-                Ok(answers) => break answers,
-                Err(_) if self.is_ending() => break Vec::new(),
+        self.changed.notify_all();
+        let results = loop {
+            match self.proposals.commit_round(&holder, &commands) {
+                Ok(results) => break results,
+                Err(_) if self.is_shutting_down() => break Vec::new(),
                 Err(error) => {
                     self.state.lock().stuck = Some(error);
-                    self.moved.notify_all();
+                    self.changed.notify_all();
                 }
             }
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RETRY_DELAY);
         };
-        let is_cut_off = answers.iter().all(|answer| answer.as_ref().is_err_and(Error::is_unclear)) && self.is_ending();
+        let is_cut_off =
+            results.iter().all(|answer| answer.as_ref().is_err_and(Error::is_unclear)) && self.is_shutting_down();
         let mut state = self.state.lock();
         state.stuck = None;
         if is_cut_off {
@@ -421,21 +430,21 @@ impl Shared {
                 "{} uncommitted changes of a zone stay in the intent journal until it is mounted again",
                 commands.len()
             );
-            self.draft.arrive();
+            self.speculative.finish_round();
             state.settled += commands.len() as u64;
-            self.moved.notify_all();
+            self.changed.notify_all();
             return;
         }
-        let failed = commands.iter().zip(answers).filter_map(|(command, answer)| Some((command, answer.err()?)));
+        let failed = commands.iter().zip(results).filter_map(|(command, answer)| Some((command, answer.err()?)));
         let failed: Vec<(&Command, Error)> = failed.collect();
         if failed.is_empty() {
-            self.draft.arrive();
+            self.speculative.finish_round();
         } else {
             self.lose(&mut state, &failed);
         }
         state.settled += commands.len() as u64;
         drop(state);
-        self.moved.notify_all();
+        self.changed.notify_all();
     }
 
     /// Handles acknowledged commands that failed to commit. The queued commands are dropped too, since they may depend
@@ -456,42 +465,42 @@ impl Shared {
             commands.flat_map(|command| command.inodes().into_iter().chain(created(command))).collect();
         let inodes: Vec<Ino> = inodes.into_iter().collect();
         self.replica.listener().undone(&inodes);
-        inodes.iter().for_each(|ino| self.desk.lost(*ino));
-        (state.bytes, state.content, state.leaves) = (0, 0, true);
+        inodes.iter().for_each(|ino| self.proposals.lost(*ino));
+        (state.bytes, state.content, state.must_release) = (0, 0, true);
         state.settled += behind.len() as u64;
-        self.draft.discard();
+        self.speculative.discard();
     }
 
     /// Commits all queued commands and releases the delegation.
-    fn give_back(&self, recalled: bool) {
+    fn release(&self, recalled: bool) {
         {
             let mut state = self.state.lock();
-            if state.mode == Mode::Turning {
+            if state.mode == Mode::Switching {
                 // An exclusive commit is in progress and must finish first.
                 return;
             }
-            self.turn(&mut state, Mode::Turning);
+            self.set_mode(&mut state, Mode::Switching);
         }
         let mark = self.recall_mark();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let beat = recalled.then(|| scope.spawn(|| self.beat(&done)));
+            let signal_progress = recalled.then(|| scope.spawn(|| self.signal_progress(&done)));
             while !self.state.lock().queue.is_empty() {
-                self.carry();
+                self.commit_round();
             }
             while let Some(held) = self.held() {
                 match self.compare(Some(&held), None) {
                     Ok(()) | Err(Error::Conflict) => break,
-                    Err(error) if self.is_ending() => {
+                    Err(error) if self.is_shutting_down() => {
                         tracing::debug!("cannot release a write delegation: {error}");
                         break;
                     }
-                    Err(_) => std::thread::sleep(AGAIN),
+                    Err(_) => std::thread::sleep(RETRY_DELAY),
                 }
             }
             done.store(true, Ordering::Release);
-            if let Some(beat) = beat {
-                beat.thread().unpark();
+            if let Some(signal_progress) = signal_progress {
+                signal_progress.thread().unpark();
             }
         });
         let (now, mut state) = (Instant::now(), self.state.lock());
@@ -503,23 +512,23 @@ impl Shared {
         {
             tracing::warn!("{error}");
         }
-        (state.leaves, state.wants, state.made) = (false, false, 0);
-        state.cover = DelegationScope::default();
+        (state.must_release, state.wants_more, state.made) = (false, false, 0);
+        state.scope = DelegationScope::default();
         state.recent.clear();
         tracing::debug!("released the write delegation{}", if recalled { " after a recall" } else { "" });
-        self.turn(&mut state, Mode::All);
+        self.set_mode(&mut state, Mode::Replicated);
     }
 
     /// Updates the recall marker periodically until `done`, so that waiting members do not revoke the delegation.
-    fn beat(&self, done: &AtomicBool) {
+    fn signal_progress(&self, done: &AtomicBool) {
         let mut last = Instant::now();
         while !done.load(Ordering::Acquire) {
-            std::thread::park_timeout(BEAT.saturating_sub(last.elapsed()));
-            if last.elapsed() < BEAT {
+            std::thread::park_timeout(PROGRESS_INTERVAL.saturating_sub(last.elapsed()));
+            if last.elapsed() < PROGRESS_INTERVAL {
                 continue;
             }
             last = Instant::now();
-            if let Err(error) = self.desk.mark_recall(self.replica.me(), &AccessSet::Everything) {
+            if let Err(error) = self.proposals.mark_recall(self.replica.me(), &AccessSet::Everything) {
                 tracing::debug!("cannot signal progress while releasing a write delegation: {error}");
             }
         }

@@ -20,7 +20,7 @@ use openraft::{
 
 use super::errors::{NO_QUORUM, changed, fatal_reason, logged, stopped, unconfirmed};
 use super::machine::{Machine, SnapshotBody, snapshot_meta};
-use super::members::take_in;
+use super::members::add_member;
 use super::network::Network;
 use super::timers::RaftTimers;
 use super::tracked_log::TrackedLog;
@@ -73,7 +73,7 @@ pub struct Group {
     me: MemberId,
     rest: Arc<Quiescence>,
     replica: Arc<Replica>,
-    pledges: Arc<ReadLeaseGrantor>,
+    leases: Arc<ReadLeaseGrantor>,
     tail: Arc<UnappliedEntries>,
     writes: Arc<Writes>,
 }
@@ -115,8 +115,8 @@ impl Group {
         }
         let config =
             config.validate().map_err(|error| Error::Io(format!("invalid Raft settings for a zone: {error}")))?;
-        let (pledges, tail) = (Arc::<ReadLeaseGrantor>::default(), Arc::new(UnappliedEntries::of(me)));
-        let network = Network { links, me, is_witness, pledges: pledges.clone() };
+        let (leases, tail) = (Arc::<ReadLeaseGrantor>::default(), Arc::new(UnappliedEntries::of(me)));
+        let network = Network { links, me, is_witness, leases: leases.clone() };
         let log = TrackedLog::new(log, tail.clone(), replica.clone()).await;
         let log = log.map_err(|error| Error::Io(logged("cannot read the zone's Raft log", &error)))?;
         let raft = Raft::new(me.0, Arc::new(config), network, log, Machine(replica.clone()))
@@ -124,30 +124,30 @@ impl Group {
             .map_err(|error| Error::Unavailable(logged("cannot start the zone's Raft group", &error)))?;
         {
             let metrics = raft.metrics();
-            pledges.know(Box::new(move || {
+            leases.set_members(Box::new(move || {
                 let metrics = metrics.borrow_watched();
                 let members = metrics.membership_config.membership().nodes().map(|(id, _)| MemberId(*id));
                 members.filter(|id| *id != me).collect()
             }));
         }
-        let told = membership(raft.metrics().borrow_watched().membership_config.membership());
-        if told.or_of(&replica).voters == [BTreeSet::from([me])] {
+        let current = membership(raft.metrics().borrow_watched().membership_config.membership());
+        if current.or_of(&replica).voters == [BTreeSet::from([me])] {
             // The sole voter need not wait for the election timeout.
             raft.trigger().elect(false).await.map_err(stopped)?;
         }
         let timers = RaftTimers::new(raft.clone(), tokio::runtime::Handle::current(), grace);
         let rest = Arc::new(Quiescence::new(rest, Box::new(timers), std::time::Instant::now()));
         let writes = Arc::new(Writes::start(raft.clone()));
-        Ok(Group { raft, me, rest, replica, pledges, tail, writes })
+        Ok(Group { raft, me, rest, replica, leases, tail, writes })
     }
 
-    fn stir(&self) {
-        self.rest.stir(std::time::Instant::now());
+    fn note_activity(&self) {
+        self.rest.note_activity(std::time::Instant::now());
     }
 
     /// Enters joint consensus for a new voter and stops there, like a leader that dies in the middle of the change.
     #[cfg(test)]
-    pub async fn add_by_half(&self, id: MemberId, member: Member) -> Result<()> {
+    pub async fn begin_joint_add(&self, id: MemberId, member: Member) -> Result<()> {
         let mut members = self.status().membership;
         let after: BTreeSet<MemberId> = members.voters.iter().flatten().copied().chain([id]).collect();
         members.voters.push(after);
@@ -162,7 +162,7 @@ impl Membership {
     /// Falls back to the replica's membership if this one is empty. openraft reports its own only shortly after it
     /// starts.
     fn or_of(self, replica: &Replica) -> Membership {
-        if self.members.is_empty() { replica.mark().membership } else { self }
+        if self.members.is_empty() { replica.applied_state().membership } else { self }
     }
 }
 
@@ -206,7 +206,7 @@ impl Consensus for Group {
     }
 
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
-        self.stir();
+        self.note_activity();
         let writes = self.writes.clone();
         async move { writes.propose(batch).await }.boxed()
     }
@@ -224,29 +224,30 @@ impl Consensus for Group {
             // request.
             if known && by.is_committed() && vote(&by).term >= at.term && vote(&by).candidate.0 != *raft.node_id() {
                 let at = Some(log_id(at));
-                let told = AppendEntriesRequest { vote: by, prev_log_id: at, entries: Vec::new(), leader_commit: at };
+                let request =
+                    AppendEntriesRequest { vote: by, prev_log_id: at, entries: Vec::new(), leader_commit: at };
                 // Errors are harmless: the leader sends the commit index soon anyway.
-                let _ = raft.append_entries(told).await;
+                let _ = raft.append_entries(request).await;
             }
         }
         .boxed()
     }
 
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
         async move { confirm(&raft).await }.boxed()
     }
 
     fn pledge(&self, member: MemberId) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
-        self.stir();
-        let (raft, replica, pledges, me) = (self.raft.clone(), self.replica.clone(), self.pledges.clone(), self.me);
+        self.note_activity();
+        let (raft, replica, leases, me) = (self.raft.clone(), self.replica.clone(), self.leases.clone(), self.me);
         async move {
             // Use the committed membership, which the next leader also knows. Commits never wait for learners.
-            let votes = replica.mark().membership.voters.iter().any(|voters| voters.contains(&member));
+            let votes = replica.applied_state().membership.voters.iter().any(|voters| voters.contains(&member));
             let granted = match member == me {
                 true => Some(0),
-                false if votes => pledges.grant(member),
+                false if votes => leases.grant(member),
                 false => None,
             };
             let index = confirm(&raft).await?;
@@ -261,8 +262,8 @@ impl Consensus for Group {
 
     fn status(&self) -> GroupStatus {
         let metrics = self.raft.metrics();
-        let told = membership(metrics.borrow_watched().membership_config.membership());
-        let members = told.or_of(&self.replica);
+        let current = membership(metrics.borrow_watched().membership_config.membership());
+        let members = current.or_of(&self.replica);
         let metrics = metrics.borrow_watched();
         let role = match (&metrics.running_state, metrics.state) {
             (Err(_), _) | (_, ServerState::Shutdown) => Role::Stopped,
@@ -298,7 +299,7 @@ impl Consensus for Group {
             membership: members,
             matched: matched.map(|(id, at)| (MemberId(*id), at.as_ref().map(position))).collect(),
             quorum_silent: silent,
-            resting: self.rest.is_resting(),
+            resting: self.rest.is_quiescent(),
         }
     }
 
@@ -322,13 +323,13 @@ impl Consensus for Group {
     }
 
     fn add(&self, id: MemberId, member: Member) -> BoxFuture<'static, Result<bool>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
-        async move { take_in(&raft, id, member).await }.boxed()
+        async move { add_member(&raft, id, member).await }.boxed()
     }
 
     fn remove(&self, id: MemberId) -> BoxFuture<'static, Result<()>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
         async move {
             confirm(&raft).await.map_err(unconfirmed)?;
@@ -346,7 +347,7 @@ impl Consensus for Group {
     }
 
     fn transfer(&self, to: MemberId) -> BoxFuture<'static, Result<()>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
         async move { raft.trigger().transfer_leader(to.0).await.map_err(stopped) }.boxed()
     }
@@ -376,8 +377,8 @@ impl Consensus for Group {
 
     fn on_vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
         let now = std::time::Instant::now();
-        let knows_leader = request.pre && self.rest.is_resting() && self.rest.knows_leader(now);
-        self.rest.stir(now);
+        let knows_leader = request.pre && self.rest.is_quiescent() && self.rest.knows_leader(now);
+        self.rest.note_activity(now);
         let raft = self.raft.clone();
         async move {
             if knows_leader {
@@ -398,7 +399,7 @@ impl Consensus for Group {
     }
 
     fn on_transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
         async move {
             let theirs = TransferLeaderRequest::new(raft_vote(request.from), request.to.0, request.last.map(log_id));
@@ -409,7 +410,7 @@ impl Consensus for Group {
 
     fn on_replicate(&self, appends: BoxStream<'static, Append>) -> BoxStream<'static, Result<AppendReply>> {
         let rest = self.rest.clone();
-        let appends = appends.inspect(move |_| rest.hear(std::time::Instant::now()));
+        let appends = appends.inspect(move |_| rest.note_leader_contact(std::time::Instant::now()));
         // An invalid request ends the stream, and with it the connection.
         let appends = appends.map(their_append).scan((), |(), one| {
             futures_util::future::ready(
@@ -432,7 +433,7 @@ impl Consensus for Group {
         mark: AppliedState,
         staged: Arc<dyn Metastore>,
     ) -> BoxFuture<'static, Result<Vote>> {
-        self.stir();
+        self.note_activity();
         let raft = self.raft.clone();
         async move {
             let meta = snapshot_meta(&mark).map_err(|error: io::Error| Error::Corrupt(error.to_string()))?;
@@ -486,7 +487,7 @@ impl Consensus for Group {
     }
 
     fn vouches(&self) -> Option<(Vote, Vec<(MemberId, ProcessId)>)> {
-        let vouched = self.rest.vouches()?;
+        let vouched = self.rest.heartbeat_targets()?;
         let leads = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -494,7 +495,7 @@ impl Consensus for Group {
             is_fine && vote(&metrics.vote) == vouched.0
         };
         if !leads {
-            self.stir();
+            self.note_activity();
             return None;
         }
         Some(vouched)

@@ -24,23 +24,23 @@ const MESSAGE_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<GroupLog>,
-    room: Arc<DiskFullGate>,
+    disk_full: Arc<DiskFullGate>,
 }
 
 impl LogStore {
     /// Wraps `log`. Writes wait at `disk_full` when there is no space.
-    pub fn new(log: Arc<GroupLog>, room: Arc<DiskFullGate>) -> LogStore {
-        LogStore { log, room }
+    pub fn new(log: Arc<GroupLog>, disk_full: Arc<DiskFullGate>) -> LogStore {
+        LogStore { log, disk_full }
     }
 
     async fn write<T>(&self, write: impl FnMut() -> KernelResult<T>) -> Result<T, io::Error> {
-        self.room.find_in_task(write).await.map_err(|error| io_error(&error))
+        self.disk_full.retry_async(write).await.map_err(|error| io_error(&error))
     }
 }
 
 /// Waits for the result of a WAL sync.
-async fn durable(told: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Result<(), io::Error> {
-    match told.await {
+async fn durable(receiver: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Result<(), io::Error> {
+    match receiver.await {
         Ok(done) => done.map_err(|error| io_error(&error)),
         Err(_) => Err(io::Error::other("the WAL is closed")),
     }
@@ -50,11 +50,11 @@ async fn durable(told: tokio::sync::oneshot::Receiver<KernelResult<()>>) -> Resu
 fn message_of(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
     let mut bytes = 0;
     entries.into_iter().take_while(move |entry| {
-        let has_room = bytes < MESSAGE_BYTES;
+        let fits = bytes < MESSAGE_BYTES;
         if let Payload::Proposals(batch) = &entry.payload {
             bytes += batch.len();
         }
-        has_room
+        fits
     })
 }
 
@@ -102,9 +102,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, saved: &RaftVote) -> Result<(), io::Error> {
         let saved = vote(saved);
         let saving = || {
-            let (tell, told) = tokio::sync::oneshot::channel();
-            self.log.save_vote(saved, Box::new(move |done| drop(tell.send(done))))?;
-            Ok(told)
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            self.log.save_vote(saved, Box::new(move |done| drop(sender.send(done))))?;
+            Ok(receiver)
         };
         durable(self.write(saving).await?).await
     }
@@ -140,9 +140,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let cut = self.write(|| self.log.truncate_after(last.as_ref().map(position))).await?;
         // Sync the truncation. A Raft snapshot may replace the truncated entries and is durable at once, so they would
         // contradict it if they reappeared after a power cut.
-        let (tell, told) = tokio::sync::oneshot::channel();
-        self.log.flush(cut, Box::new(move |done| drop(tell.send(done))));
-        durable(told).await
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        self.log.flush(cut, Box::new(move |done| drop(sender.send(done))));
+        durable(receiver).await
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {

@@ -33,7 +33,7 @@ pub struct Machine(pub Arc<Replica>);
 
 impl Machine {
     fn snapshot(&self, newest: bool) -> Result<SnapshotOf<TypeConfig, SnapshotBody>, io::Error> {
-        let taken = in_place(|| self.0.room.find(|| self.0.snapshot(newest)));
+        let taken = in_place(|| self.0.room.retry(|| self.0.snapshot(newest)));
         let (mark, state) = taken.map_err(|error| io_error(&error))?;
         Ok(Snapshot { meta: snapshot_meta(&mark)?, snapshot: SnapshotBody::Out(mark, state) })
     }
@@ -75,7 +75,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Machine;
 
     async fn applied_state(&mut self) -> Result<(Option<RaftLogId>, StoredMembershipOf), io::Error> {
-        let mark = self.0.mark();
+        let mark = self.0.applied_state();
         let members = stored_membership(mark.membership_at, &mark.membership).map_err(|error| io_error(&error))?;
         Ok((mark.applied.map(log_id), members))
     }
@@ -89,7 +89,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let entry = entry(&theirs);
             // Handing this thread's tasks to another thread costs more than applying most entries.
             let is_quick = !matches!(&entry.payload, Payload::Proposals(bytes) if bytes.len() > QUICK);
-            let applied = match is_quick && self.0.has_room() {
+            let applied = match is_quick && self.0.has_memtable_space() {
                 true => self.0.apply(&entry),
                 false => in_place(|| self.0.apply(&entry)),
             };
@@ -117,7 +117,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 SnapshotBody::Out(_, state) => copy(state, self.0.stage()?)?,
             };
             // openraft stops a group if the installation fails, so wait while the disk is full.
-            self.0.room.find(|| self.0.install(&staged, expect))
+            self.0.room.retry(|| self.0.install(&staged, expect))
         });
         installed.map_err(|error| io_error(&error))
     }

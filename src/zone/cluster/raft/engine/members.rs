@@ -19,29 +19,29 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 ///
 /// This checks the match index itself, because with a short log openraft considers a learner up to date even if it has
 /// never responded. Promoting an unreachable member could cost the group its quorum.
-pub(super) async fn take_in(raft: &Inner, id: MemberId, member: Member) -> Result<bool> {
+pub(super) async fn add_member(raft: &Inner, id: MemberId, member: Member) -> Result<bool> {
     confirm(raft).await.map_err(unconfirmed)?;
-    let (known, votes, is_halfway, last) = {
+    let (known, votes, is_joint, last) = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let votes = membership.voter_ids().any(|voter| voter == id.0);
-        let is_halfway = membership.get_joint_config().len() > 1;
-        (membership.get_node(&id.0).cloned(), votes, is_halfway, metrics.last_log_index)
+        let is_joint = membership.get_joint_config().len() > 1;
+        (membership.get_node(&id.0).cloned(), votes, is_joint, metrics.last_log_index)
     };
     match known {
         None => drop(raft.add_learner(id.0, member, false).await.map_err(changed)?),
         Some(known) if known == member => {}
         // It is harmless if another node answers at the new addresses, because certificates identify peers.
         Some(_) => {
-            let told = ChangeMembers::SetNodes([(id.0, member)].into());
-            raft.change_membership(told, true).await.map_err(changed)?;
+            let update = ChangeMembers::SetNodes([(id.0, member)].into());
+            raft.change_membership(update, true).await.map_err(changed)?;
         }
     }
     if votes {
         // The leader that promoted it may have died during joint consensus. openraft does not finish the change, and
         // the group would need quorums of both the old and the new voters forever.
-        if is_halfway {
+        if is_joint {
             let end = ChangeMembers::AddVoterIds(BTreeSet::new());
             raft.change_membership(end, true).await.map_err(changed)?;
         }

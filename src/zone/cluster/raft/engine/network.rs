@@ -29,7 +29,7 @@ pub struct Network {
     /// This member.
     pub me: MemberId,
     /// The read leases, which delay acknowledgements until all holders have an entry.
-    pub pledges: Arc<ReadLeaseGrantor>,
+    pub leases: Arc<ReadLeaseGrantor>,
     /// Whether this member is a witness, which has no state to send.
     pub is_witness: bool,
 }
@@ -40,7 +40,7 @@ pub struct LinkNetwork {
     me: MemberId,
     is_witness: bool,
     target: MemberId,
-    pledges: Arc<ReadLeaseGrantor>,
+    leases: Arc<ReadLeaseGrantor>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -48,8 +48,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, node: &Member) -> LinkNetwork {
         let target = MemberId(target);
-        let (link, pledges) = (self.links.link(target, node), self.pledges.clone());
-        LinkNetwork { link, me: self.me, is_witness: self.is_witness, target, pledges }
+        let (link, leases) = (self.links.link(target, node), self.leases.clone());
+        LinkNetwork { link, me: self.me, is_witness: self.is_witness, target, leases }
     }
 }
 
@@ -105,10 +105,10 @@ fn append(rpc: &AppendEntriesRequest<TypeConfig>) -> Append {
 }
 
 /// Withholds an acknowledgement from openraft until all read lease holders have the acknowledged entries.
-async fn heard(pledges: &ReadLeaseGrantor, by: Vote, member: MemberId, reply: &AppendReply) {
+async fn hold_ack(leases: &ReadLeaseGrantor, by: Vote, member: MemberId, reply: &AppendReply) {
     if let AppendReply::Matched(Some(at)) = reply {
-        pledges.acked(by, member, at.index);
-        pledges.pass(at.index).await;
+        leases.acked(by, member, at.index);
+        leases.wait_for_holders(at.index).await;
     }
 }
 
@@ -137,7 +137,7 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
                 replies.next().await.unwrap_or_else(|| Err(Error::Io("the member closed the connection".into())))
             })
             .await?;
-        heard(&self.pledges, vote(&rpc.vote), self.target, &reply).await;
+        hold_ack(&self.leases, vote(&rpc.vote), self.target, &reply).await;
         Ok(match stream_result(reply) {
             Ok(at) if last > 0 && at.as_ref() < rpc.entries.last().map(|entry| &entry.log_id) => {
                 AppendEntriesResponse::PartialSuccess(at)
@@ -169,23 +169,23 @@ impl RaftNetworkV2<TypeConfig> for LinkNetwork {
         let appends = appends.boxed();
         let (link, limit) = (self.link.clone(), option.hard_ttl());
         let timed_out = self.timeout(RPCTypes::AppendEntries, &option);
-        let (pledges, target) = (self.pledges.clone(), self.target);
-        let given = pledges.clone();
+        let (leases, target) = (self.leases.clone(), self.target);
+        let given = leases.clone();
         let reads = Box::new(move || given.holds(target));
         let replies =
             replication_stream::replies(link, appends, reads, limit, replication_stream::IDLE).then(move |reply| {
-                let (pledges, by) = (pledges.clone(), by.get().copied());
+                let (leases, by) = (leases.clone(), by.get().copied());
                 async move {
                     if let (Ok(reply), Some(by)) = (&reply, by) {
-                        heard(&pledges, by, target, reply).await;
+                        hold_ack(&leases, by, target, reply).await;
                     }
                     reply
                 }
             });
         let replies = replies.map(move |reply| match reply {
             Ok(reply) => Ok(stream_result(reply)),
-            Err(replication_stream::Broken::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
-            Err(replication_stream::Broken::Failed(error)) => Err(failed(&error)),
+            Err(replication_stream::StreamError::TimedOut) => Err(RPCError::Timeout(timed_out.clone())),
+            Err(replication_stream::StreamError::Failed(error)) => Err(failed(&error)),
         });
         Box::pin(future::ready(Ok(replies.boxed() as BoxStream<'s, _>)))
     }

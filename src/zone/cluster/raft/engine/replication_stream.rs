@@ -25,7 +25,7 @@ use crate::cluster::raft::messages::{Append, AppendReply, Link};
 /// How long an idle stream stays open by default.
 pub const IDLE: Duration = Duration::from_secs(2);
 /// How long a commit-only request is delayed.
-const COMMIT: Duration = Duration::from_millis(1);
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Entries less than `BUSY` apart are likely to be followed by more. The stream then counts as busy for `STAYS_BUSY`,
 /// because entries from several members arrive in bursts.
 const BUSY: Duration = Duration::from_millis(2);
@@ -36,7 +36,7 @@ pub type Reads = Box<dyn Fn() -> bool + Send>;
 
 /// Why the replies ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Broken {
+pub enum StreamError {
     /// The stream could not be opened in time.
     TimedOut,
     /// The stream could not be opened, or broke.
@@ -94,7 +94,7 @@ impl Source {
 type Shared = Arc<Mutex<Source>>;
 
 /// The requests that go over one stream.
-struct Course {
+struct AppendStream {
     first: Option<Append>,
     source: Shared,
     idle: Duration,
@@ -109,7 +109,7 @@ struct Course {
     close: Option<Instant>,
 }
 
-impl Course {
+impl AppendStream {
     /// Returns `append` if it must be sent now, and otherwise delays it.
     fn take(&mut self, append: Append) -> Option<Append> {
         // The new request supersedes the delayed one.
@@ -119,9 +119,9 @@ impl Course {
             source.unsent.push_back((before, held.previous));
         }
         let is_busy = self.last.zip(self.close).is_some_and(|(last, close)| last < close + STAYS_BUSY);
-        let only_tells = append.entries.is_empty() && append.previous.is_some() && append.previous == self.end;
-        if is_busy && only_tells && !(self.source.lock().reads)() {
-            self.held = Some((append, Box::pin(tokio::time::sleep(COMMIT))));
+        let is_commit_only = append.entries.is_empty() && append.previous.is_some() && append.previous == self.end;
+        if is_busy && is_commit_only && !(self.source.lock().reads)() {
+            self.held = Some((append, Box::pin(tokio::time::sleep(COMMIT_DELAY))));
             return None;
         }
         Some(append)
@@ -144,7 +144,7 @@ impl Course {
     }
 }
 
-impl Stream for Course {
+impl Stream for AppendStream {
     type Item = Append;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Append>> {
@@ -198,7 +198,7 @@ pub fn replies(
     reads: Reads,
     limit: Duration,
     idle: Duration,
-) -> impl Stream<Item = std::result::Result<AppendReply, Broken>> + Send {
+) -> impl Stream<Item = std::result::Result<AppendReply, StreamError>> + Send {
     let source: Shared = Arc::new(Mutex::new(Source {
         // A stream may poll once more after the last item.
         appends: appends.fuse().boxed(),
@@ -217,7 +217,7 @@ pub fn replies(
         loop {
             let mut replies = match open {
                 Some(replies) => replies,
-                None => match next_course(&link, &source, limit, idle).await? {
+                None => match open_stream(&link, &source, limit, idle).await? {
                     Ok(replies) => replies,
                     Err(broken) => return Some((Err(broken), (link, source, None))),
                 },
@@ -231,7 +231,7 @@ pub fn replies(
                     source.lock().hear(reply);
                     open = Some(replies);
                 }
-                Some(Err(error)) => return Some((Err(Broken::Failed(error)), (link, source, None))),
+                Some(Err(error)) => return Some((Err(StreamError::Failed(error)), (link, source, None))),
                 None => {
                     let mut ended = source.lock();
                     // End here unless the stream was closed for being idle. openraft resends unanswered requests.
@@ -247,14 +247,14 @@ pub fn replies(
 }
 
 /// Opens a stream when the next request arrives. Returns `None` if there are no more requests.
-async fn next_course(
+async fn open_stream(
     link: &Arc<dyn Link>,
     source: &Shared,
     limit: Duration,
     idle: Duration,
-) -> Option<std::result::Result<Replies, Broken>> {
+) -> Option<std::result::Result<Replies, StreamError>> {
     let first = std::future::poll_fn(|context| source.lock().appends.as_mut().poll_next(context)).await?;
-    let course = Course {
+    let stream = AppendStream {
         first: Some(first),
         source: source.clone(),
         idle,
@@ -265,9 +265,9 @@ async fn next_course(
         last: None,
         close: None,
     };
-    Some(match tokio::time::timeout(limit, link.replicate(course.boxed())).await {
-        Ok(opened) => opened.map_err(Broken::Failed),
-        Err(_) => Err(Broken::TimedOut),
+    Some(match tokio::time::timeout(limit, link.replicate(stream.boxed())).await {
+        Ok(opened) => opened.map_err(StreamError::Failed),
+        Err(_) => Err(StreamError::TimedOut),
     })
 }
 
@@ -282,26 +282,26 @@ mod tests {
 
     /// What the fake member has received.
     #[derive(Default)]
-    struct Asked {
+    struct Received {
         streams: usize,
         appends: Vec<Append>,
     }
 
-    struct Answering {
-        asked: Arc<Mutex<Asked>>,
+    struct FakeMember {
+        asked: Arc<Mutex<Received>>,
         /// How many requests it answers per stream.
         most: usize,
         /// It reports a conflict for requests that follow this position.
         refuses: Option<Position>,
     }
 
-    impl Answering {
-        fn new(most: usize) -> Answering {
-            Answering { asked: Arc::default(), most, refuses: None }
+    impl FakeMember {
+        fn new(most: usize) -> FakeMember {
+            FakeMember { asked: Arc::default(), most, refuses: None }
         }
     }
 
-    impl Link for Answering {
+    impl Link for FakeMember {
         fn is_gone(&self) -> BoxFuture<'static, bool> {
             std::future::pending().boxed()
         }
@@ -352,7 +352,7 @@ mod tests {
         Append { entries: vec![entry], ..append(index) }
     }
 
-    fn matched(index: u64) -> Option<std::result::Result<AppendReply, Broken>> {
+    fn matched(index: u64) -> Option<std::result::Result<AppendReply, StreamError>> {
         Some(Ok(AppendReply::Matched(Some(at(index)))))
     }
 
@@ -371,9 +371,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_without_use_is_closed_and_the_next_append_opens_another() {
+    fn idle_stream_is_closed_and_reopened_on_demand() {
         runtime().block_on(async {
-            let (link, (send, appends)) = (Arc::new(Answering::new(usize::MAX)), channel());
+            let (link, (send, appends)) = (Arc::new(FakeMember::new(usize::MAX)), channel());
             let asked = link.asked.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             assert!(tokio::time::timeout(SHORT * 2, replies.next()).await.is_err());
@@ -393,10 +393,10 @@ mod tests {
     }
 
     #[test]
-    fn what_only_tells_of_a_commit_goes_with_the_next_entry_or_a_little_later() {
+    fn commit_only_request_is_merged_into_the_next_or_delayed() {
         let commit = |index, committed| Append { committed: Some(at(committed)), ..append(index) };
         runtime().block_on(async {
-            let (link, (send, appends)) = (Arc::new(Answering::new(usize::MAX)), channel());
+            let (link, (send, appends)) = (Arc::new(FakeMember::new(usize::MAX)), channel());
             let asked = link.asked.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             // A single entry does not make the stream busy.
@@ -422,9 +422,9 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_reads_is_told_of_each_commit() {
+    fn lease_holder_gets_every_commit_at_once() {
         runtime().block_on(async {
-            let link = Arc::new(Answering::new(usize::MAX));
+            let link = Arc::new(FakeMember::new(usize::MAX));
             let appends = stream::iter([with(0), with(1), append(2), with(2)]).boxed();
             assert_eq!(replies(link.clone(), appends, Box::new(|| true), SHORT, SHORT).count().await, 4);
             assert_eq!(link.asked.lock().appends.len(), 4);
@@ -432,10 +432,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_sent_is_refused_with_what_it_follows() {
+    fn skipped_request_inherits_the_preceding_conflict() {
         runtime().block_on(async {
             let (send, appends) = channel();
-            let link = Arc::new(Answering { refuses: Some(at(1)), ..Answering::new(usize::MAX) });
+            let link = Arc::new(FakeMember { refuses: Some(at(1)), ..FakeMember::new(usize::MAX) });
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             for append in [with(0), with(1), append(2), with(2)] {
                 send.send(append).unwrap();
@@ -449,10 +449,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_hangs_up_ends_it() {
+    fn closed_connection_ends_the_replies() {
         runtime().block_on(async {
             let appends = stream::iter([1, 2, 3].map(append)).chain(stream::pending());
-            let link = Arc::new(Answering::new(2));
+            let link = Arc::new(FakeMember::new(2));
             let mut replies = std::pin::pin!(replies(link, appends.boxed(), Box::new(|| false), SHORT, SHORT));
             assert_eq!((replies.next().await, replies.next().await), (matched(1), matched(2)));
             assert_eq!(replies.next().await, None, "the third request is not sent on a new stream");

@@ -18,18 +18,18 @@ pub struct RaftTimers {
     /// How long a woken follower waits for its leader before the election timer restarts.
     grace: Duration,
     /// Counts timer switches, so that a delayed switch is dropped if another came in between.
-    turn: Arc<Mutex<u64>>,
+    generation: Arc<Mutex<u64>>,
 }
 
 impl RaftTimers {
     /// Controls the timers of `raft`.
     pub fn new(raft: Raft<TypeConfig, Machine>, runtime: Handle, grace: Duration) -> RaftTimers {
-        RaftTimers { raft, runtime, grace, turn: Arc::default() }
+        RaftTimers { raft, runtime, grace, generation: Arc::default() }
     }
 
     fn switch(&self, on: bool) {
-        let mut turn = self.turn.lock();
-        *turn += 1;
+        let mut generation = self.generation.lock();
+        *generation += 1;
         self.raft.runtime_config().tick(on);
     }
 }
@@ -53,13 +53,13 @@ impl Timers for RaftTimers {
     }
 
     fn listen(&self) {
-        let mut now = self.turn.lock();
+        let mut now = self.generation.lock();
         *now += 1;
-        let (mine, turn, raft, grace) = (*now, self.turn.clone(), self.raft.clone(), self.grace);
+        let (mine, generation, raft, grace) = (*now, self.generation.clone(), self.raft.clone(), self.grace);
         self.runtime.spawn(async move {
             tokio::time::sleep(grace).await;
-            let turn = turn.lock();
-            if *turn == mine {
+            let generation = generation.lock();
+            if *generation == mine {
                 raft.runtime_config().tick(true);
             }
         });

@@ -25,7 +25,7 @@ impl<L: RaftLogStorage<TypeConfig>> TrackedLog<L> {
         replica: Arc<Replica>,
     ) -> Result<TrackedLog<L>, io::Error> {
         let last = log.get_log_state().await?.last_log_id;
-        tail.ends(last.map_or(0, |last| last.index + 1));
+        tail.set_end(last.map_or(0, |last| last.index + 1));
         Ok(TrackedLog { log, tail, replica })
     }
 }
@@ -67,7 +67,7 @@ impl<L: RaftLogStorage<TypeConfig>> RaftLogStorage<TypeConfig> for TrackedLog<L>
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
         self.log.truncate_after(last).await?;
-        self.tail.ends(last.map_or(0, |last| last.index + 1));
+        self.tail.set_end(last.map_or(0, |last| last.index + 1));
         Ok(())
     }
 

@@ -20,13 +20,13 @@ type Write = (Proposals, oneshot::Sender<WriteResult<TypeConfig>>);
 /// Accepts the proposals of all members while this one is the leader.
 pub struct Writes {
     raft: Inner,
-    intake: LeaderBatcher<Write>,
+    batcher: LeaderBatcher<Write>,
 }
 
 impl Writes {
     /// Starts the batcher. Must be called within a runtime.
     pub fn start(raft: Inner) -> Writes {
-        Writes { raft: raft.clone(), intake: LeaderBatcher::start(move |round| commit(raft.clone(), round)) }
+        Writes { raft: raft.clone(), batcher: LeaderBatcher::start(move |round| commit(raft.clone(), round)) }
     }
 
     /// Proposes a batch, and returns its position once it is committed and applied on this member.
@@ -34,9 +34,12 @@ impl Writes {
         let member = Batch::proposer(&batch).unwrap_or_default();
         let mut may_confirm = true;
         loop {
-            let (tell, told) = oneshot::channel();
-            self.intake.add(member, (Proposals(batch.clone()), tell)).await;
-            match told.await.map_err(|_| Refusal::Unclear("the zone's Raft group has stopped on the leader".into()))? {
+            let (sender, receiver) = oneshot::channel();
+            self.batcher.add(member, (Proposals(batch.clone()), sender)).await;
+            match receiver
+                .await
+                .map_err(|_| Refusal::Unclear("the zone's Raft group has stopped on the leader".into()))?
+            {
                 Ok(done) => return Ok(position(&done.log_id)),
                 Err(ClientWriteError::ForwardToLeader(to))
                     if may_confirm && to.reason == ForwardReason::LeaseExpired =>
@@ -56,9 +59,9 @@ impl Writes {
 async fn commit(raft: Inner, round: Vec<Write>) {
     let (batches, waiting): (Vec<_>, Vec<_>) = round.into_iter().unzip();
     let Ok(mut answers) = raft.client_write_many(batches).await else { return };
-    for tell in waiting {
+    for sender in waiting {
         let Some(Ok(answer)) = answers.next().await else { return };
         // The proposer may have given up.
-        let _ = tell.send(answer);
+        let _ = sender.send(answer);
     }
 }

@@ -21,7 +21,7 @@ struct Waiting<'a>(&'a DiskFullGate);
 
 impl DiskFullGate {
     /// Whether this member is waiting for disk space and so cannot take part in changes.
-    pub fn is_short(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
@@ -31,7 +31,7 @@ impl DiskFullGate {
     }
 
     /// Runs `work`, and retries it for as long as the disk is full. Blocks the thread.
-    pub fn find<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub fn retry<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
             match work() {
@@ -43,7 +43,7 @@ impl DiskFullGate {
     }
 
     /// Runs `work`, and retries it for as long as the disk is full, sleeping asynchronously in between.
-    pub async fn find_in_task<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub async fn retry_async<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut waiting = None;
         loop {
             match work() {
@@ -60,11 +60,11 @@ impl DiskFullGate {
 }
 
 impl<'a> Waiting<'a> {
-    fn new(room: &'a DiskFullGate) -> Waiting<'a> {
-        if room.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
+    fn new(gate: &'a DiskFullGate) -> Waiting<'a> {
+        if gate.waiting.fetch_add(1, Ordering::AcqRel) == 0 {
             tracing::warn!("the disk is full: a zone on this node falls behind its other members until space is freed");
         }
-        Waiting(room)
+        Waiting(gate)
     }
 }
 
@@ -81,16 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_finds_no_room_is_done_once_there_is_some() {
-        let (room, mut tries) = (DiskFullGate::default(), 0);
-        let done = room.find(|| {
+    fn retries_until_there_is_disk_space() {
+        let (gate, mut tries) = (DiskFullGate::default(), 0);
+        let done = gate.retry(|| {
             tries += 1;
-            assert_eq!(room.is_short(), tries > 1);
+            assert_eq!(gate.is_stalled(), tries > 1);
             if tries < 3 { Err(Error::NoSpace) } else { Ok(tries) }
         });
-        assert_eq!((done, room.is_short()), (Ok(3), false));
-        assert_eq!(room.find(|| Err::<(), _>(Error::Invalid)), Err(Error::Invalid), "other errors are not retried");
-        room.close();
-        assert_eq!(room.find(|| Err::<(), _>(Error::NoSpace)), Err(Error::NoSpace));
+        assert_eq!((done, gate.is_stalled()), (Ok(3), false));
+        assert_eq!(gate.retry(|| Err::<(), _>(Error::Invalid)), Err(Error::Invalid), "other errors are not retried");
+        gate.close();
+        assert_eq!(gate.retry(|| Err::<(), _>(Error::NoSpace)), Err(Error::NoSpace));
     }
 }

@@ -72,20 +72,20 @@ pub struct Membership {
 
 impl Membership {
     /// The voters that are not witnesses.
-    pub fn keepers(&self) -> impl Iterator<Item = MemberId> {
-        let is_keeper = |id: &&MemberId| self.members.get(id).is_some_and(|about| !about.witness);
-        let all: BTreeSet<MemberId> = self.voters.iter().flatten().filter(is_keeper).copied().collect();
+    pub fn data_voters(&self) -> impl Iterator<Item = MemberId> {
+        let has_data = |id: &&MemberId| self.members.get(id).is_some_and(|member| !member.witness);
+        let all: BTreeSet<MemberId> = self.voters.iter().flatten().filter(has_data).copied().collect();
         all.into_iter()
     }
 
     /// Any voter other than `me` that is not a witness.
-    pub fn another_keeper(&self, me: MemberId) -> Option<MemberId> {
-        self.keepers().find(|id| *id != me)
+    pub fn other_data_voter(&self, me: MemberId) -> Option<MemberId> {
+        self.data_voters().find(|id| *id != me)
     }
 
     /// Whether any member is a witness.
     pub fn has_witness(&self) -> bool {
-        self.members.values().any(|about| about.witness)
+        self.members.values().any(|member| member.witness)
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_come_back_and_anything_else_is_refused() {
+    fn entries_round_trip_and_invalid_bytes_are_rejected() {
         let member =
             Member { name: "alice".into(), addresses: vec!["10.0.0.1:7420".into()], writer: 7, witness: false };
         let membership = Membership {

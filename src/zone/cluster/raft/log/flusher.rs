@@ -42,7 +42,7 @@ impl Flusher {
 
     /// Creates a flusher without a thread. The test drives it with [`Flusher::step`].
     #[cfg(test)]
-    pub fn by_hand(log: Arc<Wal>) -> Arc<Flusher> {
+    pub fn manual(log: Arc<Wal>) -> Arc<Flusher> {
         let shared = Arc::new(Shared { log, queue: Mutex::default(), filled: Condvar::new() });
         Arc::new(Flusher { shared, thread: Mutex::new(None) })
     }

@@ -13,8 +13,8 @@ use crate::cluster::raft::delegation::holder_key;
 use crate::cluster::raft::proposal::batch::Batch;
 
 /// The most entries and bytes that a reader inspects. Beyond that, it waits for them to be applied.
-const MOST_ENTRIES: u64 = 64;
-const MOST_BYTES: usize = 64 << 10;
+const MAX_ENTRIES: u64 = 64;
+const MAX_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
 struct State {
@@ -54,7 +54,7 @@ impl UnappliedEntries {
     }
 
     /// Sets the log end, after the log was opened, truncated or replaced by a Raft snapshot.
-    pub fn ends(&self, end: u64) {
+    pub fn set_end(&self, end: u64) {
         let mut state = self.state.lock();
         state.end = end;
         while state.recent.back().is_some_and(|entry| entry.position.index >= end) {
@@ -86,7 +86,7 @@ impl UnappliedEntries {
     pub fn renames(&self, applied: u64, wanted: Option<(Ino, &[u8])>) -> bool {
         let entries: Vec<Entry> = {
             let state = self.state.lock();
-            let last = state.recent.iter().rev().take(MOST_ENTRIES as usize);
+            let last = state.recent.iter().rev().take(MAX_ENTRIES as usize);
             last.take_while(|entry| entry.position.index >= applied).cloned().collect()
         };
         let takes = |command: Command| match command {
@@ -109,8 +109,8 @@ impl UnappliedEntries {
     }
 
     /// Whether the entries in `applied..end` certainly do not affect `interest`.
-    pub fn spares(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
-        if interest == Interest::Anything || end.saturating_sub(applied) > MOST_ENTRIES {
+    pub fn is_disjoint_from(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
+        if interest == Interest::Anything || end.saturating_sub(applied) > MAX_ENTRIES {
             return false;
         }
         let entries: Vec<Entry> = {
@@ -130,13 +130,13 @@ impl UnappliedEntries {
             Payload::Membership(_) => false,
             Payload::Proposals(batch) => {
                 bytes += batch.len();
-                bytes <= MOST_BYTES && Batch::decode(batch).is_ok_and(|batch| batch_spares(&batch, interest))
+                bytes <= MAX_BYTES && Batch::decode(batch).is_ok_and(|batch| batch_is_disjoint(&batch, interest))
             }
         })
     }
 }
 
-fn batch_spares(batch: &Batch, interest: Interest<'_>) -> bool {
+fn batch_is_disjoint(batch: &Batch, interest: Interest<'_>) -> bool {
     let mut commands = batch.commands.iter();
     commands.all(|(_, command)| Command::decode(command).is_ok_and(|command| command.spares(interest)))
 }
@@ -166,25 +166,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_is_waited_for_only_by_whom_it_concerns() {
+    fn readers_wait_only_for_entries_that_affect_them() {
         let tail = UnappliedEntries::default();
-        tail.ends(5);
+        tail.set_end(5);
         assert_eq!(tail.end(), 5);
-        assert!(!tail.spares(4, 5, Interest::Name(Ino(7), b"a")), "the entry is unknown");
+        assert!(!tail.is_disjoint_from(4, 5, Interest::Name(Ino(7), b"a")), "the entry is unknown");
         tail.appended(&[create(5, 7, b"a"), create(6, 8, b"b")], 5);
         assert_eq!(tail.end(), 7);
-        let spares = |interest| tail.spares(5, 7, interest);
+        let spares = |interest| tail.is_disjoint_from(5, 7, interest);
         assert!(!spares(Interest::Anything));
         assert!(!spares(Interest::Name(Ino(7), b"a")) && spares(Interest::Name(Ino(7), b"b")));
         assert!(!spares(Interest::Name(Ino(8), b"b")) && spares(Interest::Name(Ino(9), b"a")));
         assert!(
             !spares(Interest::Inode(Ino(7))) && !spares(Interest::Inode(Ino(1006))) && spares(Interest::Inode(Ino(9)))
         );
-        assert!(tail.spares(6, 7, Interest::Name(Ino(7), b"a")), "the entry is already applied");
-        assert!(!tail.spares(5, 8, Interest::Name(Ino(9), b"a")), "the last entry has not arrived");
-        tail.ends(6);
-        assert!(tail.end() == 6 && !tail.spares(5, 7, Interest::Inode(Ino(9))));
+        assert!(tail.is_disjoint_from(6, 7, Interest::Name(Ino(7), b"a")), "the entry is already applied");
+        assert!(!tail.is_disjoint_from(5, 8, Interest::Name(Ino(9), b"a")), "the last entry has not arrived");
+        tail.set_end(6);
+        assert!(tail.end() == 6 && !tail.is_disjoint_from(5, 7, Interest::Inode(Ino(9))));
         tail.appended(&[create(6, 9, b"c")], 6);
-        assert!(!tail.spares(5, 7, Interest::Name(Ino(1), b"x")) && tail.spares(6, 7, Interest::Name(Ino(1), b"x")));
+        assert!(
+            !tail.is_disjoint_from(5, 7, Interest::Name(Ino(1), b"x"))
+                && tail.is_disjoint_from(6, 7, Interest::Name(Ino(1), b"x"))
+        );
     }
 }

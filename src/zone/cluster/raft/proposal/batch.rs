@@ -94,7 +94,7 @@ impl Session {
     }
 
     /// Checks whether the command with this sequence number is a duplicate.
-    pub fn turn(&self, seq: u64) -> DedupResult {
+    pub fn dedup(&self, seq: u64) -> DedupResult {
         let known = seq < self.floor || self.done.binary_search_by_key(&seq, |(seq, _)| *seq).is_ok();
         if known { DedupResult::Skip } else { DedupResult::Apply }
     }
@@ -118,7 +118,7 @@ impl Session {
 }
 
 /// Whether an error is a deterministic result that every replica produces, as opposed to a failure of this replica.
-pub fn is_answer(error: &Error) -> bool {
+pub fn is_deterministic(error: &Error) -> bool {
     !error.is_unclear() && !matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_))
 }
 
@@ -131,30 +131,30 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_applied_once_whatever_the_order() {
+    fn each_sequence_number_is_applied_once_in_any_order() {
         let mut session = Session::default();
         assert!(session.begin(&batch(5, 1)));
         for seq in [3, 1, 2] {
-            assert_eq!(session.turn(seq), DedupResult::Apply);
+            assert_eq!(session.dedup(seq), DedupResult::Apply);
             session.applied(seq, if seq == 2 { Err(&Error::Exists) } else { Ok(()) });
-            assert_eq!(session.turn(seq), DedupResult::Skip);
+            assert_eq!(session.dedup(seq), DedupResult::Skip);
         }
         assert_eq!((session.answer(5, 2), session.answer(5, 3), session.answer(4, 3)), (Some(17), Some(0), None));
         assert!(session.begin(&batch(5, 3)));
         assert_eq!(
-            (session.turn(2), session.turn(3), session.turn(4)),
+            (session.dedup(2), session.dedup(3), session.dedup(4)),
             (DedupResult::Skip, DedupResult::Skip, DedupResult::Apply)
         );
         assert_eq!(session.done, [(3, 0)]);
         let again = Session::decode(&session.encode().unwrap()).unwrap();
         assert_eq!(again, session);
         assert!(session.begin(&batch(6, 1)), "a new session resets the record");
-        assert_eq!(session.turn(1), DedupResult::Apply);
+        assert_eq!(session.dedup(1), DedupResult::Apply);
         assert!(!session.begin(&batch(5, 9)), "an old session is rejected");
     }
 
     #[test]
-    fn batches_come_back() {
+    fn batch_round_trips() {
         let commands = vec![(7, Bytes::from_static(b"one")), (9, Bytes::from_static(b""))];
         let batch = Batch { member: MemberId(3), session: 1, floor: 7, commands };
         let encoded = batch.encode().unwrap();

@@ -16,18 +16,18 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::cluster::raft::log::entry::MemberId;
 
 /// The capacity of the queue, and the most entries in one round.
-const ENTRIES: usize = 64;
+const MAX_ENTRIES: usize = 64;
 /// Rounds slower than this are dominated by network latency, so they are pipelined instead of waiting for each other.
-const QUICK: Duration = Duration::from_millis(5);
+const FAST_ROUND: Duration = Duration::from_millis(5);
 /// The batching delay: how long the first entry of a round waits for entries from other members.
-const RETURNING: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// A batching delay that gains nothing costs 48 credits, a useful one earns 16, and every round earns one. So the delay
 /// stays on while about three in four are useful, and is otherwise tried once in 48 rounds.
 const MISS: u32 = 48;
 const HIT: u32 = 16;
 /// The cap on saved credit.
-const MOST_CREDIT: u32 = 8 * MISS;
+const MAX_CREDIT: u32 = 8 * MISS;
 
 /// Collects entries of type `T` into rounds.
 pub struct LeaderBatcher<T>(mpsc::Sender<(MemberId, T)>);
@@ -38,7 +38,7 @@ impl<T: Send + 'static> LeaderBatcher<T> {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (sender, queue) = mpsc::channel(ENTRIES);
+        let (sender, queue) = mpsc::channel(MAX_ENTRIES);
         tokio::spawn(run(queue, commit));
         LeaderBatcher(sender)
     }
@@ -57,27 +57,27 @@ where
     let mut awaited: SmallVec<[MemberId; 8]> = SmallVec::new();
     let (mut credit, mut ended) = (2 * MISS, Instant::now());
     let mut round = Vec::new();
-    while queue.recv_many(&mut round, ENTRIES).await > 0 {
+    while queue.recv_many(&mut round, MAX_ENTRIES).await > 0 {
         let lacks = |round: &[(MemberId, T)]| awaited.iter().any(|id| round.iter().all(|(member, _)| member != id));
-        if credit >= MISS && ended.elapsed() < QUICK && lacks(&round) {
-            let until = Instant::now() + RETURNING;
+        if credit >= MISS && ended.elapsed() < FAST_ROUND && lacks(&round) {
+            let until = Instant::now() + BATCH_DELAY;
             while lacks(&round)
-                && round.len() < ENTRIES
+                && round.len() < MAX_ENTRIES
                 && let Ok(Some(more)) = timeout_at(until, queue.recv()).await
             {
                 round.push(more);
             }
             credit = if lacks(&round) { credit - MISS } else { credit + HIT };
         }
-        credit = MOST_CREDIT.min(credit + 1);
+        credit = MAX_CREDIT.min(credit + 1);
         let entries;
         (awaited, entries) = round.drain(..).unzip();
         let (began, committing, noted) = (Instant::now(), commit(entries), is_quick.clone());
         let committed = tokio::spawn(async move {
             committing.await;
-            noted.store(began.elapsed() < QUICK, Ordering::Relaxed);
+            noted.store(began.elapsed() < FAST_ROUND, Ordering::Relaxed);
         });
-        if !is_quick.load(Ordering::Relaxed) || timeout(QUICK, committed).await.is_err() {
+        if !is_quick.load(Ordering::Relaxed) || timeout(FAST_ROUND, committed).await.is_err() {
             awaited.clear();
         }
         ended = Instant::now();
@@ -99,7 +99,7 @@ mod tests {
 
     /// A log whose rounds all take the same time.
     struct Log {
-        intake: LeaderBatcher<oneshot::Sender<()>>,
+        batcher: LeaderBatcher<oneshot::Sender<()>>,
         rounds: Arc<AtomicU32>,
     }
 
@@ -107,14 +107,14 @@ mod tests {
         fn taking(time: Duration) -> Log {
             let rounds = Arc::new(AtomicU32::new(0));
             let counted = rounds.clone();
-            let intake = LeaderBatcher::start(move |round: Vec<oneshot::Sender<()>>| {
+            let batcher = LeaderBatcher::start(move |round: Vec<oneshot::Sender<()>>| {
                 counted.fetch_add(1, Ordering::Relaxed);
                 async move {
                     sleep(time).await;
                     round.into_iter().for_each(|done| done.send(()).unwrap());
                 }
             });
-            Log { intake, rounds }
+            Log { batcher, rounds }
         }
 
         /// Proposes entries one at a time, rotating through `members`, and returns the total time.
@@ -122,7 +122,7 @@ mod tests {
             let began = Instant::now();
             for member in members.iter().cycle().take(EACH as usize) {
                 let (done, answer) = oneshot::channel();
-                self.intake.add(MemberId(*member), done).await;
+                self.batcher.add(MemberId(*member), done).await;
                 answer.await.unwrap();
                 // Stands in for the network round trip.
                 tokio::task::yield_now().await;
@@ -131,7 +131,7 @@ mod tests {
         }
 
         /// Runs `work` for three members concurrently, with staggered starts.
-        async fn crowd(&self) -> Vec<Duration> {
+        async fn work_concurrently(&self) -> Vec<Duration> {
             let work = async |member: u32| {
                 sleep(member * MS).await;
                 self.work(&[member.into()]).await
@@ -141,15 +141,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn busy_members_come_to_share_their_rounds() {
+    async fn busy_members_share_rounds() {
         let log = Log::taking(3 * MS);
-        log.crowd().await;
+        log.work_concurrently().await;
         let rounds = log.rounds.load(Ordering::Relaxed);
         assert!(rounds < EACH + MISS, "{rounds} rounds");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_alone_never_waits_and_who_take_turns_seldom_do() {
+    async fn single_member_never_waits_and_alternating_members_rarely_do() {
         let log = Log::taking(MS);
         assert_eq!(log.work(&[1]).await, EACH * MS);
         let took = log.work(&[1, 2]).await;
@@ -157,9 +157,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn far_members_do_not_wait_for_each_other() {
-        for took in Log::taking(20 * MS).crowd().await {
-            assert!(took <= EACH * 20 * MS + 2 * QUICK, "{took:?}");
+    async fn slow_rounds_are_pipelined() {
+        for took in Log::taking(20 * MS).work_concurrently().await {
+            assert!(took <= EACH * 20 * MS + 2 * FAST_ROUND, "{took:?}");
         }
     }
 }

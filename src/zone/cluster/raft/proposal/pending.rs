@@ -9,13 +9,13 @@ use parking_lot::{Condvar, Mutex};
 
 /// A one-shot slot for the result of a proposal.
 #[derive(Default)]
-pub struct Answer {
+pub struct ResultSlot {
     slot: Mutex<Option<Result<Outcome>>>,
     arrived: Condvar,
 }
 
-impl Answer {
-    fn give(&self, answer: Result<Outcome>) {
+impl ResultSlot {
+    fn fill(&self, answer: Result<Outcome>) {
         self.slot.lock().get_or_insert(answer);
         self.arrived.notify_all();
     }
@@ -40,63 +40,63 @@ pub struct Pending {
 struct Waiting {
     next: u64,
     /// The most proposals pending at once since the last reset.
-    crowd: usize,
-    answers: BTreeMap<u64, Arc<Answer>>,
+    peak: usize,
+    slots: BTreeMap<u64, Arc<ResultSlot>>,
 }
 
 impl Pending {
     /// Allocates a sequence number and the slot for its result.
-    pub fn add(&self) -> (u64, Arc<Answer>) {
+    pub fn add(&self) -> (u64, Arc<ResultSlot>) {
         let mut waiting = self.waiting.lock();
         waiting.next += 1;
         let seq = waiting.next;
-        let answer = Arc::new(Answer::default());
-        waiting.answers.insert(seq, answer.clone());
-        waiting.crowd = waiting.crowd.max(waiting.answers.len());
+        let answer = Arc::new(ResultSlot::default());
+        waiting.slots.insert(seq, answer.clone());
+        waiting.peak = waiting.peak.max(waiting.slots.len());
         (seq, answer)
     }
 
     /// The most proposals pending at once since [`Pending::reset_peak`].
-    pub fn crowd(&self) -> usize {
-        self.waiting.lock().crowd
+    pub fn peak(&self) -> usize {
+        self.waiting.lock().peak
     }
 
     /// Resets the peak to the number of proposals pending now.
-    pub fn count_anew(&self) {
+    pub fn reset_peak(&self) {
         let mut waiting = self.waiting.lock();
-        waiting.crowd = waiting.answers.len();
+        waiting.peak = waiting.slots.len();
     }
 
     /// The lowest sequence number that is pending or not yet allocated.
     pub fn floor(&self) -> u64 {
         let waiting = self.waiting.lock();
-        waiting.answers.keys().next().copied().unwrap_or(waiting.next + 1)
+        waiting.slots.keys().next().copied().unwrap_or(waiting.next + 1)
     }
 
     /// Delivers the result of a proposal. Does nothing if it is no longer pending.
     pub fn answer(&self, seq: u64, answer: Result<Outcome>) {
-        let waiting = self.waiting.lock().answers.remove(&seq);
+        let waiting = self.waiting.lock().slots.remove(&seq);
         if let Some(waiting) = waiting {
-            waiting.give(answer);
+            waiting.fill(answer);
         }
     }
 
     /// Whether any of these proposals is still pending.
-    pub fn wants(&self, seqs: impl IntoIterator<Item = u64>) -> bool {
+    pub fn contains_any(&self, seqs: impl IntoIterator<Item = u64>) -> bool {
         let waiting = self.waiting.lock();
-        seqs.into_iter().any(|seq| waiting.answers.contains_key(&seq))
+        seqs.into_iter().any(|seq| waiting.slots.contains_key(&seq))
     }
 
     /// The sequence numbers of all pending proposals.
     pub fn numbers(&self) -> Vec<u64> {
-        self.waiting.lock().answers.keys().copied().collect()
+        self.waiting.lock().slots.keys().copied().collect()
     }
 
     /// Fails all pending proposals with `error`.
     pub fn fail_all(&self, error: &Error) {
-        let all = std::mem::take(&mut self.waiting.lock().answers);
+        let all = std::mem::take(&mut self.waiting.lock().slots);
         for answer in all.into_values() {
-            answer.give(Err(error.clone()));
+            answer.fill(Err(error.clone()));
         }
     }
 }
@@ -106,14 +106,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_answered_and_comes_back_counts_once() {
+    fn peak_counts_a_returning_caller_once() {
         let pending = Pending::default();
         let [first, second] = [(); 2].map(|()| pending.add().0);
-        pending.count_anew();
+        pending.reset_peak();
         [first, second].into_iter().for_each(|seq| pending.answer(seq, Ok(Outcome::default())));
         pending.add();
-        assert_eq!(pending.crowd(), 2);
-        pending.count_anew();
-        assert_eq!(pending.crowd(), 1, "the second caller has not proposed again");
+        assert_eq!(pending.peak(), 2);
+        pending.reset_peak();
+        assert_eq!(pending.peak(), 1, "the second caller has not proposed again");
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use super::batch::Batch;
-use super::queue::unclear;
+use super::queue::outcome_unknown;
 use crate::cluster::raft::consensus::Consensus;
 use crate::cluster::raft::failover::FastFailover;
 use crate::cluster::raft::log::entry::{MemberId, Position};
@@ -27,22 +27,22 @@ use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::zone::next_leader;
 
 /// The capacity of the queue. When it is full, callers block.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// The most entries in flight.
-const IN_FLIGHT: usize = 8;
+const MAX_IN_FLIGHT: usize = 8;
 /// How long to go without a known leader before asking other members for one. Longer than an election takes.
-const LOST: Duration = Duration::from_secs(3);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a batch waits for the previous entry to commit, so that more commands can join it.
-const GATHERING: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// When other members are proposing too, how much longer a batch waits for the callers that just got their results.
-const RETURNING: Duration = Duration::from_millis(2);
+const CALLER_DELAY: Duration = Duration::from_millis(2);
 /// How often to check whether a proposal has been applied locally or has timed out.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most commands and bytes in one entry.
 const BATCH_COMMANDS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// How long to wait for news of another leader before retrying the last one.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Commands that must go into the same entry.
 pub struct Queued {
@@ -61,43 +61,43 @@ impl Queued {
 /// The handle through which proposals and ReadIndex requests are submitted.
 pub struct Proposer {
     sender: mpsc::Sender<Queued>,
-    courier: Arc<Courier>,
+    client: Arc<LeaderClient>,
     runtime: Handle,
     task: Mutex<Option<JoinHandle<()>>>,
-    questions: ReadIndexBatcher,
-    vantage: Arc<ReadLease>,
+    read_index_batcher: ReadIndexBatcher,
+    lease: Arc<ReadLease>,
 }
 
 /// Finds the leader and sends requests to it, with retries.
-struct Courier {
+struct LeaderClient {
     replica: Arc<Replica>,
     group: Arc<dyn Consensus>,
     links: Arc<dyn Links>,
-    vantage: Arc<ReadLease>,
-    succession: Arc<FastFailover>,
+    lease: Arc<ReadLease>,
+    failover: Arc<FastFailover>,
     /// Limits the entries in flight.
-    places: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
     /// Held by one in-flight entry at a time. The next batch waits for it for up to `BATCH_DELAY`.
-    turn: Arc<Semaphore>,
+    batch_gate: Arc<Semaphore>,
 }
 
 impl Proposer {
     /// Spawns the batching task.
     pub fn start(replica: Arc<Replica>, group: Arc<dyn Consensus>, links: Arc<dyn Links>, runtime: Handle) -> Proposer {
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (places, turn) = (Arc::new(Semaphore::new(IN_FLIGHT)), Arc::new(Semaphore::new(1)));
-        let vantage = Arc::new(ReadLease::new(replica.clone(), group.tail().clone()));
-        let succession = Arc::new(FastFailover::new(replica.me(), group.clone(), links.clone()));
-        let courier = Courier { replica, group, links, vantage: vantage.clone(), succession, places, turn };
-        let courier = Arc::new(courier);
-        let task = runtime.spawn(run(courier.clone(), receiver));
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let (in_flight, batch_gate) = (Arc::new(Semaphore::new(MAX_IN_FLIGHT)), Arc::new(Semaphore::new(1)));
+        let lease = Arc::new(ReadLease::new(replica.clone(), group.tail().clone()));
+        let failover = Arc::new(FastFailover::new(replica.me(), group.clone(), links.clone()));
+        let client = LeaderClient { replica, group, links, lease: lease.clone(), failover, in_flight, batch_gate };
+        let client = Arc::new(client);
+        let task = runtime.spawn(run(client.clone(), receiver));
         Proposer {
             sender,
-            courier,
+            client,
             runtime,
             task: Mutex::new(Some(task)),
-            questions: ReadIndexBatcher::default(),
-            vantage,
+            read_index_batcher: ReadIndexBatcher::default(),
+            lease,
         }
     }
 
@@ -114,19 +114,19 @@ impl Proposer {
     /// Performs a ReadIndex request, shared with concurrent callers, and renews the read lease if possible. Must not be
     /// called from an async task.
     pub fn read_index(&self, until: Instant) -> Result<u64> {
-        self.questions.ask(|| self.runtime.block_on(self.courier.read_index(until)))
+        self.read_index_batcher.request(|| self.runtime.block_on(self.client.read_index(until)))
     }
 
     /// Calls `done` once the leader confirms an index that this replica has applied. Keeps trying in the background
     /// until then, or until the proposer stops.
     pub fn when_current(&self, done: impl FnOnce() + Send + 'static) {
-        let (courier, queue) = (self.courier.clone(), self.sender.clone());
+        let (client, queue) = (self.client.clone(), self.sender.clone());
         let probe = async move {
             loop {
-                let index = courier.read_index(Instant::now() + 2 * LOST).await;
-                let has_applied = |index| courier.replica.applied() >= index;
+                let index = client.read_index(Instant::now() + 2 * LEADER_TIMEOUT).await;
+                let has_applied = |index| client.replica.applied() >= index;
                 if !index.as_ref().is_ok_and(|index| has_applied(*index)) {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 if index.is_ok_and(has_applied) {
                     return done();
@@ -142,13 +142,13 @@ impl Proposer {
     }
 
     /// The group's fast failover logic.
-    pub fn succession(&self) -> &Arc<FastFailover> {
-        &self.courier.succession
+    pub fn failover(&self) -> &Arc<FastFailover> {
+        &self.client.failover
     }
 
     /// This member's read lease.
-    pub fn vantage(&self) -> &ReadLease {
-        &self.vantage
+    pub fn lease(&self) -> &ReadLease {
+        &self.lease
     }
 
     /// Stops accepting proposals.
@@ -159,7 +159,7 @@ impl Proposer {
     }
 }
 
-async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
+async fn run(client: Arc<LeaderClient>, mut queue: mpsc::Receiver<Queued>) {
     let mut next = None;
     // The log end before the previous entry, and by how many that entry's commands outnumbered its callers.
     let (mut end, mut surplus) = (0, 0);
@@ -172,17 +172,20 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
             },
         };
         // More commands accumulate while this batch waits.
-        let turn = tokio::time::timeout(GATHERING, courier.turn.clone().acquire_owned()).await;
-        let Ok(place) = courier.places.clone().acquire_owned().await else { return };
+        let batch_gate = tokio::time::timeout(BATCH_DELAY, client.batch_gate.clone().acquire_owned()).await;
+        let Ok(permit) = client.in_flight.clone().acquire_owned().await else { return };
         let (mut bytes, mut commands) = (first.bytes(), first.commands.len());
         let mut batch = vec![first];
         // Callers tend to split into two groups, one working while the other's entry is in flight. That is best when
         // only this member writes. When others write too, the disks are busy anyway, and one entry for both groups
         // halves their work.
-        let is_alone = courier.group.tail().end() <= end + 1;
-        let expected =
-            if is_alone || turn.is_err() { 0 } else { courier.replica.pending.crowd().saturating_sub(surplus) };
-        let until = tokio::time::Instant::now() + RETURNING;
+        let is_sole_writer = client.group.tail().end() <= end + 1;
+        let expected = if is_sole_writer || batch_gate.is_err() {
+            0
+        } else {
+            client.replica.pending.peak().saturating_sub(surplus)
+        };
+        let until = tokio::time::Instant::now() + CALLER_DELAY;
         while batch.len() < BATCH_COMMANDS {
             let more = match commands < expected {
                 true => tokio::time::timeout_at(until, queue.recv()).await.ok().flatten(),
@@ -200,18 +203,18 @@ async fn run(courier: Arc<Courier>, mut queue: mpsc::Receiver<Queued>) {
                 None => break,
             }
         }
-        (end, surplus) = (courier.group.tail().end(), commands.saturating_sub(batch.len()));
-        courier.replica.pending.count_anew();
-        let courier = courier.clone();
+        (end, surplus) = (client.group.tail().end(), commands.saturating_sub(batch.len()));
+        client.replica.pending.reset_peak();
+        let client = client.clone();
         tokio::spawn(async move {
-            courier.deliver(batch, (turn, place)).await;
+            client.deliver(batch, (batch_gate, permit)).await;
         });
     }
 }
 
-impl Courier {
+impl LeaderClient {
     /// Proposes a batch until it is applied, or fails its callers at the deadline.
-    async fn deliver<P>(&self, queued: Vec<Queued>, place: P) {
+    async fn deliver<P>(&self, queued: Vec<Queued>, permit: P) {
         let pending = &self.replica.pending;
         let until = queued.iter().map(|some| some.until).max().unwrap_or_else(Instant::now);
         let commands: Vec<(u64, Bytes)> = queued.into_iter().flat_map(|some| some.commands).collect();
@@ -225,10 +228,10 @@ impl Courier {
         };
         let (mut leader, began) = (self.group.status().leader, Instant::now());
         let mut why = "the zone has no leader".to_owned();
-        while pending.wants(seqs.iter().copied()) {
+        while pending.contains_any(seqs.iter().copied()) {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return fail(&unclear(&why));
+                return fail(&outcome_unknown(&why));
             }
             let refusal = match leader {
                 Some(leader) => {
@@ -236,16 +239,16 @@ impl Courier {
                     let proposed = tokio::select! {
                         biased;
                         proposed = proposed => proposed,
-                        () = self.answered(&seqs) => return,
+                        () = self.completed(&seqs) => return,
                     };
                     match proposed {
                         // The entry is committed, so it will be applied here.
                         Ok(Ok(at)) => {
-                            drop(place);
+                            drop(permit);
                             if leader != self.replica.me() {
                                 self.group.committed(at).await;
                             }
-                            return self.await_answers(&seqs, until).await;
+                            return self.await_results(&seqs, until).await;
                         }
                         Ok(Err(refusal)) => refusal,
                         Err(_) => continue,
@@ -256,27 +259,27 @@ impl Courier {
             if let Refusal::Unclear(text) = &refusal {
                 why.clone_from(text);
             }
-            leader = self.whom_next(&refusal, leader, (began, left)).await;
+            leader = self.next_target(&refusal, leader, (began, left)).await;
         }
     }
 
     /// Resolves once none of these proposals is pending. The leader replies only after it has applied the entry, which
     /// takes long if its disk is full. This node may apply it much earlier, and must then free the in-flight slot.
-    async fn answered(&self, seqs: &[u64]) {
-        while self.replica.pending.wants(seqs.iter().copied()) {
-            tokio::time::sleep(LOOK).await;
+    async fn completed(&self, seqs: &[u64]) {
+        while self.replica.pending.contains_any(seqs.iter().copied()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits for a committed entry to be applied locally. That can time out, for example in a network partition.
-    async fn await_answers(&self, seqs: &[u64], until: Instant) {
-        while self.replica.pending.wants(seqs.iter().copied()) {
+    async fn await_results(&self, seqs: &[u64], until: Instant) {
+        while self.replica.pending.contains_any(seqs.iter().copied()) {
             if Instant::now() >= until {
-                let error = unclear("this member is behind");
+                let error = outcome_unknown("this member is behind");
                 seqs.iter().for_each(|seq| self.replica.pending.answer(*seq, Err(error.clone())));
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -292,7 +295,7 @@ impl Courier {
 
     /// Chooses the member to try after `last` has refused. After a long time without a leader, it tries the other
     /// members in turn: a member whose address has changed never hears from the leader, but the others may know it.
-    async fn whom_next(
+    async fn next_target(
         &self,
         refusal: &Refusal,
         last: Option<MemberId>,
@@ -302,15 +305,15 @@ impl Courier {
             return Some(hint);
         }
         if let (Refusal::Unclear(_), Some(last)) = (refusal, last.filter(|last| *last != self.replica.me())) {
-            let succession = self.succession.clone();
-            tokio::spawn(async move { succession.replace(last).await });
+            let failover = self.failover.clone();
+            tokio::spawn(async move { failover.replace(last).await });
         }
-        let other = self.group.other_leader(last, PAUSE.min(left)).await;
+        let other = self.group.other_leader(last, RETRY_DELAY.min(left)).await;
         if other.is_some() {
             return other;
         }
         let status = self.group.status();
-        if began.elapsed() < LOST {
+        if began.elapsed() < LEADER_TIMEOUT {
             return status.leader;
         }
         let others = || status.membership.members.keys().copied().filter(|id| *id != self.replica.me());
@@ -329,8 +332,8 @@ impl Courier {
             if left.is_zero() {
                 return Err(Error::Unavailable("the zone's leader did not respond in time".into()));
             }
-            let (sent, pledge) = (steady_now(), self.vantage.is_open());
-            let asked = async {
+            let (sent, pledge) = (steady_now(), self.lease.is_supported());
+            let response = async {
                 match leader {
                     Some(leader) if leader == self.replica.me() && pledge => self.group.pledge(leader).await,
                     Some(leader) if leader == self.replica.me() => Ok((self.group.read_index().await?, false)),
@@ -342,17 +345,17 @@ impl Courier {
                     None => Err(Refusal::NotLeader(None)),
                 }
             };
-            let refusal = match tokio::time::timeout(left, asked).await {
-                Ok(Ok((index, pledged))) => {
-                    if pledged {
-                        self.vantage.pledged(sent, index);
+            let refusal = match tokio::time::timeout(left, response).await {
+                Ok(Ok((index, granted))) => {
+                    if granted {
+                        self.lease.note_granted(sent, index);
                     }
                     return Ok(index);
                 }
                 Ok(Err(refusal)) => refusal,
                 Err(_) => continue,
             };
-            leader = self.whom_next(&refusal, leader, (began, left)).await;
+            leader = self.next_target(&refusal, leader, (began, left)).await;
         }
     }
 }

@@ -14,24 +14,24 @@ use nexus_kernel::{Command, Error, Ino, Outcome, Result, Table};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::pending::Answer;
+use super::pending::ResultSlot;
 use super::proposer::{Proposer, Queued};
 use crate::cluster::raft::copies::{Copies, Span};
-use crate::cluster::raft::delegation::{AccessSet, Holder, holder_key, is_reserved, recall_key};
+use crate::cluster::raft::delegation::{AccessSet, DelegationRecord, holder_key, recall_key, respects_delegations};
 use crate::cluster::raft::log::entry::MemberId;
-use crate::cluster::raft::pause::below_detached;
+use crate::cluster::raft::pause::is_detached;
 use crate::cluster::raft::read::lease_grantor::steady_now;
 use crate::cluster::raft::state::replica::Replica;
 use crate::cluster::raft::timeout::QuorumTimeout;
 use crate::cluster::raft::write_behind::Sink;
 
 /// The polling interval while waiting for a pause or a delegation to end.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time that a change waits for a pause to end.
-const MOST_PAUSE: Duration = Duration::from_secs(300);
+const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// How long the holder of a recalled delegation may show no progress before the delegation is revoked. Slightly longer
 /// than the holder needs to restart and replay its intent journal.
-const SILENCE: Duration = Duration::from_secs(3);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a command that was already acknowledged under a delegation: in effect, until the node shuts down.
 const FOREVER: Duration = Duration::from_secs(24 * 3600);
 /// How long past the quorum timeout a caller waits for the proposer to fail its command.
@@ -43,16 +43,16 @@ pub struct ProposalQueue {
     proposer: Proposer,
     content: Arc<dyn ContentSync>,
     copies: Arc<dyn Copies>,
-    patience: Arc<QuorumTimeout>,
+    timeout: Arc<QuorumTimeout>,
     closed: AtomicBool,
     /// Serializes recalls of other members' delegations.
     recalling: Mutex<()>,
 }
 
 /// A submitted command that awaits its result.
-struct Handed {
+struct Submitted {
     seq: u64,
-    answer: Arc<Answer>,
+    answer: Arc<ResultSlot>,
     until: Instant,
 }
 
@@ -63,14 +63,14 @@ impl ProposalQueue {
         proposer: Proposer,
         content: Arc<dyn ContentSync>,
         copies: Arc<dyn Copies>,
-        patience: Arc<QuorumTimeout>,
+        timeout: Arc<QuorumTimeout>,
     ) -> ProposalQueue {
         ProposalQueue {
             replica,
             proposer,
             content,
             copies,
-            patience,
+            timeout,
             closed: AtomicBool::new(false),
             recalling: Mutex::new(()),
         }
@@ -97,26 +97,26 @@ impl ProposalQueue {
     }
 
     /// How long a change waits for a quorum before it fails.
-    pub fn patience(&self) -> Duration {
-        self.patience.get()
+    pub fn timeout(&self) -> Duration {
+        self.timeout.get()
     }
 
     /// Makes the command's content durable, then commits the command and returns its result.
-    pub fn agree(&self, command: &Command) -> Result<Outcome> {
-        self.keep_content(std::iter::once(command))?;
+    pub fn commit(&self, command: &Command) -> Result<Outcome> {
+        self.persist_content(std::iter::once(command))?;
         self.propose(command)
     }
 
     /// Commits the next round of commands acknowledged under a delegation, in order, on condition that this member's
     /// delegation record still equals `holder`. Waits for the results indefinitely. An outer error means that nothing
     /// was proposed.
-    pub fn carry(&self, holder: &Holder, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
-        self.keep_content(commands.iter())?;
+    pub fn commit_round(&self, holder: &DelegationRecord, commands: &[Command]) -> Result<Vec<Result<Outcome>>> {
+        self.persist_content(commands.iter())?;
         let (expect, value) = (Some(holder.encode()?), Some(holder.next().encode()?));
         let condition = Command::CompareSys { key: holder_key(self.replica.me()), expect, value };
         let all: Vec<&Command> = std::iter::once(&condition).chain(commands).collect();
-        let handed = self.hand_in(&all, FOREVER)?;
-        Ok(handed.iter().map(|handed| self.answer_of(handed)).skip(1).collect())
+        let submitted = self.submit(&all, FOREVER)?;
+        Ok(submitted.iter().map(|submitted| self.wait_for_result(submitted)).skip(1).collect())
     }
 
     /// Whether all content that a command refers to is present and matches its checksums.
@@ -126,22 +126,22 @@ impl ProposalQueue {
 
     /// Recalls the delegations of other members that currently overlap `access`, and waits until they have ended. A
     /// holder that does not respond has its delegation revoked.
-    pub fn recall(&self, concern: &AccessSet) -> Result<()> {
-        let concerned = self.replica.held.concerned(self.replica.me(), concern);
-        if concerned.is_empty() {
+    pub fn recall(&self, access: &AccessSet) -> Result<()> {
+        let overlapping = self.replica.held.overlapping(self.replica.me(), access);
+        if overlapping.is_empty() {
             return Ok(());
         }
-        let _turn = self.recalling.lock();
-        concerned.iter().try_for_each(|(member, holder)| self.recall_from(*member, holder, concern))
+        let _recalling = self.recalling.lock();
+        overlapping.iter().try_for_each(|(member, holder)| self.recall_from(*member, holder, access))
     }
 
-    fn recall_from(&self, member: MemberId, holder: &Holder, concern: &AccessSet) -> Result<()> {
-        let has = |now: &Holder| (now.session, now.began) == (holder.session, holder.began);
+    fn recall_from(&self, member: MemberId, holder: &DelegationRecord, access: &AccessSet) -> Result<()> {
+        let has = |now: &DelegationRecord| (now.session, now.began) == (holder.session, holder.began);
         let held = || self.replica.held.by(member).filter(has);
         if held().is_none() {
             return Ok(());
         }
-        self.mark_recall(member, concern)?;
+        self.mark_recall(member, access)?;
         let (mut seen, mut heard) = (None, Instant::now());
         while let Some(holder) = held() {
             let applied = self.replica.applied();
@@ -150,7 +150,7 @@ impl ProposalQueue {
             if now != seen {
                 (seen, heard) = (now, Instant::now());
             }
-            if heard.elapsed() >= SILENCE {
+            if heard.elapsed() >= RECALL_TIMEOUT {
                 tracing::warn!("member {member} does not respond to a recall; revoking its write delegation");
                 let (key, expect) = (holder_key(member), Some(holder.encode()?));
                 match self.propose(&Command::CompareSys { key, expect, value: None }) {
@@ -159,15 +159,15 @@ impl ProposalQueue {
                 }
             }
             self.check()?;
-            self.replica.wait_change(applied, LOOK);
+            self.replica.wait_change(applied, POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Writes a new recall marker for `member`. The marker names the wanted inode (0 for everything) and never repeats.
     /// The holder takes a change as a recall, and members that wait for the holder take it as a sign of progress.
-    pub fn mark_recall(&self, member: MemberId, concern: &AccessSet) -> Result<()> {
-        let wanted = match concern {
+    pub fn mark_recall(&self, member: MemberId, access: &AccessSet) -> Result<()> {
+        let wanted = match access {
             AccessSet::Inodes(inodes) => inodes.first().map_or(0, |ino| ino.0),
             AccessSet::Everything => 0,
         };
@@ -178,7 +178,7 @@ impl ProposalQueue {
 
     /// Syncs and replicates the content that `commands` refer to. Once other members know of it, it must survive the
     /// loss of this node's power or disk.
-    pub fn keep_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
+    pub fn persist_content<'a>(&self, commands: impl Iterator<Item = &'a Command>) -> Result<()> {
         let spans: Vec<Span> = commands.flat_map(Command::pieces).map(Span::from).collect();
         if spans.is_empty() {
             return Ok(());
@@ -196,10 +196,10 @@ impl ProposalQueue {
     /// Implements [`ProposalQueue::propose`]. `paused` says that the command has already run into a pause.
     fn propose_after(&self, command: &Command, paused: bool) -> Result<Outcome> {
         self.check_version(command)?;
-        let (mut waited, mut concern, mut is_first) = (paused, AccessSet::of(command), true);
+        let (mut waited, mut access, mut is_first) = (paused, AccessSet::of(command), true);
         loop {
-            if is_reserved(command) {
-                self.recall(&concern)?;
+            if respects_delegations(command) {
+                self.recall(&access)?;
             }
             if !command.passes_pause() && self.replica.paused()?.is_some() {
                 if command.is_upkeep() {
@@ -208,18 +208,18 @@ impl ProposalQueue {
                 self.await_resumption()?;
                 waited = true;
             }
-            if waited && below_detached(&self.replica.state(), &command.inodes())? {
+            if waited && is_detached(&self.replica.state(), &command.inodes())? {
                 // The directory has become a zone in the meantime. A caller that used a path looks it up again and
                 // finds the new zone.
                 return Err(Error::Stale);
             }
-            match self.ask(command) {
+            match self.propose_once(command) {
                 Err(Error::Paused) if !waited => waited = true,
                 // The command touches a delegated inode that it does not name, such as the file behind a name. Recall
                 // everything.
-                Err(Error::Paused) => concern = AccessSet::Everything,
-                Err(Error::NotEmpty) if is_first && self.replica.held.is_by_others(self.replica.me()) => {
-                    (is_first, concern) = (false, AccessSet::Everything);
+                Err(Error::Paused) => access = AccessSet::Everything,
+                Err(Error::NotEmpty) if is_first && self.replica.held.is_held_by_others(self.replica.me()) => {
+                    (is_first, access) = (false, AccessSet::Everything);
                 }
                 other => return other,
             }
@@ -227,7 +227,7 @@ impl ProposalQueue {
     }
 
     fn check_version(&self, command: &Command) -> Result<()> {
-        if command.version() > self.replica.commands() {
+        if command.version() > self.replica.command_version() {
             tracing::debug!("not all members support command version {} yet", command.version());
             return Err(Error::NotSupported);
         }
@@ -236,8 +236,8 @@ impl ProposalQueue {
 
     /// Waits until the zone resumes. Fails if the pause is no longer renewed or lasts too long.
     pub fn await_resumption(&self) -> Result<()> {
-        let most = Instant::now() + MOST_PAUSE;
-        let (mut seen, mut until) = (None, Instant::now() + self.patience.get());
+        let deadline = Instant::now() + MAX_PAUSE;
+        let (mut seen, mut until) = (None, Instant::now() + self.timeout.get());
         loop {
             let applied = self.replica.applied();
             let mark = self.replica.paused()?;
@@ -245,15 +245,15 @@ impl ProposalQueue {
                 return Ok(());
             }
             if mark != seen {
-                (seen, until) = (mark, Instant::now() + self.patience.get());
+                (seen, until) = (mark, Instant::now() + self.timeout.get());
             }
             self.check()?;
-            if Instant::now() >= until.min(most) {
+            if Instant::now() >= until.min(deadline) {
                 return Err(Error::Io(
                     "timed out while a directory of the zone is being shared; try again later".into(),
                 ));
             }
-            self.replica.wait_change(applied, LOOK);
+            self.replica.wait_change(applied, POLL_INTERVAL);
         }
     }
 
@@ -261,40 +261,42 @@ impl ProposalQueue {
         match self.closed.load(Ordering::Acquire) {
             true => Err(Error::Unavailable("the zone is closed".into())),
             // The other members might commit the command, but this node could not apply it to learn the result.
-            false if self.replica.room.is_short() => Err(Error::NoSpace),
+            false if self.replica.room.is_stalled() => Err(Error::NoSpace),
             false => Ok(()),
         }
     }
 
-    fn ask(&self, command: &Command) -> Result<Outcome> {
-        let handed = self.hand_in(&[command], self.patience())?;
-        handed.first().map_or_else(|| Err(unclear("it was not submitted")), |handed| self.answer_of(handed))
+    fn propose_once(&self, command: &Command) -> Result<Outcome> {
+        let submitted = self.submit(&[command], self.timeout())?;
+        submitted
+            .first()
+            .map_or_else(|| Err(outcome_unknown("it was not submitted")), |submitted| self.wait_for_result(submitted))
     }
 
     /// Submits commands that go into one entry, in this order.
-    fn hand_in(&self, commands: &[&Command], patience: Duration) -> Result<SmallVec<[Handed; 2]>> {
+    fn submit(&self, commands: &[&Command], timeout: Duration) -> Result<SmallVec<[Submitted; 2]>> {
         self.check()?;
         let payloads: SmallVec<[Bytes; 2]> =
             commands.iter().map(|command| Ok(command.encode()?.into())).collect::<Result<_>>()?;
-        let until = Instant::now() + patience;
-        let handed = commands.iter().map(|_| {
+        let until = Instant::now() + timeout;
+        let submitted = commands.iter().map(|_| {
             let (seq, answer) = self.replica.pending.add();
-            Handed { seq, answer, until }
+            Submitted { seq, answer, until }
         });
-        let handed: SmallVec<[Handed; 2]> = handed.collect();
-        let commands = handed.iter().map(|handed| handed.seq).zip(payloads).collect();
+        let submitted: SmallVec<[Submitted; 2]> = submitted.collect();
+        let commands = submitted.iter().map(|submitted| submitted.seq).zip(payloads).collect();
         self.proposer.send(Queued { commands, until })?;
-        Ok(handed)
+        Ok(submitted)
     }
 
-    fn answer_of(&self, handed: &Handed) -> Result<Outcome> {
+    fn wait_for_result(&self, submitted: &Submitted) -> Result<Outcome> {
         loop {
             // The proposer normally fails a command at its deadline. This is only a backstop.
-            if let Some(outcome) = handed.answer.wait(self.patience.get() + BACKSTOP) {
+            if let Some(outcome) = submitted.answer.wait(self.timeout.get() + BACKSTOP) {
                 return outcome;
             }
-            if Instant::now() >= handed.until {
-                self.replica.pending.answer(handed.seq, Err(unclear("there was no response")));
+            if Instant::now() >= submitted.until {
+                self.replica.pending.answer(submitted.seq, Err(outcome_unknown("there was no response")));
             }
         }
     }
@@ -302,23 +304,25 @@ impl ProposalQueue {
 
 impl Sink for ProposalQueue {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
-        if let Err(error) = self.keep_content(commands.iter()) {
+        if let Err(error) = self.persist_content(commands.iter()) {
             return commands.iter().map(|_| Err(error.clone())).collect();
         }
         // Submit all before waiting for any, so that they share an entry.
-        let handed: Vec<_> = commands.iter().map(|command| self.hand_in(&[command], self.patience())).collect();
-        let answer = |handed: SmallVec<[Handed; 2]>| handed.first().map(|handed| self.answer_of(handed));
-        let answers =
-            handed.into_iter().map(|handed| answer(handed?).unwrap_or_else(|| Err(unclear("it was not submitted"))));
-        let answers = commands.iter().zip(answers).map(|(command, answer)| match answer {
+        let submitted: Vec<_> = commands.iter().map(|command| self.submit(&[command], self.timeout())).collect();
+        let answer =
+            |submitted: SmallVec<[Submitted; 2]>| submitted.first().map(|submitted| self.wait_for_result(submitted));
+        let results = submitted
+            .into_iter()
+            .map(|submitted| answer(submitted?).unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))));
+        let results = commands.iter().zip(results).map(|(command, answer)| match answer {
             Err(Error::Paused) => self.propose_after(command, true),
             other => other,
         });
-        answers.collect()
+        results.collect()
     }
 
     fn propose_in_order(&self, first: &Command, then: &Command) -> [Result<Outcome>; 2] {
-        if let Err(error) = self.keep_content([first, then].into_iter()) {
+        if let Err(error) = self.persist_content([first, then].into_iter()) {
             return [Err(error), self.propose(then)];
         }
         let ready = || {
@@ -328,19 +332,19 @@ impl Sink for ProposalQueue {
         if !matches!(ready(), Ok(None)) {
             return [self.propose(first), self.propose(then)];
         }
-        let handed = match self.hand_in(&[first, then], self.patience()) {
-            Ok(handed) => handed,
+        let submitted = match self.submit(&[first, then], self.timeout()) {
+            Ok(submitted) => submitted,
             Err(error) => return [Err(error.clone()), Err(error)],
         };
-        let mut answers = handed.iter().map(|handed| self.answer_of(handed));
-        [first, then].map(|command| match answers.next() {
+        let mut results = submitted.iter().map(|submitted| self.wait_for_result(submitted));
+        [first, then].map(|command| match results.next() {
             Some(Err(Error::Paused)) => self.propose_after(command, true),
-            answer => answer.unwrap_or_else(|| Err(unclear("it was not submitted"))),
+            answer => answer.unwrap_or_else(|| Err(outcome_unknown("it was not submitted"))),
         })
     }
 
     fn version(&self) -> u8 {
-        self.replica.commands()
+        self.replica.command_version()
     }
 
     fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -353,7 +357,7 @@ impl Sink for ProposalQueue {
 }
 
 /// The error for a change whose outcome is unknown.
-pub(crate) fn unclear(why: &str) -> Error {
+pub(crate) fn outcome_unknown(why: &str) -> Error {
     Error::NoMajority(format!(
         "no majority of the zone's members confirmed the change in time ({why}); it may still take effect"
     ))

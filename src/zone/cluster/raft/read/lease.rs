@@ -8,7 +8,7 @@ use std::time::Duration;
 use nexus_kernel::command::Interest;
 use parking_lot::Mutex;
 
-use super::lease_grantor::{PLEDGE, SINCE, steady_now};
+use super::lease_grantor::{LEASE_DURATION, LEASE_VERSION, steady_now};
 use crate::cluster::raft::log::unapplied::UnappliedEntries;
 use crate::cluster::raft::state::replica::Replica;
 
@@ -24,7 +24,7 @@ pub enum ReadCheck {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Pledge {
+struct Lease {
     until: Duration,
     /// Entries before this index may already have been committed when the lease was granted.
     index: u64,
@@ -34,54 +34,54 @@ struct Pledge {
 pub struct ReadLease {
     replica: Arc<Replica>,
     tail: Arc<UnappliedEntries>,
-    pledge: Mutex<Pledge>,
+    lease: Mutex<Lease>,
 }
 
 impl ReadLease {
     /// Starts without a lease.
     pub fn new(replica: Arc<Replica>, tail: Arc<UnappliedEntries>) -> ReadLease {
-        ReadLease { replica, tail, pledge: Mutex::default() }
+        ReadLease { replica, tail, lease: Mutex::default() }
     }
 
     /// Whether all members support read leases, so that one may be requested.
-    pub fn is_open(&self) -> bool {
-        self.replica.commands() >= SINCE
+    pub fn is_supported(&self) -> bool {
+        self.replica.command_version() >= LEASE_VERSION
     }
 
     /// Records a granted lease. `sent` is the [`steady_now`] time at which it was requested.
-    pub fn pledged(&self, sent: Duration, index: u64) {
-        let mut pledge = self.pledge.lock();
-        if sent + PLEDGE > pledge.until {
-            *pledge = Pledge { until: sent + PLEDGE, index };
+    pub fn note_granted(&self, sent: Duration, index: u64) {
+        let mut lease = self.lease.lock();
+        if sent + LEASE_DURATION > lease.until {
+            *lease = Lease { until: sent + LEASE_DURATION, index };
         }
     }
 
     /// Whether the delegation that the local state shows for this member is certainly still valid: the lease holds, and
     /// no unapplied entry may revoke the delegation.
-    pub fn is_holder(&self) -> bool {
-        let pledge = *self.pledge.lock();
+    pub fn is_delegation_valid(&self) -> bool {
+        let lease = *self.lease.lock();
         let (end, recalled) = self.tail.end_and_recalled();
         // Read the clock after the log end, so that the lease covers the moment of that read.
-        steady_now() < pledge.until && end >= pledge.index && self.replica.applied() >= recalled
+        steady_now() < lease.until && end >= lease.index && self.replica.applied() >= recalled
     }
 
     /// Waits briefly for entries that may revoke the delegation to be applied, then returns
     /// [`Self::is_delegation_valid`].
-    pub fn await_holder(&self) -> bool {
+    pub fn await_delegation_valid(&self) -> bool {
         let (_, recalled) = self.tail.end_and_recalled();
-        (recalled == 0 || self.replica.wait_applied(recalled - 1, PLEDGE)) && self.is_holder()
+        (recalled == 0 || self.replica.wait_applied(recalled - 1, LEASE_DURATION)) && self.is_delegation_valid()
     }
 
     /// Decides what a read of `interest` must wait for.
-    pub fn standing(&self, interest: Interest<'_>) -> ReadCheck {
-        let pledge = *self.pledge.lock();
-        let end = self.tail.end().max(pledge.index);
+    pub fn check(&self, interest: Interest<'_>) -> ReadCheck {
+        let lease = *self.lease.lock();
+        let end = self.tail.end().max(lease.index);
         // Read the clock after the log end, so that the lease covers the moment of that read.
-        if steady_now() >= pledge.until {
+        if steady_now() >= lease.until {
             return ReadCheck::NeedsReadIndex;
         }
         let applied = self.replica.applied();
-        match applied >= end || self.tail.spares(applied, end, interest) {
+        match applied >= end || self.tail.is_disjoint_from(applied, end, interest) {
             true => ReadCheck::Current,
             false => ReadCheck::WaitFor(end),
         }

@@ -27,15 +27,15 @@ use tokio::sync::Notify;
 use crate::cluster::raft::log::entry::{MemberId, Vote};
 
 /// The command version that introduced read leases.
-pub const SINCE: u8 = 9;
+pub const LEASE_VERSION: u8 = 9;
 /// How long the holder may use a lease, counted from its request. All builds must agree on this.
-pub const PLEDGE: Duration = Duration::from_millis(300);
+pub const LEASE_DURATION: Duration = Duration::from_millis(300);
 /// How long the leader honours a lease, counted from the grant. The margin covers clock drift.
-pub const HELD: Duration = Duration::from_millis(375);
+pub const GRANT_DURATION: Duration = Duration::from_millis(375);
 /// A holder that delays a commit this long is denied further leases for a while.
-const LATE: Duration = Duration::from_millis(100);
+const SLOW_HOLDER: Duration = Duration::from_millis(100);
 /// How long a slow holder is denied leases. Meanwhile it reads through ReadIndex.
-const UNFIT: Duration = Duration::from_secs(10);
+const DENIAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// A monotonic time that includes suspend (`CLOCK_BOOTTIME`).
 #[cfg(not(test))]
@@ -62,7 +62,7 @@ struct MemberLease {
     /// One past the member's match index.
     matched: u64,
     /// The member is denied leases until this time.
-    unfit: Duration,
+    denied_until: Duration,
 }
 
 #[derive(Default)]
@@ -70,10 +70,10 @@ struct State {
     /// The vote of this member's current or most recent leadership.
     vote: Vote,
     /// Until this time, members missing from `members` may hold leases too.
-    strangers: Duration,
+    unknown_until: Duration,
     members: BTreeMap<MemberId, MemberLease>,
     /// One past the last index released for commit.
-    passed: u64,
+    released: u64,
 }
 
 type Others = Box<dyn Fn() -> Vec<MemberId> + Send + Sync>;
@@ -82,22 +82,22 @@ type Others = Box<dyn Fn() -> Vec<MemberId> + Send + Sync>;
 #[derive(Default)]
 pub struct ReadLeaseGrantor {
     state: Mutex<State>,
-    moved: Notify,
+    acked: Notify,
     others: OnceLock<Others>,
 }
 
 impl State {
     /// The time until which leases block the commit of `index`, or `None` if none does.
-    fn waits(&self, index: u64, now: Duration) -> Option<Duration> {
-        let lacking = self.members.values().filter(|held| held.matched <= index && held.until > now);
-        let strangers = (self.strangers > now).then_some(self.strangers);
-        lacking.map(|held| held.until).chain(strangers).max()
+    fn blocked_until(&self, index: u64, now: Duration) -> Option<Duration> {
+        let lacking = self.members.values().filter(|lease| lease.matched <= index && lease.until > now);
+        let unknown_until = (self.unknown_until > now).then_some(self.unknown_until);
+        lacking.map(|lease| lease.until).chain(unknown_until).max()
     }
 }
 
 impl ReadLeaseGrantor {
     /// Sets the function that lists the other members, according to the newest membership entry.
-    pub fn know(&self, others: Others) {
+    pub fn set_members(&self, others: Others) {
         let _ = self.others.set(others);
     }
 
@@ -109,12 +109,12 @@ impl ReadLeaseGrantor {
         let others = self.others.get().map(|others| others());
         *state = State {
             vote,
-            strangers: if others.is_some() { Duration::ZERO } else { now + HELD },
+            unknown_until: if others.is_some() { Duration::ZERO } else { now + GRANT_DURATION },
             members: BTreeMap::new(),
-            passed: 0,
+            released: 0,
         };
         for other in others.into_iter().flatten() {
-            state.members.insert(other, MemberLease { until: now + HELD, ..MemberLease::default() });
+            state.members.insert(other, MemberLease { until: now + GRANT_DURATION, ..MemberLease::default() });
         }
     }
 
@@ -123,17 +123,17 @@ impl ReadLeaseGrantor {
     pub fn grant(&self, member: MemberId) -> Option<u64> {
         let now = steady_now();
         let mut state = self.state.lock();
-        let held = state.members.entry(member).or_default();
-        if held.unfit > now {
+        let lease = state.members.entry(member).or_default();
+        if lease.denied_until > now {
             return None;
         }
-        held.until = held.until.max(now + HELD);
-        Some(state.passed)
+        lease.until = lease.until.max(now + GRANT_DURATION);
+        Some(state.released)
     }
 
     /// Whether a member may hold a lease.
     pub fn holds(&self, member: MemberId) -> bool {
-        self.state.lock().members.get(&member).is_some_and(|held| held.until > steady_now())
+        self.state.lock().members.get(&member).is_some_and(|lease| lease.until > steady_now())
     }
 
     /// Records that `member` has acknowledged the log up to `index`, in reply to a request sent with `vote`.
@@ -143,35 +143,36 @@ impl ReadLeaseGrantor {
         if state.vote != vote {
             return;
         }
-        let held = state.members.entry(member).or_default();
-        held.matched = held.matched.max(index + 1);
+        let lease = state.members.entry(member).or_default();
+        lease.matched = lease.matched.max(index + 1);
         drop(state);
-        self.moved.notify_waiters();
+        self.acked.notify_waiters();
     }
 
     /// Waits until every lease holder has the entry at `index` or its lease has expired, so that the entry may commit.
-    pub async fn pass(&self, index: u64) {
+    pub async fn wait_for_holders(&self, index: u64) {
         let began = steady_now();
         loop {
-            let mut moved = std::pin::pin!(self.moved.notified());
-            moved.as_mut().enable();
+            let mut acked = std::pin::pin!(self.acked.notified());
+            acked.as_mut().enable();
             let wait = {
                 let now = steady_now();
                 let mut state = self.state.lock();
-                if index < state.passed {
+                if index < state.released {
                     return;
                 }
-                let Some(until) = state.waits(index, now) else {
-                    state.passed = index + 1;
+                let Some(until) = state.blocked_until(index, now) else {
+                    state.released = index + 1;
                     return;
                 };
-                if now.saturating_sub(began) >= LATE {
-                    let lacking = state.members.values_mut().filter(|held| held.matched <= index && held.until > now);
-                    lacking.for_each(|held| held.unfit = now + UNFIT);
+                if now.saturating_sub(began) >= SLOW_HOLDER {
+                    let lacking =
+                        state.members.values_mut().filter(|lease| lease.matched <= index && lease.until > now);
+                    lacking.for_each(|lease| lease.denied_until = now + DENIAL_PERIOD);
                 }
-                (until - now).min(LATE)
+                (until - now).min(SLOW_HOLDER)
             };
-            let _ = tokio::time::timeout(wait, moved).await;
+            let _ = tokio::time::timeout(wait, acked).await;
         }
     }
 }
@@ -193,9 +194,9 @@ mod tests {
         runtime.block_on(work);
     }
 
-    async fn takes(pledges: &ReadLeaseGrantor, index: u64) -> Duration {
+    async fn commit_delay(leases: &ReadLeaseGrantor, index: u64) -> Duration {
         let began = steady_now();
-        pledges.pass(index).await;
+        leases.wait_for_holders(index).await;
         steady_now() - began
     }
 
@@ -204,53 +205,56 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_for_what_others_may_have_promised_or_until_all_have_it() {
+    fn new_leader_waits_for_earlier_leases_unless_all_members_ack() {
         timed(async {
             for known in [true, false] {
-                let pledges = ReadLeaseGrantor::default();
+                let leases = ReadLeaseGrantor::default();
                 if known {
-                    pledges.know(Box::new(|| vec![A, B]));
+                    leases.set_members(Box::new(|| vec![A, B]));
                 }
-                pledges.acked(vote(1), A, 5);
-                let took = takes(&pledges, 5).await;
-                assert!(near(took, HELD), "{took:?}");
-                pledges.acked(vote(2), A, 7);
-                pledges.acked(vote(2), B, 7);
-                let took = takes(&pledges, 7).await;
-                assert!(near(took, if known { Duration::ZERO } else { HELD }), "{took:?}");
-                assert!(takes(&pledges, 6).await.is_zero());
+                leases.acked(vote(1), A, 5);
+                let took = commit_delay(&leases, 5).await;
+                assert!(near(took, GRANT_DURATION), "{took:?}");
+                leases.acked(vote(2), A, 7);
+                leases.acked(vote(2), B, 7);
+                let took = commit_delay(&leases, 7).await;
+                assert!(near(took, if known { Duration::ZERO } else { GRANT_DURATION }), "{took:?}");
+                assert!(commit_delay(&leases, 6).await.is_zero());
             }
         });
     }
 
     #[test]
-    fn nothing_passes_without_who_holds_a_pledge() {
+    fn commit_waits_for_every_lease_holder() {
         timed(async {
-            let pledges = ReadLeaseGrantor::default();
-            pledges.know(Box::new(|| vec![A, B]));
-            pledges.acked(vote(1), A, 5);
-            pledges.acked(vote(1), B, 5);
-            pledges.pass(5).await;
-            tokio::time::sleep(2 * HELD).await;
-            pledges.acked(vote(1), A, 9);
-            assert!(takes(&pledges, 9).await.is_zero(), "no lease is held");
-            assert_eq!(pledges.grant(B), Some(10), "a new holder must see the entries already released");
-            pledges.acked(vote(1), A, 12);
-            assert!(near(takes(&pledges, 12).await, HELD), "the commit waits for the lease to expire");
-            assert_eq!(pledges.grant(B), None, "a slow holder is denied a lease");
-            tokio::time::sleep(UNFIT).await;
-            assert_eq!(pledges.grant(B), Some(13));
-            pledges.acked(vote(1), A, 13);
+            let leases = ReadLeaseGrantor::default();
+            leases.set_members(Box::new(|| vec![A, B]));
+            leases.acked(vote(1), A, 5);
+            leases.acked(vote(1), B, 5);
+            leases.wait_for_holders(5).await;
+            tokio::time::sleep(2 * GRANT_DURATION).await;
+            leases.acked(vote(1), A, 9);
+            assert!(commit_delay(&leases, 9).await.is_zero(), "no lease is held");
+            assert_eq!(leases.grant(B), Some(10), "a new holder must see the entries already released");
+            leases.acked(vote(1), A, 12);
+            assert!(near(commit_delay(&leases, 12).await, GRANT_DURATION), "the commit waits for the lease to expire");
+            assert_eq!(leases.grant(B), None, "a slow holder is denied a lease");
+            tokio::time::sleep(DENIAL_PERIOD).await;
+            assert_eq!(leases.grant(B), Some(13));
+            leases.acked(vote(1), A, 13);
             let late = async {
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                pledges.acked(vote(1), B, 13);
+                leases.acked(vote(1), B, 13);
             };
-            let (took, ()) = tokio::join!(takes(&pledges, 13), late);
+            let (took, ()) = tokio::join!(commit_delay(&leases, 13), late);
             assert!(near(took, Duration::from_millis(50)), "{took:?}");
-            assert_eq!(pledges.grant(B), Some(14));
-            pledges.acked(vote(0), B, 99);
-            pledges.acked(vote(1), A, 14);
-            assert!(near(takes(&pledges, 14).await, HELD), "an acknowledgement from an earlier term is ignored");
+            assert_eq!(leases.grant(B), Some(14));
+            leases.acked(vote(0), B, 99);
+            leases.acked(vote(1), A, 14);
+            assert!(
+                near(commit_delay(&leases, 14).await, GRANT_DURATION),
+                "an acknowledgement from an earlier term is ignored"
+            );
         });
     }
 }

@@ -9,39 +9,39 @@ use parking_lot::{Condvar, Mutex};
 #[derive(Default)]
 pub struct ReadIndexBatcher {
     state: Mutex<State>,
-    answered: Condvar,
+    finished: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     /// How many requests have started, and whether the last one is in flight.
-    asked: u64,
-    waits: bool,
-    answer: Option<Result<u64>>,
+    started: u64,
+    in_flight: bool,
+    result: Option<Result<u64>>,
 }
 
 impl ReadIndexBatcher {
     /// Returns the result of a request that started after this call did: either this caller's `request` or another's.
-    pub fn ask(&self, ask: impl FnOnce() -> Result<u64>) -> Result<u64> {
+    pub fn request(&self, request: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let mut state = self.state.lock();
-        let mine = state.asked + 1;
+        let mine = state.started + 1;
         loop {
-            if !state.waits {
-                match &state.answer {
-                    Some(answer) if state.asked >= mine => return answer.clone(),
+            if !state.in_flight {
+                match &state.result {
+                    Some(result) if state.started >= mine => return result.clone(),
                     _ => break,
                 }
             }
-            self.answered.wait(&mut state);
+            self.finished.wait(&mut state);
         }
-        (state.asked, state.waits) = (state.asked + 1, true);
+        (state.started, state.in_flight) = (state.started + 1, true);
         drop(state);
-        let answer = ask();
+        let result = request();
         let mut state = self.state.lock();
-        (state.answer, state.waits) = (Some(answer.clone()), false);
+        (state.result, state.in_flight) = (Some(result.clone()), false);
         drop(state);
-        self.answered.notify_all();
-        answer
+        self.finished.notify_all();
+        result
     }
 }
 
@@ -55,27 +55,27 @@ mod tests {
 
     /// No caller gets a result from before its call, and there are no more requests than callers.
     #[test]
-    fn answers_are_never_older_than_the_question() {
+    fn results_are_never_older_than_the_call() {
         const EACH: u64 = 500;
-        let (questions, now, asked) = (ReadIndexBatcher::default(), AtomicU64::new(0), AtomicU64::new(0));
+        let (batcher, now, started) = (ReadIndexBatcher::default(), AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {
                     for _ in 0..EACH {
                         let before = now.fetch_add(1, Ordering::SeqCst) + 1;
-                        let answer = questions.ask(|| {
-                            asked.fetch_add(1, Ordering::SeqCst);
-                            let answer = now.load(Ordering::SeqCst);
+                        let result = batcher.request(|| {
+                            started.fetch_add(1, Ordering::SeqCst);
+                            let result = now.load(Ordering::SeqCst);
                             std::thread::yield_now();
-                            Ok(answer)
+                            Ok(result)
                         });
-                        assert!(answer.unwrap() >= before);
+                        assert!(result.unwrap() >= before);
                     }
                 });
             }
         });
-        assert!(asked.load(Ordering::SeqCst) <= 8 * EACH);
-        assert_eq!(questions.ask(|| Err(Error::Stale)), Err(Error::Stale));
-        assert_eq!(questions.ask(|| Ok(7)), Ok(7), "an error is not returned to later callers");
+        assert!(started.load(Ordering::SeqCst) <= 8 * EACH);
+        assert_eq!(batcher.request(|| Err(Error::Stale)), Err(Error::Stale));
+        assert_eq!(batcher.request(|| Ok(7)), Ok(7), "an error is not returned to later callers");
     }
 }

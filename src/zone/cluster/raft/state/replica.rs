@@ -21,15 +21,15 @@ use super::listener::{Change, Listener};
 use super::snapshot::Incoming;
 use super::versions::{VERSION_PREFIX, agreed_version};
 use super::witness;
-use crate::cluster::raft::delegation::{self, DelegationTable, is_condition, is_reserved};
+use crate::cluster::raft::delegation::{self, DelegationTable, is_delegation_guard, respects_delegations};
 use crate::cluster::raft::log::disk_full::DiskFullGate;
 use crate::cluster::raft::log::entry::{Entry, MemberId, Membership, Payload, Position, decode, encode};
-use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_answer};
+use crate::cluster::raft::proposal::batch::{Batch, DedupResult, Session, is_deterministic};
 use crate::cluster::raft::proposal::pending::Pending;
 use crate::replica::{Base, MemTable, Reader, State};
 
 /// How often an apply that is stalled behind a flush checks again.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The applied position and membership of a state. The metastore stores it at [`APPLIED_KEY`] in the `sys` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ pub struct Replica {
     state: RwLock<Arc<State>>,
     applying: Mutex<Applying>,
     /// Held while the metastore is written. Taken before `applying`.
-    drain: Mutex<()>,
+    flush_lock: Mutex<()>,
     /// The position that the frozen memtable reaches.
     frozen: Mutex<Option<AppliedState>>,
     /// One past the index of the last applied entry.
@@ -116,7 +116,7 @@ pub struct Replica {
 struct Applying {
     mark: AppliedState,
     /// The position that the metastore has reached.
-    drained: AppliedState,
+    flushed: AppliedState,
     sessions: HashMap<MemberId, Session>,
     /// The number of changes by each member since the replica was opened.
     made: BTreeMap<MemberId, u64>,
@@ -133,14 +133,14 @@ impl Replica {
         listener: Arc<dyn Listener>,
         config: ReplicaConfig,
     ) -> Result<Replica> {
-        let mark = read_mark(&*metastore.snapshot()?)?;
+        let mark = read_applied_state(&*metastore.snapshot()?)?;
         let state = State::over(metastore, config.cache_bytes)?;
         let applied = AtomicU64::new(mark.applied.map_or(0, |at| at.index + 1));
         let paused = AtomicBool::new(pause_mark(&state)?.is_some());
         let commands = AtomicU8::new(agreed_version(&state, &mark.membership)?);
-        let applying = Applying { drained: mark.clone(), mark, ..Applying::default() };
+        let applying = Applying { flushed: mark.clone(), mark, ..Applying::default() };
         let held = DelegationTable::default();
-        held.look(&state)?;
+        held.reload(&state)?;
         Ok(Replica {
             me,
             is_witness: false,
@@ -154,7 +154,7 @@ impl Replica {
             room: Arc::default(),
             state: RwLock::new(Arc::new(state)),
             applying: Mutex::new(applying),
-            drain: Mutex::new(()),
+            flush_lock: Mutex::new(()),
             frozen: Mutex::new(None),
             applied,
             changed: Condvar::new(),
@@ -183,12 +183,12 @@ impl Replica {
     }
 
     /// A counter that increases after each change to `sys` records, such as members and settings.
-    pub fn records(&self) -> u64 {
+    pub fn record_changes(&self) -> u64 {
         self.records.load(Ordering::Acquire)
     }
 
     /// The newest command version that all members support.
-    pub fn commands(&self) -> u8 {
+    pub fn command_version(&self) -> u8 {
         self.commands.load(Ordering::Acquire)
     }
 
@@ -208,18 +208,18 @@ impl Replica {
     }
 
     /// The last applied position, and the membership at that point.
-    pub fn mark(&self) -> AppliedState {
+    pub fn applied_state(&self) -> AppliedState {
         self.applying.lock().mark.clone()
     }
 
     /// The number of changes by each member since the replica was opened.
-    pub fn made(&self) -> BTreeMap<MemberId, u64> {
+    pub fn change_counts(&self) -> BTreeMap<MemberId, u64> {
         self.applying.lock().made.clone()
     }
 
     /// The position that the metastore has reached.
-    pub fn drained(&self) -> AppliedState {
-        self.applying.lock().drained.clone()
+    pub fn flushed_state(&self) -> AppliedState {
+        self.applying.lock().flushed.clone()
     }
 
     /// One past the index of the last applied entry.
@@ -251,30 +251,30 @@ impl Replica {
     }
 
     /// Whether every applied entry is in the metastore.
-    pub fn is_drained(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         let applying = self.applying.lock();
-        applying.mark == applying.drained
+        applying.mark == applying.flushed
     }
 
     /// Ends the waits for memtable space and those in [`Replica::wait_change`].
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.tell();
+        self.notify_waiters();
     }
 
-    fn tell(&self) {
+    fn notify_waiters(&self) {
         drop(self.waiting.lock());
         self.changed.notify_all();
     }
 
     /// Applies a committed entry. An error means that this replica has failed and applies nothing further.
     pub fn apply(&self, entry: &Entry) -> Result<()> {
-        self.room.find(|| self.make_room())?;
+        self.room.retry(|| self.wait_for_memtable_space())?;
         let mut applying = self.applying.lock();
         if let Some(error) = &applying.failed {
             return Err(error.clone());
         }
-        let applied = self.apply_in_turn(&mut applying, entry);
+        let applied = self.apply_locked(&mut applying, entry);
         if let Err(error) = &applied {
             tracing::error!(
                 "cannot apply entry {} of a zone: {error}; this node stops taking part in the zone",
@@ -289,11 +289,11 @@ impl Replica {
         self.applied.store(entry.position.index + 1, Ordering::Release);
         self.listener.reached(entry.position.index + 1);
         drop(applying);
-        self.tell();
+        self.notify_waiters();
         Ok(())
     }
 
-    fn apply_in_turn(&self, applying: &mut Applying, entry: &Entry) -> Result<()> {
+    fn apply_locked(&self, applying: &mut Applying, entry: &Entry) -> Result<()> {
         match &entry.payload {
             Payload::Blank => Ok(()),
             Payload::Membership(membership) => {
@@ -325,31 +325,31 @@ impl Replica {
         };
         let current = session.begin(batch);
         let ours = batch.member == self.me && batch.session == self.session;
-        let (mut answers, mut made, mut is_refused) = (Vec::new(), 0, false);
+        let (mut results, mut made, mut is_refused) = (Vec::new(), 0, false);
         for (seq, command) in batch.commands.iter().filter(|_| current) {
-            if session.turn(*seq) == DedupResult::Skip {
+            if session.dedup(*seq) == DedupResult::Skip {
                 continue;
             }
-            let answer = Command::decode(command).and_then(|command| {
-                made += u64::from(is_reserved(&command));
+            let result = Command::decode(command).and_then(|command| {
+                made += u64::from(respects_delegations(&command));
                 if !ours && batch.member == self.me {
                     self.listener.inherited(&command);
                 }
-                if is_refused && is_reserved(&command) {
+                if is_refused && respects_delegations(&command) {
                     return Err(Error::Paused);
                 }
-                let answer = self.apply_command(&state, at, &command, batch.member, ours);
+                let result = self.apply_command(&state, at, &command, batch.member, ours);
                 // If a delegation's condition fails, the rest of the batch came from a member that no longer holds it.
-                is_refused |= answer.is_err() && is_condition(&command);
-                answer
+                is_refused |= result.is_err() && is_delegation_guard(&command);
+                result
             });
-            if let Err(error) = &answer
-                && !is_answer(error)
+            if let Err(error) = &result
+                && !is_deterministic(error)
             {
                 return Err(error.clone());
             }
-            session.applied(*seq, answer.as_ref().map(|_| ()));
-            answers.push((*seq, answer));
+            session.applied(*seq, result.as_ref().map(|_| ()));
+            results.push((*seq, result));
         }
         if current {
             let note = (Table::Sys, keys::sys(&Session::key(batch.member)), Some(session.encode()?));
@@ -360,7 +360,7 @@ impl Replica {
         *applying.made.entry(batch.member).or_default() += made;
         // Deliver results only after the whole batch is applied, because a caller may read straight away.
         if ours {
-            answers.into_iter().for_each(|(seq, answer)| self.pending.answer(seq, answer));
+            results.into_iter().for_each(|(seq, result)| self.pending.answer(seq, result));
         }
         Ok(())
     }
@@ -381,7 +381,7 @@ impl Replica {
         }
         // Check the named inodes first: executing the command could fail on state that the delegation's holder has
         // since changed.
-        let held = (self.commands() >= delegation::SINCE).then_some(&self.held);
+        let held = (self.command_version() >= delegation::DELEGATION_VERSION).then_some(&self.held);
         held.map_or(Ok(()), |held| held.admit(by, command, &[]))?;
         let applied = {
             let view = state.view.read_recursive();
@@ -426,7 +426,7 @@ impl Replica {
     }
 
     /// Whether the next entry can be applied without waiting for a flush.
-    pub fn has_room(&self) -> bool {
+    pub fn has_memtable_space(&self) -> bool {
         let state = self.state();
         let (active, frozen) = {
             let view = state.view.read_recursive();
@@ -436,14 +436,14 @@ impl Replica {
     }
 
     /// Applies backpressure: freezes a full memtable for flushing, and waits while too much is in memory.
-    fn make_room(&self) -> Result<()> {
+    fn wait_for_memtable_space(&self) -> Result<()> {
         loop {
-            if self.has_room() {
+            if self.has_memtable_space() {
                 return Ok(());
             }
-            match self.drain.try_lock() {
-                Some(turn) => {
-                    self.freeze(&turn)?;
+            match self.flush_lock.try_lock() {
+                Some(guard) => {
+                    self.freeze(&guard)?;
                     return Ok(());
                 }
                 None if self.closed.load(Ordering::Acquire) => {
@@ -451,37 +451,37 @@ impl Replica {
                 }
                 None => {
                     let mut waiting = self.waiting.lock();
-                    self.changed.wait_for(&mut waiting, LOOK);
+                    self.changed.wait_for(&mut waiting, POLL_INTERVAL);
                 }
             }
         }
     }
 
     /// Whether a frozen memtable awaits a flush.
-    pub fn wants_drain(&self) -> bool {
+    pub fn wants_flush(&self) -> bool {
         self.frozen.lock().is_some()
     }
 
     /// Flushes the frozen memtable, if there is one.
-    pub fn drain(&self) -> Result<()> {
-        let _turn = self.drain.lock();
-        self.drain_frozen()
+    pub fn flush(&self) -> Result<()> {
+        let _guard = self.flush_lock.lock();
+        self.flush_frozen()
     }
 
     /// Durably writes everything applied so far to the metastore.
     pub fn checkpoint(&self) -> Result<()> {
-        let turn = self.drain.lock();
-        self.drain_frozen()?;
-        self.freeze(&turn)?;
-        self.drain_frozen()
+        let guard = self.flush_lock.lock();
+        self.flush_frozen()?;
+        self.freeze(&guard)?;
+        self.flush_frozen()
     }
 
     /// Freezes the active memtable, after flushing any frozen one that is left.
-    fn freeze(&self, _turn: &parking_lot::MutexGuard<'_, ()>) -> Result<()> {
-        self.drain_frozen()?;
+    fn freeze(&self, _guard: &parking_lot::MutexGuard<'_, ()>) -> Result<()> {
+        self.flush_frozen()?;
         let applying = self.applying.lock();
         // Never flush a partly applied entry: its first part would be applied again after a restart.
-        if applying.failed.is_some() || applying.mark == applying.drained {
+        if applying.failed.is_some() || applying.mark == applying.flushed {
             return Ok(());
         }
         let state = self.state();
@@ -490,7 +490,7 @@ impl Replica {
         Ok(())
     }
 
-    fn drain_frozen(&self) -> Result<()> {
+    fn flush_frozen(&self) -> Result<()> {
         let Some(mark) = self.frozen.lock().clone() else { return Ok(()) };
         let state = self.state();
         let Some(frozen) = state.view.read_recursive().frozen.clone() else { return Ok(()) };
@@ -499,9 +499,9 @@ impl Replica {
         let usage = base.usage()?;
         let old = state.view.write().rebase(base, usage);
         *self.frozen.lock() = None;
-        self.applying.lock().drained = mark;
+        self.applying.lock().flushed = mark;
         drop((old, frozen));
-        self.tell();
+        self.notify_waiters();
         Ok(())
     }
 
@@ -512,7 +512,7 @@ impl Replica {
             self.checkpoint()?;
         }
         let snapshot = self.state().metastore.snapshot()?;
-        Ok((read_mark(&*snapshot)?, snapshot))
+        Ok((read_applied_state(&*snapshot)?, snapshot))
     }
 
     /// Prepares to receive a Raft snapshot into a new metastore.
@@ -523,11 +523,11 @@ impl Replica {
 
     /// Replaces the state with the Raft snapshot in `staged`, whose position must be `expect`.
     pub fn install(&self, staged: &Arc<dyn Metastore>, expect: Option<Position>) -> Result<()> {
-        let mark = read_mark(&*staged.snapshot()?)?;
+        let mark = read_applied_state(&*staged.snapshot()?)?;
         if mark.applied != expect {
             return Err(Error::Corrupt("a zone's Raft snapshot does not end at the position that it claims".into()));
         }
-        let _turn = self.drain.lock();
+        let _guard = self.flush_lock.lock();
         let mut applying = self.applying.lock();
         self.metastores.promote(staged)?;
         let state = Arc::new(State::over(staged.clone(), self.config.cache_bytes)?);
@@ -535,24 +535,24 @@ impl Replica {
         *self.state.write() = state.clone();
         *self.frozen.lock() = None;
         let (failed, made) = (applying.failed.take(), std::mem::take(&mut applying.made));
-        *applying = Applying { drained: mark.clone(), mark, sessions: HashMap::new(), made, failed };
+        *applying = Applying { flushed: mark.clone(), mark, sessions: HashMap::new(), made, failed };
         // Invalidate caches before readers can see the new position.
         self.listener.replaced();
         self.applied.store(expect.map_or(0, |at| at.index + 1), Ordering::Release);
         self.records.fetch_add(1, Ordering::AcqRel);
         self.paused.store(pause_mark(&state)?.is_some(), Ordering::Release);
-        self.held.look(&state)?;
+        self.held.reload(&state)?;
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
-        self.answer_from(&state)?;
+        self.complete_from_snapshot(&state)?;
         self.listener.reached(self.applied());
         self.locks.ring();
         drop(applying);
-        self.tell();
+        self.notify_waiters();
         Ok(())
     }
 
     /// Completes this node's proposals that an installed Raft snapshot includes. Only their errnos are known.
-    fn answer_from(&self, state: &State) -> Result<()> {
+    fn complete_from_snapshot(&self, state: &State) -> Result<()> {
         let Some(bytes) = state.fetch(Table::Sys, &keys::sys(&Session::key(self.me)))? else { return Ok(()) };
         let session = Session::decode(&bytes)?;
         for seq in self.pending.numbers() {
@@ -587,7 +587,7 @@ fn pause_mark(state: &State) -> Result<Option<bytes::Bytes>> {
 }
 
 /// Reads the position that a replica's metastore has reached.
-pub fn read_mark(state: &dyn MetaRead) -> Result<AppliedState> {
+pub fn read_applied_state(state: &dyn MetaRead) -> Result<AppliedState> {
     match state.get(Table::Sys, &keys::sys(APPLIED_KEY))? {
         Some(bytes) => model::decode("applied", &bytes),
         None => Ok(AppliedState::default()),

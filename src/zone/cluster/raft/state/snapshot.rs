@@ -14,12 +14,12 @@ use super::witness;
 use crate::cluster::raft::log::entry::{decode, encode};
 
 /// The approximate size of a chunk.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// Greater than every key.
 const LAST: [u8; 600] = [0xff; 600];
 
 #[derive(Serialize, Deserialize)]
-struct Piece {
+struct Chunk {
     pairs: Vec<(u8, Bytes, Bytes)>,
 }
 
@@ -44,7 +44,7 @@ impl Outgoing {
 
     /// Returns the next encoded chunk, or `None` after the last.
     pub fn piece(&mut self) -> Result<Option<Bytes>> {
-        let mut piece = Piece { pairs: Vec::new() };
+        let mut piece = Chunk { pairs: Vec::new() };
         let mut bytes = 0;
         while let Some((place, start)) = self.next.take() {
             let Some(table) = Table::ALL.get(place).copied() else { break };
@@ -59,7 +59,7 @@ impl Outgoing {
                 }
                 bytes += key.len() + value.len() + 8;
                 piece.pairs.push((table as u8, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-                if bytes < PIECE_BYTES {
+                if bytes < CHUNK_BYTES {
                     return ControlFlow::Continue(());
                 }
                 resume = Some([key, &[0]].concat());
@@ -96,7 +96,7 @@ impl Incoming {
 
     /// Stores an encoded chunk.
     pub fn take(&mut self, piece: &[u8]) -> Result<()> {
-        let Piece { pairs } = decode("snapshot", piece)?;
+        let Chunk { pairs } = decode("snapshot", piece)?;
         let mut batch = WriteBatch::default();
         for (table, key, value) in pairs {
             let table = Table::ALL.into_iter().find(|known| *known as u8 == table);
@@ -105,7 +105,7 @@ impl Incoming {
             batch.writes.push((table, Key::from_slice(&key), Some(value)));
         }
         if self.at_witness {
-            witness::cut_down(&mut batch.writes);
+            witness::retain_kept(&mut batch.writes);
         }
         self.staged.commit(&batch, Durability::Buffered)
     }
@@ -125,7 +125,7 @@ mod tests {
     use crate::testing::Random;
 
     #[test]
-    fn a_state_arrives_whole() {
+    fn snapshot_transfers_the_whole_state() {
         let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
         let mut random = Random(9);
         for _ in 0..40 {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_is_sent_and_takes_only_records_of_members() {
+    fn witness_snapshot_has_only_membership_records() {
         let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
         let pair = |table, key: &[u8]| (table, Key::from_slice(key), Some(Bytes::from_static(b"x")));
         let writes = vec![

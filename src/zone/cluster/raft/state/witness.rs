@@ -35,7 +35,7 @@ pub fn takes(command: &Command) -> bool {
 }
 
 /// Removes the writes to records that a witness does not keep.
-pub fn cut_down(writes: &mut Vec<(Table, Key, Option<bytes::Bytes>)>) {
+pub fn retain_kept(writes: &mut Vec<(Table, Key, Option<bytes::Bytes>)>) {
     writes.retain(|(table, key, _)| keeps(*table, key));
 }
 

@@ -24,14 +24,14 @@ impl Listener for Undone {
 
 /// Three members that may all take delegations.
 fn three(cluster: &Cluster) -> [RaftZone; 3] {
-    three_heard(cluster, Arc::new(NoopListener))
+    three_with_listener(cluster, Arc::new(NoopListener))
 }
 
 /// Three members that may all take delegations, with `listener` on the second.
-fn three_heard(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZone; 3] {
+fn three_with_listener(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZone; 3] {
     cluster.alone.store(true, Ordering::SeqCst);
     let a = cluster.found(1);
-    let (b, c) = (cluster.join_heard(&a, 2, listener), cluster.join(&a, 3));
+    let (b, c) = (cluster.join_with_listener(&a, 2, listener), cluster.join(&a, 3));
     for id in 1..=3 {
         let value = Some(model::encode(&COMMAND_VERSION).unwrap().to_vec());
         a.propose(&Command::SetSys { key: version_key(MemberId(id)), value }).unwrap();
@@ -39,16 +39,16 @@ fn three_heard(cluster: &Cluster, listener: Arc<dyn Listener>) -> [RaftZone; 3] 
     [a, b, c]
 }
 
-fn is_alone(zone: &RaftZone) -> bool {
+fn is_delegated(zone: &RaftZone) -> bool {
     zone.replica().held.by(zone.replica().me()).is_some()
 }
 
 /// Creates files until the member holds a delegation. Returns how many it created.
-fn take(zone: &RaftZone, name: &str) -> usize {
+fn acquire(zone: &RaftZone, name: &str) -> usize {
     let until = Instant::now() + Duration::from_secs(20);
     for n in 0.. {
         create(zone, &format!("{name} {n}")).unwrap();
-        if is_alone(zone) {
+        if is_delegated(zone) {
             // This is the first speculative create.
             create(zone, &format!("{name} {}", n + 1)).unwrap();
             return n + 2;
@@ -64,44 +64,44 @@ fn sees(zone: &RaftZone, name: &str) -> bool {
     has(zone, name)
 }
 
-fn await_company(zone: &RaftZone) {
+fn await_release(zone: &RaftZone) {
     let until = Instant::now() + Duration::from_secs(20);
-    while is_alone(zone) {
+    while is_delegated(zone) {
         assert!(Instant::now() < until, "the delegation was not released");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[test]
-fn what_it_has_answered_others_see_and_no_change_of_theirs_is_missed() {
+fn delegated_changes_are_visible_to_others_and_conflicts_are_detected() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
-    let count = take(&b, "b");
+    let count = acquire(&b, "b");
     let last = create(&b, "last").unwrap();
     assert!(has(&b, "last") && b.inode(last).unwrap().is_some());
     assert!(sees(&c, "last") && sees(&c, &format!("b {}", count - 1)));
     // The delegation was recalled. Other members may apply its release before the holder does.
-    await_company(&b);
-    take(&b, "again");
+    await_release(&b);
+    acquire(&b, "again");
     assert_eq!(create(&c, "last"), Err(Error::Exists));
     create(&c, "c").unwrap();
     assert_eq!(create(&b, "c"), Err(Error::Exists));
     // The holder releases its delegation when idle, and before a command that affects the whole zone.
-    take(&a, "a");
-    await_company(&a);
-    take(&a, "once more");
+    acquire(&a, "a");
+    await_release(&a);
+    acquire(&a, "once more");
     a.propose(&Command::Pause { expect: None, mark: Some(b"mark".to_vec()) }).unwrap();
-    assert!(!is_alone(&a));
+    assert!(!is_delegated(&a));
     a.propose(&Command::Pause { expect: Some(b"mark".to_vec()), mark: None }).unwrap();
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]
-fn what_was_synced_outlives_it_and_what_was_not_is_told() {
+fn revocation_keeps_synced_changes_and_reports_lost_ones() {
     let (cluster, undone) = (Cluster::new(), Arc::new(Undone::default()));
-    let [a, b, c] = three_heard(&cluster, undone.clone());
-    take(&b, "b");
+    let [a, b, c] = three_with_listener(&cluster, undone.clone());
+    acquire(&b, "b");
     let synced = create(&b, "synced").unwrap();
     b.sync_file(synced).unwrap();
     // The holder is not the leader, so nothing that it does from here on commits. Its delegation stays valid until its
@@ -121,15 +121,15 @@ fn what_was_synced_outlives_it_and_what_was_not_is_told() {
     }
     assert!(!undone.0.lock().contains(&synced));
     assert!(sees(&b, "lost") && b.inode(lost) == Ok(None));
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]
-fn writes_are_there_with_the_file_that_they_were_made_to() {
+fn flushed_writes_under_a_delegation_are_visible_to_others() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
-    take(&b, "b");
+    acquire(&b, "b");
     for n in 0..50 {
         let ino = create(&b, &format!("written {n}")).unwrap();
         let piece = Piece { len: 5, blob: BlobId(n + 1), blob_offset: 0, crc: 1 };
@@ -146,12 +146,12 @@ fn writes_are_there_with_the_file_that_they_were_made_to() {
         }
     }
     b.sync().unwrap();
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
-fn entries(zone: &RaftZone, folder: Ino) -> usize {
-    let ((start, end), mut count) = (keys::prefix(folder.0), 0);
+fn entries(zone: &RaftZone, dir: Ino) -> usize {
+    let ((start, end), mut count) = (keys::prefix(dir.0), 0);
     let read = &mut |state: &dyn MetaRead| {
         state.scan(Table::Dentry, &start, &end, &mut |_, _| {
             count += 1;
@@ -164,24 +164,24 @@ fn entries(zone: &RaftZone, folder: Ino) -> usize {
 
 /// A member that works in its own directory gets a delegation even while others work elsewhere in the zone.
 #[test]
-fn each_has_its_own_directory_to_itself() {
+fn members_hold_delegations_for_separate_directories() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
-    let folders = ["of a", "of b"].map(|name| create_in(&a, Ino::ROOT, name, NewKind::Directory).unwrap());
+    let dirs = ["of a", "of b"].map(|name| create_in(&a, Ino::ROOT, name, NewKind::Directory).unwrap());
     c.catch_up(Interest::Anything).unwrap();
     let until = Instant::now() + Duration::from_secs(30);
     let (both, done) = (AtomicBool::new(false), AtomicBool::new(false));
     let counts = std::thread::scope(|scope| {
-        let work = |zone, folder| {
+        let work = |zone, dir| {
             let done = &done;
             move || {
                 let (mut count, mut inner) = (0usize, None);
                 while !done.load(Ordering::SeqCst) {
                     assert!(Instant::now() < until);
-                    create_in(zone, folder, &format!("{count}"), NewKind::Regular).unwrap();
+                    create_in(zone, dir, &format!("{count}"), NewKind::Regular).unwrap();
                     // A new directory is covered by its creator's delegation.
                     if count % 50 == 0 {
-                        inner = Some(create_in(zone, folder, &format!("dir {count}"), NewKind::Directory).unwrap());
+                        inner = Some(create_in(zone, dir, &format!("dir {count}"), NewKind::Directory).unwrap());
                     }
                     create_in(zone, inner.unwrap(), &format!("{count}"), NewKind::Regular).unwrap();
                     count += 1;
@@ -189,10 +189,10 @@ fn each_has_its_own_directory_to_itself() {
                 count
             }
         };
-        let workers = [scope.spawn(work(&a, folders[0])), scope.spawn(work(&b, folders[1]))];
+        let workers = [scope.spawn(work(&a, dirs[0])), scope.spawn(work(&b, dirs[1]))];
         while !both.load(Ordering::SeqCst) {
             assert!(Instant::now() < until, "the members never held delegations at the same time");
-            both.store(is_alone(&a) && is_alone(&b), Ordering::SeqCst);
+            both.store(is_delegated(&a) && is_delegated(&b), Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(1));
         }
         std::thread::sleep(Duration::from_millis(500));
@@ -201,9 +201,9 @@ fn each_has_its_own_directory_to_itself() {
     });
     println!("{counts:?} files in each");
     // A reader on another member sees each directory in full.
-    for (folder, count) in folders.into_iter().zip(counts) {
-        c.catch_up(Interest::Inode(folder)).unwrap();
-        assert_eq!(entries(&c, folder), count + count.div_ceil(50));
+    for (dir, count) in dirs.into_iter().zip(counts) {
+        c.catch_up(Interest::Inode(dir)).unwrap();
+        assert_eq!(entries(&c, dir), count + count.div_ceil(50));
     }
     // rmdir must fail on a non-empty directory, even if only the holder knows of its entries.
     let remove = |zone: &RaftZone, name: &str| {
@@ -214,16 +214,16 @@ fn each_has_its_own_directory_to_itself() {
     let empty = create_in(&c, Ino::ROOT, "empty", NewKind::Directory).unwrap();
     for round in 0..40 {
         create_in(&b, empty, &format!("{round}"), NewKind::Regular).unwrap();
-        create_in(&a, folders[0], &format!("again {round}"), NewKind::Regular).unwrap();
+        create_in(&a, dirs[0], &format!("again {round}"), NewKind::Regular).unwrap();
     }
     assert_eq!(remove(&c, "empty"), Err(Error::NotEmpty));
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
 /// Members take turns changing the same few names. Each gets the results that a single machine would give.
 #[test]
-fn members_that_take_turns_are_answered_as_by_one() {
+fn alternating_members_get_single_machine_results() {
     const NOBODY: Timestamp = Timestamp { sec: 1, nsec: 0 };
     let cluster = Cluster::new();
     let zones = three(&cluster);
@@ -248,15 +248,15 @@ fn members_that_take_turns_are_answered_as_by_one() {
                     Command::Create { parent, name, ino, kind, mode: 0o644, umask: 0, uid: 0, gid: 0, now }
                 }
             };
-            let told =
+            let summary =
                 |answer: Result<Outcome>| answer.map(|outcome| (outcome.inode.map(|(ino, _)| ino), outcome.removed));
-            assert_eq!(told(zone.propose(&command)), told(model.propose(&command)), "turn {turn}: {command:?}");
-            alone += usize::from(is_alone(zone));
+            assert_eq!(summary(zone.propose(&command)), summary(model.propose(&command)), "turn {turn}: {command:?}");
+            alone += usize::from(is_delegated(zone));
             std::thread::sleep(Duration::from_micros(random.below(1500)));
         }
     }
     println!("{alone} commands ran under a delegation");
     assert!(alone > 100);
-    agree(&zones.each_ref());
+    await_convergence(&zones.each_ref());
     zones.iter().for_each(|zone| zone.close().unwrap());
 }

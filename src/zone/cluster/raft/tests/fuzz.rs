@@ -33,7 +33,7 @@ fn batch() -> Batch {
 }
 
 #[test]
-fn entries_proposals_and_marks() {
+fn entries_batches_and_applied_states() {
     let at = Position { term: 3, index: 77 };
     for (seed, payload) in [
         (300, Payload::Blank),
@@ -57,7 +57,7 @@ fn entries_proposals_and_marks() {
 }
 
 #[test]
-fn states_on_their_way() {
+fn snapshot_chunks() {
     let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
     let mut write = WriteBatch::default();
     for n in 0..20u8 {
@@ -70,7 +70,7 @@ fn states_on_their_way() {
 
 /// Records with a valid checksum but corrupt content. Those that are rejected fail when the log is opened.
 #[test]
-fn records_of_the_log() {
+fn raft_log_records() {
     let mut random = Random(320);
     let mut refused = 0;
     for round in 0..400u64 {
@@ -79,7 +79,7 @@ fn records_of_the_log() {
         let open =
             || Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), config.clone()).unwrap();
         let log = open();
-        let flusher = Flusher::by_hand(log.clone());
+        let flusher = Flusher::manual(log.clone());
         let group = GroupLog::open(flusher.clone(), ZoneIndex(1)).unwrap();
         let position = |index| Position { term: 1, index };
         let entries = (0..3).map(|index| Entry { position: position(index), payload: Payload::Blank }).collect();
@@ -98,7 +98,7 @@ fn records_of_the_log() {
         log.append_group(ZoneIndex(1), SpaceClass::Normal, &bytes).unwrap();
         log.sync().unwrap();
         drop((group, flusher, log));
-        refused += usize::from(GroupLog::open(Flusher::by_hand(open()), ZoneIndex(1)).is_err());
+        refused += usize::from(GroupLog::open(Flusher::manual(open()), ZoneIndex(1)).is_err());
     }
     assert!(refused > 100, "{refused}");
 }

@@ -202,10 +202,10 @@ impl Cluster {
 
     /// Starts a member that has not joined the group yet.
     fn start(&self, id: u64) -> RaftZone {
-        self.start_heard(id, Arc::new(NoopListener))
+        self.start_with_listener(id, Arc::new(NoopListener))
     }
 
-    fn start_heard(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
+    fn start_with_listener(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
         let me = MemberId(id);
         let metastore: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
         let config = ReplicaConfig { memtable_bytes: 200_000, cache_bytes: 1 << 20 };
@@ -238,11 +238,11 @@ impl Cluster {
 
     /// Creates a formatted zone with one member.
     fn found(&self, id: u64) -> RaftZone {
-        self.found_heard(id, Arc::new(NoopListener))
+        self.found_with_listener(id, Arc::new(NoopListener))
     }
 
-    fn found_heard(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
-        let zone = self.start_heard(id, listener);
+    fn found_with_listener(&self, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
+        let zone = self.start_with_listener(id, listener);
         self.runtime.block_on(zone.group().found(member(id))).unwrap();
         let now = zone.now();
         let format = Command::Format { id: [5; 16], hash_seed: 9, mode: 0o755, uid: 0, gid: 0, now };
@@ -251,11 +251,11 @@ impl Cluster {
     }
 
     fn join(&self, by: &RaftZone, id: u64) -> RaftZone {
-        self.join_heard(by, id, Arc::new(NoopListener))
+        self.join_with_listener(by, id, Arc::new(NoopListener))
     }
 
-    fn join_heard(&self, by: &RaftZone, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
-        let zone = self.start_heard(id, listener);
+    fn join_with_listener(&self, by: &RaftZone, id: u64, listener: Arc<dyn Listener>) -> RaftZone {
+        let zone = self.start_with_listener(id, listener);
         while !self.runtime.block_on(by.group().add(MemberId(id), member(id))).unwrap() {}
         zone
     }
@@ -289,7 +289,7 @@ fn has(zone: &RaftZone, name: &str) -> bool {
 }
 
 /// Waits until all members have the same state.
-fn agree(zones: &[&RaftZone]) {
+fn await_convergence(zones: &[&RaftZone]) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         let digests: Vec<_> = zones.iter().map(|zone| zone.digest().unwrap()).collect();
@@ -319,12 +319,12 @@ fn members_see_each_others_changes_and_agree() {
         }
         assert_eq!(zone.info().hash_seed, 9);
     }
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]
-fn a_late_member_gets_a_snapshot_and_a_leader_that_is_cut_off_is_replaced() {
+fn late_member_gets_a_snapshot_and_partitioned_leader_is_replaced() {
     let cluster = Cluster::new();
     let a = cluster.found(1);
     for n in 0..400 {
@@ -335,7 +335,7 @@ fn a_late_member_gets_a_snapshot_and_a_leader_that_is_cut_off_is_replaced() {
     assert!(a.group().status().purged.is_some(), "the log was purged");
     b.catch_up(Interest::Anything).unwrap();
     assert!(has(&b, "early 0") && has(&b, "early 399"));
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     cluster.net.cut_of(MemberId(1)).store(true, Ordering::SeqCst);
     let since = Instant::now();
     for n in 0..100 {
@@ -349,7 +349,7 @@ fn a_late_member_gets_a_snapshot_and_a_leader_that_is_cut_off_is_replaced() {
     create(&a, "back").unwrap();
     a.catch_up(Interest::Anything).unwrap();
     assert!(has(&a, "without a 99"));
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
@@ -367,20 +367,20 @@ fn a_new_member_has_no_vote_before_it_has_the_log() {
     let late = cluster.start(9);
     while !add() {}
     create(&late, "by the late one").unwrap();
-    agree(&[&a, &b, &late]);
+    await_convergence(&[&a, &b, &late]);
     [a, b, late].iter().for_each(|zone| zone.close().unwrap());
 }
 
 /// Models a leader whose disk is full.
 #[test]
-fn a_leader_that_applies_nothing_holds_up_nobody_else() {
+fn leader_that_cannot_apply_does_not_block_followers() {
     let (cluster, gate) = (Cluster::new(), Arc::new(paused::Gate::default()));
-    let a = cluster.found_heard(1, gate.clone());
+    let a = cluster.found_with_listener(1, gate.clone());
     let b = cluster.join(&a, 2);
     create(&b, "before").unwrap();
     gate.shut();
     b.propose(&Command::SetSys { key: "gate".into(), value: Some(vec![1]) }).unwrap();
-    gate.await_it();
+    gate.await_blocked();
     let since = Instant::now();
     for n in 0..20 {
         create(&b, &format!("meanwhile {n}")).unwrap();
@@ -388,18 +388,18 @@ fn a_leader_that_applies_nothing_holds_up_nobody_else() {
     let took = since.elapsed();
     gate.open();
     assert!(took < Duration::from_secs(8), "{took:?}");
-    agree(&[&a, &b]);
+    await_convergence(&[&a, &b]);
     [a, b].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]
-fn a_member_that_was_taken_in_by_half_is_taken_in_by_the_next_leader() {
+fn interrupted_joint_consensus_is_completed() {
     let cluster = Cluster::new();
     let a = cluster.found(1);
     let b = cluster.join(&a, 2);
     let c = cluster.start(3);
     let leader = cluster.groups.lock()[&1].clone();
-    cluster.runtime.block_on(leader.add_by_half(MemberId(3), member(3))).unwrap();
+    cluster.runtime.block_on(leader.begin_joint_add(MemberId(3), member(3))).unwrap();
     assert_eq!(a.group().status().membership.voters.len(), 2);
     while !cluster.runtime.block_on(a.group().add(MemberId(3), member(3))).unwrap() {}
     assert_eq!(a.group().status().membership.voters, [std::collections::BTreeSet::from([1, 2, 3].map(MemberId))]);
@@ -407,7 +407,7 @@ fn a_member_that_was_taken_in_by_half_is_taken_in_by_the_next_leader() {
     cluster.net.cut_of(MemberId(2)).store(true, Ordering::SeqCst);
     create(&c, "without b").unwrap();
     cluster.net.cut_of(MemberId(2)).store(false, Ordering::SeqCst);
-    agree(&[&a, &b, &c]);
+    await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
 }
 
@@ -430,7 +430,7 @@ fn many_threads_share_entries() {
     let entries = a.group().status().last.unwrap() - before;
     println!("1,600 creates in {entries} entries");
     assert!(entries < 1600);
-    agree(&[&a, &b]);
+    await_convergence(&[&a, &b]);
     assert_eq!(a.usage().unwrap().inodes, 1601);
     [a, b].iter().for_each(|zone| zone.close().unwrap());
 }
@@ -459,12 +459,12 @@ fn a_change_of_attributes_shares_an_entry_with_the_writes_before_it() {
         let mtime = Timestamp { sec: 77, nsec: 7 };
         let change = AttrChange { mtime: Some(mtime), ..AttrChange::default() };
         let outcome = zone.propose(&Command::SetAttr { ino, change, now }).unwrap();
-        let told = outcome.inode.unwrap().1;
-        assert_eq!((told.size, told.mtime), (10, mtime), "the writes come first");
+        let inode = outcome.inode.unwrap().1;
+        assert_eq!((inode.size, inode.mtime), (10, mtime), "the writes come first");
         assert_eq!(zone.inode(ino).unwrap().unwrap().mtime, mtime);
         assert_eq!(a.group().status().last.unwrap(), before + 1);
     }
-    agree(&[&a, &b]);
+    await_convergence(&[&a, &b]);
     [a, b].iter().for_each(|zone| zone.close().unwrap());
 }
 
@@ -514,12 +514,12 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
     create(&a, "after").unwrap();
     let late = Command::Pause { expect: Some([[3; 16].as_slice(), &[0; 8]].concat()), mark: None };
     assert_eq!(b.propose(&late), Err(Error::Conflict));
-    agree(&[&a, &b]);
+    await_convergence(&[&a, &b]);
     [a, b].iter().for_each(|zone| zone.close().unwrap());
 }
 
 #[test]
-fn what_is_imported_counts_from_then_on_whatever_was_cached() {
+fn import_replaces_cached_inodes() {
     let cluster = Cluster::new();
     let a = cluster.found(1);
     let mut root = a.inode(Ino::ROOT).unwrap().unwrap();
@@ -541,7 +541,7 @@ fn what_is_imported_counts_from_then_on_whatever_was_cached() {
 }
 
 #[test]
-fn nothing_is_kept_of_an_entry_that_failed_halfway() {
+fn partly_applied_entry_is_never_flushed() {
     let metastore: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
     let config = ReplicaConfig { memtable_bytes: 200_000, cache_bytes: 1 << 20 };
     let replica = Replica::open(MemberId(1), 1, metastore, Arc::new(InMemory), Arc::new(NoopListener), config).unwrap();

@@ -28,7 +28,7 @@ impl Gate {
         self.changed.notify_all();
     }
 
-    pub(super) fn await_it(&self) {
+    pub(super) fn await_blocked(&self) {
         let mut state = self.state.lock();
         while !state.1 {
             self.changed.wait(&mut state);
@@ -87,9 +87,9 @@ fn wait_for(zone: &RaftZone, pending: usize) {
 }
 
 #[test]
-fn what_was_on_its_way_into_a_directory_that_became_a_zone_is_stale() {
+fn in_flight_change_to_a_directory_that_became_a_zone_is_stale() {
     let (cluster, gate) = (Cluster::new(), Arc::new(Gate::default()));
-    let zone = Arc::new(cluster.found_heard(1, gate.clone()));
+    let zone = Arc::new(cluster.found_with_listener(1, gate.clone()));
     let dir = create_in(&zone, Ino::ROOT, "dir", NewKind::Directory).unwrap();
     create_in(&zone, dir, "before", NewKind::Regular).unwrap();
     let inodes = zone.usage().unwrap().inodes;
@@ -105,7 +105,7 @@ fn what_was_on_its_way_into_a_directory_that_became_a_zone_is_stale() {
             let thread = std::thread::spawn(move || proposer.propose(&command).map(drop));
             wait_for(&zone, before + 1);
             if before == 0 {
-                gate.await_it();
+                gate.await_blocked();
             }
             thread
         })
@@ -118,7 +118,7 @@ fn what_was_on_its_way_into_a_directory_that_became_a_zone_is_stale() {
 }
 
 #[test]
-fn of_what_is_handed_in_together_the_same_holds() {
+fn batched_change_to_a_directory_that_became_a_zone_is_stale() {
     let cluster = Cluster::new();
     let zone = cluster.found(1);
     let dir = create_in(&zone, Ino::ROOT, "dir", NewKind::Directory).unwrap();
@@ -128,16 +128,16 @@ fn of_what_is_handed_in_together_the_same_holds() {
     let (replica, group) = (zone.replica().clone(), zone.group().clone());
     let proposer = Proposer::start(replica.clone(), group, links, cluster.handle());
     let patience = Arc::new(QuorumTimeout::new(Duration::from_secs(10)));
-    let desk = ProposalQueue::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), patience);
+    let proposals = ProposalQueue::new(replica, proposer, Arc::new(NoContent), Arc::new(NoCopies), patience);
     let commands = [
         pause(),
         create_command(&zone, dir, "late"),
         fill(&zone, "dir"),
         create_command(&zone, Ino::ROOT, "elsewhere"),
     ];
-    let answers: Vec<_> = desk.propose_all(&commands).into_iter().map(|answer| answer.map(drop)).collect();
+    let answers: Vec<_> = proposals.propose_all(&commands).into_iter().map(|answer| answer.map(drop)).collect();
     assert_eq!(answers, [Ok(()), Err(Error::Stale), Ok(()), Ok(())]);
     assert_eq!(zone.usage().unwrap().inodes, inodes + 1);
-    desk.proposer().stop();
+    proposals.proposer().stop();
     zone.close().unwrap();
 }

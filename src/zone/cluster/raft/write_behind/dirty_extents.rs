@@ -9,8 +9,8 @@ use nexus_kernel::{Command, Ino, StoreId, Timestamp};
 use smallvec::SmallVec;
 
 /// The bytes and writes at which a layer is full.
-pub const MOST_BYTES: u64 = 16 << 20;
-const MOST_WRITES: usize = 1024;
+pub const MAX_BYTES: u64 = 16 << 20;
+const MAX_WRITES: usize = 1024;
 
 /// Buffered writes to one file, in order, and the extents that they cover.
 #[derive(Clone, Default)]
@@ -58,7 +58,7 @@ impl DirtyExtents {
 
     /// Whether further writers must wait.
     pub fn is_full(&self) -> bool {
-        self.bytes >= MOST_BYTES || self.writes.len() >= MOST_WRITES
+        self.bytes >= MAX_BYTES || self.writes.len() >= MAX_WRITES
     }
 
     /// The file handles that the writes came through.
@@ -85,13 +85,13 @@ impl DirtyExtents {
         if !self.handles.contains(&write.handle) {
             self.handles.push(write.handle);
         }
-        if !self.goes_on(write) {
+        if !self.merge_with_last(write) {
             self.writes.push(FileRange { offset: write.offset, pieces: write.pieces.clone() });
         }
     }
 
     /// Merges `write` into the last write if it is contiguous in both the file and the blob. Returns whether it was.
-    fn goes_on(&mut self, write: &FileWrite) -> bool {
+    fn merge_with_last(&mut self, write: &FileWrite) -> bool {
         let [next] = write.pieces.as_slice() else { return false };
         let Some(last) = self.writes.last_mut() else { return false };
         let len: u64 = last.pieces.iter().map(|piece| piece.len).sum();
@@ -179,7 +179,7 @@ impl DirtyExtents {
     }
 
     /// The parts of a lower extent that this layer does not cover, in order.
-    pub fn leaves(&self, at: u64, extent: Extent) -> SmallVec<[(u64, Extent); 2]> {
+    pub fn uncovered(&self, at: u64, extent: Extent) -> SmallVec<[(u64, Extent); 2]> {
         let (mut left, end, mut from) = (SmallVec::new(), at + extent.len, at);
         let before = self.runs.range(..=at).next_back().map(|(&start, run)| start + run.len);
         from = from.max(before.unwrap_or(0));

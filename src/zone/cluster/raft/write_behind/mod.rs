@@ -10,9 +10,9 @@
 
 mod dirty_extents;
 mod overlay;
+mod readers;
 #[cfg(test)]
 mod tests;
-mod views;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -28,18 +28,18 @@ use smallvec::SmallVec;
 
 use dirty_extents::DirtyExtents;
 use overlay::OverlayState;
-use views::Views;
+use readers::Readers;
 
 /// How long a write waits for others to be proposed with.
 pub const DELAY: Duration = Duration::from_millis(20);
 /// The bytes and writes at which a layer is proposed without further delay.
-const ENOUGH_BYTES: u64 = 4 << 20;
-const ENOUGH_WRITES: usize = 256;
+const FLUSH_BYTES: u64 = 4 << 20;
+const FLUSH_WRITES: usize = 256;
 /// The number of buffered writes, over all files, at which writers block.
-const MOST_IN_ALL: usize = 1 << 16;
+const MAX_TOTAL_WRITES: usize = 1 << 16;
 
 /// How long a node that is shutting down waits for buffered changes to commit.
-pub const PARTING: Duration = Duration::from_secs(2);
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stage below the buffer, which commits its commands.
 pub trait Sink: Send + Sync {
@@ -62,7 +62,7 @@ pub trait Sink: Send + Sync {
 /// A file's layers, oldest first. Usually at most two.
 type Layers = SmallVec<[Arc<DirtyExtents>; 2]>;
 /// The result of proposing a layer, set once it is known.
-type Fate = Arc<OnceLock<Result<()>>>;
+type Completion = Arc<OnceLock<Result<()>>>;
 type Pins = Vec<Box<dyn Send>>;
 /// A callback that reads a state.
 type Reader<'a> = dyn FnMut(&dyn MetaRead) -> Result<()> + 'a;
@@ -80,11 +80,11 @@ struct Shared {
     /// The number of files with layers, readable without the lock.
     files: AtomicUsize,
     /// The number of layers retired so far, readable without the lock.
-    ended: AtomicU64,
+    retired: AtomicU64,
     /// Wakes the thread when a layer is due earlier than it planned.
     due: Condvar,
     /// Signalled when a layer has been taken for proposing or has been retired.
-    told: Condvar,
+    progress: Condvar,
 }
 
 #[derive(Default)]
@@ -95,8 +95,8 @@ struct State {
     /// The deadline for proposing each file's open layer.
     due: BTreeSet<(Instant, Ino)>,
     /// When the thread next wakes by itself; `None` if it must be notified.
-    looks: Option<Instant>,
-    views: Views,
+    next_wake: Option<Instant>,
+    readers: Readers,
     /// The number of writes in all layers.
     writes: usize,
     /// Whether the thread is busy proposing and so cannot take another layer.
@@ -108,9 +108,9 @@ struct State {
 struct File {
     open: Arc<DirtyExtents>,
     pins: Pins,
-    fate: Fate,
+    completion: Completion,
     due: Instant,
-    going: Option<(Arc<DirtyExtents>, Fate)>,
+    in_flight: Option<(Arc<DirtyExtents>, Completion)>,
 }
 
 /// An in-flight layer.
@@ -118,30 +118,30 @@ struct Round {
     ino: Ino,
     layer: Arc<DirtyExtents>,
     pins: Pins,
-    fate: Fate,
+    completion: Completion,
 }
 
 /// The next step towards learning a layer's result.
 enum Next {
     Run(Box<Round>),
-    Await(Fate),
+    Await(Completion),
 }
 
 impl File {
     fn new(due: Instant) -> File {
-        File { open: Arc::default(), pins: Vec::new(), fate: Fate::default(), due, going: None }
+        File { open: Arc::default(), pins: Vec::new(), completion: Completion::default(), due, in_flight: None }
     }
 
     fn layers(&self) -> Layers {
-        let going = self.going.iter().map(|(layer, _)| layer.clone());
-        going.chain((!self.open.is_empty()).then(|| self.open.clone())).collect()
+        let in_flight = self.in_flight.iter().map(|(layer, _)| layer.clone());
+        in_flight.chain((!self.open.is_empty()).then(|| self.open.clone())).collect()
     }
 
     /// The result slot of the file's newest layer.
-    fn newest(&self) -> Fate {
-        match &self.going {
-            Some((_, fate)) if self.open.is_empty() => fate.clone(),
-            _ => self.fate.clone(),
+    fn newest(&self) -> Completion {
+        match &self.in_flight {
+            Some((_, completion)) if self.open.is_empty() => completion.clone(),
+            _ => self.completion.clone(),
         }
     }
 }
@@ -149,11 +149,11 @@ impl File {
 impl State {
     /// Turns a file's open layer into its in-flight layer, unless it already has one.
     fn take(&mut self, ino: Ino) -> Option<Round> {
-        let file = self.files.get_mut(&ino).filter(|file| file.going.is_none() && !file.open.is_empty())?;
+        let file = self.files.get_mut(&ino).filter(|file| file.in_flight.is_none() && !file.open.is_empty())?;
         self.due.remove(&(file.due, ino));
-        let (layer, fate) = (std::mem::take(&mut file.open), std::mem::take(&mut file.fate));
-        file.going = Some((layer.clone(), fate.clone()));
-        Some(Round { ino, layer, pins: std::mem::take(&mut file.pins), fate })
+        let (layer, completion) = (std::mem::take(&mut file.open), std::mem::take(&mut file.completion));
+        file.in_flight = Some((layer.clone(), completion.clone()));
+        Some(Round { ino, layer, pins: std::mem::take(&mut file.pins), completion })
     }
 
     /// Sets the deadline of a file's open layer. Returns whether the thread must be woken.
@@ -162,7 +162,7 @@ impl State {
         self.due.remove(&(file.due, ino));
         file.due = at;
         self.due.insert((at, ino));
-        self.looks.is_none_or(|looks| looks > at)
+        self.next_wake.is_none_or(|next_wake| next_wake > at)
     }
 }
 
@@ -174,9 +174,9 @@ impl WriteBehindBuffer {
             delay,
             state: Mutex::default(),
             files: AtomicUsize::new(0),
-            ended: AtomicU64::new(0),
+            retired: AtomicU64::new(0),
             due: Condvar::new(),
-            told: Condvar::new(),
+            progress: Condvar::new(),
         });
         let worker = shared.clone();
         let thread = std::thread::Builder::new().name("nexus-behind".into()).spawn(move || worker.run_due());
@@ -194,9 +194,9 @@ impl WriteBehindBuffer {
     /// Runs `read` on the state overlaid with buffered writes. `on` runs its argument in a read transaction.
     pub fn read(&self, on: impl Fn(&mut Reader<'_>) -> Result<()>, read: &mut Reader<'_>) -> Result<()> {
         loop {
-            let ended = self.shared.ended.load(Ordering::SeqCst);
+            let retired = self.shared.retired.load(Ordering::SeqCst);
             let mut is_missed = false;
-            on(&mut |state| match self.shared.view(ended) {
+            on(&mut |state| match self.shared.view(retired) {
                 Some(view) if view.is_clean() => read(state),
                 Some(view) => read(&OverlayState { state, layers: &|ino| view.layers(ino) }),
                 None => {
@@ -222,7 +222,7 @@ impl WriteBehindBuffer {
     }
 
     /// Makes all buffered writes due at once, and waits up to `at_most` for them to commit.
-    pub fn hurry(&self, at_most: Duration) {
+    pub fn flush_within(&self, at_most: Duration) {
         let until = Instant::now() + at_most;
         let mut state = self.shared.state.lock();
         let dirty: Vec<Ino> = state.files.keys().copied().collect();
@@ -232,7 +232,7 @@ impl WriteBehindBuffer {
             }
         }
         while !state.files.is_empty() {
-            if self.shared.told.wait_until(&mut state, until).timed_out() {
+            if self.shared.progress.wait_until(&mut state, until).timed_out() {
                 return;
             }
         }
@@ -241,12 +241,12 @@ impl WriteBehindBuffer {
     /// Stops the thread. If it is stuck in a proposal, it exits once that fails. Writes that are still buffered are
     /// lost.
     pub fn stop(&self) {
-        let until = Instant::now() + PARTING;
+        let until = Instant::now() + SHUTDOWN_TIMEOUT;
         let mut state = self.shared.state.lock();
         state.stopping = true;
         self.shared.due.notify_one();
         while !state.stopped {
-            if self.shared.told.wait_until(&mut state, until).timed_out() {
+            if self.shared.progress.wait_until(&mut state, until).timed_out() {
                 return;
             }
         }
@@ -290,14 +290,15 @@ impl WriteBehind for WriteBehindBuffer {
 
     fn flush_all(&self) -> Result<()> {
         let mut state = self.shared.state.lock();
-        let dirty: Vec<(Ino, Fate)> = state.files.iter().map(|(ino, file)| (*ino, file.newest())).collect();
+        let dirty: Vec<(Ino, Completion)> = state.files.iter().map(|(ino, file)| (*ino, file.newest())).collect();
         let rounds: Vec<Round> = dirty.iter().filter_map(|(ino, _)| state.take(*ino)).collect();
         drop(state);
         if !rounds.is_empty() {
             self.shared.run(rounds);
         }
         // Wait for every file, even if one has failed.
-        let settled: Vec<_> = dirty.into_iter().map(|(ino, fate)| self.shared.settle_to(ino, &fate)).collect();
+        let settled: Vec<_> =
+            dirty.into_iter().map(|(ino, completion)| self.shared.settle_to(ino, &completion)).collect();
         settled.into_iter().collect()
     }
 
@@ -323,11 +324,11 @@ impl Shared {
     /// Reads an inode without buffered writes, and locks the layers that are consistent with it.
     fn below(&self, ino: Ino) -> Result<(Inode, MutexGuard<'_, State>)> {
         loop {
-            let ended = self.ended.load(Ordering::SeqCst);
+            let retired = self.retired.load(Ordering::SeqCst);
             let below = self.sink.inode(ino)?.ok_or(Error::Stale)?;
             let state = self.state.lock();
             // A layer retired in between might be neither in the inode nor in `state`.
-            if self.ended.load(Ordering::SeqCst) == ended {
+            if self.retired.load(Ordering::SeqCst) == retired {
                 return Ok((below, state));
             }
         }
@@ -340,25 +341,25 @@ impl Shared {
             if let Some(error) = state.lost.remove(&(ino, write.handle)) {
                 return Err(error);
             }
-            let full = state.writes >= MOST_IN_ALL;
+            let full = state.writes >= MAX_TOTAL_WRITES;
             match state.files.get(&ino).map(|file| &file.open) {
                 // A failure is recorded for each affected file handle.
                 Some(open) if full || !open.takes(&write) => {
                     drop(state);
                     let _ = self.settle(ino);
                 }
-                Some(open) if open.is_full() => self.await_room(ino, state),
+                Some(open) if open.is_full() => self.wait_for_open_layer(ino, state),
                 _ => return Ok(self.note(&mut state, write, below)),
             }
         }
     }
 
     /// Waits for a file's full open layer to go in flight, so that a new layer can accept writes.
-    fn await_room(&self, ino: Ino, mut state: MutexGuard<'_, State>) {
-        let is_going = state.files.get(&ino).is_some_and(|file| file.going.is_some());
+    fn wait_for_open_layer(&self, ino: Ino, mut state: MutexGuard<'_, State>) {
+        let is_going = state.files.get(&ino).is_some_and(|file| file.in_flight.is_some());
         if is_going || !(state.running || state.stopping) {
             // Either the in-flight layer is retired, or the thread takes the open layer, which is due.
-            self.told.wait(&mut state);
+            self.progress.wait(&mut state);
         } else {
             drop(state);
             let _ = self.settle(ino);
@@ -385,7 +386,7 @@ impl Shared {
     /// Whether a file's only buffered change is a new `ctime`, which closing the file need not wait for.
     fn is_only_touched(&self, ino: Ino) -> bool {
         let state = self.state.lock();
-        let is_touch = |file: &File| file.open.is_touch() && file.going.is_none();
+        let is_touch = |file: &File| file.open.is_touch() && file.in_flight.is_none();
         state.files.get(&ino).is_some_and(is_touch) && !state.lost.keys().any(|(of, _)| *of == ino)
     }
 
@@ -396,7 +397,7 @@ impl Shared {
         let (is_first, before) = (file.open.is_empty(), file.open.len());
         let open = Arc::make_mut(&mut file.open);
         open.add(&write);
-        let (added, enough) = (open.len() - before, open.bytes() >= ENOUGH_BYTES || open.len() >= ENOUGH_WRITES);
+        let (added, enough) = (open.len() - before, open.bytes() >= FLUSH_BYTES || open.len() >= FLUSH_WRITES);
         file.pins.push(write.pin);
         let inode = file.layers().iter().fold(below, |inode, layer| layer.over(inode));
         let waits = file.due > now;
@@ -415,18 +416,18 @@ impl Shared {
 
     fn settle(&self, ino: Ino) -> Result<()> {
         let newest = self.state.lock().files.get(&ino).map(File::newest);
-        newest.map_or(Ok(()), |fate| self.settle_to(ino, &fate))
+        newest.map_or(Ok(()), |completion| self.settle_to(ino, &completion))
     }
 
     /// Proposes a file's layers until the result `wanted` is known.
-    fn settle_to(&self, ino: Ino, wanted: &Fate) -> Result<()> {
+    fn settle_to(&self, ino: Ino, wanted: &Completion) -> Result<()> {
         loop {
             let mut state = self.state.lock();
             if let Some(result) = wanted.get() {
                 return result.clone();
             }
-            let next = match state.files.get(&ino).and_then(|file| file.going.as_ref()) {
-                Some((_, fate)) => Next::Await(fate.clone()),
+            let next = match state.files.get(&ino).and_then(|file| file.in_flight.as_ref()) {
+                Some((_, completion)) => Next::Await(completion.clone()),
                 None => match state.take(ino) {
                     Some(round) => Next::Run(Box::new(round)),
                     None => return Ok(()),
@@ -437,9 +438,9 @@ impl Shared {
                     drop(state);
                     self.run(vec![*round]);
                 }
-                Next::Await(fate) => {
-                    while fate.get().is_none() {
-                        self.told.wait(&mut state);
+                Next::Await(completion) => {
+                    while completion.get().is_none() {
+                        self.progress.wait(&mut state);
                     }
                 }
             }
@@ -487,25 +488,25 @@ impl Shared {
     }
 
     fn end(&self, round: Round, result: Result<()>) {
-        let Round { ino, layer, mut pins, fate } = round;
+        let Round { ino, layer, mut pins, completion } = round;
         if result.as_ref().is_err_and(Error::is_unclear) {
             // The command may still commit, so its content must stay pinned for the life of this process.
             pins.drain(..).for_each(std::mem::forget);
         }
         let mut state = self.state.lock();
         let state = &mut *state;
-        state.views.keep(self.ended.fetch_add(1, Ordering::SeqCst) + 1, ino, &layer);
+        state.readers.keep(self.retired.fetch_add(1, Ordering::SeqCst) + 1, ino, &layer);
         state.writes = state.writes.saturating_sub(layer.len());
         let mut handles: SmallVec<[u64; 4]> = layer.handles().iter().copied().collect();
         if let Some(file) = state.files.get_mut(&ino) {
-            file.going = None;
+            file.in_flight = None;
             if let (Err(error), false) = (&result, file.open.is_empty()) {
                 // Later writes must not outlive lost ones, so drop the open layer too.
                 let behind = std::mem::take(&mut file.open);
                 pins.append(&mut file.pins);
                 state.writes = state.writes.saturating_sub(behind.len());
                 handles.extend(behind.handles().iter().copied());
-                let _ = std::mem::take(&mut file.fate).set(Err(error.clone()));
+                let _ = std::mem::take(&mut file.completion).set(Err(error.clone()));
             }
             if file.open.is_empty() {
                 state.due.remove(&(file.due, ino));
@@ -530,8 +531,8 @@ impl Shared {
             // Invalidate caches before any waiter learns of the failure.
             self.sink.lost(ino);
         }
-        let _ = fate.set(result);
-        self.told.notify_all();
+        let _ = completion.set(result);
+        self.progress.notify_all();
         // Only now may the blobs be sealed or dropped.
         drop(pins);
     }
@@ -547,9 +548,9 @@ impl Shared {
             }
             if !rounds.is_empty() {
                 // Layers that become due in the meantime are picked up afterwards.
-                (state.looks, state.running) = (Some(now), true);
+                (state.next_wake, state.running) = (Some(now), true);
                 // Writers that wait for an empty open layer can continue.
-                self.told.notify_all();
+                self.progress.notify_all();
                 MutexGuard::unlocked(&mut state, || {
                     let results = self.propose(&rounds);
                     // Clear this before the results are published, so that blocked writers leave the next layers to
@@ -559,13 +560,13 @@ impl Shared {
                 });
                 continue;
             }
-            state.looks = state.due.first().map(|(at, _)| *at);
-            match state.looks {
+            state.next_wake = state.due.first().map(|(at, _)| *at);
+            match state.next_wake {
                 Some(at) => drop(self.due.wait_until(&mut state, at)),
                 None => self.due.wait(&mut state),
             }
         }
         state.stopped = true;
-        self.told.notify_all();
+        self.progress.notify_all();
     }
 }

@@ -35,7 +35,7 @@ fn over(
 ) -> Result<()> {
     match layers {
         [] => read(below),
-        [layer, above @ ..] => over(&Over { below, layer, range }, above, range, read),
+        [layer, above @ ..] => over(&LayerOverlay { below, layer, range }, above, range, read),
     }
 }
 
@@ -103,7 +103,7 @@ impl Range {
 }
 
 /// One file's extents, overlaid with one layer.
-struct Over<'a> {
+struct LayerOverlay<'a> {
     below: &'a dyn MetaRead,
     layer: &'a DirtyExtents,
     range: Range,
@@ -119,14 +119,14 @@ fn parse(key: &[u8], value: &[u8]) -> Result<(u64, Extent)> {
 }
 
 /// Passes extents to a visitor until it stops or an error occurs.
-struct Show<'a, 'v> {
+struct Emitter<'a, 'v> {
     ino: Ino,
     visit: &'a mut Visitor<'v>,
     flow: ControlFlow<()>,
     failed: Result<()>,
 }
 
-impl Show<'_, '_> {
+impl Emitter<'_, '_> {
     fn one(&mut self, at: u64, extent: Extent) {
         if self.flow.is_break() {
             return;
@@ -138,16 +138,16 @@ impl Show<'_, '_> {
     }
 
     /// Decodes a lower extent and passes it to `emit`.
-    fn take(&mut self, key: &[u8], value: &[u8], show: impl FnOnce(&mut Self, u64, Extent)) -> ControlFlow<()> {
+    fn take(&mut self, key: &[u8], value: &[u8], emit: impl FnOnce(&mut Self, u64, Extent)) -> ControlFlow<()> {
         match parse(key, value) {
-            Ok((at, extent)) => show(self, at, extent),
+            Ok((at, extent)) => emit(self, at, extent),
             Err(error) => (self.flow, self.failed) = (ControlFlow::Break(()), Err(error)),
         }
         self.flow
     }
 }
 
-impl Over<'_> {
+impl LayerOverlay<'_> {
     /// Visits the last lower extent that starts before the range, since it may reach into it.
     fn before(&self, take: &mut Visitor<'_>) -> Result<()> {
         let (start, end) = (keys::extent(self.range.ino, 0), keys::extent(self.range.ino, self.range.from));
@@ -157,55 +157,55 @@ impl Over<'_> {
         })
     }
 
-    fn show<'a, 'v>(&self, visit: &'a mut Visitor<'v>) -> Show<'a, 'v> {
-        Show { ino: self.range.ino, visit, flow: ControlFlow::Continue(()), failed: Ok(()) }
+    fn emit<'a, 'v>(&self, visit: &'a mut Visitor<'v>) -> Emitter<'a, 'v> {
+        Emitter { ino: self.range.ino, visit, flow: ControlFlow::Continue(()), failed: Ok(()) }
     }
 }
 
-impl MetaRead for Over<'_> {
+impl MetaRead for LayerOverlay<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         self.below.get(table, key)
     }
 
     fn scan(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let Some(range) = Range::of(table, start, end) else { return self.below.scan(table, start, end, visit) };
-        let this = Over { range, ..*self };
+        let this = LayerOverlay { range, ..*self };
         let mut own = this.layer.runs(range.from, range.to).peekable();
-        let mut show = this.show(visit);
-        let mut parts = |show: &mut Show<'_, '_>, at: u64, extent: Extent| {
-            for (at, part) in this.layer.leaves(at, extent).into_iter().filter(|(at, _)| range.has(*at)) {
+        let mut emit = this.emit(visit);
+        let mut parts = |emit: &mut Emitter<'_, '_>, at: u64, extent: Extent| {
+            for (at, part) in this.layer.uncovered(at, extent).into_iter().filter(|(at, _)| range.has(*at)) {
                 while let Some((start, run)) = own.next_if(|(start, _)| *start < at) {
-                    show.one(start, run);
+                    emit.one(start, run);
                 }
-                show.one(at, part);
+                emit.one(at, part);
             }
         };
-        this.before(&mut |key, value| show.take(key, value, &mut parts))?;
-        if show.flow.is_continue() {
-            this.below.scan(table, start, end, &mut |key, value| show.take(key, value, &mut parts))?;
+        this.before(&mut |key, value| emit.take(key, value, &mut parts))?;
+        if emit.flow.is_continue() {
+            this.below.scan(table, start, end, &mut |key, value| emit.take(key, value, &mut parts))?;
         }
-        own.for_each(|(start, run)| show.one(start, run));
-        show.failed
+        own.for_each(|(start, run)| emit.one(start, run));
+        emit.failed
     }
 
     fn scan_back(&self, table: Table, start: &[u8], end: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let Some(range) = Range::of(table, start, end) else { return self.below.scan_back(table, start, end, visit) };
-        let this = Over { range, ..*self };
+        let this = LayerOverlay { range, ..*self };
         let mut own = this.layer.runs(range.from, range.to).rev().peekable();
-        let mut show = this.show(visit);
-        let mut parts = |show: &mut Show<'_, '_>, at: u64, extent: Extent| {
-            for (at, part) in this.layer.leaves(at, extent).into_iter().rev().filter(|(at, _)| range.has(*at)) {
+        let mut emit = this.emit(visit);
+        let mut parts = |emit: &mut Emitter<'_, '_>, at: u64, extent: Extent| {
+            for (at, part) in this.layer.uncovered(at, extent).into_iter().rev().filter(|(at, _)| range.has(*at)) {
                 while let Some((start, run)) = own.next_if(|(start, _)| *start > at) {
-                    show.one(start, run);
+                    emit.one(start, run);
                 }
-                show.one(at, part);
+                emit.one(at, part);
             }
         };
-        this.below.scan_back(table, start, end, &mut |key, value| show.take(key, value, &mut parts))?;
-        if show.flow.is_continue() {
-            this.before(&mut |key, value| show.take(key, value, &mut parts))?;
+        this.below.scan_back(table, start, end, &mut |key, value| emit.take(key, value, &mut parts))?;
+        if emit.flow.is_continue() {
+            this.before(&mut |key, value| emit.take(key, value, &mut parts))?;
         }
-        own.for_each(|(start, run)| show.one(start, run));
-        show.failed
+        own.for_each(|(start, run)| emit.one(start, run));
+        emit.failed
     }
 }

@@ -12,7 +12,7 @@ use nexus_kernel::machine::extents;
 use nexus_kernel::model::{Extent, Piece, keys};
 use nexus_kernel::{BlobId, StoreId, Table, Timestamp, Zone};
 
-use super::dirty_extents::MOST_BYTES;
+use super::dirty_extents::MAX_BYTES;
 use super::*;
 use crate::testing::{Random, Ticks};
 
@@ -60,7 +60,7 @@ fn write(ino: Ino, offset: u64, len: u64, place: u64, tick: u32) -> FileWrite {
 }
 
 /// A sink that proposes to a zone, and can be made to block or fail.
-struct Lab {
+struct TestSink {
     zone: DirectZone,
     fails: Mutex<Option<Error>>,
     shut: Mutex<bool>,
@@ -73,9 +73,9 @@ struct Lab {
     lost: Mutex<Vec<Ino>>,
 }
 
-impl Lab {
-    fn new() -> Arc<Lab> {
-        Arc::new(Lab {
+impl TestSink {
+    fn new() -> Arc<TestSink> {
+        Arc::new(TestSink {
             zone: zone(),
             fails: Mutex::new(None),
             shut: Mutex::new(false),
@@ -112,7 +112,7 @@ impl Lab {
     }
 }
 
-impl Sink for Lab {
+impl Sink for TestSink {
     fn propose_all(&self, commands: &[Command]) -> Vec<Result<Outcome>> {
         let mut shut = self.shut.lock();
         while *shut && !self.passes.swap(false, Ordering::SeqCst) {
@@ -148,15 +148,15 @@ impl Sink for Lab {
     }
 }
 
-fn begin(delay: Duration) -> (Arc<Lab>, WriteBehindBuffer, Ino) {
-    let lab = Lab::new();
-    let ino = file(&lab.zone, "file");
-    let behind = WriteBehindBuffer::start(lab.clone(), delay).unwrap();
-    (lab, behind, ino)
+fn begin(delay: Duration) -> (Arc<TestSink>, WriteBehindBuffer, Ino) {
+    let sink = TestSink::new();
+    let ino = file(&sink.zone, "file");
+    let behind = WriteBehindBuffer::start(sink.clone(), delay).unwrap();
+    (sink, behind, ino)
 }
 
-fn size(lab: &Lab, behind: &WriteBehindBuffer, ino: Ino) -> u64 {
-    behind.inode(ino, || lab.zone.inode(ino)).unwrap().unwrap().size
+fn size(sink: &TestSink, behind: &WriteBehindBuffer, ino: Ino) -> u64 {
+    behind.inode(ino, || sink.zone.inode(ino)).unwrap().unwrap().size
 }
 
 /// Maps each byte to its offset in the blob, or 0 in a hole. Asserts that the extents are sorted, non-empty and
@@ -191,7 +191,7 @@ fn scanned(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, back: bool, limit
 
 /// A state overlaid with layers reads the same as a state to which they were applied.
 #[test]
-fn what_is_put_off_reads_as_if_it_were_there() {
+fn buffered_writes_read_as_if_applied() {
     const LEN: u64 = 120;
     for seed in 0..300 {
         let mut random = Random(seed);
@@ -269,7 +269,7 @@ fn what_is_put_off_reads_as_if_it_were_there() {
 }
 
 #[test]
-fn writes_in_order_become_one_piece_with_its_checksum() {
+fn contiguous_writes_merge_with_a_combined_checksum() {
     let bytes: Vec<u8> = (0..60_000u32).map(|n| (n * 7 % 251) as u8).collect();
     let mut layer = DirtyExtents::default();
     for (number, part) in bytes.chunks(4096).enumerate() {
@@ -287,76 +287,76 @@ fn writes_in_order_become_one_piece_with_its_checksum() {
 }
 
 #[test]
-fn writes_are_proposed_together_when_their_time_has_come() {
-    let (lab, behind, ino) = begin(Duration::from_millis(20));
+fn writes_are_proposed_together_after_the_delay() {
+    let (sink, behind, ino) = begin(Duration::from_millis(20));
     for n in 0..10 {
         behind.write(write(ino, 5 * n, 3, 1000 * n, n as u32)).unwrap();
-        assert_eq!(size(&lab, &behind, ino), 5 * n + 3);
+        assert_eq!(size(&sink, &behind, ino), 5 * n + 3);
     }
     let began = Instant::now();
-    while lab.size(ino) < 48 {
+    while sink.size(ino) < 48 {
         assert!(began.elapsed() < Duration::from_secs(20), "nothing is proposed");
         std::thread::sleep(Duration::from_millis(1));
     }
     behind.settle(ino).unwrap();
-    assert!(lab.seen.lock().len() <= 2, "{:?}", lab.seen.lock());
+    assert!(sink.seen.lock().len() <= 2, "{:?}", sink.seen.lock());
     assert!(behind.shared.is_clean() && behind.shared.state.lock().due.is_empty());
     assert_eq!(behind.shared.state.lock().writes, 0);
 }
 
 #[test]
-fn a_flush_waits_for_what_is_on_its_way_and_what_came_meanwhile() {
-    let (lab, behind, ino) = begin(NEVER);
+fn flush_waits_for_both_layers() {
+    let (sink, behind, ino) = begin(NEVER);
     behind.write(write(ino, 0, 10, 100, 1)).unwrap();
-    lab.shut(true);
+    sink.shut(true);
     std::thread::scope(|scope| {
         let first = scope.spawn(|| behind.flush(ino, HANDLE));
-        lab.await_waiting();
+        sink.await_waiting();
         behind.write(write(ino, 10, 10, 200, 2)).unwrap();
-        assert_eq!((size(&lab, &behind, ino), lab.size(ino)), (20, 0), "both layers are seen");
+        assert_eq!((size(&sink, &behind, ino), sink.size(ino)), (20, 0), "both layers are seen");
         let second = scope.spawn(|| behind.flush(ino, HANDLE));
-        lab.shut(false);
+        sink.shut(false);
         first.join().unwrap().unwrap();
         second.join().unwrap().unwrap();
-        assert_eq!(lab.size(ino), 20);
+        assert_eq!(sink.size(ino), 20);
     });
-    let offsets: Vec<_> = lab.seen.lock().iter().map(|command| command.pieces().next().unwrap().blob_offset).collect();
+    let offsets: Vec<_> = sink.seen.lock().iter().map(|command| command.pieces().next().unwrap().blob_offset).collect();
     assert_eq!(offsets, [100, 200], "in their order");
     assert!(behind.shared.is_clean());
 }
 
 #[test]
-fn a_new_ctime_alone_is_waited_for_by_nobody_but_a_sync() {
-    let (lab, behind, ino) = begin(NEVER);
+fn only_sync_waits_for_a_buffered_ctime() {
+    let (sink, behind, ino) = begin(NEVER);
     let at = |sec| Timestamp { sec, nsec: 0 };
-    let ctime = || behind.inode(ino, || lab.zone.inode(ino)).unwrap().unwrap().ctime;
+    let ctime = || behind.inode(ino, || sink.zone.inode(ino)).unwrap().unwrap().ctime;
     assert_eq!(behind.touch(ino, at(300)).unwrap().unwrap().ctime, at(300));
     behind.touch(ino, at(301)).unwrap().unwrap();
     behind.flush(ino, HANDLE).unwrap();
-    assert!(ctime() == at(301) && lab.seen.lock().is_empty());
+    assert!(ctime() == at(301) && sink.seen.lock().is_empty());
     behind.sync(ino, HANDLE).unwrap();
-    assert!(lab.seen.lock().len() == 1 && behind.shared.is_clean());
-    assert_eq!((lab.zone.inode(ino).unwrap().unwrap().ctime, ctime()), (at(301), at(301)));
+    assert!(sink.seen.lock().len() == 1 && behind.shared.is_clean());
+    assert_eq!((sink.zone.inode(ino).unwrap().unwrap().ctime, ctime()), (at(301), at(301)));
     // A write supersedes the buffered ctime.
     behind.touch(ino, at(302)).unwrap().unwrap();
     let written = behind.write(write(ino, 0, 10, 100, 1)).unwrap();
     assert_eq!((written.ctime, written.size), (Timestamp { sec: 100, nsec: 1 }, 10));
     assert_eq!(behind.touch(ino, at(303)), Ok(None), "it goes with the write");
     behind.flush(ino, HANDLE).unwrap();
-    assert!(lab.seen.lock().len() == 2 && lab.size(ino) == 10 && behind.shared.is_clean());
+    assert!(sink.seen.lock().len() == 2 && sink.size(ino) == 10 && behind.shared.is_clean());
     // A buffered ctime does not hide an earlier write error.
-    *lab.fails.lock() = Some(Error::Unavailable("nobody is there".into()));
+    *sink.fails.lock() = Some(Error::Unavailable("nobody is there".into()));
     behind.write(write(ino, 10, 10, 200, 2)).unwrap();
     assert!(behind.flush(ino, HANDLE).is_err());
     behind.touch(ino, at(304)).unwrap().unwrap();
     assert!(behind.flush(ino, HANDLE).is_err());
-    *lab.fails.lock() = None;
+    *sink.fails.lock() = None;
     assert!(behind.sync(ino, HANDLE).is_err() && behind.sync(ino, HANDLE).is_ok());
 }
 
 #[test]
-fn what_follows_writes_goes_with_them_where_it_can() {
-    let (lab, behind, ino) = begin(NEVER);
+fn following_command_is_proposed_with_the_writes_if_possible() {
+    let (sink, behind, ino) = begin(NEVER);
     let then = Timestamp { sec: 5, nsec: 5 };
     let change = AttrChange { mtime: Some(then), ..AttrChange::default() };
     let touch = Command::SetAttr { ino, change, now: Timestamp { sec: 200, nsec: 0 } };
@@ -364,43 +364,43 @@ fn what_follows_writes_goes_with_them_where_it_can() {
     behind.write(write(ino, 0, 10, 100, 1)).unwrap();
     let inode = behind.settle_with(ino, &touch).unwrap().unwrap().inode.unwrap().1;
     assert_eq!((inode.size, inode.mtime), (10, then), "in their order");
-    assert!(behind.shared.is_clean() && lab.seen.lock().len() == 2);
+    assert!(behind.shared.is_clean() && sink.seen.lock().len() == 2);
     // A layer that needs several commands is proposed separately, first.
-    lab.version.store(6, Ordering::SeqCst);
+    sink.version.store(6, Ordering::SeqCst);
     behind.write(write(ino, 20, 10, 300, 2)).unwrap();
     behind.write(write(ino, 40, 10, 500, 3)).unwrap();
     assert!(behind.settle_with(ino, &touch).is_none());
-    assert!(behind.shared.is_clean() && lab.seen.lock().len() == 4 && lab.size(ino) == 50);
+    assert!(behind.shared.is_clean() && sink.seen.lock().len() == 4 && sink.size(ino) == 50);
     // The write and the command fail independently.
-    *lab.fails.lock() = Some(Error::Io("no majority".into()));
+    *sink.fails.lock() = Some(Error::Io("no majority".into()));
     behind.write(write(ino, 60, 10, 700, 4)).unwrap();
     let inode = behind.settle_with(ino, &touch).unwrap().unwrap().inode.unwrap().1;
     assert_eq!((inode.size, inode.mtime), (50, then), "the command succeeds regardless");
-    *lab.fails.lock() = None;
-    assert!(behind.sync(ino, HANDLE).is_err() && lab.size(ino) == 50, "the writer gets the error");
+    *sink.fails.lock() = None;
+    assert!(behind.sync(ino, HANDLE).is_err() && sink.size(ino) == 50, "the writer gets the error");
 }
 
 #[test]
-fn what_is_lost_is_told_to_each_open_file_and_takes_along_what_is_behind_it() {
-    let (lab, behind, ino) = begin(NEVER);
-    let other = file(&lab.zone, "other");
+fn failed_write_is_reported_per_handle_and_drops_later_writes() {
+    let (sink, behind, ino) = begin(NEVER);
+    let other = file(&sink.zone, "other");
     let through = |handle, offset| FileWrite { handle, ..write(ino, offset, 4, 1000 + offset, 1) };
     let error = Error::Io("no majority".into());
-    *lab.fails.lock() = Some(error.clone());
-    lab.shut(true);
+    *sink.fails.lock() = Some(error.clone());
+    sink.shut(true);
     behind.write(through(1, 0)).unwrap();
     std::thread::scope(|scope| {
         let flushing = scope.spawn(|| behind.flush(ino, 9));
-        lab.await_waiting();
+        sink.await_waiting();
         behind.write(through(2, 4)).unwrap();
         behind.write(write(other, 0, 1, 5000, 1)).unwrap();
-        lab.shut(false);
+        sink.shut(false);
         assert_eq!(flushing.join().unwrap(), Ok(()), "an unaffected handle closes without error");
     });
-    assert_eq!((size(&lab, &behind, ino), size(&lab, &behind, other)), (0, 1), "lost writes are no longer visible");
-    assert_eq!(*lab.lost.lock(), [ino], "caches of the file are invalidated");
-    assert_eq!(lab.seen.lock().len(), 1, "later writes are not proposed");
-    *lab.fails.lock() = None;
+    assert_eq!((size(&sink, &behind, ino), size(&sink, &behind, other)), (0, 1), "lost writes are no longer visible");
+    assert_eq!(*sink.lost.lock(), [ino], "caches of the file are invalidated");
+    assert_eq!(sink.seen.lock().len(), 1, "later writes are not proposed");
+    *sink.fails.lock() = None;
     assert_eq!(behind.write(through(2, 8)).map(drop), Err(error.clone()), "the next write reports the error");
     behind.write(through(2, 8)).unwrap();
     assert_eq!(behind.flush(ino, 2), Ok(()), "a write reports it only once");
@@ -409,11 +409,11 @@ fn what_is_lost_is_told_to_each_open_file_and_takes_along_what_is_behind_it() {
     }
     assert_eq!(behind.sync(ino, 1), Err(error), "until an fsync consumes it");
     assert_eq!((behind.sync(ino, 1), behind.flush(ino, 1)), (Ok(()), Ok(())));
-    assert_eq!(lab.size(ino), 12);
+    assert_eq!(sink.size(ino), 12);
     behind.flush_all().unwrap();
-    assert_eq!(lab.size(other), 1);
+    assert_eq!(sink.size(other), 1);
     // A sync reports the error, whichever handle wrote.
-    *lab.fails.lock() = Some(Error::Stale);
+    *sink.fails.lock() = Some(Error::Stale);
     behind.write(through(3, 0)).unwrap();
     assert_eq!(behind.settle(ino), Err(Error::Stale));
     behind.released(ino, 3);
@@ -422,30 +422,30 @@ fn what_is_lost_is_told_to_each_open_file_and_takes_along_what_is_behind_it() {
 
 /// Members too old for `WriteMany` get one command per write, in order, and none after a failed one.
 #[test]
-fn older_members_are_told_of_each_write() {
-    let (lab, behind, ino) = begin(NEVER);
-    lab.version.store(6, Ordering::SeqCst);
+fn older_members_get_one_command_per_write() {
+    let (sink, behind, ino) = begin(NEVER);
+    sink.version.store(6, Ordering::SeqCst);
     for n in 0..3 {
         behind.write(write(ino, 10 * n, 5, 1000 * n, n as u32)).unwrap();
     }
     behind.flush(ino, HANDLE).unwrap();
-    assert_eq!((lab.seen.lock().len(), lab.size(ino)), (3, 25));
-    *lab.fails.lock() = Some(Error::Stale);
+    assert_eq!((sink.seen.lock().len(), sink.size(ino)), (3, 25));
+    *sink.fails.lock() = Some(Error::Stale);
     for n in 3..6 {
         behind.write(write(ino, 10 * n, 5, 1000 * n, n as u32)).unwrap();
     }
     assert_eq!(behind.sync(ino, HANDLE), Err(Error::Stale));
-    assert_eq!((lab.seen.lock().len(), lab.size(ino)), (4, 25));
+    assert_eq!((sink.seen.lock().len(), sink.size(ino)), (4, 25));
 }
 
 #[test]
-fn much_is_proposed_at_once_and_too_much_makes_writers_wait() {
-    let (lab, behind, ino) = begin(NEVER);
-    lab.shut(true);
-    behind.write(write(ino, 0, ENOUGH_BYTES, 0, 1)).unwrap();
-    lab.await_waiting();
-    let mut at = ENOUGH_BYTES;
-    while at < ENOUGH_BYTES + MOST_BYTES {
+fn large_layer_is_proposed_at_once_and_a_full_one_blocks_writers() {
+    let (sink, behind, ino) = begin(NEVER);
+    sink.shut(true);
+    behind.write(write(ino, 0, FLUSH_BYTES, 0, 1)).unwrap();
+    sink.await_waiting();
+    let mut at = FLUSH_BYTES;
+    while at < FLUSH_BYTES + MAX_BYTES {
         behind.write(write(ino, at, 1 << 20, 2 * at, 2)).unwrap();
         at += 1 << 20;
     }
@@ -454,25 +454,25 @@ fn much_is_proposed_at_once_and_too_much_makes_writers_wait() {
         std::thread::sleep(Duration::from_millis(20));
         assert!(!waits.is_finished());
         // The writer continues while the full layer is in flight.
-        lab.let_one_through();
-        lab.await_waiting();
+        sink.let_one_through();
+        sink.await_waiting();
         let until = Instant::now() + Duration::from_secs(10);
         while !waits.is_finished() && Instant::now() < until {
             std::thread::yield_now();
         }
         let has_gone_on = waits.is_finished();
-        lab.shut(false);
+        sink.shut(false);
         waits.join().unwrap().unwrap();
         assert!(has_gone_on);
     });
     behind.flush(ino, HANDLE).unwrap();
-    assert_eq!(lab.size(ino), at + 1);
+    assert_eq!(sink.size(ino), at + 1);
 }
 
 /// A layer retired after a reader's transaction began stays visible to it, and is freed when it finishes.
 #[test]
-fn a_reader_sees_what_ends_after_its_state_was_taken() {
-    let (lab, behind, ino) = begin(NEVER);
+fn reader_sees_layers_retired_after_its_transaction_began() {
+    let (sink, behind, ino) = begin(NEVER);
     behind.write(write(ino, 0, 10, 1000, 1)).unwrap();
     let covered = |state: &dyn MetaRead| {
         let found = extents(state, ino, 0, 100, usize::MAX).unwrap();
@@ -480,7 +480,7 @@ fn a_reader_sees_what_ends_after_its_state_was_taken() {
     };
     let states = AtomicUsize::new(0);
     let late = |read: &mut Reader<'_>| {
-        lab.zone.read(&mut |state| {
+        sink.zone.read(&mut |state| {
             if states.fetch_add(1, Ordering::SeqCst) == 0 {
                 behind.settle(ino)?;
             }
@@ -503,7 +503,7 @@ fn a_reader_sees_what_ends_after_its_state_was_taken() {
     behind.write(write(ino, 10, 10, 2000, 2)).unwrap();
     let mut seen = Vec::new();
     behind
-        .read(|read| lab.zone.read(read), &mut |state| {
+        .read(|read| sink.zone.read(read), &mut |state| {
             for n in 2..5 {
                 behind.settle(ino)?;
                 seen.push(covered(state));
@@ -514,31 +514,31 @@ fn a_reader_sees_what_ends_after_its_state_was_taken() {
         .unwrap();
     assert_eq!(seen, [(20, 20), (30, 30), (40, 40)], "a running read keeps retired layers");
     behind.settle(ino).unwrap();
-    assert!(behind.shared.state.lock().views.is_empty(), "nothing is retained after the readers finish");
+    assert!(behind.shared.state.lock().readers.is_empty(), "nothing is retained after the readers finish");
 }
 
 /// Concurrent writers, flushes and readers: no reader sees a file shorter than what was acknowledged.
 #[test]
 fn readers_never_see_less_than_was_acknowledged() {
-    let (lab, behind, _) = begin(Duration::from_millis(1));
+    let (sink, behind, _) = begin(Duration::from_millis(1));
     let behind = &behind;
-    let inos: Vec<Ino> = (0..4).map(|n| file(&lab.zone, &format!("{n}"))).collect();
+    let inos: Vec<Ino> = (0..4).map(|n| file(&sink.zone, &format!("{n}"))).collect();
     let done = AtomicBool::new(false);
     let acknowledged: Vec<AtomicUsize> = (0..4).map(|_| AtomicUsize::new(0)).collect();
     std::thread::scope(|scope| {
         for reader in 0..2 {
-            let (lab, done, inos, acknowledged) = (&lab, &done, &inos, &acknowledged);
+            let (sink, done, inos, acknowledged) = (&sink, &done, &inos, &acknowledged);
             scope.spawn(move || {
                 while !done.load(Ordering::SeqCst) {
                     for (ino, acknowledged) in inos.iter().zip(acknowledged).skip(reader) {
                         let known = acknowledged.load(Ordering::SeqCst) as u64;
-                        assert!(size(lab, behind, *ino) >= known);
+                        assert!(size(sink, behind, *ino) >= known);
                         let mut covered = 0;
                         let mut read = |state: &dyn MetaRead| {
                             covered = extents(state, *ino, 0, known, usize::MAX)?.iter().map(|(_, one)| one.len).sum();
                             Ok(())
                         };
-                        behind.read(|read| lab.zone.read(read), &mut read).unwrap();
+                        behind.read(|read| sink.zone.read(read), &mut read).unwrap();
                         assert!(covered >= known, "{covered} of {known}");
                     }
                 }
@@ -564,5 +564,5 @@ fn readers_never_see_less_than_was_acknowledged() {
         joined.into_iter().for_each(|joined| joined.unwrap());
     });
     behind.flush_all().unwrap();
-    assert!(inos.iter().all(|ino| lab.size(*ino) == 3200));
+    assert!(inos.iter().all(|ino| sink.size(*ino) == 3200));
 }

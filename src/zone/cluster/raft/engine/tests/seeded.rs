@@ -12,7 +12,7 @@ use openraft_rt_tokio::TokioRuntime;
 
 use super::seeded_watch::SeededWatch;
 
-type Chance = DeterministicRng<TokioRuntime>;
+type SeededRng = DeterministicRng<TokioRuntime>;
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
@@ -45,7 +45,7 @@ impl AsyncRuntime for SeededRuntime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <Chance as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = <SeededRng as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = SeededWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -80,7 +80,7 @@ impl AsyncRuntime for SeededRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        Chance::scope(next(), async { Chance::thread_rng() }).now_or_never().unwrap()
+        SeededRng::scope(next(), async { SeededRng::thread_rng() }).now_or_never().unwrap()
     }
 
     fn new(threads: usize) -> Self {

@@ -14,13 +14,13 @@ use tokio::sync::watch;
 pub struct SeededWatch;
 
 #[derive(Default)]
-struct Bell {
+struct Notifier {
     rung: AtomicU64,
     is_closed: AtomicBool,
     waiting: Mutex<Vec<Waker>>,
 }
 
-impl Bell {
+impl Notifier {
     fn changed(&self) {
         self.rung.fetch_add(1, Ordering::SeqCst);
         self.wake();
@@ -32,9 +32,9 @@ impl Bell {
 }
 
 /// Wakes all receivers when the last sender is dropped.
-struct Ringer(Arc<Bell>);
+struct SenderGuard(Arc<Notifier>);
 
-impl Drop for Ringer {
+impl Drop for SenderGuard {
     fn drop(&mut self) {
         self.0.is_closed.store(true, Ordering::SeqCst);
         self.0.wake();
@@ -44,7 +44,7 @@ impl Drop for Ringer {
 /// The sending half.
 pub struct Sender<T> {
     value: watch::Sender<T>,
-    ringer: Arc<Ringer>,
+    ringer: Arc<SenderGuard>,
 }
 
 impl<T> Clone for Sender<T> {
@@ -56,7 +56,7 @@ impl<T> Clone for Sender<T> {
 /// The receiving half.
 pub struct Receiver<T> {
     value: watch::Receiver<T>,
-    bell: Arc<Bell>,
+    bell: Arc<Notifier>,
     seen: u64,
 }
 
@@ -73,8 +73,8 @@ impl Watch for SeededWatch {
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
         let (sender, receiver) = watch::channel(init);
-        let bell = Arc::new(Bell::default());
-        let ringer = Arc::new(Ringer(bell.clone()));
+        let bell = Arc::new(Notifier::default());
+        let ringer = Arc::new(SenderGuard(bell.clone()));
         (Sender { value: sender, ringer }, Receiver { value: receiver, bell, seen: 0 })
     }
 }

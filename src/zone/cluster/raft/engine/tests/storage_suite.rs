@@ -48,13 +48,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine> for Builder {
 }
 
 #[test]
-fn the_librarys_suite_of_storages_passes() {
+fn passes_the_openraft_storage_suite() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async { tokio::spawn(Suite::test_all(Builder)).await }).unwrap().unwrap();
 }
 
 #[test]
-fn what_is_cut_off_does_not_come_back_with_the_power() {
+fn truncation_survives_a_power_cut() {
     let open = |disk: &SimDisk| {
         let log = Wal::open(Arc::new(disk.clone()), Path::new("/log"), Arc::new(NoContent), WalConfig::default());
         Arc::new(GroupLog::open(Flusher::start(log.unwrap()).unwrap(), ZoneIndex(1)).unwrap())
@@ -63,11 +63,11 @@ fn what_is_cut_off_does_not_come_back_with_the_power() {
     for seed in 0..8 {
         let disk = SimDisk::new();
         let log = open(&disk);
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let at = |index| Position { term: 1, index };
         let entries = (0..9).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
-        log.append(entries, Box::new(move |done| drop(tell.send(done)))).unwrap();
-        told.recv().unwrap().unwrap();
+        log.append(entries, Box::new(move |done| drop(sender.send(done)))).unwrap();
+        receiver.recv().unwrap().unwrap();
         let mut store = LogStore::new(log, Arc::<DiskFullGate>::default());
         runtime.block_on(store.truncate_after(Some(log_id(at(4))))).unwrap();
         assert_eq!(open(&disk.power_cut(seed)).state().last, Some(at(4)), "seed {seed}");

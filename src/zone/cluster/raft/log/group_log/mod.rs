@@ -19,7 +19,7 @@ use super::flusher::{Flushed, Flusher};
 use crate::wal::SpaceClass;
 
 /// How many full WAL segments a group may pin before it rewrites its live records at the end of the WAL.
-const HELD_SEGMENTS: u64 = 4;
+const MAX_PINNED_SEGMENTS: u64 = 4;
 
 /// The payload of a group's WAL record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ enum Record {
     /// The commit position.
     Committed(Position),
     /// Starts a rewrite: the next `records` records hold the group's complete live state.
-    Anew { records: u64, purged: Option<Position> },
+    Rewrite { records: u64, purged: Option<Position> },
     /// Completes a rewrite.
-    AnewEnd,
+    RewriteEnd,
 }
 
 /// The persistent Raft state that a group starts from.
@@ -53,7 +53,7 @@ pub struct GroupState {
     pub committed: Option<Position>,
 }
 
-struct Kept {
+struct StoredEntry {
     entry: Entry,
     lsn: Lsn,
     bytes: usize,
@@ -65,7 +65,7 @@ struct Content {
     purged: Option<Position>,
     vote: Option<Vote>,
     committed: Option<Position>,
-    entries: VecDeque<Kept>,
+    entries: VecDeque<StoredEntry>,
     bytes: usize,
     /// The oldest record that is still needed, other than entries.
     marks: Option<Lsn>,
@@ -78,40 +78,40 @@ struct Content {
 struct Replay {
     content: Content,
     /// A rewrite in progress: its expected and seen record counts, and its state so far.
-    anew: Option<(u64, u64, Content)>,
+    rewrite: Option<(u64, u64, Content)>,
     /// The first inconsistency found. A completed rewrite clears it, because the WAL may begin in the middle of
     /// obsolete records.
-    wrong: Option<Error>,
+    error: Option<Error>,
 }
 
 impl Replay {
     fn take(&mut self, record: Record, lsn: Lsn, bytes: usize) {
         let taken = match record {
-            Record::Anew { records, purged } => {
-                self.anew = Some((records, 0, Content { purged, marks: Some(lsn), ..Content::default() }));
+            Record::Rewrite { records, purged } => {
+                self.rewrite = Some((records, 0, Content { purged, marks: Some(lsn), ..Content::default() }));
                 Ok(())
             }
-            Record::AnewEnd => match self.anew.take() {
+            Record::RewriteEnd => match self.rewrite.take() {
                 Some((records, seen, fresh)) if records == seen => {
-                    (self.content, self.wrong) = (fresh, None);
+                    (self.content, self.error) = (fresh, None);
                     Ok(())
                 }
                 _ => Err(Error::Corrupt(format!("WAL record {lsn} ends a Raft log rewrite whose start is missing"))),
             },
-            record => self.take_one(record, lsn, bytes),
+            record => self.apply_one(record, lsn, bytes),
         };
         if let Err(error) = taken {
-            self.wrong.get_or_insert(error);
+            self.error.get_or_insert(error);
         }
     }
 
     /// A rewrite interrupted by a kill or a full disk has no effect, and ordinary records follow it. So until its end
     /// record arrives, each record is applied to the previous state as well.
-    fn take_one(&mut self, record: Record, lsn: Lsn, bytes: usize) -> Result<()> {
-        if let Some((_, seen, fresh)) = &mut self.anew {
+    fn apply_one(&mut self, record: Record, lsn: Lsn, bytes: usize) -> Result<()> {
+        if let Some((_, seen, fresh)) = &mut self.rewrite {
             *seen += 1;
             if fresh.take(record.clone(), lsn, bytes).is_err() {
-                self.anew = None;
+                self.rewrite = None;
             }
             let last = self.content.last().map(|last| last.index);
             if matches!(&record, Record::Entry(entry) if Some(entry.position.index) <= last) {
@@ -137,7 +137,7 @@ impl GroupLog {
             replay.take(decode("Raft log record", payload)?, lsn, payload.len());
             Ok(())
         })?;
-        match replay.wrong {
+        match replay.error {
             Some(error) => Err(error),
             None => Ok(GroupLog { flusher, zone, content: Mutex::new(replay.content) }),
         }
@@ -158,18 +158,24 @@ impl GroupLog {
     pub fn beyond(&self, bytes: usize) -> Option<u64> {
         let content = self.content.lock();
         let mut left = content.bytes;
-        let cut = content.entries.iter().take_while(|kept| {
+        let cut = content.entries.iter().take_while(|stored| {
             let goes = left > bytes;
-            left -= kept.bytes.min(left);
+            left -= stored.bytes.min(left);
             goes
         });
-        cut.last().map(|kept| kept.entry.position.index)
+        cut.last().map(|stored| stored.entry.position.index)
     }
 
     /// The total size of the entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> usize {
         let content = self.content.lock();
-        content.entries.iter().rev().take_while(|kept| kept.entry.position.index > index).map(|kept| kept.bytes).sum()
+        content
+            .entries
+            .iter()
+            .rev()
+            .take_while(|stored| stored.entry.position.index > index)
+            .map(|stored| stored.bytes)
+            .sum()
     }
 
     /// Saves a vote, and calls `flushed` once it is durable.
@@ -223,37 +229,37 @@ impl GroupLog {
     /// The retained entries within `range`, in order and without gaps.
     pub fn entries(&self, range: Range<u64>) -> Vec<Entry> {
         let content = self.content.lock();
-        let Some(first) = content.entries.front().map(|kept| kept.entry.position.index) else { return Vec::new() };
+        let Some(first) = content.entries.front().map(|stored| stored.entry.position.index) else { return Vec::new() };
         let start = range.start.max(first);
         let skip = usize::try_from(start - first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end.saturating_sub(start)).unwrap_or(usize::MAX);
-        content.entries.iter().skip(skip).take(count).map(|kept| kept.entry.clone()).collect()
+        content.entries.iter().skip(skip).take(count).map(|stored| stored.entry.clone()).collect()
     }
 
     /// Releases the WAL records that the group no longer needs. If it still pins many segments, rewrites its live
     /// records at the end of the WAL. Must be called periodically.
-    pub fn relieve(&self) -> Result<()> {
+    pub fn release_wal(&self) -> Result<()> {
         let mut content = self.content.lock();
         let log = self.flusher.log();
         log.sync_to(content.purged_by)?;
-        self.let_go(&content)?;
-        if log.held_back_by(self.zone) <= HELD_SEGMENTS {
+        self.release_records(&content)?;
+        if log.held_back_by(self.zone) <= MAX_PINNED_SEGMENTS {
             return Ok(());
         }
         let mut records: Vec<Record> = content.vote.map(Record::Vote).into_iter().collect();
         records.extend(content.committed.map(Record::Committed));
-        records.extend(content.entries.iter().map(|kept| Record::Entry(kept.entry.clone())));
+        records.extend(content.entries.iter().map(|stored| Record::Entry(stored.entry.clone())));
         let mut fresh = Content { purged: content.purged, ..Content::default() };
-        let head = Record::Anew { records: records.len() as u64, purged: content.purged };
+        let head = Record::Rewrite { records: records.len() as u64, purged: content.purged };
         fresh.marks = Some(self.write(&head, SpaceClass::Reserved)?.0);
         for record in records {
             let (lsn, bytes) = self.write(&record, SpaceClass::Reserved)?;
             fresh.take(record, lsn, bytes)?;
         }
-        let (end, _) = self.write(&Record::AnewEnd, SpaceClass::Reserved)?;
+        let (end, _) = self.write(&Record::RewriteEnd, SpaceClass::Reserved)?;
         log.sync_to(end)?;
         *content = fresh;
-        self.let_go(&content)
+        self.release_records(&content)
     }
 
     /// Releases all of the zone's WAL records.
@@ -261,22 +267,22 @@ impl GroupLog {
         self.flusher.log().forget(self.zone)
     }
 
-    fn let_go(&self, content: &Content) -> Result<()> {
-        let oldest = content.entries.front().map(|kept| kept.lsn).into_iter().chain(content.marks).min();
+    fn release_records(&self, content: &Content) -> Result<()> {
+        let oldest = content.entries.front().map(|stored| stored.lsn).into_iter().chain(content.marks).min();
         match oldest {
             Some(oldest) => self.flusher.log().checkpointed(self.zone, Lsn(oldest.0 - 1)),
             None => Ok(()),
         }
     }
 
-    fn write(&self, record: &Record, claim: SpaceClass) -> Result<(Lsn, usize)> {
+    fn write(&self, record: &Record, class: SpaceClass) -> Result<(Lsn, usize)> {
         let payload = encode("Raft log record", record)?;
-        Ok((self.flusher.log().append_group(self.zone, claim, &payload)?, payload.len()))
+        Ok((self.flusher.log().append_group(self.zone, class, &payload)?, payload.len()))
     }
 
-    fn record(&self, content: &mut Content, record: Record, claim: SpaceClass) -> Result<Lsn> {
+    fn record(&self, content: &mut Content, record: Record, class: SpaceClass) -> Result<Lsn> {
         content.check(&record)?;
-        let (lsn, bytes) = self.write(&record, claim)?;
+        let (lsn, bytes) = self.write(&record, class)?;
         content.take(record, lsn, bytes)?;
         Ok(lsn)
     }
@@ -284,7 +290,7 @@ impl GroupLog {
 
 impl Content {
     fn last(&self) -> Option<Position> {
-        self.entries.back().map(|kept| kept.entry.position).or(self.purged)
+        self.entries.back().map(|stored| stored.entry.position).or(self.purged)
     }
 
     /// Rejects an entry that would leave a gap in the log.
@@ -305,21 +311,21 @@ impl Content {
         match record {
             Record::Entry(entry) => {
                 self.bytes += bytes;
-                self.entries.push_back(Kept { entry, lsn, bytes });
+                self.entries.push_back(StoredEntry { entry, lsn, bytes });
             }
             Record::Vote(vote) => {
                 self.vote = Some(vote);
                 self.marked(lsn);
             }
             Record::TruncateAfter(last) => {
-                while self.entries.back().is_some_and(|kept| Some(kept.entry.position) > last) {
-                    self.bytes -= self.entries.pop_back().map_or(0, |kept| kept.bytes);
+                while self.entries.back().is_some_and(|stored| Some(stored.entry.position) > last) {
+                    self.bytes -= self.entries.pop_back().map_or(0, |stored| stored.bytes);
                 }
                 self.marked(lsn);
             }
             Record::Purge(upto) => {
-                while self.entries.front().is_some_and(|kept| kept.entry.position.index <= upto.index) {
-                    self.bytes -= self.entries.pop_front().map_or(0, |kept| kept.bytes);
+                while self.entries.front().is_some_and(|stored| stored.entry.position.index <= upto.index) {
+                    self.bytes -= self.entries.pop_front().map_or(0, |stored| stored.bytes);
                 }
                 self.purged = self.purged.max(Some(upto));
                 self.marked(lsn);
@@ -328,7 +334,7 @@ impl Content {
                 self.committed = self.committed.max(Some(committed));
                 self.marked(lsn);
             }
-            Record::Anew { .. } | Record::AnewEnd => {}
+            Record::Rewrite { .. } | Record::RewriteEnd => {}
         }
         Ok(())
     }

@@ -45,8 +45,8 @@ impl Model {
 
 /// Performs a random operation on a group. Returns whether it is known to be durable on return.
 fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, between: &mut Vec<Model>) -> bool {
-    let (tell, told) = std::sync::mpsc::channel();
-    let flushed: Flushed = Box::new(move |done| drop(tell.send(done)));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let flushed: Flushed = Box::new(move |done| drop(sender.send(done)));
     match random.below(12) {
         0 => {
             model.term += 1;
@@ -57,8 +57,8 @@ fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, be
         1 if !model.entries.is_empty() => {
             let (first, last) = (*model.entries.keys().next().unwrap(), *model.entries.keys().last().unwrap());
             let keep = first + random.below(last - first + 1);
-            let kept = model.entries.get(&keep).map(|entry| entry.position);
-            group.truncate_after(kept).unwrap();
+            let stored = model.entries.get(&keep).map(|entry| entry.position);
+            group.truncate_after(stored).unwrap();
             model.entries.retain(|index, _| *index <= keep);
             return false;
         }
@@ -83,7 +83,7 @@ fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, be
         }
     }
     if wait {
-        told.recv().unwrap().unwrap();
+        receiver.recv().unwrap().unwrap();
     }
     wait
 }
@@ -102,7 +102,7 @@ fn found(group: &GroupLog) -> Model {
 }
 
 #[test]
-fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
+fn power_cut_leaves_a_state_from_since_the_last_sync() {
     for seed in 0..6 {
         println!("seed {seed}");
         let mut random = Random(seed);
@@ -127,7 +127,7 @@ fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
                 }
             }
             if random.below(20) == 0 {
-                groups[which].relieve().unwrap();
+                groups[which].release_wal().unwrap();
             }
             if random.below(8) == 0 {
                 let left = if random.below(3) == 0 { disk.fork() } else { disk.power_cut(random.next()) };
@@ -143,7 +143,7 @@ fn a_power_cut_leaves_what_was_at_some_moment_since_the_last_sync() {
 }
 
 #[test]
-fn an_idle_group_does_not_hold_the_log_back() {
+fn idle_group_does_not_pin_the_wal() {
     let disk = SimDisk::new();
     let (log, groups) = open(&disk);
     let (mut random, mut model) = (Random(5), Model::default());
@@ -156,7 +156,7 @@ fn an_idle_group_does_not_hold_the_log_back() {
         if number % 100 == 0 {
             log.sync().unwrap();
             log.checkpointed(LOCAL, lsn).unwrap();
-            groups[0].relieve().unwrap();
+            groups[0].release_wal().unwrap();
         }
     }
     let segments = log.stats().segments;
@@ -167,7 +167,7 @@ fn an_idle_group_does_not_hold_the_log_back() {
 }
 
 #[test]
-fn an_entry_that_leaves_a_hole_is_refused() {
+fn entry_that_leaves_a_gap_is_rejected() {
     let (_log, groups) = open(&SimDisk::new());
     let entry = |index| Entry { position: Position { term: 1, index }, payload: Payload::Blank };
     groups[0].append(vec![entry(0), entry(1)], Box::new(|_| ())).unwrap();
@@ -178,7 +178,7 @@ fn an_entry_that_leaves_a_hole_is_refused() {
 
 /// A kill or a full disk can interrupt a rewrite at any record, after which the group continues.
 #[test]
-fn what_was_written_anew_only_in_part_has_changed_nothing() {
+fn interrupted_rewrite_has_no_effect() {
     let disk = SimDisk::new();
     let (_log, groups) = open(&disk);
     let group = &groups[0];
@@ -190,9 +190,9 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
     // The last case writes everything but the end record.
     for written in [0, 1, 2, 4, 99] {
         let state = group.state();
-        let head = Record::Anew { records: 99, purged: state.purged };
-        let kept = group.entries(0..u64::MAX).into_iter().map(Record::Entry);
-        let records = [head].into_iter().chain(state.vote.map(Record::Vote)).chain(kept);
+        let head = Record::Rewrite { records: 99, purged: state.purged };
+        let stored = group.entries(0..u64::MAX).into_iter().map(Record::Entry);
+        let records = [head].into_iter().chain(state.vote.map(Record::Vote)).chain(stored);
         for record in records.take(1 + written) {
             group.write(&record, SpaceClass::Normal).unwrap();
         }
@@ -207,7 +207,7 @@ fn what_was_written_anew_only_in_part_has_changed_nothing() {
 }
 
 #[test]
-fn a_log_may_begin_in_the_midst_of_what_was_written_anew() {
+fn wal_may_begin_in_the_middle_of_a_rewrite() {
     let disk = SimDisk::new();
     let (log, groups) = open(&disk);
     log.append(LOCAL, SpaceClass::Normal, &command(0)).unwrap();
@@ -215,10 +215,10 @@ fn a_log_may_begin_in_the_midst_of_what_was_written_anew() {
     let entry = |index| Entry { position: Position { term: 1, index }, payload: payload.clone() };
     groups[0].append((0..30).map(entry).collect(), Box::new(|_| ())).unwrap();
     let before = log.last().0;
-    groups[0].relieve().unwrap();
+    groups[0].release_wal().unwrap();
     // Another zone pins the second half of that rewrite, while the group rewrites again and needs none of it.
     log.checkpointed(LOCAL, Lsn(before + (log.last().0 - before) / 2)).unwrap();
-    groups[0].relieve().unwrap();
+    groups[0].release_wal().unwrap();
     let (_log, again) = open(&disk.fork());
     assert_eq!(found(&again[0]), found(&groups[0]));
 }

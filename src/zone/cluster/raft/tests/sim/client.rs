@@ -22,10 +22,10 @@ pub const REGISTER: &str = "register";
 
 /// The outcome of a compare-and-swap, as its client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Told {
+pub enum SwapResult {
     Done,
     Refused,
-    Nothing,
+    Unknown,
 }
 
 /// A compare-and-swap; times in simulated microseconds.
@@ -35,7 +35,7 @@ pub struct Swap {
     pub value: u64,
     pub start: u64,
     pub end: u64,
-    pub told: Told,
+    pub result: SwapResult,
 }
 
 /// A read of the register.
@@ -45,12 +45,12 @@ pub struct Read {
     pub start: u64,
     pub end: u64,
     /// Whether the read was served under a lease, without contacting the leader.
-    pub pledged: bool,
+    pub leased: bool,
 }
 
 /// The history of all clients.
 #[derive(Default)]
-pub struct Record {
+pub struct History {
     pub swaps: Vec<Swap>,
     pub reads: Vec<Read>,
     /// The highest acknowledged and the highest proposed value of each client's counter.
@@ -61,7 +61,7 @@ pub struct Record {
 /// The state that clients share.
 pub struct Common {
     pub began: Instant,
-    pub record: Mutex<Record>,
+    pub record: Mutex<History>,
 }
 
 impl Common {
@@ -111,18 +111,18 @@ pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: 
             record.next += 1;
             let value = record.next;
             // Record the swap first: it may take effect even if this client never learns so.
-            record.swaps.push(Swap { expect, value, start, end: start, told: Told::Nothing });
+            record.swaps.push(Swap { expect, value, start, end: start, result: SwapResult::Unknown });
             value
         };
         let command = Command::CompareSys { key: REGISTER.into(), expect: bytes(expect), value: bytes(value) };
-        let told = match propose(&running, &command, twice).await {
-            Some(Ok(())) => Told::Done,
-            Some(Err(Error::Conflict)) => Told::Refused,
-            _ => Told::Nothing,
+        let result = match propose(&running, &command, twice).await {
+            Some(Ok(())) => SwapResult::Done,
+            Some(Err(Error::Conflict)) => SwapResult::Refused,
+            _ => SwapResult::Unknown,
         };
         let end = common.now();
         if let Some(swap) = common.record.lock().swaps.iter_mut().find(|swap| swap.value == value) {
-            (swap.end, swap.told) = (end, told);
+            (swap.end, swap.result) = (end, result);
         }
     }
 }
@@ -130,8 +130,8 @@ pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: 
 /// Reads the register as a node does. Records nothing if the member dies or the leader does not respond.
 async fn read(running: &Running, common: &Common) {
     let start = common.now();
-    let standing = running.vantage.standing(Interest::Anything);
-    let (after, pledged) = match standing {
+    let check = running.lease.check(Interest::Anything);
+    let (after, leased) = match check {
         ReadCheck::Current => (0, true),
         ReadCheck::WaitFor(index) => (index, true),
         ReadCheck::NeedsReadIndex => {
@@ -143,14 +143,14 @@ async fn read(running: &Running, common: &Common) {
             };
             let Ok((index, granted)) = asked else { return };
             if granted {
-                running.vantage.pledged(sent, index);
+                running.lease.note_granted(sent, index);
             }
             (index, false)
         }
     };
     for _ in 0..100 {
         if running.replica.applied() >= after && running.alive.load(Ordering::SeqCst) {
-            let read = Read { value: number(running, REGISTER), start, end: common.now(), pledged };
+            let read = Read { value: number(running, REGISTER), start, end: common.now(), leased };
             return common.record.lock().reads.push(read);
         }
         tokio::time::sleep(Duration::from_millis(3)).await;
@@ -170,10 +170,10 @@ pub async fn propose(running: &Running, command: &Command, twice: bool) -> Optio
     let encoded = batch.encode().unwrap();
     let mut sent = 0;
     loop {
-        if let Some(told) = answer.wait(Duration::ZERO) {
-            return match told {
+        if let Some(result) = answer.wait(Duration::ZERO) {
+            return match result {
                 Err(error) if error.is_unclear() => None,
-                told => Some(told.map(drop)),
+                result => Some(result.map(drop)),
             };
         }
         if !running.alive.load(Ordering::SeqCst) {
@@ -190,8 +190,8 @@ pub async fn propose(running: &Running, command: &Command, twice: bool) -> Optio
             running.group.committed(at).await;
         }
         if let (Err(Refusal::Unclear(_)), Some(leader)) = (&proposed, leader) {
-            let succession = running.succession.clone();
-            tokio::spawn(async move { succession.replace(leader).await });
+            let failover = running.failover.clone();
+            tokio::spawn(async move { failover.replace(leader).await });
         }
         if proposed.is_err() || (twice && sent == 1) {
             // Send it again: to the new leader after a failure, or as a deliberate duplicate.
@@ -200,7 +200,7 @@ pub async fn propose(running: &Running, command: &Command, twice: bool) -> Optio
         }
         // The entry is committed. This member applies it unless it is partitioned or dies.
         for _ in 0..200 {
-            if !running.replica.pending.wants([seq]) {
+            if !running.replica.pending.contains_any([seq]) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

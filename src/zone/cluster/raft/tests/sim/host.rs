@@ -23,9 +23,9 @@ use crate::testing::Random;
 use crate::{Preallocate, Wal, WalConfig};
 
 /// Stands in for the metastore's file: the next start finds whichever metastore was last promoted.
-struct Place(Mutex<Arc<dyn Metastore>>);
+struct MetastoreFile(Mutex<Arc<dyn Metastore>>);
 
-impl Metastores for Place {
+impl Metastores for MetastoreFile {
     fn stage(&self) -> Result<Arc<dyn Metastore>> {
         Ok(Arc::new(MemoryMetastore::new()))
     }
@@ -52,11 +52,11 @@ pub struct Running {
     pub replica: Arc<Replica>,
     pub links: Arc<SimLinks>,
     pub alive: Arc<AtomicBool>,
-    pub vantage: ReadLease,
-    pub succession: Arc<FastFailover>,
+    pub lease: ReadLease,
+    pub failover: Arc<FastFailover>,
     flusher: Arc<Flusher>,
     flushing: JoinHandle<()>,
-    place: Arc<Place>,
+    place: Arc<MetastoreFile>,
 }
 
 /// A machine.
@@ -87,9 +87,9 @@ impl Host {
         };
         let log = Wal::open(Arc::new(self.disk.clone()), Path::new("/log"), Arc::new(NoContent), settings).unwrap();
         log.activate().unwrap();
-        let flusher = Flusher::by_hand(log);
+        let flusher = Flusher::manual(log);
         let group_log = Arc::new(GroupLog::open(flusher.clone(), ZoneIndex(1)).unwrap());
-        let place = Arc::new(Place(Mutex::new(self.store.clone())));
+        let place = Arc::new(MetastoreFile(Mutex::new(self.store.clone())));
         let settings = ReplicaConfig { memtable_bytes: 1 << 20, cache_bytes: 1 << 16 };
         let replica =
             Replica::open(self.id, self.session, self.store.clone(), place.clone(), Arc::new(NoopListener), settings)
@@ -112,9 +112,9 @@ impl Host {
                 }
             })
         };
-        let vantage = ReadLease::new(replica.clone(), group.tail().clone());
-        let succession = Arc::new(FastFailover::new(self.id, group.clone(), links.clone()));
-        let running = Running { group, replica, links, alive, vantage, succession, flusher, flushing, place };
+        let lease = ReadLease::new(replica.clone(), group.tail().clone());
+        let failover = Arc::new(FastFailover::new(self.id, group.clone(), links.clone()));
+        let running = Running { group, replica, links, alive, lease, failover, flusher, flushing, place };
         self.running = Some(Arc::new(running));
     }
 

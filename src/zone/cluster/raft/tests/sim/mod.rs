@@ -21,15 +21,15 @@ use std::time::Duration;
 use nexus_kernel::Command;
 
 use crate::cluster::raft::engine::tests::seeded;
-use crate::cluster::raft::read::lease_grantor::SINCE;
+use crate::cluster::raft::read::lease_grantor::LEASE_VERSION;
 use crate::cluster::raft::{GroupConfig, Member, MemberId, Role, version_key};
 use crate::testing::Random;
-use client::{Common, REGISTER, Read, Swap, Told, number};
+use client::{Common, REGISTER, Read, Swap, SwapResult, number};
 use host::{Host, Running};
 use net::Net;
 
 /// How long faults are injected.
-const TROUBLE: Duration = Duration::from_millis(2500);
+const FAULT_PERIOD: Duration = Duration::from_millis(2500);
 /// How soon after the faults end all members must make progress.
 const LIVENESS: Duration = Duration::from_secs(20);
 
@@ -46,9 +46,9 @@ struct World {
     leaders: BTreeMap<u64, MemberId>,
     trace: Vec<String>,
     /// The number of reads served under a lease.
-    pledged: usize,
+    leased: usize,
     /// Whether to print events as they happen. Set when a single seed runs.
-    is_loud: bool,
+    is_verbose: bool,
 }
 
 fn member(id: MemberId, witness: bool) -> Member {
@@ -76,13 +76,13 @@ impl World {
             digests: BTreeMap::new(),
             leaders: BTreeMap::new(),
             trace: Vec::new(),
-            pledged: 0,
-            is_loud: setting("NEXUS_SIM_COUNT", 0) == 1,
+            leased: 0,
+            is_verbose: setting("NEXUS_SIM_COUNT", 0) == 1,
         }
     }
 
     fn note(&mut self, what: String) {
-        if self.is_loud {
+        if self.is_verbose {
             println!("{} {what}", self.common.now());
         }
         self.trace.push(format!("{} {what}", self.common.now()));
@@ -102,7 +102,7 @@ impl World {
             self.clients += 1;
             let running = self.hosts[place].running.clone().unwrap();
             let (client, seed) = (self.clients, self.random.next());
-            tokio::spawn(client::run(client, running, self.common.clone(), seed, TROUBLE));
+            tokio::spawn(client::run(client, running, self.common.clone(), seed, FAULT_PERIOD));
         }
     }
 
@@ -126,7 +126,7 @@ impl World {
             }
         }
         for id in (1..=self.hosts.len() as u64).map(MemberId) {
-            let value = nexus_kernel::model::encode(&SINCE).unwrap().to_vec();
+            let value = nexus_kernel::model::encode(&LEASE_VERSION).unwrap().to_vec();
             let command = Command::SetSys { key: version_key(id), value: Some(value) };
             client::propose(&first, &command, false).await.unwrap().unwrap();
         }
@@ -136,13 +136,13 @@ impl World {
                 self.clients += 1;
                 let running = self.hosts[place].running.clone().unwrap();
                 let (client, seed) = (self.clients, self.random.next());
-                tokio::spawn(client::run(client, running, self.common.clone(), seed, TROUBLE));
+                tokio::spawn(client::run(client, running, self.common.clone(), seed, FAULT_PERIOD));
             }
         }
     }
 
     /// Injects or heals a random fault.
-    async fn trouble(&mut self) {
+    async fn inject_fault(&mut self) {
         let count = self.hosts.len() as u64;
         let place = self.random.below(count) as usize;
         let other = (place + 1 + self.random.below(count - 1) as usize) % self.hosts.len();
@@ -183,15 +183,15 @@ impl World {
     }
 
     /// Prints each member's state, for debugging.
-    fn tell_states(&self) {
+    fn print_states(&self) {
         for running in self.running() {
             println!(
                 "member {}, {} applied, {:?}",
                 running.replica.me(),
                 running.replica.applied(),
-                running.replica.drained()
+                running.replica.flushed_state()
             );
-            let tell = &mut |state: &dyn nexus_kernel::MetaRead| {
+            let print = &mut |state: &dyn nexus_kernel::MetaRead| {
                 for table in nexus_kernel::Table::ALL {
                     state.scan(table, &[], &[0xff; 600], &mut |key, value| {
                         println!("  {table:?} {} {value:02x?}", String::from_utf8_lossy(key));
@@ -200,7 +200,7 @@ impl World {
                 }
                 Ok(())
             };
-            running.replica.state().read(tell).unwrap();
+            running.replica.state().read(print).unwrap();
         }
     }
 
@@ -226,18 +226,18 @@ impl World {
             if applied > 0 && !running.replica.is_witness() {
                 let before = *self.digests.entry(applied).or_insert(digest);
                 if before != digest {
-                    self.tell_states();
+                    self.print_states();
                 }
                 assert_eq!(before, digest, "{} entries have two outcomes, one at {}", applied, running.replica.me());
             }
             seen.push((running.replica.me().0, applied, status.term, digest as u64));
         }
         self.note(format!("{seen:x?}"));
-        assert!(self.net.wrong.lock().is_empty(), "{:?}", self.net.wrong.lock());
+        assert!(self.net.violations.lock().is_empty(), "{:?}", self.net.violations.lock());
     }
 
     /// Heals all faults and waits for the members to converge.
-    async fn mend(&mut self) {
+    async fn heal_and_converge(&mut self) {
         self.net.heal();
         for place in 0..self.hosts.len() {
             if self.hosts[place].running.is_none() {
@@ -250,7 +250,7 @@ impl World {
             let key = format!("mended/{}", running.replica.me());
             let command = Command::SetSys { key, value: Some(vec![1]) };
             let done = tokio::time::timeout(LIVENESS, client::propose(&running, &command, false)).await;
-            let late = done.as_ref().map_or(true, |told| *told != Some(Ok(())));
+            let late = done.as_ref().map_or(true, |result| *result != Some(Ok(())));
             assert!(!late, "{} makes no progress: {done:?}, {:?}", running.replica.me(), running.group.status());
         }
         loop {
@@ -266,12 +266,12 @@ impl World {
     }
 
     /// Checks the clients' history against the final state.
-    fn judge(&mut self) {
+    fn check_history(&mut self) {
         let last = self.running().next().map(|running| number(running, REGISTER)).unwrap();
         let record = std::mem::take(&mut *self.common.record.lock());
-        let chain = judge_swaps(&record.swaps, last).unwrap();
-        judge_reads(&chain, &record.reads).unwrap();
-        self.pledged = record.reads.iter().filter(|read| read.pledged).count();
+        let chain = check_swaps(&record.swaps, last).unwrap();
+        check_reads(&chain, &record.reads).unwrap();
+        self.leased = record.reads.iter().filter(|read| read.leased).count();
         for (client, (acknowledged, proposed)) in &record.counters {
             let found = number(self.running().next().unwrap(), &format!("counter/{client}"));
             assert!(
@@ -287,13 +287,13 @@ impl World {
 
 /// Follows the register's values back from the last one. The chain must contain every acknowledged swap and no rejected
 /// one, in an order consistent with real time.
-fn judge_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
+fn check_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
     let by_value: BTreeMap<u64, &Swap> = swaps.iter().map(|swap| (swap.value, swap)).collect();
     let mut chain = Vec::new();
     let mut value = last;
     while value != 0 {
         let Some(swap) = by_value.get(&value) else { return Err(format!("{value} was never written")) };
-        if swap.told == Told::Refused {
+        if swap.result == SwapResult::Refused {
             return Err(format!("{swap:?} was rejected but took effect"));
         }
         chain.push(*swap);
@@ -303,17 +303,18 @@ fn judge_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
         value = swap.expect;
     }
     chain.reverse();
-    let done = swaps.iter().filter(|swap| swap.told == Told::Done).count();
-    let there = chain.iter().filter(|swap| swap.told == Told::Done).count();
-    if done != there {
-        let lost =
-            swaps.iter().find(|swap| swap.told == Told::Done && !chain.iter().any(|one| one.value == swap.value));
+    let done = swaps.iter().filter(|swap| swap.result == SwapResult::Done).count();
+    let deliver = chain.iter().filter(|swap| swap.result == SwapResult::Done).count();
+    if done != deliver {
+        let lost = swaps
+            .iter()
+            .find(|swap| swap.result == SwapResult::Done && !chain.iter().any(|one| one.value == swap.value));
         return Err(format!("{lost:?} was acknowledged, and is lost"));
     }
     let mut latest_start = 0;
     for swap in &chain {
         // The end time of a swap with an unknown outcome is meaningless.
-        if swap.told == Told::Done && swap.end < latest_start {
+        if swap.result == SwapResult::Done && swap.end < latest_start {
             return Err(format!("{swap:?} ended before one of its predecessors began"));
         }
         latest_start = latest_start.max(swap.start);
@@ -323,7 +324,7 @@ fn judge_swaps(swaps: &[Swap], last: u64) -> Result<Vec<&Swap>, String> {
 
 /// Checks that reads are linearizable: none returns a value that was replaced before it began, that was written after
 /// it ended, or that is older than an earlier read's.
-fn judge_reads(chain: &[&Swap], reads: &[Read]) -> Result<(), String> {
+fn check_reads(chain: &[&Swap], reads: &[Read]) -> Result<(), String> {
     let places: BTreeMap<u64, usize> = chain.iter().enumerate().map(|(at, swap)| (swap.value, at + 1)).collect();
     let mut placed = Vec::new();
     for read in reads {
@@ -331,15 +332,15 @@ fn judge_reads(chain: &[&Swap], reads: &[Read]) -> Result<(), String> {
         placed.push((place.ok_or_else(|| format!("{read:?} returned a value that was never written"))?, read));
     }
     // Sort the operations by end time. A read must be at least as new as all that ended before it began.
-    let done = chain.iter().zip(1..).filter(|(swap, _)| swap.told == Told::Done);
-    let mut told: Vec<(u64, usize, &dyn Debug)> = done.map(|(swap, at)| (swap.end, at, swap as &dyn Debug)).collect();
-    told.extend(placed.iter().map(|(place, read)| (read.end, *place, *read as &dyn Debug)));
-    told.sort_by_key(|(end, ..)| *end);
+    let done = chain.iter().zip(1..).filter(|(swap, _)| swap.result == SwapResult::Done);
+    let mut result: Vec<(u64, usize, &dyn Debug)> = done.map(|(swap, at)| (swap.end, at, swap as &dyn Debug)).collect();
+    result.extend(placed.iter().map(|(place, read)| (read.end, *place, *read as &dyn Debug)));
+    result.sort_by_key(|(end, ..)| *end);
     placed.sort_by_key(|(_, read)| read.start);
-    let (mut told, mut newest): (_, (u64, usize, &dyn Debug)) =
-        (told.into_iter().peekable(), (0, 0, &"nothing" as &dyn Debug));
+    let (mut result, mut newest): (_, (u64, usize, &dyn Debug)) =
+        (result.into_iter().peekable(), (0, 0, &"nothing" as &dyn Debug));
     for (place, read) in placed {
-        while let Some(next) = told.next_if(|(end, ..)| *end < read.start) {
+        while let Some(next) = result.next_if(|(end, ..)| *end < read.start) {
             newest = if next.1 > newest.1 { next } else { newest };
         }
         if place < newest.1 {
@@ -360,15 +361,15 @@ fn simulate(seed: u64, has_witness: bool) -> (Vec<String>, usize) {
     let trace = runtime.block_on(async {
         let mut world = World::new(seed, has_witness);
         world.found().await;
-        while world.common.began.elapsed() < TROUBLE {
+        while world.common.began.elapsed() < FAULT_PERIOD {
             let pause = 20 + world.random.below(250);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             world.check();
-            world.trouble().await;
+            world.inject_fault().await;
         }
-        world.mend().await;
-        world.judge();
-        (world.trace, world.pledged)
+        world.heal_and_converge().await;
+        world.check_history();
+        (world.trace, world.leased)
     });
     drop(runtime);
     trace
@@ -380,17 +381,17 @@ fn setting(name: &str, default: u64) -> u64 {
 
 fn run_seeds(count: u64, has_witness: bool) {
     let (first, count) = (setting("NEXUS_SIM_SEED", 1), setting("NEXUS_SIM_COUNT", count));
-    let (began, mut events, mut pledged) = (std::time::Instant::now(), 0, 0);
+    let (began, mut events, mut leased) = (std::time::Instant::now(), 0, 0);
     let failed: Vec<u64> = (first..first + count)
         .filter(|seed| {
             let ended = std::panic::catch_unwind(|| simulate(*seed, has_witness));
             events += ended.as_ref().map_or(0, |(trace, _)| trace.len());
-            pledged += ended.as_ref().map_or(0, |(_, pledged)| *pledged);
+            leased += ended.as_ref().map_or(0, |(_, leased)| *leased);
             ended.inspect_err(|_| println!("seed {seed} failed: NEXUS_SIM_SEED={seed} NEXUS_SIM_COUNT=1")).is_err()
         })
         .collect();
-    println!("{count} seeds from {first}: {events} events, {pledged} lease reads in {:.1?}", began.elapsed());
-    assert!(pledged > 0);
+    println!("{count} seeds from {first}: {events} events, {leased} lease reads in {:.1?}", began.elapsed());
+    assert!(leased > 0);
     assert!(failed.is_empty(), "seeds that failed: {failed:?}");
 }
 
@@ -407,7 +408,7 @@ fn many_seeds_with_a_witness() {
 
 /// After a power cut, a leader may lack entries of its own term that others have, so it must not resume that term.
 #[test]
-fn who_led_is_elected_anew_after_a_power_cut() {
+fn leader_needs_a_new_election_after_a_power_cut() {
     seeded::seed(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
@@ -429,14 +430,14 @@ fn who_led_is_elected_anew_after_a_power_cut() {
 /// If the leader's process exits, or hands over first, the others do not wait for the election timeout. If it is only
 /// partitioned, they do.
 #[test]
-fn who_led_and_has_ended_is_replaced_at_once() {
-    const BY_THE_CLOCK: Duration = Duration::from_secs(5);
+fn exited_leader_is_replaced_at_once() {
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
     seeded::seed(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         for ends in [true, false] {
             let mut world = World::new(1, false);
-            world.config.election = BY_THE_CLOCK;
+            world.config.election = ELECTION_TIMEOUT;
             // A lost vote request would have to wait for the election timeout.
             Arc::get_mut(&mut world.net).unwrap().loss = u64::MAX;
             world.found().await;
@@ -452,14 +453,14 @@ fn who_led_and_has_ended_is_replaced_at_once() {
             let change = Command::SetSys { key: "after".into(), value: Some(vec![1]) };
             client::propose(&second, &change, false).await.unwrap().unwrap();
             let took = Duration::from_micros(world.common.now() - began);
-            assert_eq!(took < BY_THE_CLOCK / 2, ends, "{took:?}");
+            assert_eq!(took < ELECTION_TIMEOUT / 2, ends, "{took:?}");
             if ends {
                 let leads = |running: &&Arc<Running>| running.group.status().role == Role::Leader;
                 let (leader, before) = (world.running().find(leads).unwrap().clone(), world.common.now());
-                assert!(leader.succession.hand_on(BY_THE_CLOCK).await);
+                assert!(leader.failover.hand_over(ELECTION_TIMEOUT).await);
                 assert_ne!(leader.group.status().leader, Some(leader.replica.me()));
                 let took = Duration::from_micros(world.common.now() - before);
-                assert!(took < BY_THE_CLOCK / 2, "{took:?}");
+                assert!(took < ELECTION_TIMEOUT / 2, "{took:?}");
             }
             drop(first);
             world.check();
@@ -479,22 +480,23 @@ fn the_same_seed_runs_the_same_way() {
 }
 
 #[test]
-fn what_is_wrong_is_found() {
-    let swap = |value, expect, start, end, told| Swap { expect, value, start, end, told };
-    let right = [swap(1, 0, 0, 5, Told::Done), swap(2, 1, 6, 8, Told::Nothing), swap(3, 2, 7, 9, Told::Done)];
-    let chain = judge_swaps(&right, 3).unwrap();
-    let read = |value, start, end| Read { value, start, end, pledged: true };
-    assert_eq!(judge_reads(&chain, &[read(0, 0, 9), read(1, 3, 8), read(2, 6, 9), read(3, 8, 20)]), Ok(()));
-    assert!(judge_reads(&chain, &[read(0, 6, 9)]).is_err(), "stale read");
-    assert!(judge_reads(&chain, &[read(2, 3, 5)]).is_err(), "read of a future write");
-    assert!(judge_reads(&chain, &[read(3, 7, 8), read(1, 8, 9)]).is_ok(), "concurrent reads");
-    assert!(judge_reads(&chain, &[read(2, 6, 7), read(1, 8, 9)]).is_err(), "back in time");
-    assert!(judge_reads(&chain, &[read(7, 6, 7)]).is_err(), "never written");
-    assert!(judge_swaps(&right, 1).is_err(), "lost");
-    assert!(judge_swaps(&right, 4).is_err(), "never written");
-    let twice = [swap(1, 0, 0, 5, Told::Done), swap(2, 0, 6, 8, Told::Done)];
-    assert!(judge_swaps(&twice, 2).is_err(), "two swaps of the same value");
-    assert!(judge_swaps(&[swap(1, 0, 0, 5, Told::Refused)], 1).is_err());
-    let late = [swap(1, 0, 10, 12, Told::Done), swap(2, 1, 0, 5, Told::Done)];
-    assert!(judge_swaps(&late, 2).is_err(), "violates real-time order");
+fn history_checker_detects_violations() {
+    let swap = |value, expect, start, end, result| Swap { expect, value, start, end, result };
+    let right =
+        [swap(1, 0, 0, 5, SwapResult::Done), swap(2, 1, 6, 8, SwapResult::Unknown), swap(3, 2, 7, 9, SwapResult::Done)];
+    let chain = check_swaps(&right, 3).unwrap();
+    let read = |value, start, end| Read { value, start, end, leased: true };
+    assert_eq!(check_reads(&chain, &[read(0, 0, 9), read(1, 3, 8), read(2, 6, 9), read(3, 8, 20)]), Ok(()));
+    assert!(check_reads(&chain, &[read(0, 6, 9)]).is_err(), "stale read");
+    assert!(check_reads(&chain, &[read(2, 3, 5)]).is_err(), "read of a future write");
+    assert!(check_reads(&chain, &[read(3, 7, 8), read(1, 8, 9)]).is_ok(), "concurrent reads");
+    assert!(check_reads(&chain, &[read(2, 6, 7), read(1, 8, 9)]).is_err(), "back in time");
+    assert!(check_reads(&chain, &[read(7, 6, 7)]).is_err(), "never written");
+    assert!(check_swaps(&right, 1).is_err(), "lost");
+    assert!(check_swaps(&right, 4).is_err(), "never written");
+    let twice = [swap(1, 0, 0, 5, SwapResult::Done), swap(2, 0, 6, 8, SwapResult::Done)];
+    assert!(check_swaps(&twice, 2).is_err(), "two swaps of the same value");
+    assert!(check_swaps(&[swap(1, 0, 0, 5, SwapResult::Refused)], 1).is_err());
+    let late = [swap(1, 0, 10, 12, SwapResult::Done), swap(2, 1, 0, 5, SwapResult::Done)];
+    assert!(check_swaps(&late, 2).is_err(), "violates real-time order");
 }

@@ -25,7 +25,7 @@ type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 /// The network.
 pub struct Net {
     members: Mutex<BTreeMap<MemberId, Peer>>,
-    /// From whom to whom nothing comes through.
+    /// The (sender, receiver) pairs that are partitioned.
     cuts: Mutex<BTreeSet<(MemberId, MemberId)>>,
     random: Mutex<Random>,
     /// One in this many messages is lost.
@@ -33,7 +33,7 @@ pub struct Net {
     /// Each member's vote in each term.
     votes: Mutex<BTreeMap<(u64, MemberId), MemberId>>,
     /// The invariant violations seen.
-    pub wrong: Mutex<Vec<String>>,
+    pub violations: Mutex<Vec<String>>,
 }
 
 impl Net {
@@ -46,7 +46,7 @@ impl Net {
             random: Mutex::new(random),
             loss,
             votes: Mutex::default(),
-            wrong: Mutex::default(),
+            violations: Mutex::default(),
         }
     }
 
@@ -89,7 +89,7 @@ impl Net {
     fn voted(&self, term: u64, by: MemberId, candidate: MemberId) {
         let before = self.votes.lock().insert((term, by), candidate);
         if before.is_some_and(|before| before != candidate) {
-            self.wrong.lock().push(format!("member {by} voted for {before:?} and {candidate} in term {term}"));
+            self.violations.lock().push(format!("member {by} voted for {before:?} and {candidate} in term {term}"));
         }
     }
 }
@@ -125,7 +125,7 @@ pub struct SimLink {
 
 impl SimLink {
     /// Delivers a request and returns its recipient.
-    async fn there(&self) -> Result<Peer> {
+    async fn deliver(&self) -> Result<Peer> {
         self.check()?;
         self.net.pass(self.from, self.to).await?;
         self.check()?;
@@ -144,7 +144,7 @@ impl SimLink {
     }
 }
 
-fn unclear(error: Error) -> Refusal {
+fn outcome_unknown(error: Error) -> Refusal {
     Refusal::Unclear(error.to_string())
 }
 
@@ -167,7 +167,7 @@ impl Link for SimLink {
     fn vote(&self, request: VoteRequest) -> BoxFuture<'static, Result<VoteReply>> {
         let this = self.clone();
         async move {
-            let reply = this.there().await?.0.on_vote(request).await?;
+            let reply = this.deliver().await?.0.on_vote(request).await?;
             if reply.granted && !request.pre {
                 this.net.voted(request.vote.term, this.to, request.vote.candidate);
             }
@@ -180,7 +180,7 @@ impl Link for SimLink {
     fn transfer_leader(&self, request: TransferLeader) -> BoxFuture<'static, Result<bool>> {
         let this = self.clone();
         async move {
-            let done = this.there().await?.0.on_transfer_leader(request).await?;
+            let done = this.deliver().await?.0.on_transfer_leader(request).await?;
             this.back().await?;
             Ok(done)
         }
@@ -193,12 +193,12 @@ impl Link for SimLink {
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<AppendReply>>>> {
         let this = self.clone();
         async move {
-            let (group, _) = this.there().await?;
+            let (group, _) = this.deliver().await?;
             // Requests arrive in order, as on a connection, and the first lost one breaks it.
-            let there = this.clone();
+            let deliver = this.clone();
             let arriving = appends.then(move |append| {
-                let there = there.clone();
-                async move { there.there().await.map(|_| append) }
+                let deliver = deliver.clone();
+                async move { deliver.deliver().await.map(|_| append) }
             });
             let arrived = arriving.scan((), |(), one| futures_util::future::ready(one.ok()));
             let replies = group.on_replicate(arrived.boxed());
@@ -223,10 +223,10 @@ impl Link for SimLink {
     ) -> BoxFuture<'static, Result<Vote>> {
         let this = self.clone();
         async move {
-            let (group, replica) = this.there().await?;
+            let (group, replica) = this.deliver().await?;
             let (mut out, mut into) = (Outgoing::new(state), replica.stage()?);
             while let Some(piece) = out.piece()? {
-                this.there().await?;
+                this.deliver().await?;
                 into.take(&piece)?;
             }
             let vote = group.on_snapshot(vote, mark, into.finish()?).await?;
@@ -239,9 +239,9 @@ impl Link for SimLink {
     fn propose(&self, batch: Bytes) -> BoxFuture<'static, std::result::Result<Position, Refusal>> {
         let this = self.clone();
         async move {
-            let (group, _) = this.there().await.map_err(unclear)?;
+            let (group, _) = this.deliver().await.map_err(outcome_unknown)?;
             let done = group.propose(batch).await;
-            this.back().await.map_err(unclear)?;
+            this.back().await.map_err(outcome_unknown)?;
             done
         }
         .boxed()
@@ -250,9 +250,9 @@ impl Link for SimLink {
     fn pledge(&self) -> BoxFuture<'static, std::result::Result<(u64, bool), Refusal>> {
         let this = self.clone();
         async move {
-            let (group, _) = this.there().await.map_err(unclear)?;
+            let (group, _) = this.deliver().await.map_err(outcome_unknown)?;
             let pledge = group.pledge(this.from).await;
-            this.back().await.map_err(unclear)?;
+            this.back().await.map_err(outcome_unknown)?;
             pledge
         }
         .boxed()
@@ -261,9 +261,9 @@ impl Link for SimLink {
     fn read_index(&self) -> BoxFuture<'static, std::result::Result<u64, Refusal>> {
         let this = self.clone();
         async move {
-            let (group, _) = this.there().await.map_err(unclear)?;
+            let (group, _) = this.deliver().await.map_err(outcome_unknown)?;
             let index = group.read_index().await;
-            this.back().await.map_err(unclear)?;
+            this.back().await.map_err(outcome_unknown)?;
             index
         }
         .boxed()

@@ -14,14 +14,14 @@ use super::{File, Layers, Shared};
 
 /// The active readers, and the retired layers that they still need.
 #[derive(Default)]
-pub struct Views {
+pub struct Readers {
     /// The number of active readers for each epoch.
     open: BTreeMap<u64, usize>,
     /// Retired layers, each with the epoch that its retirement began.
     kept: VecDeque<(u64, Ino, Arc<DirtyExtents>)>,
 }
 
-impl Views {
+impl Readers {
     /// Retains a retired layer if any reader is active.
     pub fn keep(&mut self, number: u64, ino: Ino, layer: &Arc<DirtyExtents>) {
         if !self.open.is_empty() {
@@ -50,7 +50,7 @@ impl Views {
 }
 
 /// One reader's registration.
-pub struct View<'a> {
+pub struct ReaderGuard<'a> {
     shared: &'a Shared,
     /// The reader's epoch; `None` if the buffer was empty.
     since: Option<u64>,
@@ -59,20 +59,20 @@ pub struct View<'a> {
 impl Shared {
     /// Registers a reader whose transaction began after `retired` layers had been retired. Returns `None` if more have
     /// been retired since, because the transaction may lack them.
-    pub fn view(&self, ended: u64) -> Option<View<'_>> {
-        let is_current = || self.ended.load(Ordering::SeqCst) == ended;
+    pub fn view(&self, retired: u64) -> Option<ReaderGuard<'_>> {
+        let is_current = || self.retired.load(Ordering::SeqCst) == retired;
         if self.is_clean() {
-            return is_current().then_some(View { shared: self, since: None });
+            return is_current().then_some(ReaderGuard { shared: self, since: None });
         }
         let mut state = self.state.lock();
         is_current().then(|| {
-            *state.views.open.entry(ended).or_default() += 1;
-            View { shared: self, since: Some(ended) }
+            *state.readers.open.entry(retired).or_default() += 1;
+            ReaderGuard { shared: self, since: Some(retired) }
         })
     }
 }
 
-impl View<'_> {
+impl ReaderGuard<'_> {
     /// Whether the buffer was empty when the reader started.
     pub fn is_clean(&self) -> bool {
         self.since.is_none()
@@ -82,16 +82,16 @@ impl View<'_> {
     pub fn layers(&self, ino: Ino) -> Layers {
         let Some(since) = self.since else { return Layers::new() };
         let state = self.shared.state.lock();
-        let ended = state.views.kept.iter().filter(|(number, of, _)| *of == ino && *number > since);
-        let ended = ended.map(|(.., layer)| layer.clone());
-        ended.chain(state.files.get(&ino).map(File::layers).unwrap_or_default()).collect()
+        let retired = state.readers.kept.iter().filter(|(number, of, _)| *of == ino && *number > since);
+        let retired = retired.map(|(.., layer)| layer.clone());
+        retired.chain(state.files.get(&ino).map(File::layers).unwrap_or_default()).collect()
     }
 }
 
-impl Drop for View<'_> {
+impl Drop for ReaderGuard<'_> {
     fn drop(&mut self) {
         if let Some(since) = self.since {
-            self.shared.state.lock().views.leave(since);
+            self.shared.state.lock().readers.leave(since);
         }
     }
 }
