@@ -4,29 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::{ContentSync, Image, ImageLimits};
 use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::model::Piece;
 use nexus_kernel::{BlobId, Clock, Error, Result, Timestamp};
 use parking_lot::{Condvar, Mutex};
-
-/// SplitMix64.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
 
 /// A clock that advances one nanosecond per reading.
 #[derive(Default)]
@@ -196,25 +180,30 @@ pub fn wipe(disk: &SimDisk, path: &Path, offset: u64, len: u64) {
     disk.open(path).unwrap().write_at(&vec![0; len as usize], offset).unwrap();
 }
 
+/// The settings of this crate's property tests.
+pub fn proptest_config() -> proptest::test_runner::Config {
+    proptest::test_runner::Config { cases: 128, failure_persistence: None, ..Default::default() }
+}
+
 /// The rounds of [`fuzz`] per parser in CI.
 const FUZZ_ROUNDS: usize = 4_000;
 /// The approximate number of fuzzed parsers, which share the time of a long run.
 const FUZZ_TARGETS: u32 = 40;
 
 /// Returns a mutation of `valid`, or occasionally random bytes.
-fn mutate(random: &mut Random, valid: &[u8]) -> Vec<u8> {
-    if random.below(8) == 0 {
-        return (0..random.below(300)).map(|_| random.next() as u8).collect();
+fn mutate(random: &mut Rng, valid: &[u8]) -> Vec<u8> {
+    if random.u64(..8) == 0 {
+        return (0..random.u64(..300)).map(|_| random.u8(..)).collect();
     }
     let mut bytes = valid.to_vec();
-    for _ in 0..=random.below(3) {
-        let place = random.below(bytes.len().max(1) as u64) as usize;
-        match random.below(5) {
+    for _ in 0..=random.u64(..3) {
+        let place = random.usize(..bytes.len().max(1));
+        match random.u64(..5) {
             0 => bytes.truncate(place),
-            1 => bytes.insert(place.min(bytes.len()), random.next() as u8),
+            1 => bytes.insert(place.min(bytes.len()), random.u8(..)),
             2 if place < bytes.len() => drop(bytes.remove(place)),
             3 => bytes.extend_from_within(place.min(bytes.len())..),
-            _ if place < bytes.len() => bytes[place] ^= 1 << random.below(8),
+            _ if place < bytes.len() => bytes[place] ^= 1 << random.u64(..8),
             _ => {}
         }
     }
@@ -227,7 +216,7 @@ fn mutate(random: &mut Random, valid: &[u8]) -> Vec<u8> {
 pub fn fuzz(seed: u64, valid: &[u8], mut parse: impl FnMut(&[u8]) -> bool) -> (usize, usize) {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     assert!(parse(valid), "the valid input must be accepted");
-    let mut random = Random(seed.wrapping_add(setting("NEXUS_FUZZ_SEED").unwrap_or(0) << 32));
+    let mut random = Rng::with_seed(seed.wrapping_add(setting("NEXUS_FUZZ_SEED").unwrap_or(0) << 32));
     let until = setting("NEXUS_FUZZ_SECONDS")
         .map(|seconds| std::time::Instant::now() + std::time::Duration::from_secs(seconds) / FUZZ_TARGETS);
     let (mut accepted, mut rounds) = (0, 0);

@@ -110,8 +110,11 @@ impl Changes {
 mod tests {
     use std::collections::BTreeSet;
 
+    use fastrand::Rng;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
-    use crate::testing::Random;
 
     fn covers(changes: &Changes, table: Table, key: &[u8]) -> bool {
         changes.ranges().any(|(range_table, start, end)| range_table == table && start <= key && key < end)
@@ -125,12 +128,12 @@ mod tests {
 
     #[test]
     fn coarsened_ranges_cover_every_change() {
-        let mut random = Random(7);
+        let mut random = Rng::with_seed(7);
         let (mut changes, mut parts) = (Changes::default(), Changes::default());
         let mut noted = BTreeSet::new();
         for step in 0..3 * MAX_RANGES {
-            let table = Table::ALL[random.below(3) as usize];
-            let key = random.below(1 << 40).to_be_bytes();
+            let table = Table::ALL[random.usize(..3)];
+            let key = random.u64(..1 << 40).to_be_bytes();
             let part = if step % 2 == 0 { &mut changes } else { &mut parts };
             part.note(table, &key);
             noted.insert((table, key));
@@ -156,5 +159,23 @@ mod tests {
         changes.add(Changes::all());
         assert_eq!(changes, Changes::all());
         assert!(covers(&changes, Table::Inode, &u64::MAX.to_be_bytes()));
+    }
+
+    proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
+        #[test]
+        fn merged_sets_cover_exactly_the_noted_keys(
+            keys in vec((any::<bool>(), vec(0..3u8, 0..4)), 0..30),
+            probe in vec(0..3u8, 0..4),
+        ) {
+            let mut sets = [Changes::default(), Changes::default()];
+            keys.iter().for_each(|(second, key)| sets[usize::from(*second)].note(Table::Sys, key));
+            let [mut changes, others] = sets;
+            changes.add(others);
+            assert_apart(&changes);
+            prop_assert_eq!(covers(&changes, Table::Sys, &probe), keys.iter().any(|(_, key)| *key == probe));
+            prop_assert_eq!(Changes::decode(&changes.encode().unwrap()), Ok(changes));
+        }
     }
 }

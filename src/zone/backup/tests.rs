@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::metastore::{Durability, Key, WriteBatch};
 use nexus_kernel::model::keys;
@@ -10,7 +11,6 @@ use nexus_kernel::zone::APPLIED_KEY;
 use nexus_kernel::{Metastore, Table, Timestamp};
 
 use super::{Changes, Header, Recorder, apply, read_header, verify, write};
-use crate::testing::Random;
 
 fn pairs(metastore: &dyn Metastore) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
     let (state, mut found) = (metastore.snapshot().unwrap(), Vec::new());
@@ -25,13 +25,13 @@ fn pairs(metastore: &dyn Metastore) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
     found
 }
 
-fn change(metastore: &dyn Metastore, random: &mut Random) {
+fn change(metastore: &dyn Metastore, random: &mut Rng) {
     let mut batch = WriteBatch::default();
-    for _ in 0..random.below(200) {
-        let table = Table::ALL[random.below(9) as usize];
-        let key = Key::from_slice(&random.below(3000).to_be_bytes());
-        let value = Bytes::from(random.next().to_be_bytes().repeat(random.below(20) as usize));
-        batch.writes.push((table, key, (random.below(3) > 0).then_some(value)));
+    for _ in 0..random.u64(..200) {
+        let table = Table::ALL[random.usize(..9)];
+        let key = Key::from_slice(&random.u64(..3000).to_be_bytes());
+        let value = Bytes::from(random.u64(..).to_be_bytes().repeat(random.usize(..20)));
+        batch.writes.push((table, key, (random.u64(..3) > 0).then_some(value)));
     }
     batch.writes.push((Table::Sys, keys::sys(APPLIED_KEY), Some(Bytes::from_static(b"here"))));
     metastore.commit(&batch, Durability::Buffered).unwrap();
@@ -47,11 +47,11 @@ fn take(recorder: &Recorder, base: Option<u64>) -> Vec<u8> {
 
 #[test]
 fn each_backup_restores_its_state() {
-    let mut random = Random(11);
+    let mut random = Rng::with_seed(11);
     let recorder = Recorder::new(Arc::new(MemoryMetastore::new()), Changes::all());
     let restored = MemoryMetastore::new();
     for round in 0..30 {
-        for _ in 0..random.below(4) {
+        for _ in 0..random.u64(..4) {
             change(&recorder, &mut random);
         }
         let backup = take(&recorder, (round > 0).then_some(round));
@@ -64,7 +64,7 @@ fn each_backup_restores_its_state() {
 
 #[test]
 fn next_backup_includes_the_changes_of_a_failed_one() {
-    let mut random = Random(12);
+    let mut random = Rng::with_seed(12);
     let recorder = Recorder::new(Arc::new(MemoryMetastore::new()), Changes::all());
     change(&recorder, &mut random);
     let restored = MemoryMetastore::new();
@@ -79,14 +79,14 @@ fn next_backup_includes_the_changes_of_a_failed_one() {
 
 #[test]
 fn damage_is_noticed() {
-    let mut random = Random(13);
+    let mut random = Rng::with_seed(13);
     let recorder = Recorder::new(Arc::new(MemoryMetastore::new()), Changes::all());
     change(&recorder, &mut random);
     let backup = take(&recorder, None);
     verify(&mut backup.as_slice()).unwrap();
     for at in (0..backup.len()).step_by(1 + backup.len() / 500) {
         let mut flipped = backup.clone();
-        flipped[at] ^= 1 << random.below(8);
+        flipped[at] ^= 1 << random.u64(..8);
         assert!(apply(&mut flipped.as_slice(), &MemoryMetastore::new()).is_err(), "byte {at}");
         assert!(verify(&mut flipped.as_slice()).is_err(), "byte {at}");
         assert!(apply(&mut &backup[..at], &MemoryMetastore::new()).is_err(), "cut at {at}");

@@ -182,8 +182,9 @@ fn entry_bytes(key: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use fastrand::Rng;
+
     use super::*;
-    use crate::testing::Random;
 
     #[test]
     fn counts_each_entry_once() {
@@ -209,20 +210,20 @@ mod tests {
     /// Uses keys and bounds of any length with many zero bytes, which are common in integer keys.
     #[test]
     fn keys_are_in_the_order_of_their_bytes() {
-        let mut random = Random(3);
+        let mut random = Rng::with_seed(3);
         for longest in [16, 40] {
             let (mut table, mut model) = (MemTable::default(), BTreeMap::<Vec<u8>, Change>::new());
-            let key = |random: &mut Random, longest: u64| -> Vec<u8> {
-                let len = random.below(longest + 1);
-                (0..len).map(|_| [0, 0, 1, 255][random.below(4) as usize]).collect()
+            let key = |random: &mut Rng, longest: u64| -> Vec<u8> {
+                let len = random.u64(..longest + 1);
+                (0..len).map(|_| [0, 0, 1, 255][random.usize(..4)]).collect()
             };
             for step in 0..2000 {
                 let (changed, start, end) = (key(&mut random, longest), key(&mut random, 20), key(&mut random, 20));
-                if random.below(4) == 0 {
+                if random.u64(..4) == 0 {
                     table.remove(Table::Xattr, &changed);
                     model.remove(&changed);
                 } else {
-                    let change = (random.below(3) > 0).then(|| Bytes::copy_from_slice(&changed));
+                    let change = (random.u64(..3) > 0).then(|| Bytes::copy_from_slice(&changed));
                     table.insert(Table::Xattr, &changed, change.clone());
                     model.insert(changed.clone(), change);
                 }

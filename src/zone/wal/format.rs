@@ -268,6 +268,9 @@ impl ReadCursor<'_> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     fn hex(bytes: &[u8]) -> String {
@@ -378,5 +381,37 @@ mod tests {
         let crc = crc32c::crc32c(&bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_be_bytes());
         assert_eq!(SegmentHeader::parse(&bytes), ParsedHeader::UnknownVersion(4));
+    }
+
+    proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
+        #[test]
+        fn any_record_round_trips(
+            (epoch, zone, kind, lsn) in (any::<u32>(), any::<u16>(), 1..=5u8, 1..u64::MAX),
+            payload in vec(any::<u8>(), 0..200),
+        ) {
+            let (len, zone, kind) = (payload.len() as u32, ZoneIndex(zone), RecordKind::from_number(kind).unwrap());
+            let header = RecordHeader { len, epoch, zone, kind, lsn: Lsn(lsn), durable: Lsn(lsn - 1) };
+            let mut bytes = Vec::new();
+            header.encode(&payload, &mut bytes);
+            prop_assert_eq!(bytes.len() as u64, header.stored_bytes());
+            prop_assert_eq!(RecordHeader::parse(&bytes), Some((header, payload.as_slice())));
+        }
+
+        #[test]
+        fn masking_twice_restores_the_payload(epoch: u32, lsn: u64, payload: Vec<u8>) {
+            let mut bytes = payload.clone();
+            mask_image(epoch, Lsn(lsn), &mut bytes);
+            mask_image(epoch, Lsn(lsn), &mut bytes);
+            prop_assert_eq!(bytes, payload);
+        }
+
+        #[test]
+        fn arbitrary_bytes_are_rejected_without_a_panic(bytes in vec(any::<u8>(), 0..200)) {
+            prop_assert_eq!(SegmentHeader::parse(&bytes), ParsedHeader::Bad);
+            prop_assert_eq!(RecordHeader::parse(&bytes), None);
+            let _ = (RecordHeader::peek(&bytes), parse_image(&bytes));
+        }
     }
 }

@@ -237,14 +237,14 @@ fn readers_never_see_an_older_state_than_before() {
             .map(|seed| {
                 let (zone, done, acknowledged) = (&zone, &done, &acknowledged);
                 scope.spawn(move || {
-                    let mut random = Random(seed);
+                    let mut random = Rng::with_seed(seed);
                     let mut seen = vec![0; FILES as usize];
                     let mut reads = 0u64;
                     while !done.load(Ordering::Acquire) || reads < 1000 {
-                        let file = random.below(FILES);
+                        let file = random.u64(..FILES);
                         let at_least = acknowledged[file as usize].load(Ordering::Acquire);
                         let mut size = 0;
-                        if random.below(2) == 0 {
+                        if random.u64(..2) == 0 {
                             size = zone.inode(Ino(2 + file)).unwrap().unwrap().size;
                         } else {
                             zone.read(&mut |state| {
@@ -264,9 +264,9 @@ fn readers_never_see_an_older_state_than_before() {
                 })
             })
             .collect();
-        let mut random = Random(99);
+        let mut random = Rng::with_seed(99);
         for size in 1..=4000 {
-            let file = random.below(FILES);
+            let file = random.u64(..FILES);
             let change = AttrChange { size: Some(size), ..AttrChange::default() };
             zone.propose(&Command::SetAttr { ino: Ino(2 + file), change, now: Timestamp::default() }).unwrap();
             acknowledged[file as usize].store(size, Ordering::Release);
@@ -289,10 +289,10 @@ fn lookups_are_exact_under_load() {
         for thread in 0..4u64 {
             let zone = &zone;
             scope.spawn(move || {
-                let mut random = Random(thread);
+                let mut random = Rng::with_seed(thread);
                 let mut expected = [None; 20];
                 for _ in 0..800 {
-                    let which = random.below(20) as usize;
+                    let which = random.usize(..20);
                     let text = format!("{thread} {which}");
                     let found = zone.lookup(Ino::ROOT, Name::new(text.as_bytes()).unwrap()).unwrap();
                     assert_eq!(found.map(|(_, dentry)| dentry.ino), expected[which], "{text}");

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::command::{AttrChange, NewKind, RangeOp, RenameMode, SmallBytes, XattrMode};
@@ -18,7 +19,7 @@ use nexus_kernel::content::ContentSync;
 use nexus_kernel::model::{Extent, Piece, keys};
 use nexus_kernel::{Command, Ino, MetaRead, Metastore, Result, StoreId, Table, Timestamp, Zone, ZoneIndex};
 
-use crate::testing::{FileContent, Random, Ticks};
+use crate::testing::{FileContent, Ticks};
 use crate::{Access, Background, LocalZone, NewZone, Preallocate, Wal, WalConfig, ZoneConfig, ZoneParts};
 
 const ZONE: ZoneIndex = ZoneIndex(0);
@@ -94,7 +95,7 @@ fn write(ino: u64, offset: u64, piece: Piece) -> Command {
 
 /// Generates random commands on few names and files, so that they often collide.
 struct Commands {
-    random: Random,
+    random: Rng,
     next_ino: u64,
     time: i64,
     /// The parent, name and inode of each entry at the last refresh.
@@ -103,11 +104,11 @@ struct Commands {
 
 impl Commands {
     fn new(seed: u64) -> Commands {
-        Commands { random: Random(seed), next_ino: 2, time: 1000, entries: Vec::new() }
+        Commands { random: Rng::with_seed(seed), next_ino: 2, time: 1000, entries: Vec::new() }
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.random.below(bound)
+        self.random.u64(..bound)
     }
 
     /// Reloads the existing entries, so that most commands have a valid target.
@@ -131,7 +132,7 @@ impl Commands {
 
     /// A parent and name, usually of an existing entry.
     fn entry(&mut self) -> (Ino, SmallBytes) {
-        let (any, which) = (self.below(5) == 0, self.random.next() as usize);
+        let (any, which) = (self.below(5) == 0, self.random.usize(..));
         match self.entries.get(which % self.entries.len().max(1)) {
             Some((parent, name, _)) if !any => (*parent, name.clone()),
             _ => (self.ino(), self.new_name()),
@@ -139,9 +140,9 @@ impl Commands {
     }
 
     fn ino(&mut self) -> Ino {
-        let (any, which) = (self.below(10), self.random.next() as usize);
+        let (any, which) = (self.below(10), self.random.usize(..));
         match self.entries.get(which % self.entries.len().max(1)) {
-            _ if any == 0 => Ino(1 + self.random.below(self.next_ino)),
+            _ if any == 0 => Ino(1 + self.random.u64(..self.next_ino)),
             Some((_, _, ino)) if any > 2 => *ino,
             _ => Ino::ROOT,
         }

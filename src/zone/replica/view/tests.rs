@@ -3,31 +3,31 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::Metastore;
 use nexus_kernel::metastore::{Durability, Key, WriteBatch};
 
 use super::*;
-use crate::testing::Random;
 
 type Model = BTreeMap<(Table, Vec<u8>), Bytes>;
 
 const TABLES: [Table; 3] = [Table::Dentry, Table::Extent, Table::Blob];
 
-fn key(random: &mut Random) -> Key {
-    let mut key = keys::pair(random.below(6), random.below(8));
-    if random.below(4) == 0 {
-        key.truncate(8 + random.below(8) as usize);
+fn key(random: &mut Rng) -> Key {
+    let mut key = keys::pair(random.u64(..6), random.u64(..8));
+    if random.u64(..4) == 0 {
+        key.truncate(8 + random.usize(..8));
     }
     key
 }
 
 /// Changes a few random keys, in the model too.
-fn changes(random: &mut Random, model: &mut Model) -> Vec<(Table, Key, Change)> {
+fn changes(random: &mut Rng, model: &mut Model) -> Vec<(Table, Key, Change)> {
     let change = |_| {
-        let (table, key) = (TABLES[random.below(3) as usize], key(random));
-        let key = if key.len() == 16 { key } else { keys::pair(3, random.below(30)) };
-        let value = (random.below(3) > 0).then(|| Bytes::from(random.next().to_be_bytes().to_vec()));
+        let (table, key) = (TABLES[random.usize(..3)], key(random));
+        let key = if key.len() == 16 { key } else { keys::pair(3, random.u64(..30)) };
+        let value = (random.u64(..3) > 0).then(|| Bytes::from(random.u64(..).to_be_bytes().to_vec()));
         match &value {
             Some(value) => model.insert((table, key.to_vec()), value.clone()),
             None => model.remove(&(table, key.to_vec())),
@@ -56,18 +56,18 @@ fn scanned(
     found
 }
 
-fn assert_agrees(view: &View, caches: &Caches, model: &Model, random: &mut Random) {
+fn assert_agrees(view: &View, caches: &Caches, model: &Model, random: &mut Rng) {
     let reader = Reader { view, caches };
     for _ in 0..20 {
-        let (table, start, end) = (TABLES[random.below(3) as usize], key(random), key(random));
-        let limit = if random.below(2) == 0 { usize::MAX } else { 1 + random.below(4) as usize };
+        let (table, start, end) = (TABLES[random.usize(..3)], key(random), key(random));
+        let limit = if random.u64(..2) == 0 { usize::MAX } else { 1 + random.usize(..4) };
         let within = |((t, k), _): &(&(Table, Vec<u8>), &Bytes)| *t == table && start[..] <= k[..] && k[..] < end[..];
         let all: Vec<_> = model.iter().filter(within).map(|((_, key), value)| (key.clone(), value.clone())).collect();
         let expected: Vec<_> = all.iter().take(limit).cloned().collect();
         assert_eq!(scanned(&reader, table, (&start, &end), Direction::Forward, limit), expected);
         let expected: Vec<_> = all.iter().rev().take(limit).cloned().collect();
         assert_eq!(scanned(&reader, table, (&start, &end), Direction::Backward, limit), expected);
-        let key = keys::pair(random.below(6), random.below(8));
+        let key = keys::pair(random.u64(..6), random.u64(..8));
         assert_eq!(reader.get(table, &key).unwrap().as_ref(), model.get(&(table, key.to_vec())));
     }
 }
@@ -77,7 +77,7 @@ fn assert_agrees(view: &View, caches: &Caches, model: &Model, random: &mut Rando
 fn reads_as_a_plain_map_would() {
     for seed in 1..=20 {
         println!("seed {seed}");
-        let mut random = Random(seed);
+        let mut random = Rng::with_seed(seed);
         let store = Arc::new(MemoryMetastore::new());
         let mut model = Model::new();
         // The lowest inode number that the base lacks changes with each flush, and is always accurate.
@@ -85,7 +85,7 @@ fn reads_as_a_plain_map_would() {
         let (mut view, caches) = (View::new(Base::newest(store.clone()).unwrap()).unwrap(), Caches::new(0));
         let mut lsn = 0;
         for _ in 0..60 {
-            match (random.below(6), view.frozen.clone()) {
+            match (random.u64(..6), view.frozen.clone()) {
                 (0, None) if !view.active.is_empty() => view.freeze(),
                 (1, Some(frozen)) => {
                     let writes: Vec<_> =

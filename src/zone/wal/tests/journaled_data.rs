@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::ContentSync;
 use nexus_kernel::disk::Disk;
@@ -12,7 +13,7 @@ use nexus_kernel::model::Piece;
 use nexus_kernel::{Command, Error, Ino, Lsn, StoreId, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 
-use crate::testing::{FileContent, Random, bytes_of, wipe};
+use crate::testing::{FileContent, bytes_of, wipe};
 use crate::wal::format::{HEADER_BYTES, RecordHeader, RecordKind, SegmentHeader};
 use crate::wal::segment::Records;
 use crate::wal::{Preallocate, SpaceClass, Wal, WalConfig};
@@ -100,14 +101,14 @@ fn images(disk: &SimDisk) -> Vec<(PathBuf, u64, RecordHeader)> {
     found
 }
 
-fn data(random: &mut Random, len: u64) -> Vec<u8> {
-    (0..len).map(|_| random.next() as u8 | 1).collect()
+fn data(random: &mut Rng, len: u64) -> Vec<u8> {
+    (0..len).map(|_| random.u8(..) | 1).collect()
 }
 
 #[test]
 fn small_sync_touches_only_the_wal_and_empty_sync_is_free() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(1);
+    let mut random = Rng::with_seed(1);
     fixture.write(&data(&mut random, 100));
     fixture.write(&data(&mut random, 200));
     fixture.log.sync().unwrap();
@@ -129,10 +130,10 @@ fn small_sync_touches_only_the_wal_and_empty_sync_is_free() {
 #[test]
 fn content_is_restored_from_images() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(2);
+    let mut random = Rng::with_seed(2);
     let (mut pieces, mut synced) = (Vec::new(), 0);
     for round in 0..60 {
-        let len = 1 + random.below(700);
+        let len = 1 + random.u64(..700);
         let data = data(&mut random, len);
         pieces.push(fixture.write(&data).1);
         if round % 3 == 2 {
@@ -156,11 +157,11 @@ fn content_is_restored_from_images() {
 #[test]
 fn images_are_released_only_after_content_is_durable() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(3);
+    let mut random = Rng::with_seed(3);
     let mut pieces = Vec::new();
     for round in 0..40 {
-        for _ in 0..1 + random.below(3) {
-            let len = 1 + random.below(500);
+        for _ in 0..1 + random.u64(..3) {
+            let len = 1 + random.u64(..500);
             let data = data(&mut random, len);
             pieces.push(fixture.write(&data).1);
         }
@@ -191,7 +192,7 @@ fn images_are_released_only_after_content_is_durable() {
 #[test]
 fn many_images_are_settled_by_a_sync() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(4);
+    let mut random = Rng::with_seed(4);
     let (mut content, mut log) = (0, 0);
     for _ in 0..100 {
         fixture.write(&data(&mut random, 500));
@@ -251,7 +252,7 @@ fn a_closed_log_needs_no_images() {
 #[test]
 fn damaged_image_is_corruption_below_the_watermark_and_truncated_above_it() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(6);
+    let mut random = Rng::with_seed(6);
     let mut lsns = BTreeMap::new();
     for _ in 0..6 {
         let (lsn, piece) = fixture.write(&data(&mut random, 300));
@@ -281,7 +282,7 @@ fn damaged_image_is_corruption_below_the_watermark_and_truncated_above_it() {
 #[test]
 fn content_is_synced_in_place_when_the_wal_is_full() {
     let fixture = Fixture::open(&SimDisk::new());
-    let mut random = Random(7);
+    let mut random = Rng::with_seed(7);
     fixture.disk.set_capacity(Some(fixture.disk.used_bytes() + 8192));
     let (mut images, mut pieces) = (0, Vec::new());
     loop {

@@ -8,6 +8,7 @@ mod torn;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use fastrand::Rng;
 use nexus_drivers::disk::{RealDisk, SimDisk};
 use nexus_kernel::content::{ContentSync, NoContent};
 use nexus_kernel::disk::Disk;
@@ -16,7 +17,7 @@ use nexus_kernel::{Command, Error, Ino, Lsn, Result, StoreId, Timestamp, ZoneInd
 
 use super::format::{HEADER_BYTES, NO_ZONE, RecordHeader, SegmentHeader};
 use super::{Preallocate, SpaceClass, Truncation, Wal, WalConfig};
-use crate::testing::{FileContent, GatedContent, Random, bytes_of, wipe};
+use crate::testing::{FileContent, GatedContent, bytes_of, wipe};
 
 const ZONE: ZoneIndex = ZoneIndex(3);
 const SEGMENT: u64 = HEADER_BYTES + 1024;
@@ -162,11 +163,11 @@ fn damage_below_the_watermark_is_corruption_and_above_it_a_torn_tail() {
     append_all(&log, 31..=50);
     let all = records(&disk);
     assert_eq!(all.len(), 50);
-    let mut random = Random(1);
+    let mut random = Rng::with_seed(1);
     for (path, offset, record) in &all {
         let used_bytes = 32 + u64::from(record.len);
         for _ in 0..6 {
-            let (byte, bit) = (random.below(used_bytes), random.below(8));
+            let (byte, bit) = (random.u64(..used_bytes), random.u64(..8));
             let what = format!("record {}, byte {byte}, bit {bit}", record.lsn);
             let bad = disk.fork();
             bad.damage(path, offset + byte, 1 << bit).unwrap();

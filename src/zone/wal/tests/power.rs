@@ -33,11 +33,11 @@ fn power_cuts_leave_a_prefix_with_all_that_was_synced() {
                 counted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             }
         });
-        let mut random = Random(seed);
+        let mut random = Rng::with_seed(seed);
         let mut log = open(&disk).unwrap();
         let mut next = 1;
         for _ in 0..120 {
-            match random.below(10) {
+            match random.u64(..10) {
                 0 => {
                     let after = synced.lock().1;
                     log = open(&disk).unwrap();
@@ -54,7 +54,7 @@ fn power_cuts_leave_a_prefix_with_all_that_was_synced() {
                     synced.lock().0 = next - 1;
                 }
                 _ => {
-                    let count = random.below(12);
+                    let count = random.u64(..12);
                     append_all(&log, next..next + count);
                     next += count;
                 }

@@ -155,6 +155,7 @@ impl MetaRead for Overlay<'_> {
 
 #[cfg(test)]
 mod tests {
+    use fastrand::Rng;
     use nexus_drivers::metastore::MemoryMetastore;
     use nexus_kernel::command::{NewKind, SmallBytes};
     use nexus_kernel::content::NoContent;
@@ -162,7 +163,7 @@ mod tests {
     use nexus_kernel::{Command, Timestamp, Zone, machine};
 
     use super::*;
-    use crate::testing::{Random, Ticks};
+    use crate::testing::Ticks;
 
     fn zone() -> DirectZone {
         let now = Timestamp::default();
@@ -171,10 +172,10 @@ mod tests {
         DirectZone::open_or_format_as(metastore, Arc::new(NoContent), Arc::new(Ticks::default()), &format).unwrap()
     }
 
-    fn command(zone: &DirectZone, random: &mut Random) -> Command {
-        let mut name = || SmallBytes::from_slice(&[b'a' + random.below(6) as u8]);
+    fn command(zone: &DirectZone, random: &mut Rng) -> Command {
+        let mut name = || SmallBytes::from_slice(&[b'a' + random.u8(..6)]);
         let (parent, name, new_name, now) = (Ino::ROOT, name(), name(), Timestamp::default());
-        match random.below(4) {
+        match random.u64(..4) {
             0 => Command::Unlink { parent, name, keep: false, now },
             1 => {
                 let (new_parent, mode) = (parent, nexus_kernel::command::RenameMode::Replace);
@@ -207,10 +208,11 @@ mod tests {
     fn speculative_reads_match_the_committed_state() {
         for seed in 1..=30 {
             println!("seed {seed}");
-            let (mut random, behind, model, speculative) = (Random(seed), zone(), zone(), SpeculativeState::default());
+            let (mut random, behind, model, speculative) =
+                (Rng::with_seed(seed), zone(), zone(), SpeculativeState::default());
             let (mut open, mut in_flight) = (Vec::new(), std::collections::VecDeque::new());
             for _ in 0..300 {
-                match random.below(6) {
+                match random.u64(..6) {
                     0 if in_flight.is_empty() && !open.is_empty() => {
                         speculative.start_round();
                         in_flight.extend(std::mem::take(&mut open));

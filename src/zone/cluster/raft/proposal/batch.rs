@@ -124,6 +124,9 @@ pub fn is_deterministic(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     fn batch(session: u64, floor: u64) -> Batch {
@@ -160,5 +163,31 @@ mod tests {
         let encoded = batch.encode().unwrap();
         assert_eq!(Batch::proposer(&encoded), Some(MemberId(3)));
         assert_eq!(Batch::decode(&encoded), Ok(batch));
+    }
+
+    proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
+        #[test]
+        fn any_batch_round_trips(member: u64, session: u64, floor: u64, commands: Vec<(u64, Vec<u8>)>) {
+            let commands = commands.into_iter().map(|(seq, command)| (seq, command.into())).collect();
+            let batch = Batch { member: MemberId(member), session, floor, commands };
+            let encoded = batch.encode().unwrap();
+            prop_assert_eq!(Batch::proposer(&encoded), Some(batch.member));
+            prop_assert_eq!(Batch::decode(&encoded), Ok(batch));
+        }
+
+        #[test]
+        fn no_delivery_order_applies_a_command_twice(deliveries in vec((0..20u64, 0..20u64), 0..60)) {
+            let (mut session, mut applied) = (Session::default(), std::collections::BTreeSet::new());
+            for (floor, ahead) in deliveries {
+                let seq = floor + ahead;
+                prop_assert!(session.begin(&batch(1, floor)));
+                if session.dedup(seq) == DedupResult::Apply {
+                    prop_assert!(applied.insert(seq), "{} was applied twice", seq);
+                    session.applied(seq, Ok(()));
+                }
+            }
+        }
     }
 }

@@ -119,21 +119,21 @@ impl Incoming {
 
 #[cfg(test)]
 mod tests {
+    use fastrand::Rng;
     use nexus_drivers::metastore::MemoryMetastore;
 
     use super::*;
-    use crate::testing::Random;
 
     #[test]
     fn snapshot_transfers_the_whole_state() {
         let from: Arc<dyn Metastore> = Arc::new(MemoryMetastore::new());
-        let mut random = Random(9);
+        let mut random = Rng::with_seed(9);
         for _ in 0..40 {
             let mut batch = WriteBatch::default();
             for _ in 0..100 {
-                let table = Table::ALL[random.below(9) as usize];
-                let key: Vec<u8> = (0..1 + random.below(60)).map(|_| random.next() as u8).collect();
-                let value = vec![random.next() as u8; random.below(2000) as usize];
+                let table = Table::ALL[random.usize(..9)];
+                let key: Vec<u8> = (0..1 + random.u64(..60)).map(|_| random.u8(..)).collect();
+                let value = vec![random.u8(..); random.usize(..2000)];
                 batch.writes.push((table, Key::from_slice(&key), Some(value.into())));
             }
             from.commit(&batch, Durability::Buffered).unwrap();

@@ -2,13 +2,14 @@
 
 use std::ops::ControlFlow;
 
+use fastrand::Rng;
 use nexus_kernel::command::{COMMAND_VERSION, RenameMode};
 use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::model::{self, keys};
 use nexus_kernel::{MetaRead, Outcome, Table};
 
 use super::*;
-use crate::testing::{Random, Ticks};
+use crate::testing::Ticks;
 
 /// Collects the inodes whose changes were lost.
 #[derive(Default)]
@@ -230,14 +231,14 @@ fn alternating_members_get_single_machine_results() {
     let format = Command::Format { id: [5; 16], hash_seed: 9, mode: 0o755, uid: 0, gid: 0, now: NOBODY };
     let clock = Arc::new(Ticks::default());
     let model = DirectZone::open_or_format_as(Arc::new(MemoryMetastore::new()), Arc::new(NoContent), clock, &format);
-    let (model, mut random, mut alone) = (model.unwrap(), Random(7), 0);
+    let (model, mut random, mut alone) = (model.unwrap(), Rng::with_seed(7), 0);
     for turn in 0..14 {
-        let zone = &zones[random.below(3) as usize];
-        let until = Instant::now() + Duration::from_millis(200 + random.below(900));
+        let zone = &zones[random.usize(..3)];
+        let until = Instant::now() + Duration::from_millis(200 + random.u64(..900));
         while Instant::now() < until {
-            let mut name = || SmallBytes::from_slice(&[b'a' + random.below(8) as u8]);
+            let mut name = || SmallBytes::from_slice(&[b'a' + random.u8(..8)]);
             let (parent, name, new_name, now) = (Ino::ROOT, name(), name(), NOBODY);
-            let command = match random.below(4) {
+            let command = match random.u64(..4) {
                 0 => Command::Unlink { parent, name, keep: false, now },
                 1 => {
                     let (new_parent, mode) = (parent, RenameMode::Replace);
@@ -252,7 +253,7 @@ fn alternating_members_get_single_machine_results() {
                 |answer: Result<Outcome>| answer.map(|outcome| (outcome.inode.map(|(ino, _)| ino), outcome.removed));
             assert_eq!(summary(zone.propose(&command)), summary(model.propose(&command)), "turn {turn}: {command:?}");
             alone += usize::from(is_delegated(zone));
-            std::thread::sleep(Duration::from_micros(random.below(1500)));
+            std::thread::sleep(Duration::from_micros(random.u64(..1500)));
         }
     }
     println!("{alone} commands ran under a delegation");

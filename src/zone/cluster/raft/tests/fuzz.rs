@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::content::NoContent;
@@ -14,7 +15,7 @@ use nexus_kernel::{Command, Error, Metastore, Table, ZoneIndex};
 use crate::cluster::raft::log::entry::{decode, encode};
 use crate::cluster::raft::proposal::batch::Session;
 use crate::cluster::raft::*;
-use crate::testing::{Random, fuzz};
+use crate::testing::fuzz;
 use crate::wal::SpaceClass;
 use crate::{Preallocate, Wal, WalConfig};
 
@@ -71,7 +72,7 @@ fn snapshot_chunks() {
 /// Records with a valid checksum but corrupt content. Those that are rejected fail when the log is opened.
 #[test]
 fn raft_log_records() {
-    let mut random = Random(320);
+    let mut random = Rng::with_seed(320);
     let mut refused = 0;
     for round in 0..400u64 {
         let disk = SimDisk::new();
@@ -91,9 +92,9 @@ fn raft_log_records() {
         })
         .unwrap();
         let mut bytes = seen[round as usize % seen.len()].clone();
-        for _ in 0..=random.below(2) {
-            let place = random.below(bytes.len() as u64) as usize;
-            bytes[place] ^= 1 << random.below(8);
+        for _ in 0..=random.u64(..2) {
+            let place = random.usize(..bytes.len());
+            bytes[place] ^= 1 << random.u64(..8);
         }
         log.append_group(ZoneIndex(1), SpaceClass::Normal, &bytes).unwrap();
         log.sync().unwrap();

@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicBool;
 
+use fastrand::Rng;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::command::{AttrChange, COMMAND_VERSION, NewKind, RangeOp, SmallBytes};
 use nexus_kernel::content::NoContent;
@@ -14,7 +15,7 @@ use nexus_kernel::{BlobId, StoreId, Table, Timestamp, Zone};
 
 use super::dirty_extents::MAX_BYTES;
 use super::*;
-use crate::testing::{Random, Ticks};
+use crate::testing::Ticks;
 
 /// Long enough for nothing to become due by itself.
 const NEVER: Duration = Duration::from_secs(3600);
@@ -194,26 +195,26 @@ fn scanned(state: &dyn MetaRead, ino: Ino, from: u64, to: u64, back: bool, limit
 fn buffered_writes_read_as_if_applied() {
     const LEN: u64 = 120;
     for seed in 0..300 {
-        let mut random = Random(seed);
+        let mut random = Rng::with_seed(seed);
         let (below, with) = (zone(), zone());
         let (ino, other) = (file(&below, "file"), file(&with, "file"));
         assert_eq!(ino, other);
         let mut tick = 0;
-        let mut next = |random: &mut Random| {
+        let mut next = |random: &mut Rng| {
             tick += 1;
-            let offset = random.below(LEN - 20);
+            let offset = random.u64(..LEN - 20);
             // Each write gets its own region of the blob.
-            write(ino, offset, 1 + random.below(20), 1_000 * u64::from(tick), tick)
+            write(ino, offset, 1 + random.u64(..20), 1_000 * u64::from(tick), tick)
         };
-        for _ in 0..random.below(8) {
+        for _ in 0..random.u64(..8) {
             let mut layer = DirtyExtents::default();
             layer.add(&next(&mut random));
             for zone in [&below, &with] {
                 apply(zone, &layer, ino);
             }
         }
-        if random.below(3) == 0 {
-            let (offset, len) = (random.below(LEN - 20), 1 + random.below(20));
+        if random.u64(..3) == 0 {
+            let (offset, len) = (random.u64(..LEN - 20), 1 + random.u64(..20));
             let (op, kill_privileges, now) = (RangeOp::Allocate, false, Timestamp::default());
             for zone in [&below, &with] {
                 zone.propose(&Command::Range { ino, op, offset, len, kill_privileges, now }).unwrap();
@@ -222,10 +223,10 @@ fn buffered_writes_read_as_if_applied() {
         let layers: Layers = (0..2)
             .map(|_| {
                 let mut layer = DirtyExtents::default();
-                for _ in 0..1 + random.below(6) {
+                for _ in 0..1 + random.u64(..6) {
                     let one = next(&mut random);
                     layer.add(&one);
-                    if random.below(2) == 0 {
+                    if random.u64(..2) == 0 {
                         let (at, place) =
                             (one.offset + one.pieces[0].len, one.pieces[0].blob_offset + one.pieces[0].len);
                         layer.add(&FileWrite { now: one.now, ..write(ino, at, 3, place, 0) });
@@ -249,8 +250,8 @@ fn buffered_writes_read_as_if_applied() {
                 let all = scanned(&state, ino, 0, 2 * LEN, false, usize::MAX);
                 assert_eq!(places(&all, 2 * LEN), expected, "seed {seed}");
                 for _ in 0..20 {
-                    let (from, len) = (random.below(LEN), random.below(LEN));
-                    let limit = 1 + random.below(4) as usize;
+                    let (from, len) = (random.u64(..LEN), random.u64(..LEN));
+                    let limit = 1 + random.usize(..4);
                     let mut within = all.clone();
                     within.retain(|(at, _)| (from..from + len).contains(at));
                     let first: Vec<_> = within.iter().copied().take(limit).collect();

@@ -27,7 +27,7 @@ pub fn seed(seed: u64) {
 fn next() -> u64 {
     match SEED.get() {
         Some(now) => {
-            SEED.set(Some(crate::testing::Random(now).next()));
+            SEED.set(Some(fastrand::Rng::with_seed(now).u64(..)));
             now
         }
         None => std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0),

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::Command;
 use nexus_kernel::content::NoContent;
 
 use super::*;
 use crate::cluster::raft::log::entry::{MemberId, Payload};
-use crate::testing::Random;
 use crate::{Preallocate, Wal, WalConfig};
 
 const GROUPS: [ZoneIndex; 2] = [ZoneIndex(1), ZoneIndex(2)];
@@ -44,26 +44,26 @@ impl Model {
 }
 
 /// Performs a random operation on a group. Returns whether it is known to be durable on return.
-fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, between: &mut Vec<Model>) -> bool {
+fn step(random: &mut Rng, group: &GroupLog, model: &mut Model, wait: bool, between: &mut Vec<Model>) -> bool {
     let (sender, receiver) = std::sync::mpsc::channel();
     let flushed: Flushed = Box::new(move |done| drop(sender.send(done)));
-    match random.below(12) {
+    match random.u64(..12) {
         0 => {
             model.term += 1;
-            let vote = Vote { term: model.term, candidate: MemberId(random.below(3)), committed: random.below(2) == 0 };
+            let vote = Vote { term: model.term, candidate: MemberId(random.u64(..3)), committed: random.u64(..2) == 0 };
             group.save_vote(vote, flushed).unwrap();
             model.vote = Some(vote);
         }
         1 if !model.entries.is_empty() => {
             let (first, last) = (*model.entries.keys().next().unwrap(), *model.entries.keys().last().unwrap());
-            let keep = first + random.below(last - first + 1);
+            let keep = first + random.u64(..last - first + 1);
             let stored = model.entries.get(&keep).map(|entry| entry.position);
             group.truncate_after(stored).unwrap();
             model.entries.retain(|index, _| *index <= keep);
             return false;
         }
         2 if model.entries.len() > 3 => {
-            let upto = model.entries.values().nth(random.below(3) as usize).unwrap().position;
+            let upto = model.entries.values().nth(random.usize(..3)).unwrap().position;
             group.purge(upto).unwrap();
             model.entries.retain(|index, _| *index > upto.index);
             model.purged = Some(upto);
@@ -71,9 +71,9 @@ fn step(random: &mut Random, group: &GroupLog, model: &mut Model, wait: bool, be
         }
         _ => {
             let mut entries = Vec::new();
-            for _ in 0..1 + random.below(4) {
+            for _ in 0..1 + random.u64(..4) {
                 let index = model.last().map_or(0, |last| last.index + 1);
-                let payload = Payload::Proposals(Bytes::from(vec![random.next() as u8; random.below(300) as usize]));
+                let payload = Payload::Proposals(Bytes::from(vec![random.u8(..); random.usize(..300)]));
                 let entry = Entry { position: Position { term: model.term.max(1), index }, payload };
                 model.entries.insert(index, entry.clone());
                 entries.push(entry);
@@ -105,18 +105,18 @@ fn found(group: &GroupLog) -> Model {
 fn power_cut_leaves_a_state_from_since_the_last_sync() {
     for seed in 0..6 {
         println!("seed {seed}");
-        let mut random = Random(seed);
+        let mut random = Rng::with_seed(seed);
         let disk = SimDisk::new();
         let (log, groups) = open(&disk);
         let mut models = [Model::default(), Model::default()];
         // Every state of each group since its last known durable one.
         let mut since: [Vec<Model>; 2] = [vec![Model::default()], vec![Model::default()]];
         for number in 0..250 {
-            if random.below(3) == 0 {
+            if random.u64(..3) == 0 {
                 log.append(LOCAL, SpaceClass::Normal, &command(number)).unwrap();
             }
-            let which = random.below(2) as usize;
-            let wait = random.below(4) == 0;
+            let which = random.usize(..2);
+            let wait = random.u64(..4) == 0;
             let durable = step(&mut random, &groups[which], &mut models[which], wait, &mut since[which]);
             let now = |model: &Model| Model { term: 0, ..model.clone() };
             since[which].push(now(&models[which]));
@@ -126,11 +126,11 @@ fn power_cut_leaves_a_state_from_since_the_last_sync() {
                     *states = vec![now(model)];
                 }
             }
-            if random.below(20) == 0 {
+            if random.u64(..20) == 0 {
                 groups[which].release_wal().unwrap();
             }
-            if random.below(8) == 0 {
-                let left = if random.below(3) == 0 { disk.fork() } else { disk.power_cut(random.next()) };
+            if random.u64(..8) == 0 {
+                let left = if random.u64(..3) == 0 { disk.fork() } else { disk.power_cut(random.u64(..)) };
                 let (_log, again) = open(&left);
                 for (which, group) in again.iter().enumerate() {
                     let found = found(group);
@@ -146,7 +146,7 @@ fn power_cut_leaves_a_state_from_since_the_last_sync() {
 fn idle_group_does_not_pin_the_wal() {
     let disk = SimDisk::new();
     let (log, groups) = open(&disk);
-    let (mut random, mut model) = (Random(5), Model::default());
+    let (mut random, mut model) = (Rng::with_seed(5), Model::default());
     for _ in 0..20 {
         step(&mut random, &groups[0], &mut model, true, &mut Vec::new());
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use fastrand::Rng;
 use nexus_kernel::model::keys;
 use nexus_kernel::{Command, Error, Interest, Table};
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use crate::cluster::raft::messages::{Link, Refusal};
 use crate::cluster::raft::proposal::batch::Batch;
 use crate::cluster::raft::read::lease::ReadCheck;
 use crate::cluster::raft::read::lease_grantor::steady_now;
-use crate::testing::Random;
 
 /// The register that all clients contend for.
 pub const REGISTER: &str = "register";
@@ -86,15 +86,15 @@ fn bytes(number: u64) -> Option<Vec<u8>> {
 
 /// Runs a client until its member dies or the time `until`.
 pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: u64, until: Duration) {
-    let mut random = Random(seed);
+    let mut random = Rng::with_seed(seed);
     while running.alive.load(Ordering::SeqCst) && common.began.elapsed() < until {
-        tokio::time::sleep(Duration::from_millis(random.below(40))).await;
-        let twice = random.below(5) == 0;
-        for _ in 0..random.below(4) {
+        tokio::time::sleep(Duration::from_millis(random.u64(..40))).await;
+        let twice = random.u64(..5) == 0;
+        for _ in 0..random.u64(..4) {
             read(&running, &common).await;
-            tokio::time::sleep(Duration::from_millis(random.below(10))).await;
+            tokio::time::sleep(Duration::from_millis(random.u64(..10))).await;
         }
-        if random.below(3) == 0 {
+        if random.u64(..3) == 0 {
             let (acknowledged, proposed) = common.record.lock().counters.get(&client).copied().unwrap_or_default();
             let count = proposed + 1;
             common.record.lock().counters.insert(client, (acknowledged, count));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::MemoryMetastore;
 use nexus_kernel::content::NoContent;
@@ -19,7 +20,6 @@ use crate::cluster::raft::{
     Consensus, FastFailover, Flusher, Group, GroupConfig, GroupLog, Incoming, LogStore, MemberId, Metastores,
     NoopListener, Outgoing, Replica, ReplicaConfig,
 };
-use crate::testing::Random;
 use crate::{Preallocate, Wal, WalConfig};
 
 /// Stands in for the metastore's file: the next start finds whichever metastore was last promoted.
@@ -104,10 +104,10 @@ impl Host {
         let group: Arc<dyn Consensus> = Arc::new(group);
         net.joined(self.id, group.clone(), replica.clone());
         let flushing = {
-            let (flusher, mut random) = (flusher.clone(), Random(seed));
+            let (flusher, mut random) = (flusher.clone(), Rng::with_seed(seed));
             tokio::spawn(async move {
                 loop {
-                    tokio::time::sleep(Duration::from_millis(1 + random.below(4))).await;
+                    tokio::time::sleep(Duration::from_millis(1 + random.u64(..4))).await;
                     flusher.step(None);
                 }
             })

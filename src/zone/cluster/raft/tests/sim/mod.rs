@@ -18,12 +18,12 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fastrand::Rng;
 use nexus_kernel::Command;
 
 use crate::cluster::raft::engine::tests::seeded;
 use crate::cluster::raft::read::lease_grantor::LEASE_VERSION;
 use crate::cluster::raft::{GroupConfig, Member, MemberId, Role, version_key};
-use crate::testing::Random;
 use client::{Common, REGISTER, Read, Swap, SwapResult, number};
 use host::{Host, Running};
 use net::Net;
@@ -38,7 +38,7 @@ struct World {
     hosts: Vec<Host>,
     common: Arc<Common>,
     config: GroupConfig,
-    random: Random,
+    random: Rng,
     clients: u64,
     /// State digests, by the number of applied entries.
     digests: BTreeMap<u64, u128>,
@@ -57,8 +57,8 @@ fn member(id: MemberId, witness: bool) -> Member {
 
 impl World {
     fn new(seed: u64, has_witness: bool) -> World {
-        let mut random = Random(seed);
-        let count = if random.below(4) == 0 { 5 } else { 3 };
+        let mut random = Rng::with_seed(seed);
+        let count = if random.u64(..4) == 0 { 5 } else { 3 };
         World {
             net: Arc::new(Net::new(seed)),
             hosts: (1..=count).map(|id| Host::new(MemberId(id), has_witness && id == count)).collect(),
@@ -66,9 +66,9 @@ impl World {
             config: GroupConfig {
                 heartbeat: Duration::from_millis(50),
                 election: Duration::from_millis(200),
-                snapshot_entries: 30 + random.below(100),
-                keep_entries: random.below(30),
-                message_entries: 1 + random.below(20),
+                snapshot_entries: 30 + random.u64(..100),
+                keep_entries: random.u64(..30),
+                message_entries: 1 + random.u64(..20),
                 ..GroupConfig::default()
             },
             random,
@@ -93,7 +93,7 @@ impl World {
     }
 
     async fn start(&mut self, place: usize) {
-        let seed = self.random.next();
+        let seed = self.random.u64(..);
         self.hosts[place].start(&self.net, seed, &self.config).await;
         if self.hosts[place].is_witness {
             return;
@@ -101,7 +101,7 @@ impl World {
         for _ in 0..2 {
             self.clients += 1;
             let running = self.hosts[place].running.clone().unwrap();
-            let (client, seed) = (self.clients, self.random.next());
+            let (client, seed) = (self.clients, self.random.u64(..));
             tokio::spawn(client::run(client, running, self.common.clone(), seed, FAULT_PERIOD));
         }
     }
@@ -109,7 +109,7 @@ impl World {
     /// Creates a formatted zone with all hosts as members, and starts the clients.
     async fn found(&mut self) {
         for place in 0..self.hosts.len() {
-            let seed = self.random.next();
+            let seed = self.random.u64(..);
             self.hosts[place].start(&self.net, seed, &self.config).await;
         }
         let first = self.hosts[0].running.clone().unwrap();
@@ -135,7 +135,7 @@ impl World {
             for _ in 0..2 {
                 self.clients += 1;
                 let running = self.hosts[place].running.clone().unwrap();
-                let (client, seed) = (self.clients, self.random.next());
+                let (client, seed) = (self.clients, self.random.u64(..));
                 tokio::spawn(client::run(client, running, self.common.clone(), seed, FAULT_PERIOD));
             }
         }
@@ -144,11 +144,11 @@ impl World {
     /// Injects or heals a random fault.
     async fn inject_fault(&mut self) {
         let count = self.hosts.len() as u64;
-        let place = self.random.below(count) as usize;
-        let other = (place + 1 + self.random.below(count - 1) as usize) % self.hosts.len();
+        let place = self.random.u64(..count) as usize;
+        let other = (place + 1 + self.random.u64(..count - 1) as usize) % self.hosts.len();
         let (one, two) = (self.hosts[place].id, self.hosts[other].id);
         let ids: Vec<MemberId> = self.hosts.iter().map(|host| host.id).collect();
-        match self.random.below(10) {
+        match self.random.u64(..10) {
             0 | 1 => {
                 self.note(format!("{one} is partitioned"));
                 ids.iter().for_each(|id| self.net.cut(one, *id));
@@ -167,7 +167,7 @@ impl World {
                 self.net.heal();
             }
             6 | 7 => {
-                let power = (self.random.below(2) == 0).then(|| self.random.next());
+                let power = (self.random.u64(..2) == 0).then(|| self.random.u64(..));
                 self.note(format!("{one} is killed, power: {power:?}"));
                 self.hosts[place].stop(&self.net, power);
             }
@@ -362,7 +362,7 @@ fn simulate(seed: u64, has_witness: bool) -> (Vec<String>, usize) {
         let mut world = World::new(seed, has_witness);
         world.found().await;
         while world.common.began.elapsed() < FAULT_PERIOD {
-            let pause = 20 + world.random.below(250);
+            let pause = 20 + world.random.u64(..250);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             world.check();
             world.inject_fault().await;

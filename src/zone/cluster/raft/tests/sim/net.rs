@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
@@ -18,7 +19,6 @@ use crate::cluster::raft::messages::{
     Append, AppendReply, Link, Links, Refusal, TransferLeader, VoteReply, VoteRequest,
 };
 use crate::cluster::raft::{AppliedState, Consensus, Member, MemberId, Outgoing, Position, Replica, Vote};
-use crate::testing::Random;
 
 type Peer = (Arc<dyn Consensus>, Arc<Replica>);
 
@@ -27,7 +27,7 @@ pub struct Net {
     members: Mutex<BTreeMap<MemberId, Peer>>,
     /// The (sender, receiver) pairs that are partitioned.
     cuts: Mutex<BTreeSet<(MemberId, MemberId)>>,
-    random: Mutex<Random>,
+    random: Mutex<Rng>,
     /// One in this many messages is lost.
     pub loss: u64,
     /// Each member's vote in each term.
@@ -38,8 +38,8 @@ pub struct Net {
 
 impl Net {
     pub fn new(seed: u64) -> Net {
-        let mut random = Random(seed ^ 0x6e65_7477);
-        let loss = [1_000_000, 200, 40][random.below(3) as usize];
+        let mut random = Rng::with_seed(seed ^ 0x6e65_7477);
+        let loss = [1_000_000, 200, 40][random.usize(..3)];
         Net {
             members: Mutex::default(),
             cuts: Mutex::default(),
@@ -70,8 +70,8 @@ impl Net {
     async fn pass(&self, from: MemberId, to: MemberId) -> Result<()> {
         let (delay, lost) = {
             let mut random = self.random.lock();
-            let delay = if random.below(30) == 0 { random.below(120) } else { 1 + random.below(6) };
-            (delay, random.below(self.loss) == 0)
+            let delay = if random.u64(..30) == 0 { random.u64(..120) } else { 1 + random.u64(..6) };
+            (delay, random.u64(..self.loss) == 0)
         };
         tokio::time::sleep(Duration::from_millis(delay)).await;
         if lost || self.cuts.lock().contains(&(from, to)) {
