@@ -58,7 +58,7 @@ struct State {
     /// The number of finished attempts.
     attempts: u64,
     /// Whether a caller is waiting for an attempt, even though the last one failed.
-    asked: bool,
+    requested: bool,
     stopped: bool,
 }
 
@@ -115,7 +115,7 @@ impl Pool {
                 Preallocate::Inline => self.make(state),
                 Preallocate::Background => {
                     let attempts = state.attempts;
-                    state.asked = true;
+                    state.requested = true;
                     self.changed.notify_all();
                     while state.attempts == attempts && state.ready.len() < wanted && !state.stopped {
                         self.changed.wait(state);
@@ -132,7 +132,7 @@ impl Pool {
     fn make(&self, state: &mut MutexGuard<'_, State>) {
         let serial = state.next_serial;
         state.next_serial += 1;
-        state.asked = false;
+        state.requested = false;
         let made =
             MutexGuard::unlocked(state, || make_spare(&*self.disk, &self.dir, serial, self.config.segment_bytes));
         state.attempts += 1;
@@ -201,14 +201,14 @@ impl Pool {
     fn run(&self) {
         let mut state = self.state.lock();
         while !state.stopped {
-            if state.asked && state.ready.len() >= WANTED {
-                state.asked = false;
+            if state.requested && state.ready.len() >= WANTED {
+                state.requested = false;
             }
-            if state.ready.len() < WANTED && (state.failure.is_none() || state.asked) {
+            if state.ready.len() < WANTED && (state.failure.is_none() || state.requested) {
                 self.make(&mut state);
             } else if state.failure.is_some() && state.ready.len() < WANTED {
                 if self.changed.wait_for(&mut state, RETRY).timed_out() {
-                    state.asked = true;
+                    state.requested = true;
                 }
             } else {
                 self.changed.wait(&mut state);

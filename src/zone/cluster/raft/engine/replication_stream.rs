@@ -288,7 +288,7 @@ mod tests {
     }
 
     struct FakeMember {
-        asked: Arc<Mutex<Received>>,
+        received: Arc<Mutex<Received>>,
         /// How many requests it answers per stream.
         most: usize,
         /// It reports a conflict for requests that follow this position.
@@ -297,7 +297,7 @@ mod tests {
 
     impl FakeMember {
         fn new(most: usize) -> FakeMember {
-            FakeMember { asked: Arc::default(), most, refuses: None }
+            FakeMember { received: Arc::default(), most, refuses: None }
         }
     }
 
@@ -306,11 +306,11 @@ mod tests {
             std::future::pending().boxed()
         }
         fn replicate(&self, appends: BoxStream<'static, Append>) -> BoxFuture<'static, Result<Replies>> {
-            let (asked, refuses) = (self.asked.clone(), self.refuses);
-            asked.lock().streams += 1;
+            let (received, refuses) = (self.received.clone(), self.refuses);
+            received.lock().streams += 1;
             let replies = appends.take(self.most).map(move |append| {
                 let (previous, last) = (append.previous, append.entries.last().map(|entry| entry.position));
-                asked.lock().appends.push(append);
+                received.lock().appends.push(append);
                 Ok(match previous {
                     Some(previous) if Some(previous) == refuses => AppendReply::Conflict(previous),
                     _ => AppendReply::Matched(last.or(previous)),
@@ -374,19 +374,19 @@ mod tests {
     fn idle_stream_is_closed_and_reopened_on_demand() {
         runtime().block_on(async {
             let (link, (send, appends)) = (Arc::new(FakeMember::new(usize::MAX)), channel());
-            let asked = link.asked.clone();
+            let received = link.received.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             assert!(tokio::time::timeout(SHORT * 2, replies.next()).await.is_err());
-            assert_eq!(asked.lock().streams, 0, "no stream is opened without a request");
+            assert_eq!(received.lock().streams, 0, "no stream is opened without a request");
             for index in 0..20 {
                 send.send(append(index)).unwrap();
                 assert_eq!(replies.next().await, matched(index));
             }
-            assert_eq!(asked.lock().streams, 1);
+            assert_eq!(received.lock().streams, 1);
             assert!(tokio::time::timeout(SHORT * 3, replies.next()).await.is_err());
             send.send(append(20)).unwrap();
             assert_eq!(replies.next().await, matched(20));
-            assert_eq!(asked.lock().streams, 2);
+            assert_eq!(received.lock().streams, 2);
             drop(send);
             assert_eq!(replies.next().await, None);
         });
@@ -397,7 +397,7 @@ mod tests {
         let commit = |index, committed| Append { committed: Some(at(committed)), ..append(index) };
         runtime().block_on(async {
             let (link, (send, appends)) = (Arc::new(FakeMember::new(usize::MAX)), channel());
-            let asked = link.asked.clone();
+            let received = link.received.clone();
             let mut replies = std::pin::pin!(replies(link, appends, Box::new(|| false), SHORT, SHORT));
             // A single entry does not make the stream busy.
             for append in [with(0), commit(1, 1), with(1), commit(2, 2), commit(2, 2), with(2), commit(3, 3)] {
@@ -407,7 +407,7 @@ mod tests {
                 assert_eq!(replies.next().await, matched(index), "all are answered, in order");
             }
             let sent = |append: &Append| (append.previous, append.entries.len());
-            let sent: Vec<_> = asked.lock().appends.iter().map(sent).collect();
+            let sent: Vec<_> = received.lock().appends.iter().map(sent).collect();
             assert_eq!(sent, [(0, 1), (1, 0), (1, 1), (2, 1), (3, 0)].map(|(index, len)| (Some(at(index)), len)));
             // Each gets a reply: the skipped commit, the entry that supersedes it, and the final commit.
             for append in [commit(3, 3), with(3), commit(4, 4)] {
@@ -427,7 +427,7 @@ mod tests {
             let link = Arc::new(FakeMember::new(usize::MAX));
             let appends = stream::iter([with(0), with(1), append(2), with(2)]).boxed();
             assert_eq!(replies(link.clone(), appends, Box::new(|| true), SHORT, SHORT).count().await, 4);
-            assert_eq!(link.asked.lock().appends.len(), 4);
+            assert_eq!(link.received.lock().appends.len(), 4);
         });
     }
 

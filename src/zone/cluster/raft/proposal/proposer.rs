@@ -332,13 +332,13 @@ impl LeaderClient {
             if left.is_zero() {
                 return Err(Error::Unavailable("the zone's leader did not respond in time".into()));
             }
-            let (sent, pledge) = (steady_now(), self.lease.is_supported());
+            let (sent, wants_lease) = (steady_now(), self.lease.is_supported());
             let response = async {
                 match leader {
-                    Some(leader) if leader == self.replica.me() && pledge => self.group.pledge(leader).await,
+                    Some(leader) if leader == self.replica.me() && wants_lease => self.group.pledge(leader).await,
                     Some(leader) if leader == self.replica.me() => Ok((self.group.read_index().await?, false)),
                     Some(leader) => match self.link(leader) {
-                        Some(link) if pledge => link.pledge().await,
+                        Some(link) if wants_lease => link.pledge().await,
                         Some(link) => Ok((link.read_index().await?, false)),
                         None => Err(Refusal::NotLeader(None)),
                     },

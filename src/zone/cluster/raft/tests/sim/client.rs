@@ -136,12 +136,12 @@ async fn read(running: &Running, common: &Common) {
         ReadCheck::WaitFor(index) => (index, true),
         ReadCheck::NeedsReadIndex => {
             let sent = steady_now();
-            let asked = match running.group.status().leader {
+            let response = match running.group.status().leader {
                 Some(leader) if leader == running.replica.me() => running.group.pledge(leader).await,
                 Some(leader) => running.links.to(leader).pledge().await,
                 None => Err(Refusal::NotLeader(None)),
             };
-            let Ok((index, granted)) = asked else { return };
+            let Ok((index, granted)) = response else { return };
             if granted {
                 running.lease.note_granted(sent, index);
             }

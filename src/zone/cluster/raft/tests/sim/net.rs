@@ -152,14 +152,14 @@ impl Link for SimLink {
     fn is_gone(&self) -> BoxFuture<'static, bool> {
         let this = self.clone();
         async move {
-            let asked = async {
+            let response = async {
                 this.check()?;
                 this.net.pass(this.from, this.to).await?;
                 let gone = this.net.peer(this.to).is_err();
                 this.back().await?;
                 Ok::<_, Error>(gone)
             };
-            asked.await.unwrap_or(false)
+            response.await.unwrap_or(false)
         }
         .boxed()
     }
