@@ -30,7 +30,7 @@ pub(crate) mod root {
         pub use crate::ports::write_behind::*;
     }
 
-    #[deprecated(note = "use `util::block_on`")]
+    // Not marked deprecated: importing the function of the same name would warn.
     #[doc(hidden)]
     pub mod block_on {
         pub use crate::util::block_on::*;

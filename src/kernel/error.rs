@@ -81,6 +81,8 @@ pub enum Error {
     UnknownVersion(String),
     /// The caller received a fatal signal and is no longer waiting.
     Interrupted,
+    /// The handle is unknown, or was not opened for this operation.
+    BadHandle,
 }
 
 /// The result of a kernel operation.
@@ -96,6 +98,7 @@ pub enum Errno {
     EINTR = 4,
     EIO = 5,
     ENXIO = 6,
+    EBADF = 9,
     EAGAIN = 11,
     EACCES = 13,
     EBUSY = 16,
@@ -160,6 +163,7 @@ impl Error {
             Error::Interrupted => Errno::EINTR,
             Error::Paused => Errno::EINPROGRESS,
             Error::Deadlock => Errno::EDEADLK,
+            Error::BadHandle => Errno::EBADF,
             Error::NoLocks => Errno::ENOLCK,
             Error::LockLost => Errno::EIO,
         }
@@ -219,6 +223,7 @@ impl fmt::Display for Error {
             Error::Interrupted => "interrupted",
             Error::Paused => "the zone is paused while one of its directories is being shared; try again",
             Error::Deadlock => "deadlock: the lock's holder is waiting for a lock that this process holds",
+            Error::BadHandle => "the file is not open for this operation",
             Error::NoLocks => "too many file locks or lock waiters",
             Error::LockLost => {
                 "the lock was lost because this node was disconnected from the zone's other members; reopen the file"

@@ -20,6 +20,7 @@
 //!   the deterministic function that applies a command.
 //! - [`ports`] holds the traits that other crates implement.
 //! - [`fs`] holds [`NexusFs`], which turns file operations into reads and commands.
+//! - [`vfs`] holds [`FileSystem`], the boundary that front ends call, with its layers and the mount table.
 //! - [`query`] and [`util`] hold helpers that other crates share.
 
 pub mod command;
@@ -36,6 +37,7 @@ pub mod protocol;
 pub mod query;
 pub mod router;
 pub mod util;
+pub mod vfs;
 
 pub use command::{Command, Outcome, ReadSet};
 #[doc(hidden)]
@@ -51,3 +53,4 @@ pub use ports::object_store::ObjectStore;
 pub use ports::zone::Zone;
 pub use router::VfsRouter;
 pub use util::block_on::block_on;
+pub use vfs::{FileSystem, RequestContext};

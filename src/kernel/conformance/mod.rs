@@ -11,6 +11,7 @@
 
 pub mod cache_store;
 pub mod disk;
+pub mod file_system;
 pub mod metastore;
 pub mod object_store;
 pub mod record_store;

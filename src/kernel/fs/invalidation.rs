@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::NexusFs;
 use crate::command::{Command, Outcome};
 use crate::ids::{FileId, Ino, ZoneIndex};
+use crate::vfs::Invalidation;
 
 /// A caching client of one zone that receives invalidations.
 ///
@@ -49,6 +50,21 @@ pub trait InvalidationSink: Send + Sync {
     /// is notified.
     #[doc(alias = "end_exclusive_caching")]
     fn accompanied(&self);
+
+    /// The sink is the only one of its zone again.
+    fn alone(&self) {}
+
+    /// Another mount has changed a file that is not replicated. Its call returns when this does, so a sink that has
+    /// dropped its cache by then gives close-to-open consistency. May block.
+    fn invalidate(&self, change: &Invalidation<'_>) {
+        match *change {
+            Invalidation::Attributes(file) | Invalidation::Content(file, _) => self.changed(&[file]),
+            Invalidation::Entry { dir, previous, .. } => {
+                self.changed(&[dir]);
+                self.renamed(previous.as_slice());
+            }
+        }
+    }
 }
 
 /// A command that has been applied, and its effects.
@@ -63,14 +79,14 @@ pub struct ChangeEvent<'a> {
     pub ours: bool,
 }
 
-/// All registered sinks.
+/// All registered sinks, each with the id of its mount.
 #[derive(Default)]
-pub(super) struct InvalidationSinks(RwLock<Vec<Weak<dyn InvalidationSink>>>);
+pub(super) struct InvalidationSinks(RwLock<Vec<(u64, Weak<dyn InvalidationSink>)>>);
 
 impl InvalidationSinks {
     fn of(&self, index: ZoneIndex) -> Vec<Arc<dyn InvalidationSink>> {
         let all = self.0.read();
-        all.iter().filter_map(Weak::upgrade).filter(|sink| sink.zone() == index).collect()
+        all.iter().filter_map(|(_, sink)| sink.upgrade()).filter(|sink| sink.zone() == index).collect()
     }
 
     /// Notifies a zone's sinks of the inode that a command unlinked.
@@ -82,7 +98,8 @@ impl InvalidationSinks {
 
     /// Returns whether any sink holds a reference to the file.
     pub(super) fn have(&self, file: FileId) -> bool {
-        self.of(file.zone()).iter().any(|sink| sink.has(file))
+        let all = self.0.read();
+        all.iter().filter_map(|(_, sink)| sink.upgrade()).any(|sink| sink.zone() == file.zone() && sink.has(file))
     }
 
     /// Invalidates a file's attributes in all sinks.
@@ -97,7 +114,7 @@ impl InvalidationSinks {
 
     /// Invalidates everything in the sinks of one zone, or of all zones.
     pub(super) fn replaced(&self, index: Option<ZoneIndex>) {
-        let all: Vec<_> = self.0.read().iter().filter_map(Weak::upgrade).collect();
+        let all: Vec<_> = self.0.read().iter().filter_map(|(_, sink)| sink.upgrade()).collect();
         let affected = all.iter().filter(|sink| index.is_none_or(|index| sink.zone() == index));
         affected.for_each(|sink| sink.replaced());
     }
@@ -107,15 +124,35 @@ impl NexusFs {
     /// Registers a sink. It stays registered until it is dropped.
     pub fn add_invalidation_sink(&self, sink: Weak<dyn InvalidationSink>) {
         let mut all = self.sinks.0.write();
-        all.retain(|other| other.strong_count() > 0);
+        all.retain(|(_, other)| other.strong_count() > 0);
         if let Some(new) = sink.upgrade() {
-            let others = all.iter().filter_map(Weak::upgrade).filter(|other| other.zone() == new.zone());
+            let others = all.iter().filter_map(|(_, sink)| sink.upgrade()).filter(|other| other.zone() == new.zone());
             for other in others.collect::<Vec<_>>() {
                 other.accompanied();
                 new.accompanied();
             }
         }
-        all.push(sink);
+        all.push((self.mount.id, sink));
+    }
+
+    /// Unregisters the sinks of this mount.
+    pub fn remove_invalidation_sinks(&self) {
+        let mut all = self.sinks.0.write();
+        all.retain(|(mount, _)| *mount != self.mount.id);
+        let remaining: Vec<_> = all.iter().filter_map(|(_, sink)| sink.upgrade()).collect();
+        let is_alone = |zone| remaining.iter().filter(|other| other.zone() == zone).count() == 1;
+        remaining.iter().filter(|sink| is_alone(sink.zone())).for_each(|sink| sink.alone());
+    }
+
+    /// Returns the sinks of other mounts that this mount must notify when it changes `file`. Replicated zones notify
+    /// all sinks as they apply a command.
+    pub(super) fn other_mounts(&self, file: FileId) -> Vec<Arc<dyn InvalidationSink>> {
+        let mut others: Vec<_> = {
+            let all = self.sinks.0.read();
+            all.iter().filter(|(mount, _)| *mount != self.mount.id).filter_map(|(_, sink)| sink.upgrade()).collect()
+        };
+        others.retain(|sink| sink.zone() == file.zone() && !self.is_replicated(file));
+        others
     }
 
     /// Returns those of the orphaned `inodes` that processes on this node still use, or `None` if that cannot be

@@ -6,12 +6,14 @@
 mod builder;
 mod detached;
 mod extents;
+mod file_system;
 mod handles;
 mod invalidation;
 mod locks;
 mod ops;
 mod options;
 mod prefetch;
+mod privileges;
 mod reaper;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -20,7 +22,7 @@ mod tests;
 mod types;
 mod writeback_errors;
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
@@ -33,10 +35,12 @@ use crate::ports::content::ContentStore;
 use crate::ports::metastore::Metastore;
 use crate::ports::zone::Zone;
 use crate::router::VfsRouter;
+use crate::vfs::LocalLocks;
 
 use handles::OpenCounts;
 use invalidation::InvalidationSinks;
 use locks::HeldLocks;
+use options::MountSettings;
 use prefetch::Prefetcher;
 use reaper::{Holder, Reaper};
 use writeback_errors::WritebackErrors;
@@ -47,7 +51,7 @@ pub use builder::FsBuilder;
 pub use invalidation::{ChangeEvent, InvalidationSink};
 pub use locks::{LockFound, LockRequest, LockTicket};
 pub use ops::mount_points::ZoneMount;
-pub use options::{AtimePolicy, Consistency, FsOptions};
+pub use options::{AtimePolicy, Consistency, FsOptions, SyncPolicy};
 pub use types::{Attr, Caller, DirEntry, FsStats, OpenOptions, Seek, XattrFlags};
 
 /// The number of orphans from an earlier run that are queued at once.
@@ -64,29 +68,34 @@ pub type Backup = Box<dyn Fn() -> Result<()> + Send + Sync>;
 /// Any number of threads may call it concurrently, and no lock is held while data is read or written. Acknowledged
 /// changes are as durable as the zone and the content store guarantee. The caller checks mode bits and ACLs, as Linux
 /// does under FUSE's `default_permissions`.
+///
+/// Front ends call it through [`FileSystem`](crate::FileSystem), which has the complete POSIX semantics. The inherent
+/// methods of the same names are its building blocks: they do not apply the mount's [`SyncPolicy`], notify other mounts,
+/// or check everything that the system call would.
+///
+/// A value is one mount's handle to the volume; [`NexusFs::new_mount`] makes another.
 pub struct NexusFs {
     // Declared first, so that its thread stops before the other fields are dropped.
-    reaper: Reaper,
+    reaper: Arc<Reaper>,
     router: Arc<VfsRouter>,
     content: Arc<dyn ContentStore>,
     handles: Arc<OpenCounts>,
-    next_handle: AtomicU64,
-    held: HeldLocks,
-    sinks: InvalidationSinks,
-    writeback_errors: WritebackErrors,
-    prefetcher: Prefetcher,
+    next_handle: Arc<AtomicU64>,
+    held: Arc<HeldLocks>,
+    local_locks: Arc<LocalLocks>,
+    sinks: Arc<InvalidationSinks>,
+    writeback_errors: Arc<WritebackErrors>,
+    prefetcher: Arc<Prefetcher>,
     read_only: Arc<AtomicBool>,
     /// Zones whose orphans from an earlier run have not been queued yet.
-    unswept: Mutex<Vec<ZoneIndex>>,
-    atime: AtomicU8,
-    consistency: AtomicU8,
-    no_majority_is_read_only: AtomicBool,
+    unswept: Arc<Mutex<Vec<ZoneIndex>>>,
+    mount: MountSettings,
     caching_client: bool,
     /// The last step of an fsync that waits for a remote store.
-    backup: OnceLock<Backup>,
+    backup: Arc<OnceLock<Backup>>,
     /// Without a caching client, opens (read lock) and unlinks (write lock) exclude each other. An inode is then either
     /// seen as open and kept, or freed before it can be opened.
-    open_gate: RwLock<()>,
+    open_gate: Arc<RwLock<()>>,
 }
 
 impl NexusFs {
@@ -101,26 +110,53 @@ impl NexusFs {
         let handles = Arc::new(OpenCounts::new());
         let read_only = Arc::new(AtomicBool::new(options.read_only));
         let fs = NexusFs {
-            reaper: Reaper::start(router.clone(), handles.clone(), read_only.clone())?,
+            reaper: Arc::new(Reaper::start(router.clone(), handles.clone(), read_only.clone())?),
             router,
             content,
             handles,
-            next_handle: AtomicU64::new(1),
-            held: HeldLocks::default(),
-            sinks: InvalidationSinks::default(),
-            writeback_errors: WritebackErrors::default(),
-            prefetcher: Prefetcher::default(),
+            next_handle: Arc::new(AtomicU64::new(1)),
+            held: Arc::default(),
+            local_locks: Arc::default(),
+            sinks: Arc::default(),
+            writeback_errors: Arc::default(),
+            prefetcher: Arc::default(),
             read_only,
-            unswept: Mutex::default(),
-            atime: AtomicU8::new(options.atime as u8),
-            consistency: AtomicU8::default(),
-            no_majority_is_read_only: AtomicBool::default(),
+            unswept: Arc::default(),
+            mount: MountSettings::new(0, options.atime),
             caching_client: options.caching_client,
-            backup: OnceLock::new(),
-            open_gate: RwLock::new(()),
+            backup: Arc::default(),
+            open_gate: Arc::default(),
         };
         fs.sweep(ZoneIndex(0))?;
         Ok(fs)
+    }
+
+    /// Returns another handle to the same volume, with default settings for read-only, atime, consistency and syncing.
+    /// Changes made through one handle are reported to the [`InvalidationSink`]s of the others.
+    pub fn new_mount(&self) -> NexusFs {
+        NexusFs {
+            reaper: self.reaper.clone(),
+            router: self.router.clone(),
+            content: self.content.clone(),
+            handles: self.handles.clone(),
+            next_handle: self.next_handle.clone(),
+            held: self.held.clone(),
+            local_locks: self.local_locks.clone(),
+            sinks: self.sinks.clone(),
+            writeback_errors: self.writeback_errors.clone(),
+            prefetcher: self.prefetcher.clone(),
+            read_only: self.read_only.clone(),
+            unswept: self.unswept.clone(),
+            mount: MountSettings::new(self.next_handle.fetch_add(1, Ordering::Relaxed), AtimePolicy::default()),
+            caching_client: self.caching_client,
+            backup: self.backup.clone(),
+            open_gate: self.open_gate.clone(),
+        }
+    }
+
+    /// Returns the lock table of the files that are not in a replicated zone.
+    pub fn local_locks(&self) -> &LocalLocks {
+        &self.local_locks
     }
 
     /// Makes every fsync that waits for a remote store also wait for a metadata backup. Only the first call has an
@@ -156,12 +192,22 @@ impl NexusFs {
         &self.content
     }
 
-    /// Returns whether changes are rejected.
+    /// Returns whether changes through this handle are rejected.
     pub fn is_read_only(&self) -> bool {
-        self.read_only.load(Ordering::Acquire)
+        self.read_only.load(Ordering::Acquire) || self.mount.read_only.load(Ordering::Acquire)
     }
 
-    /// Switches between read-only and writable. Calls in flight complete normally.
+    /// Makes this handle alone read-only or writable.
+    pub fn set_mount_read_only(&self, read_only: bool) {
+        self.mount.read_only.store(read_only, Ordering::Release);
+    }
+
+    /// Sets which changes are durable before they return.
+    pub fn set_sync_policy(&self, policy: SyncPolicy) {
+        self.mount.sync.store(policy as u8, Ordering::Relaxed);
+    }
+
+    /// Switches the whole volume between read-only and writable. Calls in flight complete normally.
     pub fn set_read_only(&self, read_only: bool) -> Result<()> {
         let mut stale_orphans = Vec::new();
         if !read_only {
@@ -181,31 +227,31 @@ impl NexusFs {
 
     /// Sets when reads update atime.
     pub fn set_atime_policy(&self, policy: AtimePolicy) {
-        self.atime.store(policy as u8, Ordering::Relaxed);
+        self.mount.atime.store(policy as u8, Ordering::Relaxed);
     }
 
     /// Sets the consistency level for reads in replicated zones.
     pub fn set_consistency(&self, consistency: Consistency) {
-        self.consistency.store(consistency as u8, Ordering::Relaxed);
+        self.mount.consistency.store(consistency as u8, Ordering::Relaxed);
         // Clients cached their state under the previous level.
         self.sinks.replaced(None);
     }
 
     /// Makes [`NexusFs::errno`] return EROFS instead of EIO when a zone has no quorum.
     pub fn set_no_majority_read_only(&self, read_only: bool) {
-        self.no_majority_is_read_only.store(read_only, Ordering::Relaxed);
+        self.mount.no_majority_is_read_only.store(read_only, Ordering::Relaxed);
     }
 
     /// Returns the errno for an error, honouring [`NexusFs::set_no_majority_read_only`].
     pub fn errno(&self, error: &Error) -> Errno {
         match error {
-            Error::NoMajority(_) if self.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
+            Error::NoMajority(_) if self.mount.no_majority_is_read_only.load(Ordering::Relaxed) => Errno::EROFS,
             error => error.errno(),
         }
     }
 
     fn consistency(&self) -> Consistency {
-        Consistency::from_byte(self.consistency.load(Ordering::Relaxed))
+        Consistency::from_byte(self.mount.consistency.load(Ordering::Relaxed))
     }
 
     /// Runs the read barrier that the consistency level requires for opens and negative lookups. Returns whether the
@@ -256,7 +302,7 @@ impl NexusFs {
 
     /// Queues a zone's orphans from an earlier run. If the file system is read-only, defers that until it is writable.
     fn sweep(&self, index: ZoneIndex) -> Result<()> {
-        if self.is_read_only() {
+        if self.read_only.load(Ordering::Acquire) {
             self.unswept.lock().push(index);
             return Ok(());
         }
@@ -288,7 +334,7 @@ impl NexusFs {
 
     /// Updates atime if the policy requires it. A failure here never fails the read.
     fn touch(&self, zone: &dyn Zone, ino: Ino, inode: &Inode) {
-        let policy = AtimePolicy::from_byte(self.atime.load(Ordering::Relaxed));
+        let policy = AtimePolicy::from_byte(self.mount.atime.load(Ordering::Relaxed));
         // In a replicated zone, each update would cost a consensus round.
         if policy == AtimePolicy::Never || self.is_read_only() || zone.is_replicated() {
             return;

@@ -1,5 +1,7 @@
 //! The options of a [`NexusFs`](super::NexusFs).
 
+use std::sync::atomic::{AtomicBool, AtomicU8};
+
 use crate::model::Inode;
 use crate::ports::clock::Timestamp;
 
@@ -75,4 +77,34 @@ pub struct FsOptions {
     /// Whether the client holds file ids without opening them and releases them with `forget`, as Linux does. If so,
     /// unlinked inodes stay until they are forgotten. Otherwise they stay until their last handle is released.
     pub caching_client: bool,
+}
+
+/// Which changes are made durable before they return, without an fsync.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[repr(u8)]
+pub enum SyncPolicy {
+    /// None.
+    #[default]
+    OnRequest = 0,
+    /// Changes of names: the `dirsync` mount option.
+    Names = 1,
+    /// Changes of names, attributes and sizes: the `sync` mount option. Linux follows each write with an fsync itself.
+    Metadata = 2,
+}
+
+/// The settings that each mount of a volume has for itself.
+#[derive(Default)]
+pub(super) struct MountSettings {
+    pub(super) id: u64,
+    pub(super) read_only: AtomicBool,
+    pub(super) atime: AtomicU8,
+    pub(super) consistency: AtomicU8,
+    pub(super) sync: AtomicU8,
+    pub(super) no_majority_is_read_only: AtomicBool,
+}
+
+impl MountSettings {
+    pub(super) fn new(id: u64, atime: AtimePolicy) -> MountSettings {
+        MountSettings { id, atime: AtomicU8::new(atime as u8), ..MountSettings::default() }
+    }
 }

@@ -106,6 +106,11 @@ impl Acl {
         Ok(Some(acl))
     }
 
+    /// Returns the entries, ordered by tag.
+    pub fn entries(&self) -> &[AclEntry] {
+        &self.entries
+    }
+
     /// Encodes the ACL as an attribute value.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(4 + 8 * self.entries.len());

@@ -1,0 +1,384 @@
+//! [`NexusFs`] as a [`FileSystem`]: each call composed from the operations in `ops`, with the checks, syncs and
+//! notifications that make it a complete system call.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::{Attr, FsStats, LockFound, LockRequest, LockTicket, NexusFs, OpenOptions, Seek, SyncPolicy, XattrFlags};
+use crate::command::{AttrChange, NewKind, RangeOp, RenameMode};
+use crate::error::{Errno, Error, Result};
+use crate::ids::FileId;
+use crate::model::{Inode, MAX_FILE_BYTES, Protection};
+use crate::ports::clock::Timestamp;
+use crate::vfs::{
+    Barrier, CacheControl, CachePolicy, DirSink, FileSystem, Handle, Invalidation, OpenFlags, Opened, Position,
+    RequestContext, SetAttr, SetTime,
+};
+
+const WHOLE_FILE: Range<u64> = 0..MAX_FILE_BYTES;
+
+/// A handle is the open's sequence number, with the lowest bit saying whether it can write.
+fn to_handle(number: u64, can_write: bool) -> Handle {
+    Handle(number << 1 | u64::from(can_write))
+}
+
+fn number(handle: Handle) -> u64 {
+    handle.0 >> 1
+}
+
+fn can_write(handle: Handle) -> bool {
+    handle.0 & 1 == 1
+}
+
+/// Every change of content sets ctime.
+fn version(inode: &Inode) -> u64 {
+    let Inode { ctime, mtime, size, .. } = *inode;
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((ctime.sec, ctime.nsec, mtime.sec, mtime.nsec, size))
+}
+
+impl NexusFs {
+    pub(super) fn is_replicated(&self, file: FileId) -> bool {
+        self.router.zone(file.zone()).is_ok_and(|zone| zone.is_replicated())
+    }
+
+    fn syncs(&self, policy: SyncPolicy) -> bool {
+        self.mount.sync.load(Ordering::Relaxed) >= policy as u8
+    }
+
+    fn notify(&self, file: FileId, change: &Invalidation<'_>) {
+        self.other_mounts(file).iter().for_each(|sink| sink.invalidate(change));
+    }
+
+    /// Completes a change of a file's attributes, and of `content` if there is any.
+    fn changed(&self, file: FileId, content: Option<Range<u64>>) -> Result<()> {
+        self.notify(file, &content.map_or(Invalidation::Attributes(file), |range| Invalidation::Content(file, range)));
+        if self.syncs(SyncPolicy::Metadata) { self.fsync(file, false) } else { Ok(()) }
+    }
+
+    /// Runs a change of directory entries in one zone, then notifies other mounts and syncs.
+    fn change_entries<T>(&self, entries: &[(FileId, &[u8])], change: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some(&(last_dir, _)) = entries.last() else { return change() };
+        let others = self.other_mounts(last_dir);
+        let previous = |&(dir, name): &(FileId, &[u8])| self.lookup(dir, name).ok().map(|attr| attr.node);
+        let previous: Vec<_> = entries.iter().filter(|_| !others.is_empty()).map(previous).collect();
+        let result = change()?;
+        for (&(dir, name), previous) in entries.iter().zip(previous) {
+            others.iter().for_each(|sink| sink.invalidate(&Invalidation::Entry { dir, name, previous }));
+        }
+        if self.syncs(SyncPolicy::Names) {
+            self.fsyncdir(last_dir, false)?;
+        }
+        Ok(result)
+    }
+
+    fn timestamp(&self, file: FileId, time: Option<SetTime>) -> Result<Option<Timestamp>> {
+        Ok(match time {
+            None => None,
+            Some(SetTime::At(time)) => Some(time),
+            Some(SetTime::Now) => Some(self.router.zone(file.zone())?.now()),
+        })
+    }
+
+    fn opened(&self, file: FileId, number: u64, flags: OpenFlags) -> Opened {
+        Opened { handle: to_handle(number, flags.write), version: self.peek(file).as_ref().map(version) }
+    }
+}
+
+impl FileSystem for NexusFs {
+    fn lookup(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<Attr> {
+        if name == b"." { self.getattr(dir) } else { self.lookup(dir, name) }
+    }
+
+    /// References are counted by the sinks that hold them, not here: a mount can hold millions.
+    fn forget(&self, file: FileId, _count: u64) {
+        if !self.sinks.have(file) {
+            self.forget(&[file]);
+        }
+    }
+
+    fn getattr(&self, _: &RequestContext, file: FileId, _: Option<Handle>) -> Result<Attr> {
+        self.getattr(file)
+    }
+
+    fn setattr(&self, ctx: &RequestContext, file: FileId, handle: Option<Handle>, set: &SetAttr) -> Result<Attr> {
+        if let (Some(handle), Some(_)) = (handle, set.size) {
+            self.check_locks(file, number(handle))?;
+        }
+        let changes_owner = (set.uid.is_some() || set.gid.is_some()) && set.mode.is_none() && !ctx.is_root();
+        if changes_owner || ctx.drops_privileges && set.size.is_some() {
+            self.drop_bare_setgid(ctx, file)?;
+        }
+        let change = AttrChange {
+            mode: set.mode,
+            uid: set.uid,
+            gid: set.gid,
+            size: set.size,
+            atime: self.timestamp(file, set.atime)?,
+            mtime: self.timestamp(file, set.mtime)?,
+            kill_privileges: ctx.drops_privileges,
+        };
+        let attr = match self.setattr(&ctx.caller(), file, &change) {
+            // An append-only file allows touch(1), but no explicit times.
+            Err(Error::NotPermitted) if *set == SetAttr::TOUCH => self.set_times_to_now(file)?,
+            result => result?,
+        };
+        self.changed(file, set.size.map(|_| WHOLE_FILE)).map(|()| attr)
+    }
+
+    fn set_protection(&self, _: &RequestContext, file: FileId, protection: Protection) -> Result<()> {
+        self.set_protection(file, protection)?;
+        self.changed(file, None)
+    }
+
+    fn readlink(&self, _: &RequestContext, file: FileId) -> Result<Bytes> {
+        self.readlink(file)
+    }
+
+    fn mknod(&self, ctx: &RequestContext, dir: FileId, name: &[u8], kind: NewKind, mode: u32) -> Result<Attr> {
+        self.change_entries(&[(dir, name)], || self.mknod(&ctx.caller(), dir, name, kind, mode))
+    }
+
+    fn link(&self, _: &RequestContext, file: FileId, dir: FileId, name: &[u8]) -> Result<Attr> {
+        let attr = self.change_entries(&[(dir, name)], || self.link(file, dir, name))?;
+        self.notify(file, &Invalidation::Attributes(file));
+        Ok(attr)
+    }
+
+    fn unlink(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
+        self.change_entries(&[(dir, name)], || self.unlink(dir, name))
+    }
+
+    fn rmdir(&self, _: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
+        self.change_entries(&[(dir, name)], || self.rmdir(dir, name))
+    }
+
+    fn rename(
+        &self,
+        _: &RequestContext,
+        from: (FileId, &[u8]),
+        to: (FileId, &[u8]),
+        mode: RenameMode,
+        whiteout: bool,
+    ) -> Result<()> {
+        self.change_entries(&[from, to], || self.rename(from.0, from.1, to.0, to.1, mode, whiteout))
+    }
+
+    fn open(&self, ctx: &RequestContext, file: FileId, flags: OpenFlags) -> Result<Opened> {
+        let kill_privileges = flags.truncate && ctx.drops_privileges;
+        if kill_privileges {
+            self.drop_bare_setgid(ctx, file)?;
+        }
+        let options = OpenOptions { truncate: flags.truncate, exclusive: false, kill_privileges };
+        // The removal of the name is reported only once, so the second attempt succeeds.
+        let open = || match self.open(file, options) {
+            Err(Error::Stale) if flags.just_resolved => self.open(file, options),
+            opened => opened,
+        };
+        let number = if flags.write { self.writable().and_then(|()| self.open_to_write(file, open))? } else { open()? };
+        // Checked afterwards, because opening waits for the changes of other members.
+        let Protection { immutable, append_only } = self.peek(file).map(|inode| inode.protection()).unwrap_or_default();
+        if flags.write && (immutable || append_only && !flags.append) {
+            self.release(file, number)?;
+            return Err(Error::NotPermitted);
+        }
+        if flags.truncate {
+            self.notify(file, &Invalidation::Content(file, WHOLE_FILE));
+        }
+        Ok(self.opened(file, number, flags))
+    }
+
+    fn create(
+        &self,
+        ctx: &RequestContext,
+        dir: FileId,
+        name: &[u8],
+        mode: u32,
+        flags: OpenFlags,
+    ) -> Result<(Attr, Opened)> {
+        let options = OpenOptions { exclusive: true, ..OpenOptions::default() };
+        let (attr, number) =
+            self.change_entries(&[(dir, name)], || self.create(&ctx.caller(), dir, name, mode, options))?;
+        Ok((attr, Opened { handle: to_handle(number, flags.write), version: Some(version(&attr.inode)) }))
+    }
+
+    fn tmpfile(&self, ctx: &RequestContext, dir: FileId, mode: u32) -> Result<(Attr, Opened)> {
+        let (attr, number) = self.tmpfile(&ctx.caller(), dir, mode)?;
+        Ok((attr, self.opened(attr.node, number, OpenFlags::READ_WRITE)))
+    }
+
+    fn read(&self, _: &RequestContext, file: FileId, handle: Handle, offset: u64, out: &mut [u8]) -> Result<usize> {
+        self.read(file, number(handle), offset, out)
+    }
+
+    fn write(&self, ctx: &RequestContext, file: FileId, handle: Handle, at: Position, data: &[u8]) -> Result<usize> {
+        if ctx.drops_privileges {
+            self.drop_bare_setgid(ctx, file)?;
+        }
+        let (written, range) = match at {
+            Position::At(offset) => {
+                let written = self.write(file, number(handle), offset, data, ctx.drops_privileges)?;
+                (written, offset..offset.saturating_add(written as u64))
+            }
+            Position::End => {
+                let old_size = self.peek(file).map_or(0, |inode| inode.size);
+                (self.append(file, number(handle), data, ctx.drops_privileges)?, old_size..MAX_FILE_BYTES)
+            }
+        };
+        self.notify(file, &Invalidation::Content(file, range));
+        Ok(written)
+    }
+
+    fn flush(&self, _: &RequestContext, file: FileId, handle: Handle, lock_owner: u64) -> Result<()> {
+        // A reader does not wait for other processes' writes.
+        let flushed = if can_write(handle) { self.flush(file, number(handle)) } else { Ok(()) };
+        self.local_locks.flush(file, handle, lock_owner);
+        self.unlock_closed(file, lock_owner)?;
+        flushed
+    }
+
+    fn release(&self, _: &RequestContext, file: FileId, handle: Handle) -> Result<()> {
+        self.local_locks.release(file, handle);
+        self.release(file, number(handle))
+    }
+
+    fn fsync(&self, _: &RequestContext, file: FileId, handle: Handle, data_only: bool) -> Result<()> {
+        let number = number(handle);
+        self.check_locks(file, number)?;
+        self.sync_writes(file, number)?;
+        self.fsync(file, data_only)?;
+        self.check_writeback_errors(file, number)
+    }
+
+    fn fallocate(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        op: RangeOp,
+        (offset, len): (u64, u64),
+    ) -> Result<()> {
+        self.check_locks(file, number(handle))?;
+        self.drop_privileges(ctx, file)?;
+        self.fallocate(file, op, offset, len)?;
+        self.changed(file, Some(offset..MAX_FILE_BYTES))
+    }
+
+    fn seek(&self, _: &RequestContext, file: FileId, _: Handle, offset: u64, what: Seek) -> Result<u64> {
+        if offset > MAX_FILE_BYTES { Err(Error::NoSuchOffset) } else { self.seek(file, offset, what) }
+    }
+
+    fn copy_file_range(
+        &self,
+        ctx: &RequestContext,
+        (from, _, from_offset): (FileId, Handle, u64),
+        (to, to_handle, to_offset): (FileId, Handle, u64),
+        len: u64,
+    ) -> Result<u64> {
+        self.check_locks(to, number(to_handle))?;
+        self.drop_privileges(ctx, to)?;
+        let copied = self.copy_file_range(from, from_offset, to, to_offset, len)?;
+        self.changed(to, Some(to_offset..to_offset.saturating_add(copied))).map(|()| copied)
+    }
+
+    /// Listings go by cookie and keep no state. The barrier for other nodes' changes is in the first `readdir`.
+    fn opendir(&self, _: &RequestContext, dir: FileId) -> Result<Handle> {
+        let (zone, ino) = self.router.resolve(dir)?;
+        super::directory_inode(&self.router, &*zone, ino)?;
+        Ok(to_handle(self.next_handle.fetch_add(1, Ordering::Relaxed), false))
+    }
+
+    fn readdir(
+        &self,
+        _: &RequestContext,
+        dir: FileId,
+        _: Handle,
+        cookie: u64,
+        with_attr: bool,
+        sink: &mut DirSink<'_>,
+    ) -> Result<()> {
+        self.readdir(dir, cookie, with_attr, sink)
+    }
+
+    fn releasedir(&self, _: &RequestContext, _: FileId, _: Handle) -> Result<()> {
+        Ok(())
+    }
+
+    fn fsyncdir(&self, _: &RequestContext, dir: FileId, handle: Handle) -> Result<()> {
+        self.fsyncdir(dir, false)?;
+        self.check_writeback_errors(dir, number(handle))
+    }
+
+    fn statfs(&self, _: &RequestContext, file: FileId) -> Result<FsStats> {
+        self.statfs(file)
+    }
+
+    fn getxattr(&self, _: &RequestContext, file: FileId, name: &[u8]) -> Result<Bytes> {
+        self.getxattr(file, name)
+    }
+
+    fn setxattr(&self, _: &RequestContext, file: FileId, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
+        self.setxattr(file, name, value, flags).map(|()| self.notify(file, &Invalidation::Attributes(file)))
+    }
+
+    fn listxattr(&self, ctx: &RequestContext, file: FileId) -> Result<Vec<u8>> {
+        self.listxattr(&ctx.caller(), file)
+    }
+
+    fn removexattr(&self, _: &RequestContext, file: FileId, name: &[u8]) -> Result<()> {
+        self.removexattr(file, name).map(|()| self.notify(file, &Invalidation::Attributes(file)))
+    }
+
+    fn test_lock(&self, _: &RequestContext, file: FileId, lock: &LockRequest) -> Result<Option<LockFound>> {
+        if self.is_replicated(file) { self.test_lock(file, lock) } else { self.local_locks.test(file, lock) }
+    }
+
+    fn lock(&self, ctx: &RequestContext, file: FileId, handle: Handle, lock: &LockRequest, wait: bool) -> Result<()> {
+        if !self.router.zone(file.zone())?.is_replicated() {
+            return self.local_locks.lock(ctx, file, handle, lock, wait);
+        }
+        let never_cancelled = LockTicket::default();
+        self.lock(file, number(handle), lock, wait.then(|| ctx.cancel.unwrap_or(&never_cancelled)))
+    }
+
+    fn unlock(&self, _: &RequestContext, file: FileId, lock: &LockRequest) -> Result<()> {
+        self.local_locks.unlock(file, lock);
+        self.unlock(file, lock)
+    }
+
+    fn errno(&self, error: &Error) -> Errno {
+        self.errno(error)
+    }
+
+    fn cache(&self) -> &dyn CacheControl {
+        self
+    }
+}
+
+impl CacheControl for NexusFs {
+    fn policy(&self, file: FileId) -> CachePolicy {
+        match self.router.zone(file.zone()) {
+            Ok(zone) if !zone.is_replicated() => CachePolicy::Local,
+            // Only replicated zones are ever removed.
+            _ => CachePolicy::Replicated { strict: self.is_strict() },
+        }
+    }
+
+    fn peek(&self, file: FileId) -> Option<Inode> {
+        let (zone, ino) = self.router.resolve(file).ok()?;
+        zone.inode(ino).ok()?
+    }
+
+    fn catch_up(&self, file: FileId, barrier: Barrier) -> Result<()> {
+        match barrier {
+            Barrier::All => self.catch_up(file),
+            Barrier::Renames => self.await_renames(file),
+        }
+    }
+
+    fn has_replicated_locks(&self, file: FileId) -> bool {
+        self.has_locks(file)
+    }
+}
