@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
-use nexus_kernel::content::{ContentSync, Image, ImageLimits};
+use nexus_kernel::content::{ContentSync, JournalLimits, JournaledData};
 use nexus_kernel::disk::{Disk, DiskFile};
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Clock, Error, Result, Timestamp};
 use parking_lot::{Condvar, Mutex};
 
@@ -56,11 +56,11 @@ impl FileContent {
     }
 
     /// Appends bytes to the blob.
-    pub fn write(&self, data: &[u8]) -> Piece {
+    pub fn write(&self, data: &[u8]) -> BlobSlice {
         let blob_offset = self.end.fetch_add(data.len() as u64, Ordering::Relaxed);
         self.file.write_at(data, blob_offset).unwrap();
         self.unsynced.lock().push((blob_offset, blob_offset + data.len() as u64));
-        Piece { len: data.len() as u64, blob: FileContent::BLOB, blob_offset, crc: crc32c::crc32c(data) }
+        BlobSlice { len: data.len() as u64, blob: FileContent::BLOB, blob_offset, crc: crc32c::crc32c(data) }
     }
 }
 
@@ -72,7 +72,7 @@ impl ContentSync for FileContent {
         Ok(())
     }
 
-    fn verify(&self, piece: &Piece) -> Result<bool> {
+    fn verify(&self, piece: &BlobSlice) -> Result<bool> {
         let mut bytes = vec![0; piece.len as usize];
         match self.file.read_at(&mut bytes, piece.blob_offset) {
             Ok(()) => Ok(crc32c::crc32c(&bytes) == piece.crc),
@@ -81,7 +81,7 @@ impl ContentSync for FileContent {
         }
     }
 
-    fn images(&self, limits: ImageLimits, keep: &mut dyn FnMut(Image<'_>) -> Result<()>) -> Result<bool> {
+    fn images(&self, limits: JournalLimits, keep: &mut dyn FnMut(JournaledData<'_>) -> Result<()>) -> Result<bool> {
         let mut unsynced = self.unsynced.lock();
         if unsynced.iter().map(|(start, end)| end - start).sum::<u64>() > limits.total {
             return Ok(false);
@@ -90,7 +90,7 @@ impl ContentSync for FileContent {
             for offset in (*start..*end).step_by(limits.each) {
                 let mut bytes = vec![0; limits.each.min((end - offset) as usize)];
                 self.file.read_at(&mut bytes, offset)?;
-                keep(Image { blob: FileContent::BLOB, offset, bytes: &bytes })?;
+                keep(JournaledData { blob: FileContent::BLOB, offset, bytes: &bytes })?;
                 self.given.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             }
         }
@@ -98,7 +98,7 @@ impl ContentSync for FileContent {
         Ok(true)
     }
 
-    fn restore(&self, image: Image<'_>) -> Result<()> {
+    fn restore(&self, image: JournaledData<'_>) -> Result<()> {
         assert_eq!(image.blob, FileContent::BLOB);
         self.file.write_at(image.bytes, image.offset)
     }
@@ -122,7 +122,7 @@ impl ContentSync for GatedContent {
         Ok(())
     }
 
-    fn verify(&self, _piece: &Piece) -> Result<bool> {
+    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
         Ok(true)
     }
 }

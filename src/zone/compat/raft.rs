@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus_kernel::locks::LockSessions;
-use nexus_kernel::{Interest, Result};
+use nexus_kernel::{ReadSet, Result};
 
 pub use crate::cluster::raft::*;
 pub use crate::cluster::raft::{
@@ -73,7 +73,7 @@ renamed_methods! {
     #[deprecated(note = "use `set_end`")]
     UnappliedEntries::ends => set_end(end: u64);
     #[deprecated(note = "use `is_disjoint_from`")]
-    UnappliedEntries::spares => is_disjoint_from(applied: u64, end: u64, interest: Interest<'_>) -> bool;
+    UnappliedEntries::spares => is_disjoint_from(applied: u64, end: u64, interest: ReadSet<'_>) -> bool;
 }
 
 impl DiskFullGate {

@@ -134,7 +134,7 @@ fn main() {
     let root = |seed| NewRoot { hash_seed: seed, mode: 0o755, uid: 0, gid: 0, within: None };
     let began = Instant::now();
     let founded: Vec<Arc<JoinedZone>> =
-        (0..zones).map(|n| nodes[n as usize % 3].found(&format!("zone {n}"), root(n)).unwrap()).collect();
+        (0..zones).map(|n| nodes[n as usize % 3].create_zone(&format!("zone {n}"), root(n)).unwrap()).collect();
     for (place, zone) in founded.iter().enumerate() {
         for step in 1..3 {
             let invite = nodes[place % 3].invite(zone, Duration::from_secs(600)).unwrap();

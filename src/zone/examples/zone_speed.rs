@@ -14,7 +14,7 @@ use nexus_drivers::disk::RealDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
 use nexus_kernel::content::ContentSync;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Clock, Command, Ino, Name, Result, StoreId, SystemClock, Zone, ZoneIndex};
 use nexus_zone::{Background, LocalZone, NewZone, Wal, WalConfig, ZoneConfig, ZoneParts};
 
@@ -26,7 +26,7 @@ impl ContentSync for PresentContent {
         Ok(())
     }
 
-    fn verify(&self, _piece: &Piece) -> Result<bool> {
+    fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
         Ok(true)
     }
 }
@@ -150,14 +150,14 @@ fn main() {
         zone.propose(&Command::SetAttr { ino: inos[i as usize], change, now: zone.now() }).unwrap();
     });
     time("write, one extent per file", N, |i| {
-        let piece = Piece { len: 4096, blob: BlobId(5), blob_offset: i * 4096, crc: 1 };
+        let piece = BlobSlice { len: 4096, blob: BlobId(5), blob_offset: i * 4096, crc: 1 };
         write(&zone, inos[i as usize], 0, piece);
     });
     zone.checkpoint().unwrap();
     let big = inos[0];
     time("write, random offsets of one file, flushed", N, |i| {
         let at = (i * 7919) % N;
-        write(&zone, big, at * 4096, Piece { len: 4096, blob: BlobId(6), blob_offset: i * 8192, crc: 1 });
+        write(&zone, big, at * 4096, BlobSlice { len: 4096, blob: BlobId(6), blob_offset: i * 8192, crc: 1 });
         if i == N / 2 {
             zone.checkpoint().unwrap();
         }
@@ -273,7 +273,7 @@ fn names_in_use(zone: &LocalZone, count: u64) {
             zone,
             inos[i as usize],
             0,
-            Piece { len: 4096, blob: BlobId(9 + i / 5000), blob_offset: i * 4096, crc: 1 },
+            BlobSlice { len: 4096, blob: BlobId(9 + i / 5000), blob_offset: i * 4096, crc: 1 },
         );
     });
     time("make: write again", count, |i| {
@@ -281,11 +281,11 @@ fn names_in_use(zone: &LocalZone, count: u64) {
             zone,
             inos[i as usize],
             0,
-            Piece { len: 4096, blob: BlobId(29 + i / 5000), blob_offset: i * 4096, crc: 1 },
+            BlobSlice { len: 4096, blob: BlobId(29 + i / 5000), blob_offset: i * 4096, crc: 1 },
         );
     });
     time("make: append", count, |i| {
-        let piece = Piece { len: 4096, blob: BlobId(49 + i / 5000), blob_offset: i * 4096, crc: 1 };
+        let piece = BlobSlice { len: 4096, blob: BlobId(49 + i / 5000), blob_offset: i * 4096, crc: 1 };
         write(zone, inos[i as usize], 4096, piece);
     });
     for when in ["pending", "flushed"] {
@@ -332,7 +332,7 @@ fn names_in_use(zone: &LocalZone, count: u64) {
     }
 }
 
-fn write(zone: &LocalZone, ino: Ino, offset: u64, piece: Piece) {
+fn write(zone: &LocalZone, ino: Ino, offset: u64, piece: BlobSlice) {
     let pieces = [piece].into_iter().collect();
     let command = Command::Write { ino, offset, pieces, store: StoreId(0), kill_privileges: false, now: zone.now() };
     zone.propose(&command).unwrap();

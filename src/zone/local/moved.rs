@@ -51,7 +51,7 @@ impl Moved {
             Command::Unlink { .. } | Command::RemoveDir { .. } | Command::UnmountZone { .. } => !has_waited,
             Command::SetProtection { protection, .. } => !protection.is_set() && !has_waited,
             Command::Reap { .. } | Command::SetAtime { .. } => true,
-            command => command.is_upkeep(),
+            command => command.is_maintenance(),
         };
         if count == 0 || passes {
             return Ok(());

@@ -1,6 +1,6 @@
 //! Encodes and validates WAL segment headers and records, without any I/O. [`crate::wal`] documents the layout.
 
-use nexus_kernel::content::Image;
+use nexus_kernel::content::JournaledData;
 use nexus_kernel::{BlobId, Lsn, ZoneIndex};
 
 /// Version of the segment format that this build writes.
@@ -222,11 +222,11 @@ pub fn mask_image(epoch: u32, lsn: Lsn, payload: &mut [u8]) {
 }
 
 /// Parses the unmasked payload of an image.
-pub fn parse_image(payload: &[u8]) -> Option<Image<'_>> {
+pub fn parse_image(payload: &[u8]) -> Option<JournaledData<'_>> {
     let mut take = ReadCursor(payload);
     let (blob, offset) = (BlobId(take.u64()?), take.u64()?);
     offset.checked_add(take.0.len() as u64)?;
-    Some(Image { blob, offset, bytes: take.0 })
+    Some(JournaledData { blob, offset, bytes: take.0 })
 }
 
 /// The size in a segment of a record whose payload has `len` bytes.
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn images_are_read_as_written_and_short_ones_refused() {
         let payload = [&image_header(BlobId(7), 9)[..], b"abc"].concat();
-        assert_eq!(parse_image(&payload), Some(Image { blob: BlobId(7), offset: 9, bytes: b"abc" }));
+        assert_eq!(parse_image(&payload), Some(JournaledData { blob: BlobId(7), offset: 9, bytes: b"abc" }));
         for len in 0..IMAGE_HEADER_BYTES {
             assert_eq!(parse_image(&payload[..len]), None, "{len}");
         }

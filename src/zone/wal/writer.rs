@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::content::Image;
+use nexus_kernel::content::JournaledData;
 use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Lsn, ZoneIndex};
@@ -160,7 +160,7 @@ impl Writer {
     }
 
     /// Appends an image. It never uses reserved space.
-    pub fn append_image(&mut self, pool: &Pool, image: Image<'_>, durable: Lsn) -> Result<()> {
+    pub fn append_image(&mut self, pool: &Pool, image: JournaledData<'_>, durable: Lsn) -> Result<()> {
         let mut payload = std::mem::take(&mut self.payload);
         payload.clear();
         payload.extend_from_slice(&image_header(image.blob, image.offset));

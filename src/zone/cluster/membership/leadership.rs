@@ -88,7 +88,7 @@ impl ZoneNode {
 
     /// If this node is the leader, transfers leadership to any voter that is not a witness.
     pub(crate) fn transfer_leadership(&self, joined: &JoinedZone) -> Result<()> {
-        match self.handle.block_on(joined.zone().succession().hand_on(TRANSFER_TIMEOUT)) {
+        match self.handle.block_on(joined.zone().failover().hand_over(TRANSFER_TIMEOUT)) {
             true => Ok(()),
             false => Err(Error::Unavailable("no other member has taken over as leader; try again".into())),
         }
@@ -97,7 +97,7 @@ impl ZoneNode {
     /// Tries to transfer leadership of all zones before shutdown.
     pub(crate) fn transfer_all_leadership(&self) {
         let zones = self.zones();
-        self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().succession().hand_on(SHUTDOWN_TIMEOUT))));
+        self.handle.block_on(join_all(zones.iter().map(|joined| joined.zone().failover().hand_over(SHUTDOWN_TIMEOUT))));
     }
 }
 

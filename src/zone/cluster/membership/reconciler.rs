@@ -69,7 +69,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
             {
                 tracing::debug!("cannot record the fully replicated index yet: {error}");
             }
-            let relief = tokio::task::spawn_blocking(move || log.relieve()).await;
+            let relief = tokio::task::spawn_blocking(move || log.release_wal()).await;
             if let Ok(Err(error)) = relief {
                 tracing::warn!("cannot release WAL space of zone {}: {error}", joined.name());
             }
@@ -93,7 +93,7 @@ pub async fn run(zone: Weak<JoinedZone>) {
         if let Err(error) = mark.end_if_abandoned(&joined).await {
             tracing::warn!("zone {} stays paused: {error}", joined.name());
         }
-        let due = leadership.due(joined.member(), joined.zone().replica().made(), Instant::now());
+        let due = leadership.due(joined.member(), joined.zone().replica().change_counts(), Instant::now());
         if let Some(next) = due.filter(|next| may_lead(&joined, &status, *next))
             && joined.zone().group().transfer(next).await.is_ok()
         {
@@ -182,7 +182,7 @@ async fn remove_from_group(joined: &JoinedZone, id: MemberId, how: Departure) ->
     let membership = group.status().membership;
     if id == joined.member() {
         // Another leader has to perform this node's removal.
-        let Some(other) = membership.another_keeper(id) else { return Ok(()) };
+        let Some(other) = membership.other_data_voter(id) else { return Ok(()) };
         return group.transfer(other).await;
     }
     if how == Departure::Removed && membership.voters.iter().any(|voters| voters.contains(&id)) {

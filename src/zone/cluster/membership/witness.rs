@@ -52,7 +52,7 @@ pub async fn transfer_leadership(joined: &JoinedZone) -> bool {
         let at = status.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| *at);
         at.is_some_and(|at| Some(at.index) == status.last)
     };
-    let Some(id) = status.membership.keepers().find(has_all) else { return false };
+    let Some(id) = status.membership.data_voters().find(has_all) else { return false };
     if let Err(error) = joined.zone().group().transfer(id).await {
         tracing::debug!("a witness remains leader of zone {} for now: {error}", joined.name());
     }
@@ -88,7 +88,7 @@ fn replicated_index(
     matched: &[(MemberId, Option<crate::cluster::raft::Position>)],
 ) -> Option<Option<u64>> {
     let at = |id: MemberId| matched.iter().find(|(other, _)| *other == id).and_then(|(_, at)| at.map(|at| at.index));
-    membership.keepers().filter(|id| *id != me).map(at).min()
+    membership.data_voters().filter(|id| *id != me).map(at).min()
 }
 
 fn recorded_index(joined: &JoinedZone) -> Result<Option<u64>> {

@@ -445,10 +445,10 @@ impl ZoneNode {
         if is_for_witness && !request.member.witness {
             return Err(denied("the invitation is for a witness: `nexus-fuse join INVITATION --witness`"));
         }
-        if request.member.witness && zone.replica().commands() < WITNESS_VERSION {
+        if request.member.witness && zone.replica().command_version() < WITNESS_VERSION {
             return Err(denied("some members of the zone do not support witnesses: upgrade them first"));
         }
-        let mut used = zone.replica().commands().min(known_version());
+        let mut used = zone.replica().command_version().min(known_version());
         let lower_to_required = zone.read(&mut |state| {
             used = used.min(nexus_kernel::machine::required_version(state)?);
             Ok(())

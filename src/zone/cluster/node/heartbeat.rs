@@ -120,7 +120,7 @@ async fn send_heartbeats(process: ProcessId, peer: ProcessId, led: Vec<Follower>
         for (joined, member, vote) in batch {
             let rest = joined.zone().group().rest();
             match awake.contains(&joined.id()) {
-                true => rest.stir(now),
+                true => rest.note_activity(now),
                 false => rest.acked(*member, *vote, now),
             }
         }
@@ -148,7 +148,7 @@ impl ZoneNode {
         let known: HashMap<ZoneId, Arc<JoinedZone>> =
             self.zones().into_iter().map(|joined| (joined.id(), joined)).collect();
         let is_quiescent = |(zone, term): &&(ZoneId, u64)| {
-            known.get(zone).is_some_and(|joined| joined.zone().group().rest().heard(alive.process, *term, now))
+            known.get(zone).is_some_and(|joined| joined.zone().group().rest().note_heartbeat(alive.process, *term, now))
         };
         alive.zones.iter().filter(|zone| !is_quiescent(zone)).map(|(zone, _)| *zone).collect()
     }

@@ -150,7 +150,7 @@ impl JoinedZone {
         let is_witness = record.about.witness;
         let replica = Arc::new(if is_witness { replica.of_witness() } else { replica });
         feed.begin(replica.applied());
-        if replica.mark().applied < log.state().purged {
+        if replica.applied_state().applied < log.state().purged {
             return Err(Error::Corrupt(format!(
                 "the metastore of zone {} (meta/zone-{index}-*.redb) is missing, or older than the log",
                 record.name
@@ -159,7 +159,7 @@ impl JoinedZone {
         let identity = renewal::load_identity(node, index, files, &key, &replica).map_err(bad)?;
         let links = Arc::new(ClientLinks::new(identity, parts.clock.clone(), node.handle.clone()));
         let incarnations = node.zone_dirs.add_incarnation(index, u64::from_be_bytes(super::random()?))?;
-        let membership = replica.mark().membership;
+        let membership = replica.applied_state().membership;
         let greeting = (&*incarnations, &*node.addresses());
         node.peer_incarnations.greet(&links, &membership, (record.member, &record.about), greeting).await?;
         let grants = Arc::new(BlobGrants::open(&node.zone_dirs.of(index), parts.writer, parts.content.blobs_made())?);
@@ -200,7 +200,7 @@ impl JoinedZone {
             folder: Some(node.zone_dirs.of(index)),
         };
         let zone = Arc::new(RaftZone::new(raft, parts.zone.clone())?);
-        zone.hold_locks_by(lock_manager.clone());
+        zone.set_lock_sessions(lock_manager.clone());
         Ok(JoinedZone {
             index,
             id: record.zone(),
@@ -395,7 +395,7 @@ impl JoinedZone {
             votes: group.membership.voters.iter().any(|voters| voters.contains(id)),
             leads: group.leader == Some(*id),
             matched: group.matched.iter().find(|(other, _)| other == id).and_then(|(_, at)| at.map(|at| at.index)),
-            alone: held.by(*id).map(|held| if held.cover.everything { Delegation::InAll } else { Delegation::InPart }),
+            alone: held.by(*id).map(|held| if held.scope.everything { Delegation::InAll } else { Delegation::InPart }),
             probe: round.members.get(id).cloned(),
             unapplied: unapplied(id),
         });
@@ -412,9 +412,9 @@ impl JoinedZone {
             log_bytes: self.log.bytes() as u64,
             replicas: self.replicas(),
             open: self.is_open()?,
-            commands: self.zone.replica().commands(),
+            commands: self.zone.replica().command_version(),
             lacking_bytes: self.under_replicated_bytes()? + self.copies.shortfall().inherited_bytes(),
-            lacks_room: self.zone.replica().room.is_short(),
+            lacks_room: self.zone.replica().room.is_stalled(),
             mirror_bytes: self.replica_store.bytes(self.index),
             bucket_objects: nexus_kernel::query::scan::blobs_with_locators(&*self.zone)?.len() as u64,
             group,

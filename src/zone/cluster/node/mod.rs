@@ -397,7 +397,7 @@ impl ZoneNode {
 
     /// Creates a single-use invitation that only a witness can redeem.
     pub fn invite_witness(&self, joined: &JoinedZone, ttl: Duration) -> Result<Invite> {
-        if joined.zone().replica().commands() < WITNESS_VERSION {
+        if joined.zone().replica().command_version() < WITNESS_VERSION {
             let why = "some members of the zone do not support witnesses: upgrade them first";
             return Err(Error::Unavailable(why.into()));
         }

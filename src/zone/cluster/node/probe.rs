@@ -64,7 +64,7 @@ impl ZoneNode {
         let replica = joined.zone().replica();
         Ok(PeerHealth {
             applied: replica.applied(),
-            disk_full: replica.room.is_short() || self.parts.content.check_space(1).is_err(),
+            disk_full: replica.room.is_stalled() || self.parts.content.check_space(1).is_err(),
             stopped: joined.zone().group().status().role == Role::Stopped,
             under_replicated_bytes: joined.under_replicated_bytes()?,
         })

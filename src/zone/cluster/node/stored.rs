@@ -55,7 +55,7 @@ impl StoredZone {
         let group = GroupLog::open(flusher.clone(), index);
         flusher.stop();
         let group = group?;
-        let (state, applied) = (group.state(), replica.mark().applied);
+        let (state, applied) = (group.state(), replica.applied_state().applied);
         if applied < state.purged {
             return Err(Error::Corrupt("the metastore is missing, or older than the log".into()));
         }

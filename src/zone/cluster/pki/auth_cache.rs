@@ -26,7 +26,7 @@ impl PeerAuthCache {
     /// Returns whether `caller` is a member. On a cache miss, `lookup` checks the replica's state.
     pub fn admits(&self, replica: &Replica, caller: &Caller, lookup: impl FnOnce() -> Result<bool>) -> bool {
         // The count is incremented after each change, so a lookup made after this read is at least as new.
-        let records = replica.records();
+        let records = replica.record_changes();
         {
             let mut known = self.0.lock();
             if known.records != records {

@@ -1,6 +1,6 @@
 //! The [`Copies`] trait, through which a zone has file content replicated to other members.
 
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{BlobId, Result};
 
 /// A byte range of a blob.
@@ -14,8 +14,8 @@ pub struct Span {
     pub len: u64,
 }
 
-impl From<&Piece> for Span {
-    fn from(piece: &Piece) -> Span {
+impl From<&BlobSlice> for Span {
+    fn from(piece: &BlobSlice) -> Span {
         Span { blob: piece.blob, offset: piece.blob_offset, len: piece.len }
     }
 }

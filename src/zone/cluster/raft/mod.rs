@@ -52,10 +52,3 @@ pub use state::versions::{BEFORE_ANNOUNCEMENTS, announced, version_key};
 pub use state::witness::{EVERYWHERE_KEY, WITNESS_VERSION};
 pub use timeout::QuorumTimeout;
 pub use zone::{RaftParts, RaftZone, RaftZoneConfig};
-
-// UNRELEASED
-#[doc(hidden)]
-pub use self::{
-    AppliedState as Mark, NoopListener as Deaf, QuiesceOffer as RestOffer, Quiescence as Rest,
-    QuiescenceConfig as RestConfig, QuorumTimeout as Patience, UnappliedEntries as Tail,
-};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::model::{Dentry, FileKind, keys};
 use nexus_kernel::scan::detached;
-use nexus_kernel::{Command, Error, Ino, Interest, Result, Table, Zone};
+use nexus_kernel::{Command, Error, Ino, ReadSet, Result, Table, Zone};
 use parking_lot::{Condvar, Mutex};
 
 use super::zone::RaftZone;
@@ -48,7 +48,7 @@ impl Pause {
     /// Pauses a zone. On return, all earlier changes are applied on this node. `token` must be unique to this pause.
     /// Fails with [`Error::Busy`] if the zone is already paused.
     pub fn begin(zone: &Arc<RaftZone>, token: [u8; 16]) -> Result<Pause> {
-        zone.be_current(Interest::Anything)?;
+        zone.be_current(ReadSet::Anything)?;
         // Buffered writes belong to the directory being shared.
         zone.sync()?;
         let shared = Arc::new(Shared {

@@ -17,7 +17,7 @@ use nexus_kernel::locks::LockSessions;
 use nexus_kernel::model::{Dentry, Inode, Usage, ZoneInfo};
 use nexus_kernel::zone::ZoneStats;
 use nexus_kernel::{
-    BlobId, Clock, Command, Error, Ino, Interest, Lsn, MetaRead, Name, Outcome, Result, Timestamp, Zone,
+    BlobId, Clock, Command, Error, Ino, Lsn, MetaRead, Name, Outcome, ReadSet, Result, Timestamp, Zone,
 };
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
@@ -240,7 +240,7 @@ impl Drop for RaftZone {
 
 impl RaftZone {
     /// Waits until this node has applied every entry that was committed before the call and may affect `interest`.
-    fn await_entries(&self, interest: Interest<'_>) -> Result<()> {
+    fn await_entries(&self, interest: ReadSet<'_>) -> Result<()> {
         match self.proposals.proposer().lease().check(interest) {
             ReadCheck::Current => return Ok(()),
             ReadCheck::WaitFor(index) if self.replica().wait_applied(index - 1, APPLY_WAIT) => return Ok(()),
@@ -302,7 +302,7 @@ impl Zone for RaftZone {
         let mut outcome = match together {
             Some(result) => result?,
             None => {
-                if !command.is_upkeep() {
+                if !command.is_maintenance() {
                     command.inodes().into_iter().for_each(|ino| drop(self.behind.settle(ino)));
                 }
                 self.delegate.propose(command)?
@@ -349,7 +349,7 @@ impl Zone for RaftZone {
         Ok(())
     }
 
-    fn catch_up(&self, interest: Interest<'_>) -> Result<bool> {
+    fn catch_up(&self, interest: ReadSet<'_>) -> Result<bool> {
         // Without a leader, serve reads from the local replica, so that files stay readable whatever happens to the
         // other members. During an outage, reads skip the barrier.
         if self.outage.is_active(|| self.group().status()) {
@@ -385,7 +385,7 @@ impl Zone for RaftZone {
         if has_gone { Err(Error::Stale) } else { Ok(()) }
     }
 
-    fn be_current(&self, interest: Interest<'_>) -> Result<()> {
+    fn be_current(&self, interest: ReadSet<'_>) -> Result<()> {
         if self.delegate.knows(interest) {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use nexus_drivers::disk::SimDisk;
 use nexus_drivers::metastore::{RedbMetastore, RedbOptions};
 use nexus_kernel::command::{AttrChange, NewKind, RangeOp, RenameMode, SmallBytes, XattrMode};
 use nexus_kernel::content::ContentSync;
-use nexus_kernel::model::{Extent, Piece, keys};
+use nexus_kernel::model::{BlobSlice, Extent, keys};
 use nexus_kernel::{Command, Ino, MetaRead, Metastore, Result, StoreId, Table, Timestamp, Zone, ZoneIndex};
 
 use crate::testing::{FileContent, Ticks};
@@ -82,7 +82,7 @@ fn create(ino: u64, text: &str) -> Command {
     }
 }
 
-fn write(ino: u64, offset: u64, piece: Piece) -> Command {
+fn write(ino: u64, offset: u64, piece: BlobSlice) -> Command {
     Command::Write {
         ino: Ino(ino),
         offset,

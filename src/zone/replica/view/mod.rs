@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::metastore::Visitor;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
-use nexus_kernel::overlay::{self, Direction};
+use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, Lsn, MetaRead, Result, Table};
 
 use super::base::Base;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use nexus_kernel::content::{ContentSync, Image, ImageLimits};
+use nexus_kernel::content::{ContentSync, JournalLimits, JournaledData};
 use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::{Command, Lsn, ZoneIndex};
@@ -269,9 +269,9 @@ impl Wal {
         if self.config.image_bytes == 0 || writer.unsettled_bytes() >= self.config.unsettled_bytes {
             return Ok(false);
         }
-        let limits = ImageLimits { total: self.config.image_bytes, each: self.config.max_image() };
+        let limits = JournalLimits { total: self.config.image_bytes, each: self.config.max_image() };
         let durable = self.durable();
-        let keep = &mut |image: Image<'_>| {
+        let keep = &mut |image: JournaledData<'_>| {
             self.image_bytes.fetch_add(image.bytes.len() as u64, Ordering::Relaxed);
             writer.append_image(&self.pool, image, durable)
         };

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use nexus_drivers::disk::SimDisk;
 use nexus_kernel::content::ContentSync;
 use nexus_kernel::disk::Disk;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{Command, Error, Ino, Lsn, StoreId, Timestamp, ZoneIndex};
 use parking_lot::Mutex;
 
@@ -56,7 +56,7 @@ impl Fixture {
         Fixture { disk: disk.clone(), content, log, synced }
     }
 
-    fn write(&self, data: &[u8]) -> (Lsn, Piece) {
+    fn write(&self, data: &[u8]) -> (Lsn, BlobSlice) {
         let piece = self.content.write(data);
         (self.log.append(ZONE, SpaceClass::Normal, &command(piece).encode().unwrap()).unwrap(), piece)
     }
@@ -69,7 +69,7 @@ impl Fixture {
     }
 }
 
-fn command(piece: Piece) -> Command {
+fn command(piece: BlobSlice) -> Command {
     Command::Write {
         ino: Ino(2),
         offset: 0,

@@ -12,7 +12,7 @@ use fastrand::Rng;
 use nexus_drivers::disk::{RealDisk, SimDisk};
 use nexus_kernel::content::{ContentSync, NoContent};
 use nexus_kernel::disk::Disk;
-use nexus_kernel::model::Piece;
+use nexus_kernel::model::BlobSlice;
 use nexus_kernel::{Command, Error, Ino, Lsn, Result, StoreId, Timestamp, ZoneIndex};
 
 use super::format::{HEADER_BYTES, NO_ZONE, RecordHeader, SegmentHeader};
@@ -454,7 +454,7 @@ fn missing_content_truncates_the_wal() {
         fn sync(&self) -> Result<()> {
             Ok(())
         }
-        fn verify(&self, piece: &Piece) -> Result<bool> {
+        fn verify(&self, piece: &BlobSlice) -> Result<bool> {
             Ok(piece.blob_offset != self.0)
         }
     }
@@ -496,13 +496,13 @@ fn settled_records_are_not_verified() {
         fn sync(&self) -> Result<()> {
             Ok(())
         }
-        fn verify(&self, _piece: &Piece) -> Result<bool> {
+        fn verify(&self, _piece: &BlobSlice) -> Result<bool> {
             Ok(false)
         }
     }
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
-    let piece = Piece { len: 1, blob: nexus_kernel::BlobId(1), blob_offset: 0, crc: 0 };
+    let piece = BlobSlice { len: 1, blob: nexus_kernel::BlobId(1), blob_offset: 0, crc: 0 };
     let write = Command::Write {
         ino: Ino(2),
         offset: 0,

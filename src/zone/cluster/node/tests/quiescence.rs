@@ -13,7 +13,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 fn is_quiescent(joined: &Arc<JoinedZone>) -> bool {
-    joined.zone().group().rest().is_resting()
+    joined.zone().group().rest().is_quiescent()
 }
 
 fn leads(joined: &Arc<JoinedZone>) -> bool {

@@ -30,7 +30,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus_kernel::command::Interest;
+use nexus_kernel::command::ReadSet;
 use nexus_kernel::locks::LockSignal;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::model::{self, Dentry, Inode, keys};
@@ -215,14 +215,14 @@ impl Delegate {
     }
 
     /// Whether a valid delegation covers `interest`, so that the local state is current without a read barrier.
-    pub fn knows(&self, interest: Interest<'_>) -> bool {
+    pub fn knows(&self, interest: ReadSet<'_>) -> bool {
         let shared = &self.shared;
         if !shared.is_delegated.load(Ordering::Acquire) {
             return false;
         }
         let has = match (interest, &shared.state.lock().scope) {
-            (Interest::Anything, scope) => scope.everything,
-            (Interest::Name(ino, _) | Interest::Inode(ino), scope) => scope.has(ino),
+            (ReadSet::Anything, scope) => scope.everything,
+            (ReadSet::Name(ino, _) | ReadSet::Inode(ino), scope) => scope.has(ino),
         };
         has && shared.is_delegated.load(Ordering::Acquire) && shared.proposals.proposer().lease().is_delegation_valid()
     }
@@ -279,7 +279,7 @@ impl Delegate {
                             && commands.iter().any(|command| shared.is_new(&state, command)) =>
                         {
                             state.wants_more = true;
-                            shared.signal.ring();
+                            shared.signal.notify();
                         }
                         None => {
                             shared.count(&mut state, commands);
@@ -314,7 +314,7 @@ impl Delegate {
             let spawned = std::thread::Builder::new().name("nexus-delegate".into()).spawn(move || shared.run(&left));
             *thread = spawned.map_err(|error| tracing::warn!("cannot start the write delegation thread: {error}")).ok();
         }
-        self.shared.signal.ring();
+        self.shared.signal.notify();
     }
 
     /// Waits until all commands acknowledged so far have committed or failed.
@@ -332,7 +332,7 @@ impl Delegate {
         let mut thread = self.thread.lock();
         let mut state = self.shared.state.lock();
         state.stopping = true;
-        self.shared.signal.ring();
+        self.shared.signal.notify();
         let Some(thread) = thread.take() else { return };
         while !state.stopped {
             if self.shared.changed.wait_until(&mut state, until).timed_out() {
@@ -381,7 +381,7 @@ impl Delegate {
 impl Drop for Delegate {
     fn drop(&mut self) {
         self.shared.state.lock().stopping = true;
-        self.shared.signal.ring();
+        self.shared.signal.notify();
     }
 }
 
@@ -434,7 +434,7 @@ impl Shared {
         }
         if commands.iter().any(|command| !can_speculate(command) && ends_delegation(command)) {
             state.must_release = true;
-            self.signal.ring();
+            self.signal.notify();
             return Step::Wait;
         }
         let named = commands.iter().flat_map(|command| command.inodes());
@@ -511,7 +511,7 @@ impl Shared {
         state.speculated += 1;
         state.times.used(is_first);
         if is_first || state.is_full() {
-            self.signal.ring();
+            self.signal.notify();
         }
         Ok(outcome)
     }
@@ -520,7 +520,7 @@ impl Shared {
     fn settle<'a>(&self, mut state: MutexGuard<'a, State>, until: Instant) -> Result<MutexGuard<'a, State>> {
         let (wanted, mut in_time) = (state.speculated, true);
         state.waiting += 1;
-        self.signal.ring();
+        self.signal.notify();
         while state.settled < wanted && in_time {
             in_time = !self.changed.wait_until(&mut state, until).timed_out();
         }
@@ -543,7 +543,7 @@ impl Shared {
         let results = settled.map(|()| commit());
         self.set_mode(&mut self.state.lock(), Mode::Delegated);
         // The worker may have been waiting for this.
-        self.signal.ring();
+        self.signal.notify();
         results
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use nexus_kernel::machine::Applied;
 use nexus_kernel::metastore::Visitor;
 use nexus_kernel::model::{self, Inode, Usage, ZoneInfo, keys};
-use nexus_kernel::overlay::{self, Direction};
+use nexus_kernel::query::overlay::{self, Direction};
 use nexus_kernel::{Ino, MetaRead, Result, Table};
 use parking_lot::RwLock;
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nexus_kernel::command::Interest;
+use nexus_kernel::command::ReadSet;
 use nexus_kernel::locks::LockSignal;
 use nexus_kernel::model::{self, Inode, keys};
 use nexus_kernel::{Command, Error, Ino, Result, Table};
@@ -71,7 +71,7 @@ pub struct DelegationRecord {
     /// The holder's last applied round. Prevents a round from being applied twice.
     pub round: u64,
     /// The inodes covered.
-    pub cover: DelegationScope,
+    pub scope: DelegationScope,
 }
 
 impl DelegationRecord {
@@ -109,10 +109,10 @@ impl AccessSet {
     }
 
     /// The access set of a read.
-    pub fn read(interest: Interest<'_>) -> AccessSet {
+    pub fn read(interest: ReadSet<'_>) -> AccessSet {
         match interest {
-            Interest::Anything => AccessSet::Everything,
-            Interest::Name(ino, _) | Interest::Inode(ino) => AccessSet::Inodes(SmallVec::from_slice(&[ino])),
+            ReadSet::Anything => AccessSet::Everything,
+            ReadSet::Name(ino, _) | ReadSet::Inode(ino) => AccessSet::Inodes(SmallVec::from_slice(&[ino])),
         }
     }
 
@@ -151,7 +151,7 @@ impl DelegationTable {
             return Vec::new();
         }
         let holders = self.holders.read();
-        let overlapping = holders.iter().filter(|(member, holder)| **member != me && access.overlaps(&holder.cover));
+        let overlapping = holders.iter().filter(|(member, holder)| **member != me && access.overlaps(&holder.scope));
         overlapping.map(|(member, holder)| (*member, holder.clone())).collect()
     }
 
@@ -166,7 +166,7 @@ impl DelegationTable {
         })?;
         self.count.store(found.len(), Ordering::Release);
         *self.holders.write() = found;
-        self.changed.ring();
+        self.changed.notify();
         Ok(())
     }
 
@@ -182,7 +182,7 @@ impl DelegationTable {
                 }
                 self.count.store(holders.len(), Ordering::Release);
                 drop(holders);
-                self.changed.ring();
+                self.changed.notify();
             }
             // The record of a removed member is being deleted.
             Command::SetSys { key, value: None } if key.starts_with(HOLDER) => {
@@ -190,9 +190,9 @@ impl DelegationTable {
                 holders.retain(|member, _| holder_key(*member) != *key);
                 self.count.store(holders.len(), Ordering::Release);
                 drop(holders);
-                self.changed.ring();
+                self.changed.notify();
             }
-            Command::SetSys { key, .. } if key.starts_with(RECALL) => self.changed.ring(),
+            Command::SetSys { key, .. } if key.starts_with(RECALL) => self.changed.notify(),
             _ => {}
         }
         Ok(())
@@ -214,7 +214,7 @@ impl DelegationTable {
         let (access, holders) = (AccessSet::of(command), self.holders.read());
         let has = |scope: &DelegationScope| access.overlaps(scope) || changed.iter().any(|(ino, _)| scope.has(*ino));
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
-        if others.any(|(_, holder)| has(&holder.cover)) { Err(Error::Paused) } else { Ok(()) }
+        if others.any(|(_, holder)| has(&holder.scope)) { Err(Error::Paused) } else { Ok(()) }
     }
 
     /// Whether a command would give `member` a delegation that overlaps another member's.
@@ -226,7 +226,7 @@ impl DelegationTable {
         let Ok(wanted) = DelegationRecord::decode(value) else { return true };
         let holders = self.holders.read();
         let mut others = holders.iter().filter(|(holder, _)| **holder != member);
-        others.any(|(_, holder)| holder.cover.overlaps(&wanted.cover))
+        others.any(|(_, holder)| holder.scope.overlaps(&wanted.scope))
     }
 }
 
@@ -245,7 +245,7 @@ pub fn respects_delegations(command: &Command) -> bool {
     match command {
         Command::Pause { mark, .. } => mark.is_some(),
         Command::Reap { .. } => false,
-        command => !command.passes_pause() && !command.is_upkeep(),
+        command => !command.passes_pause() && !command.is_maintenance(),
     }
 }
 
@@ -305,7 +305,7 @@ mod tests {
     const B: MemberId = MemberId(2);
 
     fn gives(member: MemberId, scope: DelegationScope) -> Command {
-        let value = Some(DelegationRecord { session: 1, began: 0, round: 0, cover: scope }.encode().unwrap());
+        let value = Some(DelegationRecord { session: 1, began: 0, round: 0, scope }.encode().unwrap());
         Command::CompareSys { key: holder_key(member), expect: None, value }
     }
 

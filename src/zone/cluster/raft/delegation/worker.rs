@@ -310,7 +310,7 @@ impl Shared {
         proposer.read_index(until)?;
         if !proposer.lease().await_delegation_valid() {
             self.state.lock().must_release = true;
-            self.signal.ring();
+            self.signal.notify();
         }
         Ok(())
     }
@@ -363,7 +363,7 @@ impl Shared {
         let begun = if was == Mode::Replicated { self.begin_journal(&mut state) } else { Ok(()) };
         let round = state.round - 1;
         let began = held.as_ref().filter(|_| was == Mode::Delegated).map_or(round, |held| held.began);
-        let ours = DelegationRecord { session: self.replica.session(), began, round, cover: scope };
+        let ours = DelegationRecord { session: self.replica.session(), began, round, scope };
         let taken = MutexGuard::unlocked(&mut state, || {
             begun?;
             // Read the marker before the delegation becomes visible, so that any recall of it changes the marker.
@@ -379,8 +379,8 @@ impl Shared {
                 if was == Mode::Replicated {
                     (state.times.recall, state.must_release) = (recall, false);
                 }
-                tracing::debug!("acquired a write delegation: {:?}", ours.cover);
-                state.scope = ours.cover;
+                tracing::debug!("acquired a write delegation: {:?}", ours.scope);
+                state.scope = ours.scope;
                 self.set_mode(&mut state, Mode::Delegated);
             }
             Err(error) => {
@@ -400,7 +400,7 @@ impl Shared {
             let (session, round) = (self.replica.session(), state.round - 1);
             let holder = self.held().filter(|holder| holder.round == round);
             let holder =
-                holder.unwrap_or(DelegationRecord { session, began: round, round, cover: DelegationScope::default() });
+                holder.unwrap_or(DelegationRecord { session, began: round, round, scope: DelegationScope::default() });
             state.round += 1;
             let round = state.round;
             if let Some(journal) = &mut state.journal {
@@ -422,7 +422,7 @@ impl Shared {
             std::thread::sleep(RETRY_DELAY);
         };
         let is_cut_off =
-            results.iter().all(|answer| answer.as_ref().is_err_and(Error::is_unclear)) && self.is_shutting_down();
+            results.iter().all(|answer| answer.as_ref().is_err_and(Error::is_indeterminate)) && self.is_shutting_down();
         let mut state = self.state.lock();
         state.stuck = None;
         if is_cut_off {

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use nexus_kernel::command::Interest;
+use nexus_kernel::command::ReadSet;
 use nexus_kernel::{Command, Ino};
 use parking_lot::Mutex;
 
@@ -109,8 +109,8 @@ impl UnappliedEntries {
     }
 
     /// Whether the entries in `applied..end` certainly do not affect `interest`.
-    pub fn is_disjoint_from(&self, applied: u64, end: u64, interest: Interest<'_>) -> bool {
-        if interest == Interest::Anything || end.saturating_sub(applied) > MAX_ENTRIES {
+    pub fn is_disjoint_from(&self, applied: u64, end: u64, interest: ReadSet<'_>) -> bool {
+        if interest == ReadSet::Anything || end.saturating_sub(applied) > MAX_ENTRIES {
             return false;
         }
         let entries: Vec<Entry> = {
@@ -136,9 +136,9 @@ impl UnappliedEntries {
     }
 }
 
-fn batch_is_disjoint(batch: &Batch, interest: Interest<'_>) -> bool {
+fn batch_is_disjoint(batch: &Batch, interest: ReadSet<'_>) -> bool {
     let mut commands = batch.commands.iter();
-    commands.all(|(_, command)| Command::decode(command).is_ok_and(|command| command.spares(interest)))
+    commands.all(|(_, command)| Command::decode(command).is_ok_and(|command| command.is_disjoint_from(interest)))
 }
 
 #[cfg(test)]
@@ -170,24 +170,24 @@ mod tests {
         let tail = UnappliedEntries::default();
         tail.set_end(5);
         assert_eq!(tail.end(), 5);
-        assert!(!tail.is_disjoint_from(4, 5, Interest::Name(Ino(7), b"a")), "the entry is unknown");
+        assert!(!tail.is_disjoint_from(4, 5, ReadSet::Name(Ino(7), b"a")), "the entry is unknown");
         tail.appended(&[create(5, 7, b"a"), create(6, 8, b"b")], 5);
         assert_eq!(tail.end(), 7);
         let spares = |interest| tail.is_disjoint_from(5, 7, interest);
-        assert!(!spares(Interest::Anything));
-        assert!(!spares(Interest::Name(Ino(7), b"a")) && spares(Interest::Name(Ino(7), b"b")));
-        assert!(!spares(Interest::Name(Ino(8), b"b")) && spares(Interest::Name(Ino(9), b"a")));
+        assert!(!spares(ReadSet::Anything));
+        assert!(!spares(ReadSet::Name(Ino(7), b"a")) && spares(ReadSet::Name(Ino(7), b"b")));
+        assert!(!spares(ReadSet::Name(Ino(8), b"b")) && spares(ReadSet::Name(Ino(9), b"a")));
         assert!(
-            !spares(Interest::Inode(Ino(7))) && !spares(Interest::Inode(Ino(1006))) && spares(Interest::Inode(Ino(9)))
+            !spares(ReadSet::Inode(Ino(7))) && !spares(ReadSet::Inode(Ino(1006))) && spares(ReadSet::Inode(Ino(9)))
         );
-        assert!(tail.is_disjoint_from(6, 7, Interest::Name(Ino(7), b"a")), "the entry is already applied");
-        assert!(!tail.is_disjoint_from(5, 8, Interest::Name(Ino(9), b"a")), "the last entry has not arrived");
+        assert!(tail.is_disjoint_from(6, 7, ReadSet::Name(Ino(7), b"a")), "the entry is already applied");
+        assert!(!tail.is_disjoint_from(5, 8, ReadSet::Name(Ino(9), b"a")), "the last entry has not arrived");
         tail.set_end(6);
-        assert!(tail.end() == 6 && !tail.is_disjoint_from(5, 7, Interest::Inode(Ino(9))));
+        assert!(tail.end() == 6 && !tail.is_disjoint_from(5, 7, ReadSet::Inode(Ino(9))));
         tail.appended(&[create(6, 9, b"c")], 6);
         assert!(
-            !tail.is_disjoint_from(5, 7, Interest::Name(Ino(1), b"x"))
-                && tail.is_disjoint_from(6, 7, Interest::Name(Ino(1), b"x"))
+            !tail.is_disjoint_from(5, 7, ReadSet::Name(Ino(1), b"x"))
+                && tail.is_disjoint_from(6, 7, ReadSet::Name(Ino(1), b"x"))
         );
     }
 }

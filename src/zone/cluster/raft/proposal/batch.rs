@@ -119,7 +119,7 @@ impl Session {
 
 /// Whether an error is a deterministic result that every replica produces, as opposed to a failure of this replica.
 pub fn is_deterministic(error: &Error) -> bool {
-    !error.is_unclear() && !matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_))
+    !error.is_indeterminate() && !matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_))
 }
 
 #[cfg(test)]

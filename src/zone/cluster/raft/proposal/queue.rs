@@ -202,7 +202,7 @@ impl ProposalQueue {
                 self.recall(&access)?;
             }
             if !command.passes_pause() && self.replica.paused()?.is_some() {
-                if command.is_upkeep() {
+                if command.is_maintenance() {
                     return Err(Error::Unavailable("a directory of the zone is being shared".into()));
                 }
                 self.await_resumption()?;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nexus_kernel::command::Interest;
+use nexus_kernel::command::ReadSet;
 use parking_lot::Mutex;
 
 use super::lease_grantor::{LEASE_DURATION, LEASE_VERSION, steady_now};
@@ -73,7 +73,7 @@ impl ReadLease {
     }
 
     /// Decides what a read of `interest` must wait for.
-    pub fn check(&self, interest: Interest<'_>) -> ReadCheck {
+    pub fn check(&self, interest: ReadSet<'_>) -> ReadCheck {
         let lease = *self.lease.lock();
         let end = self.tail.end().max(lease.index);
         // Read the clock after the log end, so that the lease covers the moment of that read.

@@ -414,7 +414,7 @@ impl Replica {
             self.announced.store(true, Ordering::Release);
         }
         if matches!(command, Command::SetLock { .. } | Command::EndLocks { .. }) {
-            self.locks.ring();
+            self.locks.notify();
         }
         self.listener.applied(&Change { command, outcome: &outcome, inodes: &inodes, ours });
         Ok(outcome)
@@ -545,7 +545,7 @@ impl Replica {
         self.commands.store(agreed_version(&state, &applying.mark.membership)?, Ordering::Release);
         self.complete_from_snapshot(&state)?;
         self.listener.reached(self.applied());
-        self.locks.ring();
+        self.locks.notify();
         drop(applying);
         self.notify_waiters();
         Ok(())

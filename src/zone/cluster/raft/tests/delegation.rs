@@ -61,7 +61,7 @@ fn acquire(zone: &RaftZone, name: &str) -> usize {
 }
 
 fn sees(zone: &RaftZone, name: &str) -> bool {
-    zone.catch_up(Interest::Anything).unwrap();
+    zone.catch_up(ReadSet::Anything).unwrap();
     has(zone, name)
 }
 
@@ -133,7 +133,7 @@ fn flushed_writes_under_a_delegation_are_visible_to_others() {
     acquire(&b, "b");
     for n in 0..50 {
         let ino = create(&b, &format!("written {n}")).unwrap();
-        let piece = Piece { len: 5, blob: BlobId(n + 1), blob_offset: 0, crc: 1 };
+        let piece = BlobSlice { len: 5, blob: BlobId(n + 1), blob_offset: 0, crc: 1 };
         let (pieces, now) = ([piece].into_iter().collect(), b.now());
         let (store, pin) = (StoreId(0), Box::new(()));
         let write = FileWrite { ino, handle: 1, offset: 0, pieces, store, kill_privileges: false, now, pin };
@@ -142,7 +142,7 @@ fn flushed_writes_under_a_delegation_are_visible_to_others() {
         behind.flush(ino, 1).unwrap();
         assert_eq!(b.inode(ino).unwrap().unwrap().size, 5);
         if n % 10 == 0 {
-            c.catch_up(Interest::Inode(ino)).unwrap();
+            c.catch_up(ReadSet::Inode(ino)).unwrap();
             assert_eq!(c.inode(ino).unwrap().unwrap().size, 5);
         }
     }
@@ -169,7 +169,7 @@ fn members_hold_delegations_for_separate_directories() {
     let cluster = Cluster::new();
     let [a, b, c] = three(&cluster);
     let dirs = ["of a", "of b"].map(|name| create_in(&a, Ino::ROOT, name, NewKind::Directory).unwrap());
-    c.catch_up(Interest::Anything).unwrap();
+    c.catch_up(ReadSet::Anything).unwrap();
     let until = Instant::now() + Duration::from_secs(30);
     let (both, done) = (AtomicBool::new(false), AtomicBool::new(false));
     let counts = std::thread::scope(|scope| {
@@ -203,7 +203,7 @@ fn members_hold_delegations_for_separate_directories() {
     println!("{counts:?} files in each");
     // A reader on another member sees each directory in full.
     for (dir, count) in dirs.into_iter().zip(counts) {
-        c.catch_up(Interest::Inode(dir)).unwrap();
+        c.catch_up(ReadSet::Inode(dir)).unwrap();
         assert_eq!(entries(&c, dir), count + count.div_ceil(50));
     }
     // rmdir must fail on a non-empty directory, even if only the holder knows of its entries.

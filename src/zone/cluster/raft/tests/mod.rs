@@ -14,8 +14,8 @@ use nexus_kernel::behind::FileWrite;
 use nexus_kernel::command::{AttrChange, NewKind, SmallBytes};
 use nexus_kernel::content::NoContent;
 use nexus_kernel::metastore::MetaSnapshot;
-use nexus_kernel::model::Piece;
-use nexus_kernel::{BlobId, Command, Error, Ino, Interest, Metastore, Result, StoreId, SystemClock, Timestamp, Zone};
+use nexus_kernel::model::BlobSlice;
+use nexus_kernel::{BlobId, Command, Error, Ino, Metastore, ReadSet, Result, StoreId, SystemClock, Timestamp, Zone};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
@@ -313,7 +313,7 @@ fn members_see_each_others_changes_and_agree() {
     create(&c, "from c").unwrap();
     assert_eq!(create(&b, "from c"), Err(Error::Exists), "what was acknowledged is seen by all");
     for zone in [&a, &b, &c] {
-        zone.catch_up(Interest::Anything).unwrap();
+        zone.catch_up(ReadSet::Anything).unwrap();
         for name in ["before", "from a", "from b", "from c"] {
             assert!(has(zone, name), "{name}");
         }
@@ -333,7 +333,7 @@ fn late_member_gets_a_snapshot_and_partitioned_leader_is_replaced() {
     let b = cluster.join(&a, 2);
     let c = cluster.join(&a, 3);
     assert!(a.group().status().purged.is_some(), "the log was purged");
-    b.catch_up(Interest::Anything).unwrap();
+    b.catch_up(ReadSet::Anything).unwrap();
     assert!(has(&b, "early 0") && has(&b, "early 399"));
     await_convergence(&[&a, &b, &c]);
     cluster.net.cut_of(MemberId(1)).store(true, Ordering::SeqCst);
@@ -347,7 +347,7 @@ fn late_member_gets_a_snapshot_and_partitioned_leader_is_replaced() {
     assert!(!has(&a, "without a 0"));
     cluster.net.cut_of(MemberId(1)).store(false, Ordering::SeqCst);
     create(&a, "back").unwrap();
-    a.catch_up(Interest::Anything).unwrap();
+    a.catch_up(ReadSet::Anything).unwrap();
     assert!(has(&a, "without a 99"));
     await_convergence(&[&a, &b, &c]);
     [a, b, c].iter().for_each(|zone| zone.close().unwrap());
@@ -442,7 +442,7 @@ fn a_change_of_attributes_shares_an_entry_with_the_writes_before_it() {
     let b = cluster.join(&a, 2);
     for zone in [&a, &b] {
         let ino = create(zone, &format!("at {:?}", zone.replica().me())).unwrap();
-        let piece = Piece { len: 10, blob: BlobId(9), blob_offset: 100, crc: 1 };
+        let piece = BlobSlice { len: 10, blob: BlobId(9), blob_offset: 100, crc: 1 };
         let now = zone.now();
         let write = FileWrite {
             ino,
@@ -506,7 +506,7 @@ fn changes_wait_while_a_zone_is_paused_and_none_is_lost() {
         [Ok(()), Err(Error::Stale), Err(Error::Stale)],
         "paths into the shared directory must be looked up again"
     );
-    a.catch_up(Interest::Anything).unwrap();
+    a.catch_up(ReadSet::Anything).unwrap();
     assert!(has(&a, "one"));
     // Dropping a pause ends it and invalidates its marker.
     let pause = Pause::begin(&b, [3; 16]).unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use nexus_kernel::behind::FileWrite;
 use nexus_kernel::command::{AttrChange, FileRange};
-use nexus_kernel::model::{Extent, FileKind, Inode, Piece};
+use nexus_kernel::model::{BlobSlice, Extent, FileKind, Inode};
 use nexus_kernel::{Command, Ino, StoreId, Timestamp};
 use smallvec::SmallVec;
 
@@ -103,7 +103,7 @@ impl DirtyExtents {
             return false;
         }
         let crc = nexus_kernel::checksum::combine(piece.crc, next.crc, next.len);
-        *piece = Piece { len: piece.len + next.len, crc, ..*piece };
+        *piece = BlobSlice { len: piece.len + next.len, crc, ..*piece };
         true
     }
 

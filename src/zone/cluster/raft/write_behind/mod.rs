@@ -489,7 +489,7 @@ impl Shared {
 
     fn end(&self, round: Round, result: Result<()>) {
         let Round { ino, layer, mut pins, completion } = round;
-        if result.as_ref().is_err_and(Error::is_unclear) {
+        if result.as_ref().is_err_and(Error::is_indeterminate) {
             // The command may still commit, so its content must stay pinned for the life of this process.
             pins.drain(..).for_each(std::mem::forget);
         }

@@ -10,7 +10,7 @@ use nexus_kernel::command::{AttrChange, COMMAND_VERSION, NewKind, RangeOp, Small
 use nexus_kernel::content::NoContent;
 use nexus_kernel::direct_zone::DirectZone;
 use nexus_kernel::machine::extents;
-use nexus_kernel::model::{Extent, Piece, keys};
+use nexus_kernel::model::{BlobSlice, Extent, keys};
 use nexus_kernel::{BlobId, StoreId, Table, Timestamp, Zone};
 
 use super::dirty_extents::MAX_BYTES;
@@ -45,7 +45,7 @@ fn file(zone: &dyn Zone, name: &str) -> Ino {
 
 /// A write of `len` bytes at `offset`, whose content starts at `place` in a blob.
 fn write(ino: Ino, offset: u64, len: u64, place: u64, tick: u32) -> FileWrite {
-    let piece = Piece { len, blob: BlobId(9), blob_offset: place, crc: 1 };
+    let piece = BlobSlice { len, blob: BlobId(9), blob_offset: place, crc: 1 };
     let now = Timestamp { sec: 100, nsec: tick };
     let (store, pin) = (StoreId(0), Box::new(()));
     FileWrite {
@@ -281,7 +281,7 @@ fn contiguous_writes_merge_with_a_combined_checksum() {
     }
     let commands = layer.commands(Ino(5), COMMAND_VERSION);
     let [Command::Write { pieces, offset: 0, .. }] = commands.as_slice() else { panic!("{commands:?}") };
-    let piece = Piece { len: 60_000, blob: BlobId(9), blob_offset: 100, crc: crc32c::crc32c(&bytes) };
+    let piece = BlobSlice { len: 60_000, blob: BlobId(9), blob_offset: 100, crc: crc32c::crc32c(&bytes) };
     assert_eq!((pieces.as_slice(), layer.len(), layer.bytes()), ([piece].as_slice(), 1, 60_000));
     let again: Vec<_> = layer.runs(0, u64::MAX).collect();
     assert_eq!(again, [(0, Extent { len: 60_000, blob: BlobId(9), blob_offset: 100 })]);

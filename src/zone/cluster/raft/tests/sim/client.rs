@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nexus_kernel::model::keys;
-use nexus_kernel::{Command, Error, Interest, Table};
+use nexus_kernel::{Command, Error, ReadSet, Table};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -130,7 +130,7 @@ pub async fn run(client: u64, running: Arc<Running>, common: Arc<Common>, seed: 
 /// Reads the register as a node does. Records nothing if the member dies or the leader does not respond.
 async fn read(running: &Running, common: &Common) {
     let start = common.now();
-    let check = running.lease.check(Interest::Anything);
+    let check = running.lease.check(ReadSet::Anything);
     let (after, leased) = match check {
         ReadCheck::Current => (0, true),
         ReadCheck::WaitFor(index) => (index, true),
@@ -172,7 +172,7 @@ pub async fn propose(running: &Running, command: &Command, twice: bool) -> Optio
     loop {
         if let Some(result) = answer.wait(Duration::ZERO) {
             return match result {
-                Err(error) if error.is_unclear() => None,
+                Err(error) if error.is_indeterminate() => None,
                 result => Some(result.map(drop)),
             };
         }
