@@ -4,14 +4,14 @@
 mod cached;
 #[cfg(feature = "cloud")]
 mod cloud;
-#[cfg(feature = "codec")]
-mod coded;
+mod credentials_file;
 mod local_disk_store;
 mod memory_store;
-mod objects_read;
-mod profile;
+mod prefetcher;
 mod store_limits;
 mod transfer;
+#[cfg(feature = "codec")]
+mod transform;
 mod url;
 
 pub use cached::{CacheLimits, CachedStore};
@@ -20,12 +20,12 @@ pub use cloud::{
     Bucket, Claimant, CloudOptions, CloudStore, Limiter, ObjectInfo, PAGE_KEYS, Page, Precondition, ProbeStep,
     Properties,
 };
-#[cfg(feature = "codec")]
-pub use coded::{CodedStore, Compression, Key, KeyRing};
+pub use credentials_file::CredentialsFile;
 pub use local_disk_store::LocalDiskStore;
 pub use memory_store::MemoryStore;
-pub use objects_read::{ObjectRead, ObjectsRead, Ranges};
-pub use profile::CredentialsFile;
+pub use prefetcher::{ObjectRead, ObjectsRead, Ranges};
 pub use store_limits::StoreLimits;
 pub use transfer::{StoreMemory, TransferMemory};
+#[cfg(feature = "codec")]
+pub use transform::{CodedStore, Compression, Key, KeyRing};
 pub use url::{Provider, StoreUrl};

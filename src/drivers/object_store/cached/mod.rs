@@ -7,13 +7,13 @@
 //!
 //! Without a folder it only reads ahead: what came is in memory until it was read.
 
-mod ahead;
-mod depth;
 mod frames;
-mod keep;
 mod port;
+mod prefetch;
 mod scan;
 mod state;
+mod window;
+mod writeback;
 
 use std::collections::hash_map::Entry;
 use std::fs::{self, File, OpenOptions};
@@ -33,9 +33,9 @@ use nexus_kernel::object_store::ObjectStore;
 use parking_lot::{Condvar, Mutex};
 
 use super::transfer::StoreMemory;
-use depth::Depth;
 use frames::{FRAME, Frames};
 use state::{Cached, Part, State};
+use window::Depth;
 
 /// Threads that fetch ahead, one request each, beyond those that whole pieces would keep busy.
 const SPARE_FETCHERS: usize = 4;
@@ -507,7 +507,5 @@ fn is_tight(dir: &Path, limits: &CacheLimits) -> bool {
     free.is_ok_and(|free| free < limits.keep_free)
 }
 
-#[cfg(test)]
-mod ahead_tests;
 #[cfg(test)]
 mod tests;

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use nexus_kernel::ids::BlobId;
 
 use super::super::transfer::StoreMemory;
-use super::depth::Depth;
 use super::frames::{FRAME, Frames};
+use super::window::Depth;
 
 /// Requests that wait for one of those who fetch ahead; what is beyond is fetched when it is read.
 const MOST_QUEUED: usize = 128;
@@ -398,7 +398,7 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::depth::LEAST;
+    use super::super::window::LEAST;
     use super::*;
     use crate::disk::Random;
 

@@ -13,13 +13,13 @@ use object_store::memory::InMemory;
 use object_store::{ClientOptions, ObjectStore};
 
 use super::adapter::Adapter;
-use super::body::Vouched;
 use super::bucket::{Amending, Signer};
 use super::credentials::{self, Environment, HttpSettings};
+use super::credentials_file::CredentialsFile;
+use super::directory::FolderStore;
 use super::failure::explain;
-use super::folder::FolderStore;
-use super::profile::CredentialsFile;
 use super::transport::Connector;
+use super::transport::Vouched;
 use super::url::{Provider, StoreUrl};
 
 /// How long a connection may take to be made, and is kept without use.

@@ -60,7 +60,7 @@ pub fn no_credentials(what: &str) -> String {
 /// The kernel's error for one of the client library's. `what` names the store.
 pub fn explain(what: &str, error: &object_store::Error) -> Error {
     let unavailable = |why: &str| Error::Unavailable(format!("{what}: {why}"));
-    if let object_store::Error::Generic { store: super::renewal::KEYS, source } = error {
+    if let object_store::Error::Generic { store: super::credentials::refresh::KEYS, source } = error {
         return unavailable(&source.to_string());
     }
     if let Some(advice) = causes(error).find_map(local_advice) {

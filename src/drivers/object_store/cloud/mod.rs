@@ -6,22 +6,17 @@
 //! ```
 
 mod adapter;
-mod body;
 mod bucket;
 mod connect;
 mod counters;
 mod credentials;
+mod directory;
 mod failure;
 mod fence;
-mod folder;
 mod limits;
-mod moderation;
 mod probe;
-mod renewal;
-mod sender;
-mod sieve;
+mod read_coalescer;
 mod transport;
-mod unfinished;
 mod upload;
 
 use std::future::Future;
@@ -45,15 +40,15 @@ pub use fence::{Claimant, Fence, Precondition};
 pub use limits::Limiter;
 pub use probe::ProbeStep;
 
-use super::{Provider, StoreLimits, StoreUrl, profile, url};
+use super::{Provider, StoreLimits, StoreUrl, credentials_file, url};
 
 use super::transfer::StoreMemory;
 use counters::Counters;
 use failure::explain;
 use limits::{Limited, Urgency};
-use moderation::{BULK, Moderation};
+use read_coalescer::{BULK, Moderation};
 use transport::{Cause, Fault};
-use unfinished::Unfinished;
+use upload::multipart_cleanup::Unfinished;
 
 /// How long a store may take to answer when it is opened. It may be tried once more, so that whoever waits
 /// does so for about twice as long.
@@ -70,7 +65,7 @@ const LARGE: usize = 64 << 10;
 pub struct CloudStore {
     remote: Arc<Remote>,
     /// For a store that is a folder: what remains there of uploads that were cut short.
-    leftovers: Option<folder::FolderStore>,
+    leftovers: Option<directory::FolderStore>,
     /// Its threads, unless it uses a neighbour's.
     runtime: Option<Runtime>,
     handle: Handle,
@@ -146,7 +141,7 @@ impl CloudStore {
                 store.unfinished = Some(Arc::new(Unfinished::new(s3, region, url, &options)?));
             }
         }
-        store.leftovers = url.folder().map(folder::FolderStore::new);
+        store.leftovers = url.folder().map(directory::FolderStore::new);
         store.limiter = Some(limiter);
         Ok(store)
     }
@@ -558,5 +553,4 @@ impl Drop for CloudStore {
 }
 
 #[cfg(test)]
-#[path = "tests.rs"]
 mod tests;

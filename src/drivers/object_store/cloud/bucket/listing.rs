@@ -7,7 +7,7 @@ use object_store::path::Path as Key;
 use object_store::{ObjectMeta, ObjectStoreExt};
 
 use super::super::limits::{Urgency, Way};
-use super::super::sieve::Sieve;
+use super::super::transport::Sieve;
 use super::super::url::Provider;
 use super::amend::Amendment;
 use super::prefix::ALIAS;

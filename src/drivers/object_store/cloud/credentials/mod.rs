@@ -7,6 +7,7 @@ mod azure;
 mod environment;
 mod google;
 mod http;
+pub(super) mod refresh;
 mod text;
 
 pub use aws::{s3, s3_http};

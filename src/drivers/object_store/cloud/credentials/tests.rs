@@ -8,7 +8,7 @@ use object_store::azure::AzureConfigKey as Azure;
 use object_store::gcp::GoogleConfigKey as Google;
 
 use super::super::connect::CloudOptions;
-use super::super::profile::CredentialsFile;
+use super::super::credentials_file::CredentialsFile;
 use super::*;
 
 const KEYS: &str = "[default]\naws_access_key_id = file-key\naws_secret_access_key = hush\n";

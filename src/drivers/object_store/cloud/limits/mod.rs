@@ -2,7 +2,7 @@
 //! [`Limited`], and nothing else limits them.
 
 mod limited;
-mod pace;
+mod rate_limiter;
 mod slots;
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use pace::{Pace, Payer};
+use rate_limiter::{Pace, Payer};
 use slots::{Slots, Ticket};
 
 pub use crate::object_store::StoreLimits;
@@ -208,5 +208,4 @@ impl Drop for Place {
 }
 
 #[cfg(test)]
-#[path = "tests.rs"]
 mod tests;

@@ -6,8 +6,11 @@
 
 mod fault;
 mod listing;
+mod listing_filter;
 mod operation;
+mod payload_signing;
 mod reply;
+mod sender;
 mod xml;
 
 use std::hash::{BuildHasher, RandomState};
@@ -25,14 +28,16 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use fault::{Cause, Fault};
+pub use listing_filter::Sieve;
+pub use payload_signing::Vouched;
 pub use reply::CopyStatus;
 
 use super::BoxFuture;
 use super::connect::CloudOptions;
 use super::credentials::HttpSettings;
 use super::limits::Limiter;
-use super::sender::Sender;
 use operation::Operation;
+use sender::Sender;
 
 /// The pause before the first retry. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

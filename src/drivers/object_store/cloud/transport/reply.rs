@@ -6,9 +6,9 @@ use http::response::Parts;
 use http::{HeaderMap, StatusCode};
 use object_store::client::{HttpRequest, HttpResponse};
 
-use super::super::sieve::Sieve;
 use super::fault::{Cause, Fault};
 use super::listing;
+use super::listing_filter::Sieve;
 use super::operation::{Operation, is_conditional};
 use super::xml::Element;
 

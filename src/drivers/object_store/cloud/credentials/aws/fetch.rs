@@ -19,7 +19,7 @@ use object_store::aws::{AmazonS3Builder, AwsCredential};
 use object_store::{BackoffConfig, RetryConfig};
 
 use super::super::super::failure::no_credentials;
-use super::super::super::renewal::{Keys, Validity};
+use super::super::refresh::{Keys, Validity};
 use super::super::{http, text};
 use super::settings::{Settings, is_true};
 use super::source::{Role, Source, Sso};

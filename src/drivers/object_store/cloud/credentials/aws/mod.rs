@@ -16,7 +16,7 @@ use std::sync::Arc;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 
 use super::super::connect::CloudOptions;
-use super::super::renewal::Renewed;
+use super::refresh::Renewed;
 use super::{Environment, HttpSettings};
 use settings::Settings;
 use source::Source;

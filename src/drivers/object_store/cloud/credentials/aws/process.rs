@@ -7,7 +7,7 @@ use serde::Deserialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::super::super::renewal::{Keys, Validity};
+use super::super::refresh::{Keys, Validity};
 use super::fetch::checked;
 
 /// How long the command may run.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nexus_kernel::text::printable;
 
-use super::super::super::renewal::{Keys, Validity};
 use super::super::Environment;
+use super::super::refresh::{Keys, Validity};
 use super::fetch::checked;
 use super::profiles::Profile;
 use super::settings::Settings;

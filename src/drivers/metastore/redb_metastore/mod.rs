@@ -7,6 +7,11 @@
 //! another reason than space, ends that: what the disk then holds is not known, and commits
 //! are refused until the metastore is opened anew.
 
+mod backend;
+mod database;
+mod reserve;
+mod scratch_file;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -18,9 +23,9 @@ use nexus_kernel::metastore::{
 };
 use parking_lot::{Mutex, RwLock};
 
-use super::redb_backend::damaged;
-use super::redb_database::{Order, RedbDatabase, Tables, Verify};
-use super::reserve::Reserve;
+use backend::damaged;
+use database::{Order, RedbDatabase, Tables, Verify};
+use reserve::Reserve;
 
 /// Bytes of batches kept at the most; a buffered commit beyond that is made durable.
 const RETAINED_BYTES: usize = 32 << 20;
@@ -455,5 +460,4 @@ impl MetaRead for RedbSnapshot {
 }
 
 #[cfg(test)]
-#[path = "redb_metastore_tests.rs"]
 mod tests;

@@ -1,5 +1,7 @@
 //! The cache over a store in memory that counts, fails and lies when told to.
 
+mod prefetch;
+
 use std::future::ready;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -54,8 +56,8 @@ impl ObjectStore for Remote {
         }
         Box::pin(async move {
             let bytes = got.await?;
-            let mut all: Vec<u8> = Vec::with_capacity(bytes.len() + keep::ALIGN);
-            all.resize(all.as_ptr().align_offset(keep::ALIGN), 0);
+            let mut all: Vec<u8> = Vec::with_capacity(bytes.len() + writeback::ALIGN);
+            all.resize(all.as_ptr().align_offset(writeback::ALIGN), 0);
             let skip = all.len();
             all.extend_from_slice(&bytes);
             Ok(Bytes::from(all).slice(skip..))
@@ -248,7 +250,7 @@ fn what_gives_way_to_reading_ahead_is_fetched_again() {
             state.distrust(BlobId(7), &range);
             state.hold(BlobId(7), frame..frame + 1, bytes.clone(), FRAME);
             state.unkept.clear();
-            state.memory = depth::LEAST;
+            state.memory = window::LEAST;
         }
         assert!(get(&store, 7, range).unwrap() == bytes, "frame {frame}");
         store.0.state.lock().memory = 0;

@@ -20,8 +20,8 @@ use redb::{
     StorageError, TableDefinition, TableError, TransactionError,
 };
 
-use super::redb_backend::{Failure, FileFacts, RedbBackend, damaged};
-use super::redb_metastore::RedbOptions;
+use super::RedbOptions;
+use super::backend::{Failure, FileFacts, RedbBackend, damaged};
 use super::scratch_file::ScratchFile;
 
 /// The format that this build writes, and the only one that it reads.

@@ -1,6 +1,8 @@
 //! Storing a blob: a small one in one request, a large one in parts that go up side by side.
 //! It is there whole or not at all.
 
+pub(super) mod multipart_cleanup;
+
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
@@ -207,5 +209,4 @@ fn check_len(id: BlobId, came: u64, source: &dyn BlobSource) -> Result<()> {
 }
 
 #[cfg(test)]
-#[path = "upload_tests.rs"]
 mod tests;

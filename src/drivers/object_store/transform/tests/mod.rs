@@ -1,45 +1,47 @@
 //! Coded blobs over a store in memory that can be looked into and changed.
 
+mod table_cache;
+
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::{LocalFile, Memory, run};
 
 use super::*;
 use crate::object_store::MemoryStore;
 
-pub(super) fn ring(names: &[u8]) -> KeyRing {
+fn ring(names: &[u8]) -> KeyRing {
     let lines: String = names.iter().map(|byte| format!("k{byte}:{}\n", format!("{byte:02x}").repeat(32))).collect();
     KeyRing::parse(&lines).unwrap()
 }
 
-pub(super) struct Rig {
+struct Rig {
     inner: Arc<MemoryStore>,
     folder: tempfile::TempDir,
 }
 
 impl Rig {
-    pub(super) fn new() -> Rig {
+    fn new() -> Rig {
         Rig { inner: Arc::new(MemoryStore::new()), folder: tempfile::tempdir().unwrap() }
     }
 
-    pub(super) fn open(&self, compression: Compression, keys: Option<KeyRing>) -> CodedStore {
+    fn open(&self, compression: Compression, keys: Option<KeyRing>) -> CodedStore {
         CodedStore::new(self.inner.clone(), compression, keys, self.folder.path()).unwrap()
     }
 
     /// The one object below.
-    pub(super) fn object(&self) -> (BlobId, Vec<u8>) {
+    fn object(&self) -> (BlobId, Vec<u8>) {
         let listed = block_on(self.inner.list(BlobId::NONE, 10)).unwrap();
         assert_eq!(listed.len(), 1);
         let id = listed[0].id;
         (id, block_on(self.inner.get(id, 0..listed[0].len.unwrap())).unwrap().to_vec())
     }
 
-    pub(super) fn replace(&self, id: BlobId, bytes: Vec<u8>) {
+    fn replace(&self, id: BlobId, bytes: Vec<u8>) {
         block_on(self.inner.delete(id)).unwrap();
         block_on(self.inner.put(id, &mut Memory::new(bytes))).unwrap();
     }
 }
 
-pub(super) fn codings() -> Vec<(Compression, Option<KeyRing>)> {
+fn codings() -> Vec<(Compression, Option<KeyRing>)> {
     let mut all = Vec::new();
     for compression in [Compression::None, Compression::Lz4, Compression::Zstd(3)] {
         all.push((compression, None));
@@ -49,7 +51,7 @@ pub(super) fn codings() -> Vec<(Compression, Option<KeyRing>)> {
 }
 
 /// Bytes some of which compress well.
-pub(super) fn content(len: usize, seed: u64) -> Vec<u8> {
+fn content(len: usize, seed: u64) -> Vec<u8> {
     let mut state = seed | 1;
     (0..len)
         .map(|i| {

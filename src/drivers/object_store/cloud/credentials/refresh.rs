@@ -8,7 +8,7 @@ use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
 
-use super::BoxFuture;
+use super::super::BoxFuture;
 
 /// The shortest time between two lookups.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -466,6 +466,4 @@ impl ObjectStore for CodedStore {
 }
 
 #[cfg(test)]
-mod later_tests;
-#[cfg(test)]
 mod tests;

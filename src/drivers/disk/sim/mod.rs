@@ -6,6 +6,8 @@
 //! rename between folders whole or not at all. Folders themselves are durable once made, as
 //! the trait promises.
 
+pub(super) mod image;
+
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use nexus_kernel::disk::{Disk, DiskFile, DiskSpace};
 use nexus_kernel::error::{Error, Result};
 use parking_lot::Mutex;
 
-use super::image::{FileState, Random};
+use image::{FileState, Random};
 
 /// A place where somebody asked for durability.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -528,5 +530,4 @@ fn split(path: &Path) -> Result<(PathBuf, String)> {
 }
 
 #[cfg(test)]
-#[path = "sim_tests.rs"]
 mod tests;

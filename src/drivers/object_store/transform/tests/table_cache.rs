@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicU64;
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::{Memory, run};
 
-use super::tests::{Rig, codings, content, ring};
 use super::*;
 use crate::object_store::{LocalDiskStore, MemoryStore};
 

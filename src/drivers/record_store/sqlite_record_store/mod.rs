@@ -248,5 +248,4 @@ fn translate(name: &str, error: rusqlite::Error) -> Error {
 }
 
 #[cfg(test)]
-#[path = "sqlite_record_store_tests.rs"]
 mod tests;

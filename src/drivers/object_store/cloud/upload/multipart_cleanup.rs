@@ -6,10 +6,10 @@ use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBo
 use object_store::path::Path as Key;
 use object_store::signer::Signer;
 
-use super::connect::{CloudOptions, client_options};
-use super::failure::{explain, explain_http};
-use super::transport::Connector;
-use super::url::StoreUrl;
+use super::super::connect::{CloudOptions, client_options};
+use super::super::failure::{explain, explain_http};
+use super::super::transport::Connector;
+use super::super::url::StoreUrl;
 use nexus_kernel::error::{Error, Result};
 
 /// Uploads that are looked at: one page of a listing. What is beyond waits for the next opening.
@@ -113,8 +113,8 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::mpsc;
 
-    use super::super::connect::connect_parts;
-    use super::super::profile::CredentialsFile;
+    use super::super::super::connect::connect_parts;
+    use super::super::super::credentials_file::CredentialsFile;
     use super::*;
 
     const LISTING: &str = "<?xml version=\"1.0\"?><ListMultipartUploadsResult><Bucket>b</Bucket>\

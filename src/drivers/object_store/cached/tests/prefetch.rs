@@ -7,8 +7,8 @@ use nexus_kernel::conformance::object_store::Memory;
 use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
 use nexus_kernel::readers::PIECE;
 
-use super::depth::LEAST;
-use super::*;
+use super::super::window::LEAST;
+use super::super::*;
 use crate::object_store::MemoryStore;
 
 /// A store in memory that counts, and holds requests back when told to.
@@ -196,7 +196,7 @@ fn many_readers_share_one_limit_of_memory() {
 
 #[test]
 fn what_does_not_fit_the_limit_is_refused() {
-    let mut state = State::new(FRAME, true, super::StoreMemory::alone());
+    let mut state = State::new(FRAME, true, StoreMemory::alone());
     let pieces = LEAST / (PIECE * FRAME);
     for number in 0..pieces {
         assert!(state.enqueue(BlobId(1), &(number * PIECE..(number + 1) * PIECE)));

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::super::redb_backend::{FileFacts, RedbBackend};
+use super::backend::{FileFacts, RedbBackend};
 use super::*;
 use crate::disk::{RealDisk, SimDisk};
 use nexus_kernel::conformance::metastore::{Medium, run};

@@ -10,8 +10,8 @@ use object_store::client::{HttpError, HttpErrorKind, HttpRequest, HttpResponse, 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::connect::{CONNECT, IDLE};
-use super::credentials::HttpSettings;
+use super::super::connect::{CONNECT, IDLE};
+use super::super::credentials::HttpSettings;
 
 /// Bytes that are handed to a connection at a time.
 const PIECE: usize = 128 << 10;
