@@ -346,7 +346,7 @@ mod tests {
             (KeySource::Environment("NEXUS_NO_SUCH_KEY".to_owned()), "not set"),
             (command("exit 3", 30), "exit status: 3"),
             (command("echo x", 30), "64 hex digits"),
-            (command("yes", 30), "ended with"),
+            (command("yes", 30), "failed with"),
         ] {
             let problem = source.load().unwrap_err();
             assert!(problem.contains(message), "{problem}");

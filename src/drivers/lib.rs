@@ -1,8 +1,11 @@
-//! Drivers of the storage pillars and of the disk. Each implements one trait of the kernel
-//! and runs that trait's conformance suite; which ones run is chosen when the process starts.
+//! Storage drivers: metastores, object stores, record stores, cache stores and disks.
+//!
+//! Each driver implements one trait of the kernel crate and passes that trait's conformance suite. The drivers to use
+//! are chosen at startup.
 
 pub mod cache_store;
 pub mod command;
+mod compat;
 pub mod disk;
 pub mod metastore;
 pub mod object_store;

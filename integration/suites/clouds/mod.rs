@@ -125,19 +125,19 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
     refused(&format!("{scheme}://elsewhere/volume"), &server.credentials(), missing)?;
     let strange = match cloud {
         Cloud::Azure | Cloud::Gcs => "the credentials are refused",
-        Cloud::Minio => "the secret key does not fit the access key",
+        Cloud::Minio => "the secret key does not match the access key",
     };
     refused(&url, &server.wrong_credentials()?, strange)?;
     match cloud {
         Cloud::Gcs => {
             let nowhere = [("GOOGLE_APPLICATION_CREDENTIALS", "/nowhere".to_owned())];
-            refused(&url, &nowhere, "GOOGLE_APPLICATION_CREDENTIALS names a file that can't be used")?;
+            refused(&url, &nowhere, "GOOGLE_APPLICATION_CREDENTIALS names an unusable file")?;
         }
         Cloud::Azure => {
             let name = ("AZURE_STORAGE_ACCOUNT_NAME", "devstoreaccount1".to_owned());
             refused(&url, &[], "set AZURE_STORAGE_ACCOUNT_NAME")?;
             let no_key = ("AZURE_STORAGE_ACCOUNT_KEY", "nothing like it".to_owned());
-            refused(&url, &[name, no_key], "AZURE_STORAGE_ACCOUNT_KEY is no key")?;
+            refused(&url, &[name, no_key], "AZURE_STORAGE_ACCOUNT_KEY is not a valid key")?;
         }
         // The `store` suite covers bad S3 variables.
         Cloud::Minio => {}
@@ -169,7 +169,7 @@ fn emptied(lab: &Lab, cloud: Cloud) -> Check {
     ensure!(said.code != 0, "fsck found nothing: {}", said.out);
     match mount.start() {
         Ok(()) => fail!("it was mounted"),
-        Err(stop) => ensure!(stop.reason().contains("somebody has emptied it"), "{stop:?}"),
+        Err(stop) => ensure!(stop.reason().contains("or it was emptied"), "{stop:?}"),
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use nexus_harness::lab::Lab;
 use nexus_harness::tool::wait_until;
 
 /// The log message for a read that could not reach the store.
-const UNREACHABLE_MESSAGE: &str = "does not answer";
+const UNREACHABLE_MESSAGE: &str = "is not responding";
 /// How long a read of uncached content may take to fail, or to work again.
 const TIMEOUT: Duration = Duration::from_secs(120);
 

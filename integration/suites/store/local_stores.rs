@@ -114,7 +114,7 @@ fn added(lab: &Lab) -> Check {
     fs::rename(&store, &elsewhere)?;
     beside.file("dir/late", 300_000)?;
     let refused = Tool::new(&lab.binary).arg("flush").arg(beside.mount.point()).run()?;
-    ensure!(refused.code != 0 && refused.err.contains("there is no such folder"), "{refused:?}");
+    ensure!(refused.code != 0 && refused.err.contains("no such directory"), "{refused:?}");
     beside.mount.stop()?;
     beside.mount.start()?;
     let words = beside.mount.log_tail();
@@ -202,7 +202,7 @@ fn refusals(lab: &Lab) -> Check {
         (data.join("blobs"), "must not contain each other"),
         (taken.clone(), "volume somebody has its content in"),
         (taken.join("below"), "is another store"),
-        (disk.join("not/there"), "make it"),
+        (disk.join("not/there"), "create it"),
     ] {
         let refused = beside.add(lab, "x", &format!("file://{}", path.display()))?;
         ensure!(refused.code != 0 && refused.err.contains(says), "{}: {refused:?}", path.display());

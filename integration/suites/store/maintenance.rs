@@ -98,7 +98,7 @@ fn repaired(lab: &Lab) -> Check {
     let volume = claim.with_file_name("");
     fs::rename(&volume, &elsewhere)?;
     let other = fsck(&far, &["--repair"])?;
-    ensure!(other.code > 1 && other.err.contains("lost what says whose it is"), "in another bucket: {other:?}");
+    ensure!(other.code > 1 && other.err.contains("lost its ownership claim"), "in another bucket: {other:?}");
     // fsck may have left directories there.
     let _ = fs::remove_dir_all(&volume);
     fs::rename(&elsewhere, &volume)?;
@@ -175,7 +175,7 @@ fn freed(lab: &Lab) -> Check {
     other.stop()?;
     other.fsck()?;
     let refused = volume(&["store", "add", "taken", &url, "--endpoint", &endpoint]).run()?;
-    ensure!(refused.code != 0 && refused.err.contains("choose a prefix of its own"), "{refused:?}");
+    ensure!(refused.code != 0 && refused.err.contains("choose a separate prefix"), "{refused:?}");
     mount.stop()?;
     mount.check_log()?;
     mount.fsck()

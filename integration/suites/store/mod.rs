@@ -335,10 +335,10 @@ fn refusals(lab: &Lab) -> Check {
         ensure!(!data.exists(), "{url}: a data directory was created");
         Ok(())
     };
-    refused(&far.server.url("volume"), "nexus-test", "choose a prefix of its own")?;
-    refused(&far.server.url("other"), "wrong", "secret key does not fit")?;
-    refused("s3://bucket", "wrong", "secret key does not fit")?;
-    refused("ftp://bucket/x", "nexus-test", "its scheme is not known")?;
+    refused(&far.server.url("volume"), "nexus-test", "choose a separate prefix")?;
+    refused(&far.server.url("other"), "wrong", "secret key does not match")?;
+    refused("s3://bucket", "wrong", "secret key does not match")?;
+    refused("ftp://bucket/x", "nexus-test", "its scheme is unknown")?;
     ensure!(!far.server.dir().join("bucket/other").exists(), "something was written");
     refused_by_service(lab, &far.server)?;
     far.finish()
@@ -364,10 +364,10 @@ fn refused_by_service(lab: &Lab, server: &Server) -> Check {
     let right = &[][..];
     let meets = [
         ("nexus-expired", &*other, right, "the credentials have expired: renew them"),
-        ("nexus-unknown", &other, right, "the access key is not known there"),
+        ("nexus-unknown", &other, right, "the access key is unknown"),
         ("nexus-reader", &other, right, "the key must be allowed to list, read, write and delete"),
         (ours, "s3://abroad/other", right, "the bucket is in another region: name it with --region"),
-        (ours, "s3://nowhere/other", right, "there is no such bucket: check its name, or make it"),
+        (ours, "s3://nowhere/other", right, "there is no such bucket: check its name, or create it"),
         (ours, &other, &wrong_clock, "this machine's clock is wrong: set it"),
     ];
     for (key, url, variables, says) in meets {

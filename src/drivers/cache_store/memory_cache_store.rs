@@ -1,5 +1,4 @@
-//! A cache in this process's memory, bounded in bytes; the value that was set longest ago
-//! goes first.
+//! An in-process cache with a size limit and first-in, first-out eviction.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -7,12 +6,12 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nexus_kernel::cache_store::{CacheStore, Message, SUBSCRIBER_QUEUE};
-use nexus_kernel::clock::{Clock, Timestamp};
 use nexus_kernel::error::Result;
+use nexus_kernel::ports::cache_store::{CacheStore, Message, SUBSCRIBER_QUEUE};
+use nexus_kernel::ports::clock::{Clock, Timestamp};
 use parking_lot::Mutex;
 
-/// What an entry costs beside its key and value, in bytes, about.
+/// The approximate overhead of an entry, besides its key and value.
 const ENTRY_BYTES: usize = 160;
 
 /// A cache in memory.
@@ -26,7 +25,7 @@ pub struct MemoryCacheStore {
 #[derive(Default)]
 struct Values {
     entries: HashMap<Arc<[u8]>, Entry>,
-    /// Keys in the order that they were set.
+    /// Keys in insertion order.
     ages: BTreeMap<u64, Arc<[u8]>>,
     next_age: u64,
     bytes: usize,
@@ -34,18 +33,18 @@ struct Values {
 
 struct Entry {
     value: Bytes,
-    /// The first moment that it is gone; `None` for beyond all time.
+    /// When the entry expires. `None` if that time is too far away to represent.
     expires: Option<Timestamp>,
     age: u64,
 }
 
 impl MemoryCacheStore {
-    /// An empty cache of at most `capacity_bytes`, whose values live by `clock`.
+    /// Creates an empty cache of at most `capacity_bytes`. Expiry is measured with `clock`.
     pub fn new(capacity_bytes: usize, clock: Arc<dyn Clock>) -> MemoryCacheStore {
         MemoryCacheStore { clock, capacity_bytes, values: Mutex::default(), channels: Mutex::default() }
     }
 
-    /// Bytes that keys and values take now.
+    /// The bytes that the entries currently use.
     pub fn used_bytes(&self) -> usize {
         self.values.lock().bytes
     }
@@ -141,14 +140,14 @@ fn add(time: Timestamp, span: Duration) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nexus_kernel::cache_store::NullCacheStore;
     use nexus_kernel::conformance::cache_store::{run, run_keeping};
+    use nexus_kernel::ports::cache_store::NullCacheStore;
 
-    struct HeldClock(Mutex<Timestamp>);
+    struct ManualClock(Mutex<Timestamp>);
 
-    impl HeldClock {
-        fn new() -> Arc<HeldClock> {
-            Arc::new(HeldClock(Mutex::new(Timestamp { sec: 1_000_000, nsec: 999_999_999 })))
+    impl ManualClock {
+        fn new() -> Arc<ManualClock> {
+            Arc::new(ManualClock(Mutex::new(Timestamp { sec: 1_000_000, nsec: 999_999_999 })))
         }
 
         fn advance(&self, by: Duration) {
@@ -157,7 +156,7 @@ mod tests {
         }
     }
 
-    impl Clock for HeldClock {
+    impl Clock for ManualClock {
         fn now(&self) -> Timestamp {
             *self.0.lock()
         }
@@ -165,20 +164,20 @@ mod tests {
 
     #[test]
     fn conforms() {
-        let clock = HeldClock::new();
+        let clock = ManualClock::new();
         let store = MemoryCacheStore::new(1 << 20, clock.clone());
         run_keeping(&store, &|by| clock.advance(by));
     }
 
     #[test]
-    fn a_cache_without_room_and_the_null_cache_keep_the_promises_too() {
-        run(&MemoryCacheStore::new(0, HeldClock::new()));
+    fn a_zero_capacity_cache_and_the_null_cache_conform() {
+        run(&MemoryCacheStore::new(0, ManualClock::new()));
         run(&NullCacheStore);
     }
 
     #[test]
-    fn memory_is_bounded_and_the_oldest_goes_first() {
-        let store = MemoryCacheStore::new(10 * (ENTRY_BYTES + 101), HeldClock::new());
+    fn memory_is_bounded_and_the_oldest_entry_is_evicted() {
+        let store = MemoryCacheStore::new(10 * (ENTRY_BYTES + 101), ManualClock::new());
         for n in 0..100u8 {
             store.set(&[n], Bytes::from(vec![n; 100]), Duration::from_secs(1)).unwrap();
             assert!(store.used_bytes() <= store.capacity_bytes);

@@ -1,5 +1,4 @@
-//! Drivers of [`nexus_kernel::cache_store::CacheStore`]. The one that keeps nothing is the
-//! kernel's own.
+//! Drivers of [`nexus_kernel::ports::cache_store::CacheStore`]. The no-op driver is in the kernel crate.
 
 mod memory_cache_store;
 

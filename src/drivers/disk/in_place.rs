@@ -1,59 +1,54 @@
-//! A file that is written in place through a shared mapping: a write is a copy in memory.
+//! A file that is overwritten in place through a shared mapping, so that a write is a memory copy.
 //!
-//! The bytes are in the page cache as if pwrite(2) had put them there: they belong to the
-//! file, not to this process, so they survive its death, and fdatasync(2) brings them to the
-//! medium and tells what failed on the way. A process that dies within a copy leaves any part
-//! of it.
+//! The bytes end up in the page cache, just as with pwrite(2). They survive the death of this process, and fdatasync(2)
+//! makes them durable and reports write errors. A process that dies during a copy can leave any part of it.
 //!
-//! Syncing makes the pages of a mapping read-only again, and the fault of the next copy costs
-//! more than a pwrite(2). So the first few writes after a sync go the usual way: where each
-//! write is synced, nothing is copied, and where many come between two syncs, nearly all are.
+//! A sync write-protects the mapped pages again, and the page fault on the next copy costs more than a pwrite(2). The
+//! first few writes after a sync therefore use pwrite(2). A workload that syncs every write never uses the mapping, and
+//! one with many writes per sync nearly always does.
 //!
-//! A copy makes the whole piece of page cache dirty that holds it, not only the bytes, and the
-//! next sync writes all of it. The kernel keeps a file in pieces as large as those in which it
-//! was written or read ahead. So whoever makes such a file should write it a page at a time,
-//! and here nothing is read ahead.
+//! A copy dirties the whole folio that contains it, and the next sync writes all of that. Linux sizes folios by the
+//! writes or the readahead that created them. The file's creator should therefore write it one page at a time, and
+//! readahead is disabled here.
 //!
-//! What a mapping can't do is to answer an error: where the kernel can't give a page, the
-//! process dies of SIGBUS. A file is therefore mapped only if no write to it can need space: it
-//! has no holes, and its file system always overwrites blocks in place. SIGBUS then takes a medium
-//! that can't be read, a file system that has shut itself down, or somebody who cuts the file.
+//! A mapping cannot return an error: if Linux cannot provide a page, the process gets SIGBUS. A file is therefore
+//! mapped only if no write to it can need disk space, which means that it has no holes and its file system always
+//! overwrites blocks in place. The remaining causes of SIGBUS are an unreadable device, a file system that has shut
+//! down, and truncation by another process.
 
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapRaw};
-use nexus_kernel::disk::DiskFile;
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::DiskFile;
 use parking_lot::Mutex;
 use rustix::fs::SeekFrom;
 
 use super::real::RealFile;
 
-/// File systems that overwrite a written block where it is, so that a write needs no space;
-/// by their numbers in statfs(2). XFS is not one: `cp` can share a file's blocks with a copy at any
-/// time, even while it is mapped, and the next write to each of them then allocates.
+/// The statfs(2) types of file systems that overwrite blocks in place, so that a write needs no space. XFS is excluded:
+/// `cp` can reflink a file at any time, even while it is mapped, and the next write to each block then allocates.
 const OVERWRITING: [u32; 2] = [
     0xef53,      // ext2, ext3, ext4
     0x0102_1994, // tmpfs
 ];
 
-/// Writes after a sync that go the usual way. A fault costs about one and a half of them, and
-/// makes the sync that follows a little slower.
+/// How many writes after a sync use pwrite(2). A page fault costs about 1.5 of them and slightly slows the next sync.
 const WRITES_AFTER_SYNC: u32 = 4;
 
 /// A file whose length does not change.
 pub(super) struct InPlaceFile {
     file: RealFile,
     len: u64,
-    /// Held while bytes are copied in. `None` where the file can't be mapped.
+    /// Locked during a copy. `None` if the file cannot be mapped.
     map: Option<Mutex<MmapRaw>>,
-    /// Writes that are still to go the usual way.
-    usual: AtomicU32,
+    /// How many more writes use pwrite(2).
+    pwrites_left: AtomicU32,
 }
 
 impl InPlaceFile {
-    /// Maps the file, if that is safe on its file system; else writes go the usual way.
+    /// Maps the file if that is safe on its file system. Otherwise writes use pwrite(2).
     pub(super) fn of(file: RealFile) -> Result<InPlaceFile> {
         let len = file.len()?;
         let overwrites =
@@ -65,9 +60,9 @@ impl InPlaceFile {
             // Only a hint.
             let _ = map.advise(Advice::Random);
         }
-        // A length that changed meanwhile would be for somebody else to explain.
+        // Do not use the mapping if the length changed in the meantime.
         let map = map.filter(|map| map.len() as u64 == len).map(Mutex::new);
-        Ok(InPlaceFile { file, len, map, usual: AtomicU32::new(0) })
+        Ok(InPlaceFile { file, len, map, pwrites_left: AtomicU32::new(0) })
     }
 }
 
@@ -85,17 +80,17 @@ impl DiskFile for InPlaceFile {
             return Err(Error::Invalid);
         }
         let Some(map) = &self.map else { return self.file.write_at(data, offset) };
-        let left = self.usual.load(Ordering::Relaxed);
+        let left = self.pwrites_left.load(Ordering::Relaxed);
         if left > 0 {
-            // Two threads may count one write; it is only about speed.
-            self.usual.store(left - 1, Ordering::Relaxed);
+            // Two threads may race on the count, which only affects speed.
+            self.pwrites_left.store(left - 1, Ordering::Relaxed);
             return self.file.write_at(data, offset);
         }
         let map = map.lock();
-        #[expect(unsafe_code, reason = "memory that other processes may change is no slice")]
-        // SAFETY: the range lies within the mapping, whose length is `self.len`, and which
-        // lives as long as `map`. `data` is no part of it, since nobody gets a reference into
-        // it. All copies into it are made here, one at a time because of the lock.
+        #[expect(unsafe_code, reason = "memory that other processes may change cannot be borrowed as a slice")]
+        // SAFETY: the range is within the mapping, which is `self.len` bytes long and lives as long as `map`. `data`
+        // does not overlap it, because no reference into the mapping is ever created. All writes to it happen here,
+        // under the lock.
         unsafe {
             std::ptr::copy_nonoverlapping(data.as_ptr(), map.as_mut_ptr().add(offset as usize), data.len());
         }
@@ -115,7 +110,7 @@ impl DiskFile for InPlaceFile {
     }
 
     fn sync_data(&self) -> Result<()> {
-        self.usual.store(WRITES_AFTER_SYNC, Ordering::Relaxed);
+        self.pwrites_left.store(WRITES_AFTER_SYNC, Ordering::Relaxed);
         self.file.sync_data()
     }
 
@@ -128,7 +123,7 @@ impl DiskFile for InPlaceFile {
     }
 }
 
-/// Compares with a number whose type differs from machine to machine.
+/// Compares with a number whose integer type depends on the platform.
 fn same(number: u32, found: impl TryInto<i128>) -> bool {
     found.try_into().is_ok_and(|found| found == i128::from(number))
 }
@@ -138,7 +133,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::path::Path;
 
-    use nexus_kernel::disk::Disk;
+    use nexus_kernel::ports::disk::Disk;
 
     use super::*;
     use crate::disk::RealDisk;
@@ -150,9 +145,9 @@ mod tests {
         RealFile::open(path).unwrap()
     }
 
-    /// Runs itself once more in a process that writes and kills itself.
+    /// Runs itself again in a child process that writes and then kills itself.
     #[test]
-    fn what_was_written_outlives_a_killed_process() {
+    fn writes_survive_a_killed_process() {
         if let Some(path) = std::env::var_os(VICTIM) {
             let file = RealDisk::new().open_in_place(path.as_ref()).unwrap();
             for page in 0..4u64 {
@@ -161,8 +156,8 @@ mod tests {
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL).unwrap();
             unreachable!("SIGKILL was survived");
         }
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
         file_of(&path, &[0; 5 * 4096]);
         let name = std::thread::current().name().unwrap().to_owned();
         let mut again = std::process::Command::new(std::env::current_exe().unwrap());
@@ -177,10 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_mapped_is_written_the_usual_way() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
-        let file = InPlaceFile { file: file_of(&path, &[0; 100]), len: 100, map: None, usual: AtomicU32::new(0) };
+    fn an_unmapped_file_falls_back_to_pwrite() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        let file =
+            InPlaceFile { file: file_of(&path, &[0; 100]), len: 100, map: None, pwrites_left: AtomicU32::new(0) };
         file.write_at(&[1; 10], 90).unwrap();
         assert_eq!(file.write_at(&[1; 10], 91), Err(Error::Invalid));
         let bytes = std::fs::read(&path).unwrap();
@@ -189,19 +185,19 @@ mod tests {
 
     #[test]
     fn a_file_with_holes_is_not_mapped() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = file_of(&folder.path().join("f"), &[1; 100]);
+        let dir = tempfile::tempdir().unwrap();
+        let file = file_of(&dir.path().join("f"), &[1; 100]);
         file.set_len(1 << 20).unwrap();
         assert!(InPlaceFile::of(file).unwrap().map.is_none());
     }
 
     #[test]
     fn files_on_ordinary_file_systems_are_mapped() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = file_of(&folder.path().join("f"), &[0; 100]);
+        let dir = tempfile::tempdir().unwrap();
+        let file = file_of(&dir.path().join("f"), &[0; 100]);
         let kind = rustix::fs::fstatfs(&file.file).unwrap().f_type;
         let expected = OVERWRITING.iter().any(|number| same(*number, kind));
         assert_eq!(InPlaceFile::of(file).unwrap().map.is_some(), expected, "file system {kind:#x}");
-        assert!(InPlaceFile::of(file_of(&folder.path().join("empty"), &[])).unwrap().map.is_none());
+        assert!(InPlaceFile::of(file_of(&dir.path().join("empty"), &[])).unwrap().map.is_none());
     }
 }

@@ -1,24 +1,24 @@
-//! Files that are finished, as bytes that take no memory of this process.
+//! Maps immutable files, so that their bytes need no heap memory.
 
 use std::fs::File;
 
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions};
 
-/// Fewer bytes are copied sooner than mapped.
-const LEAST: usize = 1 << 20;
+/// Below this size, copying is faster than mapping.
+const MIN_MAPPED_BYTES: usize = 1 << 20;
 
-/// The first `len` bytes of a file that nobody changes any more; `None` if they are to be read instead.
+/// Maps the first `len` bytes of an immutable file. Returns `None` if the caller should read them instead.
 ///
-/// A mapping can't answer an error, so all of it is read in here (Linux 5.14), where one is seen. SIGBUS then takes pages
-/// that the system has let go of since, and a medium that has just stopped giving them.
+/// A mapping cannot return an error, so all pages are populated here (Linux 5.14), where an error is reported. SIGBUS
+/// is then only possible if a page is evicted and the device fails before it is read again.
 pub fn map(file: &File, len: usize) -> Option<Bytes> {
-    if len < LEAST || file.metadata().ok()?.len() < len as u64 {
+    if len < MIN_MAPPED_BYTES || file.metadata().ok()?.len() < len as u64 {
         return None;
     }
     #[expect(unsafe_code, reason = "a mapping changes with its file")]
-    // SAFETY: the file has so many bytes. It lies in the data folder, which this process has locked, and callers hand in
-    // only what is never written to or cut again.
+    // SAFETY: the file is at least `len` bytes long. It is in the data directory, which this process has locked, and
+    // callers only pass files that are never written or truncated again.
     let pages = unsafe { MmapOptions::new().len(len).map(file) }.ok()?;
     pages.advise(Advice::PopulateRead).ok()?;
     Some(Bytes::from_owner(pages))
@@ -31,8 +31,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_outlive_their_file_and_none_are_made_up() {
-        let bytes: Vec<u8> = (0..LEAST + 5).map(|at| (at % 251) as u8).collect();
+    fn a_mapping_outlives_its_file_and_never_exceeds_it() {
+        let bytes: Vec<u8> = (0..MIN_MAPPED_BYTES + 5).map(|at| (at % 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();
         assert!(map(&file, bytes.len() + 1).is_none(), "the rest of the last page would be zeros");

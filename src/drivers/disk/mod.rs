@@ -1,5 +1,4 @@
-//! Drivers of [`nexus_kernel::disk::Disk`]: the machine's own file system, and a simulated
-//! one for tests that cut power.
+//! Drivers of [`nexus_kernel::ports::disk::Disk`]: the host file system, and a simulated disk for power-cut tests.
 
 mod in_place;
 pub(crate) mod mapped;
@@ -8,6 +7,4 @@ mod real;
 mod sim;
 
 pub use real::RealDisk;
-#[cfg(test)]
-pub(crate) use sim::image::Random;
 pub use sim::{SimDisk, SyncPoint};

@@ -1,4 +1,4 @@
-//! The kernel's page size: 4 KiB on x86, and 4, 16 or 64 KiB on ARM.
+//! The page size of Linux: 4 KiB on x86, and 4, 16 or 64 KiB on ARM.
 
 /// Bytes in a page of memory, which is also the smallest unit of the page cache.
 pub(crate) fn page_bytes() -> usize {

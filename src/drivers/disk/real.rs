@@ -1,5 +1,4 @@
-//! The machine's own file system as a [`Disk`]. Positioned reads and writes only, so that
-//! one descriptor serves any number of threads.
+//! The host file system as a [`Disk`]. All I/O is positional, so threads can share one descriptor.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice};
@@ -8,38 +7,38 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use nexus_kernel::disk::{Disk, DiskFile, DiskSpace};
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::{Disk, DiskFile, DiskSpace};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::in_place::InPlaceFile;
 
-/// Least bytes of a read past the memory of the machine. Nothing is read ahead then, so each waits for the medium.
-const THROUGH_FROM: usize = 256 << 10;
-/// What offsets, lengths and addresses of such a read are multiples of. O_DIRECT asks for the device's block size, not
-/// for the page size; a device with larger blocks refuses the read, which then goes through the page cache.
+/// The smallest read that uses direct I/O. Direct reads get no readahead, so each one waits for the device.
+const MIN_DIRECT_READ_BYTES: usize = 256 << 10;
+/// The alignment of offsets, lengths and addresses for direct I/O. O_DIRECT requires the device's block size, not the
+/// page size. A device with larger blocks rejects the read, which then falls back to the page cache.
 const BLOCK: usize = 4096;
-/// The number of cachestat(2), for which there is no name yet; the same on x86 and ARM.
+/// The system call number of cachestat(2), which libc does not define yet. It is the same on x86 and ARM.
 const CACHESTAT: libc::c_long = 451;
 
-/// Files of the machine.
+/// The host file system.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealDisk;
 
 impl RealDisk {
-    /// The door to the machine's files.
+    /// Creates the driver, which has no state.
     pub fn new() -> RealDisk {
         RealDisk
     }
 }
 
-/// An open file with the name that it was opened by, for messages.
+/// An open file, with its path for error messages.
 pub(super) struct RealFile {
     pub(super) file: File,
     path: PathBuf,
-    /// The same file once more, read past the machine's memory; `None` if that can't be had.
+    /// A second descriptor, opened with O_DIRECT. `None` if that is not supported.
     direct: OnceLock<Option<File>>,
 }
 
@@ -82,7 +81,7 @@ impl Disk for RealDisk {
             match std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(dir) {
                 Ok(()) => {}
                 Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
-                Err(e) => return Err(error("create folder", dir, &e)),
+                Err(e) => return Err(error("create directory", dir, &e)),
             }
             self.sync_dir(parent_of(dir))?;
         }
@@ -95,7 +94,7 @@ impl Disk for RealDisk {
             let entry = entry.map_err(|e| error("list", path, &e))?;
             let meta = match entry.metadata() {
                 Ok(meta) => meta,
-                // Removed since the folder was read.
+                // Removed since the directory was read.
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 Err(e) => return Err(error("stat", &entry.path(), &e)),
             };
@@ -108,8 +107,8 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
-        let folder = File::open(path).map_err(|e| error("open folder", path, &e))?;
-        folder.sync_all().map_err(|e| error("sync folder", path, &e))
+        let dir = File::open(path).map_err(|e| error("open directory", path, &e))?;
+        dir.sync_all().map_err(|e| error("sync directory", path, &e))
     }
 
     fn space(&self, path: &Path) -> Result<DiskSpace> {
@@ -139,8 +138,7 @@ impl RealFile {
         RealFile { file, path: path.to_owned(), direct: OnceLock::new() }
     }
 
-    /// The file past the machine's memory, of which it must have nothing in the range: a file system may be slow to
-    /// bring the two together.
+    /// The O_DIRECT descriptor, if no page of the range is cached. Mixing direct and cached I/O can be slow.
     fn direct(&self, offset: u64, len: usize) -> Option<&File> {
         if self.cached_pages(offset, len)? > 0 {
             return None;
@@ -152,9 +150,9 @@ impl RealFile {
         self.direct.get_or_init(open).as_ref()
     }
 
-    /// How many pages of a range are in the machine's memory; `None` if the kernel can't tell (before Linux 6.5).
+    /// How many pages of a range are in the page cache. `None` before Linux 6.5.
     fn cached_pages(&self, offset: u64, len: usize) -> Option<u64> {
-        // struct cachestat_range, and struct cachestat, whose first field is wanted.
+        // A struct cachestat_range and a struct cachestat, whose first field is the count.
         let (range, mut found) = ([offset, len as u64], [0u64; 5]);
         #[expect(unsafe_code, reason = "neither rustix nor libc has a function for cachestat(2)")]
         // SAFETY: the call reads the first array and fills the second, which have the sizes of those structures.
@@ -167,9 +165,9 @@ impl RealFile {
         self::error(what, &self.path, error)
     }
 
-    fn cut(&self, end: u64) -> Error {
+    fn truncated(&self, end: u64) -> Error {
         let path = self.path.display();
-        Error::Corrupt(format!("{path} ends before byte {end}; it was cut, or is not the file that it should be"))
+        Error::Corrupt(format!("{path} ends before byte {end}; it was truncated or replaced"))
     }
 
     fn fallocate(&self, what: &str, flags: FallocateFlags, offset: u64, len: u64) -> Result<()> {
@@ -197,18 +195,20 @@ impl DiskFile for RealFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         match self.file.read_exact_at(buf, offset) {
             Ok(()) => Ok(()),
-            Err(e) if e.kind() == ErrorKind::UnexpectedEof => Err(self.cut(offset.saturating_add(buf.len() as u64))),
+            Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
+                Err(self.truncated(offset.saturating_add(buf.len() as u64)))
+            }
             Err(e) => Err(self.error("read", &e)),
         }
     }
 
     fn read_new(&self, len: usize, offset: u64) -> Result<Vec<u8>> {
-        // Without zeros that are written over at once. May have more room than was asked for.
+        // Avoids zeroing a buffer that is about to be overwritten. The capacity may exceed the request.
         let mut bytes = Vec::with_capacity(len.max(1));
         while bytes.len() < len {
             let at = offset + bytes.len() as u64;
             match rustix::io::pread(&self.file, spare_capacity(&mut bytes), at) {
-                Ok(0) => return Err(self.cut(offset.saturating_add(len as u64))),
+                Ok(0) => return Err(self.truncated(offset.saturating_add(len as u64))),
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(e) => return Err(self.error("read", &e.into())),
             }
@@ -223,7 +223,7 @@ impl DiskFile for RealFile {
 
     fn read_through(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let whole = buf.len() / BLOCK * BLOCK;
-        if whole >= THROUGH_FROM
+        if whole >= MIN_DIRECT_READ_BYTES
             && offset.is_multiple_of(BLOCK as u64)
             && buf.as_ptr().addr().is_multiple_of(BLOCK)
             && let Some(direct) = self.direct(offset, whole)
@@ -232,7 +232,7 @@ impl DiskFile for RealFile {
         {
             return self.read_at(rest, offset + whole as u64);
         }
-        // What went wrong, this tells.
+        // If the direct read failed, the buffered read reports why.
         self.read_at(buf, offset)
     }
 
@@ -241,11 +241,11 @@ impl DiskFile for RealFile {
     }
 
     fn write_through(&self, data: &[u8], offset: u64) -> Result<bool> {
-        // RWF_DONTCACHE of Linux 6.14, for which there is no name yet.
+        // RWF_DONTCACHE (Linux 6.14), which rustix does not define yet.
         let uncached = ReadWriteFlags::from_bits_retain(0x80);
         match rustix::io::pwritev2(&self.file, &[IoSlice::new(data)], offset, uncached) {
             Ok(written) if written == data.len() => Ok(true),
-            // Older kernels and many file systems do not know it. What else is wrong, plain writing tells.
+            // Older Linux versions and many file systems lack the flag. A plain write reports any other error.
             _ => self.write_at(data, offset).map(|()| false),
         }
     }
@@ -259,7 +259,7 @@ impl DiskFile for RealFile {
             return Ok(());
         }
         match self.fallocate("allocate", FallocateFlags::empty(), offset, len) {
-            // Where space can't be reserved, at least the length is as promised.
+            // Without fallocate(2), at least extend the file.
             Err(Error::NotSupported) => match offset.checked_add(len) {
                 Some(end) if self.len()? < end => self.set_len(end),
                 Some(_) => Ok(()),
@@ -285,17 +285,17 @@ impl DiskFile for RealFile {
     }
 
     fn reread(&self) {
-        // What waits to be written stays in memory. File systems that know no such advice have no medium.
+        // Dirty pages stay cached. File systems that ignore this advice have no backing device.
         let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 
     fn start_writeback(&self, offset: u64, len: u64) -> Result<()> {
-        // Only a hint: some file systems do not know the call.
+        // Only a hint: some file systems do not support the call.
         self.sync_range(offset, len, libc::SYNC_FILE_RANGE_WRITE).map(drop)
     }
 
     fn check_written(&self) -> Result<()> {
-        // A length of zero means all of it.
+        // A length of zero means the whole file.
         match self.sync_range(0, 0, libc::SYNC_FILE_RANGE_WAIT_BEFORE)? {
             true => Ok(()),
             false => self.sync_data(),
@@ -308,7 +308,7 @@ impl DiskFile for RealFile {
 }
 
 impl RealFile {
-    /// sync_file_range(2); `false` where that can't be had.
+    /// Calls sync_file_range(2). Returns `false` if it is not supported.
     fn sync_range(&self, offset: u64, len: u64, how: libc::c_uint) -> Result<bool> {
         let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else {
             return Err(Error::Invalid);
@@ -327,7 +327,7 @@ impl RealFile {
         }
     }
 
-    /// What a hole reads as, for file systems without holes.
+    /// Emulates a hole on file systems that do not support them.
     fn write_zeros(&self, offset: u64, len: u64) -> Result<()> {
         let end = offset.saturating_add(len).min(self.len()?);
         let zeros = [0u8; 64 << 10];
@@ -367,34 +367,39 @@ mod tests {
 
     #[test]
     fn conforms() {
-        let folder = tempfile::tempdir().unwrap();
-        nexus_kernel::conformance::disk::run(&RealDisk::new(), folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        nexus_kernel::conformance::disk::run(&RealDisk::new(), dir.path());
     }
 
     #[test]
-    fn files_and_folders_are_their_owners_alone() {
+    fn files_and_directories_are_private() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new();
-        disk.create_dir_all(&folder.path().join("a/b")).unwrap();
-        disk.create(&folder.path().join("a/b/f")).unwrap();
-        let mode = |name: &str| std::fs::metadata(folder.path().join(name)).unwrap().permissions().mode() & 0o777;
+        disk.create_dir_all(&dir.path().join("a/b")).unwrap();
+        disk.create(&dir.path().join("a/b/f")).unwrap();
+        let mode = |name: &str| std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode("a"), mode("a/b"), mode("a/b/f")), (0o700, 0o700, 0o600));
     }
 
     #[test]
-    fn large_reads_past_memory_find_what_was_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
-        let len = THROUGH_FROM * 3 + 100;
+    fn direct_reads_return_what_was_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        let len = MIN_DIRECT_READ_BYTES * 3 + 100;
         let bytes: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();
         RealDisk::new().create(&path).unwrap();
         let file = RealFile::open(&path).unwrap();
         file.write_at(&bytes, 0).unwrap();
-        let mut room = vec![0; len + BLOCK];
-        let start = room.as_ptr().align_offset(BLOCK);
-        let buf = &mut room[start..start + len];
-        for (offset, len) in [(0, len), (BLOCK, THROUGH_FROM + 1), (1, THROUGH_FROM), (2 * BLOCK, 2 * THROUGH_FROM)] {
+        let mut buffer = vec![0; len + BLOCK];
+        let start = buffer.as_ptr().align_offset(BLOCK);
+        let buf = &mut buffer[start..start + len];
+        for (offset, len) in [
+            (0, len),
+            (BLOCK, MIN_DIRECT_READ_BYTES + 1),
+            (1, MIN_DIRECT_READ_BYTES),
+            (2 * BLOCK, 2 * MIN_DIRECT_READ_BYTES),
+        ] {
             for is_dirty in [true, false] {
                 if is_dirty {
                     file.write_at(&bytes[..BLOCK], 0).unwrap();
@@ -407,14 +412,14 @@ mod tests {
                 assert!(buf[..len] == bytes[offset..offset + len], "{len} bytes at {offset}, dirty: {is_dirty}");
             }
         }
-        let beyond = file.read_through(&mut buf[..THROUGH_FROM], (len - 10) as u64 / 4096 * 4096);
+        let beyond = file.read_through(&mut buf[..MIN_DIRECT_READ_BYTES], (len - 10) as u64 / 4096 * 4096);
         assert!(matches!(beyond, Err(Error::Corrupt(_))), "{beyond:?}");
     }
 
     #[test]
-    fn zeros_stand_in_for_a_hole() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
+    fn a_hole_is_emulated_with_zeros() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
         RealDisk::new().create(&path).unwrap().write_at(&[7; 100], 0).unwrap();
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         RealFile::new(file, &path).write_zeros(10, 1000).unwrap();

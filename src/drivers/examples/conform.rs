@@ -1,7 +1,8 @@
-//! Holds a bucket in a real server against what a store promises: `conform URL [ENDPOINT]`, with
-//! the credentials where the cloud's own tools take them. URL is a prefix that nobody uses; what is
-//! made below it is deleted in the end, but for the object that says whose it is.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that is a program of its own")]
+//! Runs the object store conformance suite against a bucket on a real server: `conform URL [ENDPOINT]`.
+//!
+//! Credentials come from the provider's usual sources. URL must be an unused prefix. Everything created below it is
+//! deleted at the end, except the ownership claim.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a standalone test program")]
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use nexus_drivers::object_store::{Claimant, CloudOptions, CloudStore, StoreUrl};
 use nexus_kernel::conformance::object_store::{Memory, run};
 use nexus_kernel::{BlobId, Error, ObjectStore, block_on};
 
-/// Bytes of a blob that goes up in parts, the last of which is short.
+/// The size of a multipart blob with a short last part.
 const LARGE: u32 = 20_000_001;
 
 fn main() {
@@ -32,7 +33,7 @@ fn main() {
     pages(&store);
     println!("a list of several pages: passed");
 
-    // A copy of the data folder is opened, and the first daemon still runs.
+    // A copy of the data directory is opened while the first daemon is still running.
     std::fs::copy(first.path().join("claim"), second.path().join("claim")).unwrap();
     assert!(matches!(claim(&mut open(), "two", first.path()), Err(Error::Corrupt(_))), "another volume's prefix");
     let mut copy = open();
@@ -41,7 +42,7 @@ fn main() {
     assert!(matches!(block_on(store.put(id, &mut Memory::new("late"))), Err(Error::Unavailable(_))));
     assert!(matches!(block_on(store.delete(id)), Err(Error::Unavailable(_))));
     assert_eq!(block_on(copy.head(id)), Err(Error::NotFound));
-    assert!(matches!(claim(&mut open(), "one", first.path()), Err(Error::Corrupt(_))), "an old copy was let in");
+    assert!(matches!(claim(&mut open(), "one", first.path()), Err(Error::Corrupt(_))), "a stale copy was accepted");
     println!("one daemon: passed");
 }
 
@@ -55,7 +56,7 @@ fn large(store: &CloudStore) {
     let id = BlobId::new(8, 1);
     let cut = block_on(store.put(id, &mut Memory::failing(bytes.clone(), 15_000_000)));
     assert!(matches!(cut, Err(Error::Io(_))), "{cut:?}");
-    assert_eq!(block_on(store.head(id)), Err(Error::NotFound), "a part of a blob is there");
+    assert_eq!(block_on(store.head(id)), Err(Error::NotFound), "a partial blob is visible");
     block_on(store.put(id, &mut Memory::new(bytes.clone()))).unwrap();
     assert_eq!(block_on(store.head(id)).unwrap().len, u64::from(LARGE));
     assert!(block_on(store.get(id, 0..u64::from(LARGE))).unwrap() == bytes, "other bytes came back");
@@ -63,7 +64,7 @@ fn large(store: &CloudStore) {
     block_on(store.delete(id)).unwrap();
 }
 
-/// Lists in steps while more is there than any service tells at once.
+/// Lists more blobs than any service returns in one page.
 fn pages(store: &CloudStore) {
     const BLOBS: u64 = 1100;
     let numbers: Vec<u64> = (1..=BLOBS).collect();

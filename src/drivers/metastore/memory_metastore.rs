@@ -1,5 +1,6 @@
-//! The metastore in memory: gone with the process. A key keeps the versions that open
-//! snapshots may still read, so that taking a snapshot copies nothing.
+//! A volatile, in-memory metastore.
+//!
+//! It is multi-versioned: a key keeps the versions that open read transactions can see, so starting one copies nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
@@ -7,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::metastore::{
+use nexus_kernel::ports::metastore::{
     Durability, Key, MetaRead, MetaSnapshot, Metastore, MetastoreStats, Table, Visitor, WriteBatch,
 };
 use parking_lot::RwLock;
 
-/// Pairs that a scan takes out at a time, so that visitors run without the lock.
+/// How many pairs a scan copies at a time, so that visitors run without the lock.
 const SCAN_STEP: usize = 64;
 
 /// A metastore in memory.
@@ -21,7 +22,7 @@ pub struct MemoryMetastore {
     state: Arc<RwLock<State>>,
 }
 
-/// A key's values with the commit that each came with, ascending; `None` for deleted.
+/// A key's values with their commit numbers, ascending. `None` is a deletion.
 type Versions = Vec<(u64, Option<Bytes>)>;
 type Pairs = BTreeMap<Key, Versions>;
 
@@ -29,9 +30,9 @@ type Pairs = BTreeMap<Key, Versions>;
 struct State {
     tables: [Pairs; Table::ALL.len()],
     newest: u64,
-    /// Open snapshots: how many of each commit.
+    /// The number of open read transactions at each commit.
     open: BTreeMap<u64, usize>,
-    /// Keys with versions that nobody needs once no snapshot is older than the commit.
+    /// Keys whose old versions can be dropped once no read transaction is older than the commit.
     garbage: VecDeque<(u64, Table, Key)>,
     stored_bytes: u64,
 }
@@ -106,7 +107,7 @@ impl State {
         Ok(())
     }
 
-    /// Drops the versions that no open snapshot sees.
+    /// Drops the versions that no open read transaction can see.
     fn collect(&mut self) {
         let oldest = self.open.keys().next().copied().unwrap_or(self.newest);
         while self.garbage.front().is_some_and(|(commit, _, _)| *commit <= oldest)
@@ -126,7 +127,7 @@ impl State {
     }
 }
 
-/// The value that a snapshot of `commit` sees.
+/// The value as of `commit`.
 fn seen_at(versions: &Versions, commit: u64) -> Option<Bytes> {
     versions.iter().rev().find(|(version, _)| *version <= commit).and_then(|(_, value)| value.clone())
 }
@@ -136,7 +137,7 @@ fn size(key: &Key, value: Option<&Bytes>) -> u64 {
 }
 
 impl MemorySnapshot {
-    /// The next pairs after `from`, in either direction, of a range that is not empty.
+    /// The first or last [`SCAN_STEP`] pairs of a non-empty range.
     fn step(&self, table: Table, range: (Bound<&[u8]>, Bound<&[u8]>), back: bool) -> Result<Vec<(Key, Bytes)>> {
         // Recursive, because a visitor of another scan may be the caller.
         let state = self.state.read_recursive();
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_go_with_the_snapshots_that_see_them() {
+    fn old_versions_are_dropped_with_their_last_reader() {
         let store = MemoryMetastore::new();
         let key = Key::from_slice(b"key");
         let put = |value: Option<&'static [u8]>| {

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-/// A file with the credentials of a store: for S3 in the format of AWS's shared credentials file, for
-/// Google the JSON of a service account, for Azure a line `NAME=VALUE` for each variable.
+/// A file with the credentials of a store: an AWS shared credentials file for S3, a service account's JSON for Google,
+/// or `NAME=VALUE` lines for Azure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CredentialsFile {
-    /// Where it is.
+    /// The path of the file.
     pub file: PathBuf,
     /// The profile in it, for S3; `default` if none is named.
     pub profile: Option<String>,

@@ -1,7 +1,8 @@
-//! An object store in a folder: the blob `0123456789abcdef` is the file `ef/0123456789abcdef`,
-//! byte for byte. The folder is named by the last byte of the id, which differs between a
-//! writer's consecutive blobs. Files that are not named so are nobody's blobs and left alone;
-//! what a crash left of a put, `tmp/*`, goes when the store is opened.
+//! An object store in a local directory.
+//!
+//! Blob `0123456789abcdef` is the file `ef/0123456789abcdef`, byte for byte. The subdirectory is the last byte of the
+//! id, which differs between a writer's consecutive blobs. Files with other names are ignored. Temporary files that a
+//! crash left in `tmp/` are deleted when the store is opened.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -10,45 +11,45 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
 use parking_lot::Mutex;
 
-/// Bytes that are taken from a source at a time.
+/// The bytes read from a source at a time.
 const STEP: usize = 1 << 20;
-/// Largest range that one get answers in bytes.
+/// The largest range that one `get` returns.
 const MAX_GET: u64 = 64 << 20;
 
-/// A folder of blobs.
+/// A directory of blobs.
 pub struct LocalDiskStore {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    /// Blobs that are being put: a rename would replace what another thread has put meanwhile.
+    /// Blobs that are being put. Without this, a rename could replace a blob that another thread has just put.
     putting: Mutex<HashSet<BlobId>>,
 }
 
-/// A blob's place among those being put; gives it back.
+/// Removes a blob from `putting` when dropped.
 struct Putting<'a>(&'a LocalDiskStore, BlobId);
 
 impl LocalDiskStore {
-    /// The store in the folder `root`, which is made if it is not there.
+    /// Opens the store in `root`, creating the directory if necessary.
     pub fn open(disk: Arc<dyn Disk>, root: &Path) -> Result<LocalDiskStore> {
-        let drafts = root.join("tmp");
-        disk.create_dir_all(&drafts)?;
-        for (name, _) in disk.list(&drafts)? {
-            disk.remove(&drafts.join(name))?;
+        let temporary_dir = root.join("tmp");
+        disk.create_dir_all(&temporary_dir)?;
+        for (name, _) in disk.list(&temporary_dir)? {
+            disk.remove(&temporary_dir.join(name))?;
         }
         Ok(LocalDiskStore { disk, root: root.to_owned(), putting: Mutex::default() })
     }
 
-    fn folder(&self, low_byte: u8) -> PathBuf {
+    fn dir(&self, low_byte: u8) -> PathBuf {
         self.root.join(format!("{low_byte:02x}"))
     }
 
     fn path(&self, id: BlobId) -> PathBuf {
-        self.folder(id.0 as u8).join(format!("{:016x}", id.0))
+        self.dir(id.0 as u8).join(format!("{:016x}", id.0))
     }
 
     fn begin(&self, id: BlobId) -> Result<Putting<'_>> {
@@ -63,8 +64,8 @@ impl LocalDiskStore {
             Ok(_) => return Err(Error::Exists),
             Err(error) => return Err(error),
         }
-        let folder = self.folder(id.0 as u8);
-        self.disk.create_dir_all(&folder)?;
+        let dir = self.dir(id.0 as u8);
+        self.disk.create_dir_all(&dir)?;
         let local = source.local_file().map(Path::to_owned);
         let moved = match &local {
             Some(local) => self.move_file(local, &path, source.len())?,
@@ -73,45 +74,45 @@ impl LocalDiskStore {
         if !moved {
             self.write_file(id, source, &path)?;
         }
-        self.disk.sync_dir(&folder)?;
+        self.disk.sync_dir(&dir)?;
         if let Some(old) = local.filter(|_| moved).as_deref().and_then(Path::parent) {
             self.disk.sync_dir(old)?;
         }
         Ok(())
     }
 
-    /// Moves a file here; false if it can't be moved and has to be copied.
+    /// Moves a file into the store. Returns `false` if it has to be copied instead.
     fn move_file(&self, from: &Path, to: &Path, len: u64) -> Result<bool> {
         let file = self.disk.open(from)?;
         if file.len()? != len {
-            return Err(Error::Io(format!("{} has {} bytes, {len} were announced", from.display(), file.len()?)));
+            return Err(Error::Io(format!("{} has {} bytes, expected {len}", from.display(), file.len()?)));
         }
         file.sync_data()?;
         match self.disk.rename(from, to) {
             Ok(()) => Ok(true),
-            // On another medium.
+            // It is on another file system.
             Err(Error::Io(_) | Error::CrossZone) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes a file beside and moves it here once it is whole and durable.
+    /// Writes a temporary file, and renames it into place once it is complete and durable.
     fn write_file(&self, id: BlobId, source: &mut dyn BlobSource, to: &Path) -> Result<()> {
-        let draft = self.root.join("tmp").join(format!("{:016x}", id.0));
-        match self.disk.remove(&draft) {
+        let temporary = self.root.join("tmp").join(format!("{:016x}", id.0));
+        match self.disk.remove(&temporary) {
             Ok(()) | Err(Error::NotFound) => {}
             Err(error) => return Err(error),
         }
-        let written = self.write_draft(&draft, id, source).and_then(|()| self.disk.rename(&draft, to));
+        let written = self.write_temporary(&temporary, id, source).and_then(|()| self.disk.rename(&temporary, to));
         if written.is_err() {
-            // Left over, it goes with the next put of the blob or the next opening.
-            let _ = self.disk.remove(&draft);
+            // If this fails, the next put of the blob or the next open removes it.
+            let _ = self.disk.remove(&temporary);
         }
         written
     }
 
-    fn write_draft(&self, draft: &Path, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-        let file = self.disk.create(draft)?;
+    fn write_temporary(&self, temporary: &Path, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
+        let file = self.disk.create(temporary)?;
         let mut at = 0;
         loop {
             let piece = source.next(STEP)?;
@@ -122,7 +123,7 @@ impl LocalDiskStore {
             at += piece.len() as u64;
         }
         if at != source.len() {
-            return Err(Error::Io(format!("blob {id}: {at} bytes came, {} were announced", source.len())));
+            return Err(Error::Io(format!("blob {id}: read {at} bytes, expected {}", source.len())));
         }
         file.sync_data()
     }
@@ -139,7 +140,7 @@ impl LocalDiskStore {
 
     fn delete_now(&self, id: BlobId) -> Result<()> {
         match self.disk.remove(&self.path(id)) {
-            Ok(()) => self.disk.sync_dir(&self.folder(id.0 as u8)),
+            Ok(()) => self.disk.sync_dir(&self.dir(id.0 as u8)),
             Err(Error::NotFound) => Ok(()),
             Err(error) => Err(error),
         }
@@ -148,7 +149,7 @@ impl LocalDiskStore {
     fn list_now(&self, after: BlobId, limit: usize) -> Result<Vec<Listed>> {
         let mut infos = Vec::new();
         for low_byte in 0..=u8::MAX {
-            let names = match self.disk.list(&self.folder(low_byte)) {
+            let names = match self.disk.list(&self.dir(low_byte)) {
                 Ok(names) => names,
                 Err(Error::NotFound) => continue,
                 Err(error) => return Err(error),
@@ -158,7 +159,7 @@ impl LocalDiskStore {
                     infos.push(Listed { id, len: Some(len) });
                 }
             }
-            // No more than asked for is held, plus one folder's.
+            // This bounds memory to `limit` entries plus one subdirectory.
             infos.sort_unstable_by_key(|info| info.id);
             infos.truncate(limit);
         }
@@ -199,7 +200,7 @@ impl Drop for Putting<'_> {
     }
 }
 
-/// The blob that a file is named for.
+/// The blob id in a file name.
 fn parse(name: &str) -> Option<BlobId> {
     let canonical = name.len() == 16 && name.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     u64::from_str_radix(name, 16).ok().filter(|_| canonical).map(BlobId).filter(|id| id.is_some())
@@ -214,15 +215,15 @@ mod tests {
 
     #[test]
     fn conforms() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = LocalDiskStore::open(Arc::new(RealDisk::new()), &folder.path().join("blobs")).unwrap();
-        run(&store, folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let store = LocalDiskStore::open(Arc::new(RealDisk::new()), &dir.path().join("blobs")).unwrap();
+        run(&store, dir.path());
     }
 
     #[test]
-    fn a_local_file_of_another_medium_is_copied() {
-        let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
-        let store = LocalDiskStore::open(Arc::new(RealDisk::new()), folder.path()).unwrap();
+    fn a_file_on_another_file_system_is_copied() {
+        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+        let store = LocalDiskStore::open(Arc::new(RealDisk::new()), dir.path()).unwrap();
         let path = other.path().join("f");
         std::fs::write(&path, vec![3; 3 << 20]).unwrap();
         block_on(store.put(BlobId(7), &mut LocalFile::new(&path))).unwrap();
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_files_are_no_blobs() {
+    fn files_with_other_names_are_ignored() {
         let disk = SimDisk::new();
         let store = LocalDiskStore::open(Arc::new(disk.clone()), Path::new("/b")).unwrap();
         block_on(store.put(BlobId(0x1ab), &mut Memory::new("x"))).unwrap();
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn want_of_space_leaves_nothing_behind() {
+    fn enospc_leaves_nothing_behind() {
         let disk = SimDisk::new();
         let store = LocalDiskStore::open(Arc::new(disk.clone()), Path::new("/b")).unwrap();
         disk.set_capacity(Some(40_000));

@@ -1,4 +1,4 @@
-//! An object store in memory: gone with the process.
+//! A volatile, in-memory object store.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -7,10 +7,10 @@ use std::ops::{Bound, Range};
 use bytes::{Bytes, BytesMut};
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
 use parking_lot::RwLock;
 
-/// Bytes that are taken from a source at a time.
+/// The bytes read from a source at a time.
 const STEP: usize = 1 << 20;
 
 /// Blobs in memory.
@@ -38,7 +38,7 @@ impl MemoryStore {
             all.extend_from_slice(&piece);
         }
         if all.len() as u64 != source.len() {
-            return Err(Error::Io(format!("blob {id}: {} bytes came, {} were announced", all.len(), source.len())));
+            return Err(Error::Io(format!("blob {id}: read {} bytes, expected {}", all.len(), source.len())));
         }
         match self.blobs.write().entry(id) {
             std::collections::btree_map::Entry::Occupied(_) => Err(Error::Exists),

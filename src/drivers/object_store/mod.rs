@@ -1,5 +1,5 @@
-//! Drivers of [`nexus_kernel::ObjectStore`]: a folder on a local disk, memory, a bucket in the
-//! cloud, compression and encryption before that, and a cache on the local disk.
+//! Drivers of [`nexus_kernel::ObjectStore`]: a local directory, memory and cloud buckets, plus layers for compression,
+//! encryption and caching.
 
 mod cached;
 #[cfg(feature = "cloud")]
@@ -14,6 +14,7 @@ mod transfer;
 mod transform;
 mod url;
 
+pub use crate::compat::object_store::*;
 pub use cached::{CacheLimits, CachedStore};
 #[cfg(feature = "cloud")]
 pub use cloud::{
@@ -23,9 +24,9 @@ pub use cloud::{
 pub use credentials_file::CredentialsFile;
 pub use local_disk_store::LocalDiskStore;
 pub use memory_store::MemoryStore;
-pub use prefetcher::{ObjectRead, ObjectsRead, Ranges};
+pub use prefetcher::{ObjectPrefetcher, ObjectReader, Ranges};
 pub use store_limits::StoreLimits;
 pub use transfer::{StoreMemory, TransferMemory};
 #[cfg(feature = "codec")]
-pub use transform::{CodedStore, Compression, Key, KeyRing};
+pub use transform::{Compression, Key, KeyRing, TransformStore};
 pub use url::{Provider, StoreUrl};

@@ -1,5 +1,4 @@
-//! [`ObjectsRead`]: somebody's own objects that are being read, ahead of their readers and within one limit of
-//! memory for all of them.
+//! [`ObjectPrefetcher`]: prefetches the open objects of attached buckets, within one shared memory limit.
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -10,79 +9,79 @@ use bytes::Bytes;
 use nexus_kernel::block_on;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore};
 use parking_lot::Mutex;
 
 use super::{CachedStore, StoreMemory};
 
-/// One state of an object, which can be read in parts.
+/// One version of an object that supports ranged reads.
 pub trait Ranges: Send + Sync {
-    /// Bytes of a range; `ahead` if nobody waits for them yet.
+    /// Reads a range. `ahead` is set for a prefetch, which no caller is waiting for yet.
     fn fetch(&self, range: Range<u64>, ahead: bool) -> Result<Bytes>;
 }
 
-/// Objects that are open.
-pub struct ObjectsRead {
+/// Prefetches open objects according to their access patterns.
+pub struct ObjectPrefetcher {
     open: Arc<Open>,
     ahead: CachedStore,
 }
 
-/// An object that is open, until this is dropped.
-pub struct ObjectRead {
-    all: Arc<ObjectsRead>,
+/// A reader for one open object. Dropping it frees the object's prefetched data.
+pub struct ObjectReader {
+    prefetcher: Arc<ObjectPrefetcher>,
     id: BlobId,
 }
 
-/// Open objects as the blobs of a store.
+/// Presents the open objects as blobs, so that a [`CachedStore`] can prefetch them.
 #[derive(Default)]
 struct Open(Mutex<Objects>);
 
 #[derive(Default)]
 struct Objects {
-    /// Numbers are used once.
+    /// The latest id. Ids are never reused.
     last: u64,
     open: HashMap<BlobId, Object>,
 }
 
-/// Its bytes, and where they come from.
+/// An object's length and source.
 type Object = (u64, Arc<dyn Ranges>);
 
-impl ObjectsRead {
-    /// None yet; what is read ahead of all of them shares this memory.
-    pub fn new(memory: Arc<StoreMemory>) -> Result<Arc<ObjectsRead>> {
+impl ObjectPrefetcher {
+    /// Creates a prefetcher whose objects share `memory`.
+    pub fn new(memory: Arc<StoreMemory>) -> Result<Arc<ObjectPrefetcher>> {
         let open = Arc::<Open>::default();
         let ahead = CachedStore::reading_ahead(open.clone(), memory)?;
-        Ok(Arc::new(ObjectsRead { open, ahead }))
+        Ok(Arc::new(ObjectPrefetcher { open, ahead }))
     }
 
     /// Opens an object of `len` bytes.
-    pub fn open(self: &Arc<Self>, len: u64, object: Arc<dyn Ranges>) -> ObjectRead {
+    pub fn open(self: &Arc<Self>, len: u64, object: Arc<dyn Ranges>) -> ObjectReader {
         let mut objects = self.open.0.lock();
         objects.last += 1;
         let id = BlobId(objects.last);
         objects.open.insert(id, (len, object));
-        ObjectRead { all: Arc::clone(self), id }
+        ObjectReader { prefetcher: Arc::clone(self), id }
     }
 }
 
-impl ObjectRead {
-    /// Has all of it fetched, as it will be read soon; `false` if there is no memory for that now.
+impl ObjectReader {
+    /// Prefetches the whole object. Returns `false` if there is not enough memory for that now.
     pub fn want(&self) -> bool {
-        let len = self.all.open.get(self.id).map_or(0, |(len, _)| len);
-        self.all.ahead.want(self.id, len, 0..len)
+        let len = self.prefetcher.open.get(self.id).map_or(0, |(len, _)| len);
+        self.prefetcher.ahead.want(self.id, len, 0..len)
     }
 
-    /// Fills `out` from `offset` on; the object must have as many bytes.
+    /// Fills `out` from `offset`. The range must be within the object.
     pub fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
-        block_on(self.all.ahead.read(self.id, offset, out))
+        block_on(self.prefetcher.ahead.read(self.id, offset, out))
     }
 }
 
-impl Drop for ObjectRead {
+impl Drop for ObjectReader {
     fn drop(&mut self) {
-        // The object itself may have to wait for something when it goes.
-        let object = self.all.open.0.lock().open.remove(&self.id);
-        self.all.ahead.forget(self.id);
+        // Dropping the object may block, so do it outside the lock.
+        let object = self.prefetcher.open.0.lock().open.remove(&self.id);
+        self.prefetcher.ahead.forget(self.id);
         drop(object);
     }
 }
@@ -141,7 +140,7 @@ mod tests {
     const LIMIT: u64 = 16 << 20;
     const LEN: u64 = 12 << 20;
 
-    /// An object whose bytes tell where they are, and which object's.
+    /// An object whose bytes depend on their offset and on a seed.
     struct Numbered {
         seed: u64,
         ahead: AtomicU64,
@@ -169,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn all_that_are_open_share_one_limit_of_memory() {
+    fn open_objects_share_one_memory_limit() {
         let memory = TransferMemory::new(LIMIT);
-        let all = ObjectsRead::new(memory.share()).unwrap();
+        let prefetcher = ObjectPrefetcher::new(memory.share()).unwrap();
         let objects: Vec<_> = (0..8).map(|seed| Numbered::new(seed, false)).collect();
-        let open: Vec<_> = objects.iter().map(|object| all.open(LEN, object.clone())).collect();
+        let open: Vec<_> = objects.iter().map(|object| prefetcher.open(LEN, object.clone())).collect();
         let mut out = vec![0; 128 << 10];
         for offset in (0..LEN).step_by(out.len()) {
             for (object, read) in objects.iter().zip(&open) {
@@ -182,18 +181,19 @@ mod tests {
                 assert!(memory.held() <= LIMIT);
             }
         }
-        assert!(objects.iter().any(|object| object.ahead.load(Ordering::SeqCst) > LEN / 2), "nothing came ahead");
+        assert!(objects.iter().any(|object| object.ahead.load(Ordering::SeqCst) > LEN / 2), "nothing was prefetched");
         drop(open);
-        // What is being fetched is given back when it has come.
+        // Requests in flight release their memory when they finish.
         while memory.held() > 0 {
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn an_object_that_is_another_one_by_now_says_so_to_its_reader_alone() {
-        let all = ObjectsRead::new(TransferMemory::new(LIMIT).share()).unwrap();
-        let (other, fine) = (all.open(LEN, Numbered::new(1, true)), all.open(LEN, Numbered::new(2, false)));
+    fn a_changed_object_fails_only_its_own_reader() {
+        let prefetcher = ObjectPrefetcher::new(TransferMemory::new(LIMIT).share()).unwrap();
+        let (other, fine) =
+            (prefetcher.open(LEN, Numbered::new(1, true)), prefetcher.open(LEN, Numbered::new(2, false)));
         let mut out = [0; 4096];
         assert_eq!(other.read(0, &mut out), Err(Error::Conflict));
         assert_eq!(fine.read(LEN - 4096, &mut out), Ok(()));

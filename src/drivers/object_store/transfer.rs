@@ -1,6 +1,7 @@
-//! [`TransferMemory`]: the memory that content has on its way to and from stores, one limit for all stores
-//! of a process, of which each has a [`StoreMemory`]. What goes up waits for its part; what is fetched ahead
-//! has it at once, or is not fetched.
+//! [`TransferMemory`]: one memory limit for the uploads and prefetches of all stores in a process.
+//!
+//! Each store has a share, its [`StoreMemory`]. An upload waits for memory. A prefetch gets memory immediately or is
+//! skipped.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -9,29 +10,29 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-/// The limit of a store that shares none.
+/// The limit for a store that does not share one.
 pub const TRANSFER_BYTES: u64 = 32 << 20;
 
-/// A limit, and what is held of it.
+/// A memory limit and its current use.
 ///
-/// Each store may always hold one upload, however little the limit is and whatever others hold, so uploads
-/// come to an end; who holds something for an upload waits for nobody but the network. Of several stores
-/// none may hold more than half, so one that does not answer leaves the others theirs. Uploads leave a
-/// quarter to readers; while uploads wait, readers leave them half.
+/// Each store can always run one upload, whatever the limit and the other stores' use, so uploads always make progress.
+/// An upload that holds memory waits only for the network. With several stores, none may use more than half, so a hung
+/// store does not starve the others. Uploads leave a quarter for prefetches, and prefetches leave half while uploads
+/// are waiting.
 #[derive(Debug)]
 pub struct TransferMemory {
     limit: u64,
-    book: Mutex<Book>,
+    ledger: Mutex<Ledger>,
 }
 
-/// A store's part of a [`TransferMemory`]; it need not be given back before this is dropped.
+/// One store's share of a [`TransferMemory`]. It may be dropped while it still holds memory.
 #[derive(Debug)]
 pub struct StoreMemory {
     all: Arc<TransferMemory>,
     store: u64,
 }
 
-/// Memory of an upload, until this is dropped.
+/// Memory reserved for an upload, released on drop.
 #[derive(Debug)]
 pub struct PartMemory {
     memory: Arc<StoreMemory>,
@@ -39,72 +40,72 @@ pub struct PartMemory {
 }
 
 #[derive(Debug, Default)]
-struct Book {
-    total: Held,
-    stores: HashMap<u64, Held>,
+struct Ledger {
+    total: Usage,
+    stores: HashMap<u64, Usage>,
     next_store: u64,
-    /// Uploads that wait, in the order in which they came: their store, and whom to wake.
+    /// Waiting uploads in arrival order, each with its store and waker.
     waiting: BTreeMap<u64, (u64, Waker)>,
     next_ticket: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
-    /// By uploads.
+struct Usage {
+    /// Bytes reserved for uploads.
     up: u64,
-    /// By what was fetched ahead, and by what is to be.
+    /// Bytes reserved for prefetches, whether queued, in flight or finished.
     ahead: u64,
 }
 
-/// The place of an upload that waits.
+/// A waiting upload's position in the queue.
 struct Ticket<'a> {
     all: &'a TransferMemory,
     number: u64,
 }
 
 impl TransferMemory {
-    /// As many bytes.
+    /// Creates a limit of `limit` bytes.
     pub fn new(limit: u64) -> Arc<TransferMemory> {
-        Arc::new(TransferMemory { limit, book: Mutex::default() })
+        Arc::new(TransferMemory { limit, ledger: Mutex::default() })
     }
 
-    /// For one more store.
+    /// Adds a store and returns its share.
     pub fn share(self: &Arc<Self>) -> Arc<StoreMemory> {
-        let mut book = self.book.lock();
-        let store = book.next_store;
-        book.next_store += 1;
-        book.stores.insert(store, Held::default());
+        let mut ledger = self.ledger.lock();
+        let store = ledger.next_store;
+        ledger.next_store += 1;
+        ledger.stores.insert(store, Usage::default());
         Arc::new(StoreMemory { all: Arc::clone(self), store })
     }
 
-    /// Bytes that are held now.
+    /// The bytes currently reserved.
     pub fn held(&self) -> u64 {
-        self.book.lock().total.sum()
+        self.ledger.lock().total.sum()
     }
 
-    /// Changes what is held, and has uploads that wait look again, who came first first.
-    fn give(&self, change: impl FnOnce(&mut Book)) {
+    /// Applies a change and wakes the waiting uploads in arrival order.
+    fn give(&self, change: impl FnOnce(&mut Ledger)) {
         let wakers: Vec<Waker> = {
-            let mut book = self.book.lock();
-            change(&mut book);
-            book.waiting.values().map(|(_, waker)| waker.clone()).collect()
+            let mut ledger = self.ledger.lock();
+            change(&mut ledger);
+            ledger.waiting.values().map(|(_, waker)| waker.clone()).collect()
         };
         wakers.into_iter().for_each(Waker::wake);
     }
 }
 
-impl Held {
+impl Usage {
     fn sum(self) -> u64 {
         self.up + self.ahead
     }
 }
 
-impl Book {
-    fn of(&self, store: u64) -> Held {
+impl Ledger {
+    fn of(&self, store: u64) -> Usage {
         self.stores.get(&store).copied().unwrap_or_default()
     }
 
-    /// Whether so many more bytes of a store are within what all may hold, and what one may.
+    /// Whether a store can reserve `bytes` more within both the total and the per-store limit.
     fn fits(&self, store: u64, bytes: u64, limit: u64) -> bool {
         self.total.sum() + bytes <= limit && self.of(store).sum() + bytes <= self.most(limit)
     }
@@ -113,19 +114,19 @@ impl Book {
         if self.stores.len() > 1 { limit / 2 } else { limit }
     }
 
-    fn may_go_up(&self, store: u64, bytes: u64, limit: u64) -> bool {
+    fn may_upload(&self, store: u64, bytes: u64, limit: u64) -> bool {
         let is_in_turn = self.of(store).up == 0;
         is_in_turn || self.fits(store, bytes, limit) && self.total.up + bytes <= limit - limit / 4
     }
 
-    fn may_come_ahead(&self, store: u64, bytes: u64, limit: u64) -> bool {
+    fn may_prefetch(&self, store: u64, bytes: u64, limit: u64) -> bool {
         let most = if self.waiting.is_empty() { limit } else { limit / 2 };
         self.fits(store, bytes, limit) && self.total.ahead + bytes <= most
     }
 
-    fn change(&mut self, store: u64, change: impl Fn(&mut Held)) {
+    fn change(&mut self, store: u64, change: impl Fn(&mut Usage)) {
         change(&mut self.total);
-        // A store that has gone holds nothing, but what it held may be given back later.
+        // Memory may be released after its store was removed.
         if let Some(held) = self.stores.get_mut(&store) {
             change(held);
         }
@@ -133,22 +134,22 @@ impl Book {
 }
 
 impl StoreMemory {
-    /// The only part of a limit of its own.
+    /// The only share of a new limit of the default size.
     pub fn alone() -> Arc<StoreMemory> {
         TransferMemory::new(TRANSFER_BYTES).share()
     }
 
-    /// Bytes that this store may hold.
+    /// The most bytes that this store may reserve.
     pub fn most(&self) -> u64 {
-        self.all.book.lock().most(self.all.limit)
+        self.all.ledger.lock().most(self.all.limit)
     }
 
-    /// Bytes that all stores hold together.
+    /// The bytes currently reserved by all stores together.
     pub fn held(&self) -> u64 {
         self.all.held()
     }
 
-    /// Memory for an upload, once there is some. Uploads to one store have it in the order in which they ask.
+    /// Waits for memory for an upload. Each store's uploads are served in FIFO order.
     pub async fn take_part(self: &Arc<Self>, bytes: u64) -> PartMemory {
         let mut ticket = None;
         poll_fn(|context| self.poll_part(bytes, &mut ticket, context)).await
@@ -161,56 +162,56 @@ impl StoreMemory {
         context: &Context<'_>,
     ) -> Poll<PartMemory> {
         let all = &*self.all;
-        let mut book = all.book.lock();
-        let number = ticket.as_ref().map_or(book.next_ticket, |ticket| ticket.number);
-        let is_next = !book.waiting.range(..number).any(|(_, (store, _))| *store == self.store);
-        if is_next && book.may_go_up(self.store, bytes, all.limit) {
-            book.change(self.store, |held| held.up += bytes);
-            drop(book);
-            // Whoever comes after it may fit too.
+        let mut ledger = all.ledger.lock();
+        let number = ticket.as_ref().map_or(ledger.next_ticket, |ticket| ticket.number);
+        let is_next = !ledger.waiting.range(..number).any(|(_, (store, _))| *store == self.store);
+        if is_next && ledger.may_upload(self.store, bytes, all.limit) {
+            ledger.change(self.store, |held| held.up += bytes);
+            drop(ledger);
+            // Wakes the next upload, which may fit too.
             drop(ticket.take());
             return Poll::Ready(PartMemory { memory: Arc::clone(self), bytes });
         }
-        book.waiting.insert(number, (self.store, context.waker().clone()));
+        ledger.waiting.insert(number, (self.store, context.waker().clone()));
         if ticket.is_none() {
-            book.next_ticket += 1;
+            ledger.next_ticket += 1;
             *ticket = Some(Ticket { all, number });
         }
         Poll::Pending
     }
 
-    /// Takes memory for what is fetched ahead; `false` if there is none.
+    /// Reserves memory for a prefetch. Returns `false` if there is not enough.
     pub fn take_ahead(&self, bytes: u64) -> bool {
-        let mut book = self.all.book.lock();
-        let fits = book.may_come_ahead(self.store, bytes, self.all.limit);
+        let mut ledger = self.all.ledger.lock();
+        let fits = ledger.may_prefetch(self.store, bytes, self.all.limit);
         if fits {
-            book.change(self.store, |held| held.ahead += bytes);
+            ledger.change(self.store, |held| held.ahead += bytes);
         }
         fits
     }
 
-    /// Gives back what [`StoreMemory::take_ahead`] has taken.
+    /// Releases memory that [`StoreMemory::take_ahead`] reserved.
     pub fn give_ahead(&self, bytes: u64) {
-        self.all.give(|book| book.change(self.store, |held| held.ahead = held.ahead.saturating_sub(bytes)));
+        self.all.give(|ledger| ledger.change(self.store, |held| held.ahead = held.ahead.saturating_sub(bytes)));
     }
 }
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.all.give(|book| _ = book.waiting.remove(&self.number));
+        self.all.give(|ledger| _ = ledger.waiting.remove(&self.number));
     }
 }
 
 impl Drop for PartMemory {
     fn drop(&mut self) {
         let StoreMemory { all, store } = &*self.memory;
-        all.give(|book| book.change(*store, |held| held.up = held.up.saturating_sub(self.bytes)));
+        all.give(|ledger| ledger.change(*store, |held| held.up = held.up.saturating_sub(self.bytes)));
     }
 }
 
 impl Drop for StoreMemory {
     fn drop(&mut self) {
-        self.all.give(|book| _ = book.stores.remove(&self.store));
+        self.all.give(|ledger| _ = ledger.stores.remove(&self.store));
     }
 }
 
@@ -226,7 +227,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn uploads_share_a_limit_and_one_always_goes_on() {
+    fn uploads_share_a_limit_and_one_can_always_run() {
         let memory = TransferMemory::new(32 * MIB).share();
         let take = |bytes| memory.take_part(bytes).now_or_never();
         let (one, two) = (take(8 * MIB).unwrap(), take(8 * MIB).unwrap());
@@ -237,12 +238,12 @@ mod tests {
         assert_eq!(memory.held(), 32 * MIB);
         memory.give_ahead(8 * MIB);
         drop((one, two, small));
-        // More than there is, but alone.
+        // A single upload may exceed the limit.
         let large = take(64 * MIB).unwrap();
         assert!(take(1).is_none());
         drop(large);
         assert_eq!(memory.held(), 0);
-        // All of it is fetched ahead.
+        // Prefetches use all of the memory.
         assert!(memory.take_ahead(32 * MIB) && !memory.take_ahead(1));
         let part = take(8 * MIB).unwrap();
         assert!(take(8 * MIB).is_none());
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_next_and_what_is_fetched_ahead_leaves_room() {
+    fn waiting_uploads_go_first_and_limit_prefetch() {
         let memory = TransferMemory::new(16 * MIB).share();
         assert!(memory.take_ahead(8 * MIB));
         let first = memory.take_part(8 * MIB).now_or_never().unwrap();
@@ -261,7 +262,7 @@ mod tests {
         memory.give_ahead(2 * MIB);
         assert!(memory.take_ahead(2 * MIB), "half of it");
         memory.give_ahead(2 * MIB);
-        assert!(memory.take_part(1).now_or_never().is_none(), "somebody waits");
+        assert!(memory.take_part(1).now_or_never().is_none(), "an earlier upload is waiting");
         drop(first);
         assert!(!memory.take_ahead(4 * MIB), "an upload waits");
         let second = second.as_mut().now_or_never().unwrap();
@@ -270,9 +271,9 @@ mod tests {
         assert_eq!(memory.held(), 10 * MIB);
     }
 
-    /// An upload that is given up while it waits stands in nobody's way.
+    /// An upload that is cancelled while waiting does not block the queue.
     #[test]
-    fn who_gives_up_lets_the_next_one_go() {
+    fn a_cancelled_upload_wakes_the_next() {
         struct Count(AtomicUsize);
         impl Wake for Count {
             fn wake(self: Arc<Self>) {
@@ -291,10 +292,10 @@ mod tests {
         drop(second);
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
         assert!(poll().is_ready());
-        assert!(memory.all.book.lock().waiting.is_empty());
+        assert!(memory.all.ledger.lock().waiting.is_empty());
     }
 
-    /// A store that does not answer keeps what it has; others go on, up and ahead.
+    /// A hung store keeps its memory, while the others can still upload and prefetch.
     #[test]
     fn a_store_that_hangs_leaves_the_others_their_half() {
         let all = TransferMemory::new(32 * MIB);
@@ -308,11 +309,11 @@ mod tests {
         assert!(!other.take_ahead(1) && other.take_part(1).now_or_never().is_none());
         drop(up);
         other.give_ahead(8 * MIB);
-        // With all that can be held by others, one goes up.
+        // Even with the limit used up by others, a store can run one upload.
         let third = all.share();
         assert!(other.take_ahead(16 * MIB));
         drop(third.take_part(8 * MIB).now_or_never().unwrap());
-        // What one leaves behind is given back too.
+        // Memory is released even after its store was dropped.
         let late = third.take_part(8 * MIB).now_or_never().unwrap();
         drop(third);
         drop(late);
@@ -330,7 +331,7 @@ mod tests {
                 let memory = stores[(number % 2) as usize].clone();
                 tasks.spawn(async move {
                     let part = memory.take_part((1 + number % 8) * MIB).await;
-                    // One of each beyond the limit at the most.
+                    // Each store exceeds the limit by at most one upload.
                     assert!(memory.held() <= 16 * MIB);
                     tokio::task::yield_now().await;
                     drop(part);

@@ -1,38 +1,37 @@
-//! Where a volume's content lies in the cloud: `s3://bucket/prefix` and its like; in a folder:
-//! `file:///path`; or in memory: `memory://`, and `memory://NAME` where there are several.
+//! [`StoreUrl`]: the location of a store, such as `s3://bucket/prefix`, `file:///path`, `memory://` or `memory://NAME`.
 
 use std::fmt;
 use std::path::{Component, Path};
 use std::str::FromStr;
 
-/// Whose protocol a store speaks.
+/// The kind of service behind a store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Provider {
-    /// Amazon S3, or what speaks its protocol.
+    /// Amazon S3 or a compatible service.
     S3,
     /// Google Cloud Storage.
     Gcs,
     /// Azure Blob Storage.
     Azure,
-    /// Nobody's: a folder that this machine reaches.
+    /// A local or network-mounted directory.
     Folder,
-    /// The daemon's own memory, gone when it ends.
+    /// The daemon's own memory, which is lost when it exits.
     Memory,
 }
 
 /// A bucket (a container, at Azure) and a prefix in it. Never holds a secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreUrl {
-    /// Whose it is.
+    /// The kind of service.
     pub provider: Provider,
-    /// The bucket's name; of a folder, its path; of memory, a name that may be empty.
+    /// The bucket's name, the directory's path, or the name of a memory store, which may be empty.
     pub bucket: String,
-    /// What all keys begin with, without slashes at its ends; may be empty.
+    /// The prefix of all keys, without leading or trailing slashes. May be empty.
     pub prefix: String,
 }
 
 impl Provider {
-    /// As URLs begin.
+    /// The URL scheme.
     pub fn scheme(self) -> &'static str {
         match self {
             Provider::S3 => "s3",
@@ -45,26 +44,26 @@ impl Provider {
 }
 
 impl StoreUrl {
-    /// The folder, for a store that is one.
+    /// The directory of a `file://` store.
     pub fn folder(&self) -> Option<&Path> {
         (self.provider == Provider::Folder).then(|| Path::new(&self.bucket))
     }
 
-    /// Whether one lies in the other, or both are the same.
+    /// Whether one location contains or equals the other.
     pub fn overlaps(&self, other: &StoreUrl) -> bool {
-        let lies_in = |inner: &StoreUrl, outer: &StoreUrl| match inner.provider {
+        let is_within = |inner: &StoreUrl, outer: &StoreUrl| match inner.provider {
             Provider::Folder => Path::new(&inner.bucket).starts_with(&outer.bucket),
             _ => inner.bucket == outer.bucket && Path::new(&inner.prefix).starts_with(&outer.prefix),
         };
-        self.provider == other.provider && (lies_in(self, other) || lies_in(other, self))
+        self.provider == other.provider && (is_within(self, other) || is_within(other, self))
     }
 
-    /// Whether it is a service that is asked over the network.
+    /// Whether the store is a network service.
     pub fn is_bucket(&self) -> bool {
         !matches!(self.provider, Provider::Folder | Provider::Memory)
     }
 
-    /// Objects that one request deletes at the most, as the client library sends them.
+    /// The most objects that the client library deletes in one request.
     pub fn deletes_at_once(&self) -> usize {
         match self.provider {
             Provider::S3 => 1000,
@@ -73,18 +72,18 @@ impl StoreUrl {
         }
     }
 
-    /// Whether all that is there is gone when the daemon ends.
+    /// Whether the store loses its content when the daemon exits.
     pub fn is_volatile(&self) -> bool {
         self.provider == Provider::Memory
     }
 }
 
-/// The path of a folder as it is written down, if it is one.
+/// Normalises the path of a `file://` URL. `None` if it is invalid.
 fn folder(path: &str) -> Option<String> {
     let is_plain = |part: Component<'_>| matches!(part, Component::RootDir | Component::Normal(_));
     let is_good = path.starts_with('/') && path.len() < 4096 && !path.contains(char::is_control);
     let normal: std::path::PathBuf = Path::new(path).components().collect();
-    // `.` in between is left out of the components.
+    // `components` skips `.` in the middle of a path.
     let has_dots = path.split('/').any(|part| part == ".") || !Path::new(path).components().all(is_plain);
     let normal = normal.to_str().filter(|normal| is_good && !has_dots && *normal != "/")?;
     Some(normal.to_owned())
@@ -96,7 +95,7 @@ impl FromStr for StoreUrl {
     fn from_str(text: &str) -> Result<StoreUrl, String> {
         let bad = |why: &str| {
             format!(
-                "{text:?} is no store: {why}; write it like s3://bucket/prefix, gs://, az://, file:///path or memory://"
+                "invalid store URL {text:?}: {why}; use s3://bucket/prefix, gs://, az://, file:///path or memory://"
             )
         };
         let (scheme, rest) = text.split_once("://").ok_or_else(|| bad("it has no scheme"))?;
@@ -106,12 +105,12 @@ impl FromStr for StoreUrl {
             "az" => Provider::Azure,
             "file" => {
                 let bucket = folder(rest).ok_or_else(|| {
-                    bad("it needs the absolute path of a folder, as in file:///srv/archive, without . and ..")
+                    bad("it needs the absolute path of a directory, as in file:///srv/archive, without . and ..")
                 })?;
                 return Ok(StoreUrl { provider: Provider::Folder, bucket, prefix: String::new() });
             }
             "memory" => Provider::Memory,
-            _ => return Err(bad("its scheme is not known")),
+            _ => return Err(bad("its scheme is unknown")),
         };
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() && provider != Provider::Memory || bucket.len() > 255 {
@@ -119,17 +118,17 @@ impl FromStr for StoreUrl {
         }
         if !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
             return Err(bad(
-                "a bucket's name has letters, digits, dots and dashes only (keys and passwords go elsewhere)",
+                "a bucket name can only contain letters, digits, dots and dashes (credentials go elsewhere)",
             ));
         }
         let prefix = prefix.trim_matches('/');
         if provider == Provider::Memory && !prefix.is_empty() {
-            return Err(bad("memory has a name only"));
+            return Err(bad("a memory store cannot have a prefix"));
         }
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.-_=+@".contains(&byte);
         if prefix.len() > 512 || !prefix.bytes().all(plain) || prefix.split('/').any(|part| matches!(part, "." | ".."))
         {
-            return Err(bad("its prefix has letters, digits and . - _ = + @ / only"));
+            return Err(bad("its prefix can only contain letters, digits and . - _ = + @ /"));
         }
         if prefix.contains("//") {
             return Err(bad("its prefix has an empty part"));
@@ -147,6 +146,8 @@ impl fmt::Display for StoreUrl {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn places_that_lie_in_each_other_overlap() {
+    fn nested_locations_overlap() {
         for (one, other, overlap) in [
             ("s3://b", "s3://b", true),
             ("s3://b", "s3://b/p", true),
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused_with_a_reason() {
+    fn invalid_urls_are_refused_with_a_reason() {
         for text in [
             "",
             "bucket/prefix",
@@ -201,7 +202,18 @@ mod tests {
             "memory://a/b",
         ] {
             let problem = text.parse::<StoreUrl>().unwrap_err();
-            assert!(problem.contains("is no store"), "{problem}");
+            assert!(problem.contains("invalid store URL"), "{problem}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_parsed_url_round_trips(text in "(s3|gs|az|file|memory)://[a-c./_ é-]{0,12}") {
+            if let Ok(url) = text.parse::<StoreUrl>() {
+                prop_assert_eq!(url.to_string().parse(), Ok(url));
+            }
         }
     }
 }

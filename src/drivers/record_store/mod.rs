@@ -1,4 +1,4 @@
-//! Drivers of [`nexus_kernel::record_store::RecordStore`].
+//! Drivers of [`nexus_kernel::ports::record_store::RecordStore`].
 
 mod sqlite_record_store;
 

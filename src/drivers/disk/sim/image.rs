@@ -1,17 +1,17 @@
-//! Content of one simulated file: what programs see, what is on the medium for sure, and
-//! the changes between the two, of which a power cut keeps some.
+//! The content of one simulated file: the visible state, the durable state, and the unsynced changes between them, of
+//! which a power cut keeps some.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use nexus_kernel::error::{Error, Result};
 
-/// Bytes that the medium writes at once: a power cut keeps all of a page's write or none.
+/// The unit of atomic writes: a power cut keeps all of a write to one page or none of it.
 pub const PAGE: u64 = 4096;
 
 type Page = [u8; PAGE as usize];
 
-/// One page for all zeros, so that a log filled with zeros ahead of use costs no memory.
+/// A shared zero page, so that a pre-zeroed WAL segment uses no memory.
 static ZEROS: LazyLock<Arc<Page>> = LazyLock::new(|| Arc::new([0; PAGE as usize]));
 
 /// A sparse array of bytes.
@@ -41,7 +41,7 @@ enum Change {
     },
 }
 
-/// Bytes of a write; a whole page shares its memory with the images.
+/// The bytes of a write. A whole page is shared with the images.
 #[derive(Clone)]
 enum Piece {
     Whole(Arc<Page>),
@@ -56,7 +56,7 @@ pub struct FileState {
     pending: Vec<Change>,
     /// The next sync fails.
     fails: bool,
-    /// Programs see what will never be on the medium.
+    /// The visible state includes writes that will never be durable.
     lost: bool,
 }
 
@@ -66,12 +66,12 @@ impl Image {
         self.len
     }
 
-    /// Bytes of pages that are there.
+    /// The bytes in allocated pages.
     pub fn stored_bytes(&self) -> u64 {
         self.pages.len() as u64 * PAGE
     }
 
-    /// Fills `buf` from `offset`; the range lies within the length.
+    /// Fills `buf` from `offset`. The range must be within the file.
     fn read(&self, buf: &mut [u8], offset: u64) {
         let mut at = offset;
         let mut rest = buf;
@@ -123,7 +123,7 @@ impl Image {
         }
     }
 
-    /// Makes a range read as zeros; whole pages go.
+    /// Zeroes a range and deallocates the pages that it covers completely.
     fn zero(&mut self, offset: u64, len: u64) {
         let end = offset.saturating_add(len);
         let touched: Vec<u64> = self.pages.range(offset / PAGE..end.div_ceil(PAGE)).map(|(page, _)| *page).collect();
@@ -142,12 +142,12 @@ impl Image {
 }
 
 impl FileState {
-    /// What programs see.
+    /// The visible state.
     pub fn now(&self) -> &Image {
         &self.now
     }
 
-    /// Fills `buf`, or answers false if the file ends before.
+    /// Fills `buf`, or returns `false` if the file is too short.
     pub fn read(&self, buf: &mut [u8], offset: u64) -> bool {
         let fits = offset.checked_add(buf.len() as u64).is_some_and(|end| end <= self.now.len);
         if fits {
@@ -156,11 +156,11 @@ impl FileState {
         fits
     }
 
-    /// Pages that a write or allocation of this range would add.
+    /// The bytes that writing or allocating this range would add.
     pub fn missing_bytes(&self, offset: u64, len: u64) -> u64 {
         let pages = offset / PAGE..offset.saturating_add(len).div_ceil(PAGE);
-        let there = self.now.pages.range(pages.clone()).count() as u64;
-        (pages.end.saturating_sub(pages.start)).saturating_sub(there) * PAGE
+        let allocated = self.now.pages.range(pages.clone()).count() as u64;
+        (pages.end.saturating_sub(pages.start)).saturating_sub(allocated) * PAGE
     }
 
     pub fn write(&mut self, data: &[u8], offset: u64) -> Result<()> {
@@ -201,7 +201,7 @@ impl FileState {
         self.pending.push(change);
     }
 
-    /// Everything so far is on the medium; `false` if what was written will never be there.
+    /// Makes all changes durable. Returns `false` if an injected failure has lost the writes.
     pub fn sync(&mut self) -> bool {
         let fails = std::mem::take(&mut self.fails);
         if fails {
@@ -214,12 +214,12 @@ impl FileState {
         !fails
     }
 
-    /// Has the next sync fail. Programs go on seeing what was written.
+    /// Makes the next sync fail. The lost writes remain visible.
     pub fn fail_sync(&mut self) {
         self.fails = true;
     }
 
-    /// From now on programs see what is on the medium, and what is on its way there.
+    /// Drops lost writes from the visible state, as evicting the page cache would.
     pub fn reread(&mut self) {
         if std::mem::take(&mut self.lost) {
             self.now = self.durable.clone();
@@ -227,7 +227,7 @@ impl FileState {
         }
     }
 
-    /// Changes a byte on the medium, unseen by anybody.
+    /// Silently corrupts one byte on the device.
     pub fn damage(&mut self, offset: u64, mask: u8) {
         for image in [&mut self.now, &mut self.durable] {
             let mut byte = [0];
@@ -238,15 +238,15 @@ impl FileState {
         }
     }
 
-    /// What a power cut leaves: the synced state, then in their order some of the changes
-    /// since. Lengths, allocations and holes go through the file system's journal, so of
-    /// those a prefix is kept; of written pages any subset.
-    pub fn cut(&self, random: &mut Random) -> FileState {
+    /// The state after a power cut: the durable state plus some of the later changes, in order. Length changes,
+    /// allocations and holes go through the file system's journal, so a prefix of those survives. Any subset of the
+    /// written pages survives.
+    pub fn cut(&self, random: &mut fastrand::Rng) -> FileState {
         let mut left = self.durable.clone();
         let journal = |change: &Change| !matches!(change, Change::Write { .. });
         let journaled = self.pending.iter().filter(|change| journal(change)).count() as u64;
-        let mut journal_left = random.up_to(journaled);
-        let percent = match random.up_to(4) {
+        let mut journal_left = random.u64(..=journaled);
+        let percent = match random.u64(..=4) {
             0 => 0,
             1 => 100,
             2 => 10,
@@ -260,34 +260,12 @@ impl FileState {
                     journal_left -= 1;
                     true
                 }
-                (false, _) => random.up_to(99) < percent,
+                (false, _) => random.u64(..=99) < percent,
             };
             if keep {
                 left.apply(change);
             }
         }
         FileState { now: left.clone(), durable: left, ..FileState::default() }
-    }
-}
-
-/// SplitMix64: the same seed gives the same cut on every machine.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// 0 to `max`, both included.
-    pub fn up_to(&mut self, max: u64) -> u64 {
-        self.next() % max.saturating_add(1).max(1)
     }
 }

@@ -1,31 +1,30 @@
-//! A disk in memory that knows what a power cut would leave of it.
+//! An in-memory disk that simulates power cuts.
 //!
-//! Of a file the medium holds for sure what it was at its last `sync_data`; of the pages
-//! written since, a cut keeps any subset. Of a folder it holds for sure the names at its last
-//! `sync_dir`; of the creations, renames and removals since, a cut keeps a prefix, and a
-//! rename between folders whole or not at all. Folders themselves are durable once made, as
-//! the trait promises.
+//! A file's content is durable as of its last `sync_data`, and a power cut keeps any subset of the pages written since.
+//! A directory's entries are durable as of its last `sync_dir`, and a power cut keeps a prefix of the creations,
+//! renames and removals since. A rename between directories is atomic. Directories themselves are durable once created,
+//! as the trait guarantees.
 
-pub(super) mod image;
+mod image;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::disk::{Disk, DiskFile, DiskSpace};
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::{Disk, DiskFile, DiskSpace};
 use parking_lot::Mutex;
 
-use image::{FileState, Random};
+use image::FileState;
 
-/// A place where somebody asked for durability.
+/// One call to `sync_data` or `sync_dir`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyncPoint {
     /// Counts from 1.
     pub number: u64,
-    /// The file, by the name that it was opened by, or the folder.
+    /// The path that the file was opened with, or the directory.
     pub path: PathBuf,
-    /// Whether it is a folder's names that are synced.
+    /// Whether a directory is being synced.
     pub folder: bool,
 }
 
@@ -38,22 +37,22 @@ pub struct SimDisk {
 type Hook = Arc<dyn Fn(&SimDisk, &SyncPoint) + Send + Sync>;
 
 struct Shared {
-    // One lock for everything: a cut must see all files at one moment, or it could keep what
-    // was written later and lose what was synced earlier.
+    // A single lock, because a power cut must see all files at one instant. Otherwise it could keep a later write and
+    // lose an earlier sync.
     state: Mutex<State>,
     hook: Mutex<Option<Hook>>,
 }
 
 #[derive(Default)]
 struct State {
-    folders: BTreeMap<PathBuf, Folder>,
+    dirs: BTreeMap<PathBuf, Directory>,
     sync_points: u64,
     next_op: u64,
     capacity: Option<u64>,
     failure: Option<Failure>,
 }
 
-/// Changing operations that still succeed, those that fail then, and what they answer.
+/// An injected failure: `after` mutating operations succeed, and the next `count` return `error`.
 struct Failure {
     after: u64,
     count: u64,
@@ -63,13 +62,13 @@ struct Failure {
 type Node = Arc<Mutex<FileState>>;
 
 #[derive(Default)]
-struct Folder {
+struct Directory {
     now: BTreeMap<String, Node>,
     durable: BTreeMap<String, Node>,
     pending: Vec<NameOp>,
 }
 
-/// Names that change together. The halves of a rename between folders share their id.
+/// An atomic change of directory entries. Both halves of a rename between directories have the same id.
 #[derive(Clone)]
 struct NameOp {
     id: u64,
@@ -80,7 +79,7 @@ struct SimFile {
     disk: SimDisk,
     path: PathBuf,
     node: Node,
-    /// Where writes have to end, if it was opened to be written in place.
+    /// The fixed length of a file that was opened for in-place writes.
     fixed_len: Option<u64>,
 }
 
@@ -91,11 +90,11 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk, with no folder but the root and the current one.
+    /// Creates an empty disk with only the root and the current directory.
     pub fn new() -> SimDisk {
         let mut state = State::default();
-        state.folders.insert(PathBuf::from("/"), Folder::default());
-        state.folders.insert(PathBuf::new(), Folder::default());
+        state.dirs.insert(PathBuf::from("/"), Directory::default());
+        state.dirs.insert(PathBuf::new(), Directory::default());
         SimDisk::of(state)
     }
 
@@ -103,34 +102,34 @@ impl SimDisk {
         SimDisk { shared: Arc::new(Shared { state: Mutex::new(state), hook: Mutex::new(None) }) }
     }
 
-    /// How often somebody has asked for durability.
+    /// The number of syncs so far.
     pub fn sync_points(&self) -> u64 {
         self.shared.state.lock().sync_points
     }
 
-    /// Calls `hook` at each sync point, in the syncing thread, just before the sync takes
-    /// effect. The hook may take images, but must not use whatever is syncing.
+    /// Calls `hook` on the syncing thread just before each sync takes effect. The hook may copy the disk, but must not
+    /// call into the component that is syncing.
     pub fn on_sync(&self, hook: impl Fn(&SimDisk, &SyncPoint) + Send + Sync + 'static) {
         *self.shared.hook.lock() = Some(Arc::new(hook));
     }
 
-    /// Calls no hook any more.
+    /// Removes the hook.
     pub fn clear_hook(&self) {
         *self.shared.hook.lock() = None;
     }
 
-    /// What a power cut now would leave; one seed gives one of the possible outcomes. Open
-    /// files of this disk do not reach the new one.
+    /// Returns a copy of the disk as a power cut would leave it. The seed selects one of the possible outcomes. Open
+    /// files keep referring to the original.
     pub fn power_cut(&self, seed: u64) -> SimDisk {
         let state = self.shared.state.lock();
-        let mut random = Random::new(seed);
+        let mut random = fastrand::Rng::with_seed(seed);
         let mut kept: BTreeMap<&PathBuf, usize> = BTreeMap::new();
-        for (path, folder) in &state.folders {
-            let all = folder.pending.len();
-            let keep = match random.up_to(3) {
+        for (path, dir) in &state.dirs {
+            let all = dir.pending.len();
+            let keep = match random.u64(..=3) {
                 0 => 0,
                 1 => all,
-                _ => random.up_to(all as u64) as usize,
+                _ => random.u64(..=all as u64) as usize,
             };
             kept.insert(path, keep);
         }
@@ -138,10 +137,10 @@ impl SimDisk {
             kept.insert(path, keep);
         }
         let mut files: HashMap<*const Mutex<FileState>, Node> = HashMap::new();
-        let mut folders = BTreeMap::new();
-        for (path, folder) in &state.folders {
-            let mut names = folder.durable.clone();
-            for op in folder.pending.iter().take(kept.get(path).copied().unwrap_or(0)) {
+        let mut dirs = BTreeMap::new();
+        for (path, dir) in &state.dirs {
+            let mut names = dir.durable.clone();
+            for op in dir.pending.iter().take(kept.get(path).copied().unwrap_or(0)) {
                 op.apply(&mut names);
             }
             for node in names.values_mut() {
@@ -150,13 +149,13 @@ impl SimDisk {
                     .or_insert_with(|| Arc::new(Mutex::new(node.lock().cut(&mut random))));
                 *node = left.clone();
             }
-            folders.insert(path.clone(), Folder { now: names.clone(), durable: names, pending: Vec::new() });
+            dirs.insert(path.clone(), Directory { now: names.clone(), durable: names, pending: Vec::new() });
         }
-        SimDisk::of(State { folders, capacity: state.capacity, ..State::default() })
+        SimDisk::of(State { dirs, capacity: state.capacity, ..State::default() })
     }
 
-    /// The disk as another process would find it after the death of this one: all that was
-    /// written, synced or not. Open files of this disk do not reach the new one.
+    /// Returns a copy of the disk as a process crash would leave it, with all writes, synced or not. Open files keep
+    /// referring to the original.
     pub fn fork(&self) -> SimDisk {
         let state = self.shared.state.lock();
         let mut files: HashMap<*const Mutex<FileState>, Node> = HashMap::new();
@@ -166,50 +165,50 @@ impl SimDisk {
         let mut copy_all = |names: &BTreeMap<String, Node>| -> BTreeMap<String, Node> {
             names.iter().map(|(name, node)| (name.clone(), copy(node))).collect()
         };
-        let mut folders = BTreeMap::new();
-        for (path, folder) in &state.folders {
-            let (now, durable) = (copy_all(&folder.now), copy_all(&folder.durable));
-            folders.insert(path.clone(), Folder { now, durable, pending: folder.pending.clone() });
+        let mut dirs = BTreeMap::new();
+        for (path, dir) in &state.dirs {
+            let (now, durable) = (copy_all(&dir.now), copy_all(&dir.durable));
+            dirs.insert(path.clone(), Directory { now, durable, pending: dir.pending.clone() });
         }
-        for folder in folders.values_mut() {
-            for (_, node) in folder.pending.iter_mut().flat_map(|op| op.changes.iter_mut()) {
+        for dir in dirs.values_mut() {
+            for (_, node) in dir.pending.iter_mut().flat_map(|op| op.changes.iter_mut()) {
                 *node = node.as_ref().map(&mut copy);
             }
         }
-        SimDisk::of(State { folders, capacity: state.capacity, next_op: state.next_op, ..State::default() })
+        SimDisk::of(State { dirs, capacity: state.capacity, next_op: state.next_op, ..State::default() })
     }
 
-    /// Lets `count` more changing operations succeed and answers `error` to all after them,
-    /// until [`SimDisk::heal`]. Reads go on working.
+    /// Lets `count` more mutating operations succeed, then fails all others with `error` until [`SimDisk::heal`]. Reads
+    /// keep working.
     pub fn fail_after(&self, count: u64, error: Error) {
         self.shared.state.lock().failure = Some(Failure { after: count, count: u64::MAX, error });
     }
 
-    /// Lets `count` more changing operations succeed and answers `error` to the one after them.
+    /// Lets `count` more mutating operations succeed, then fails one with `error`.
     pub fn fail_once_after(&self, count: u64, error: Error) {
         self.shared.state.lock().failure = Some(Failure { after: count, count: 1, error });
     }
 
-    /// Has the next sync of a file fail as it may on Linux: what was written since the last one never gets to the medium,
-    /// but programs go on seeing it, and later syncs succeed.
+    /// Makes the next sync of a file fail as it can on Linux: the unsynced writes never become durable but remain
+    /// visible, and later syncs succeed.
     pub fn lose_at_sync(&self, path: &Path) -> Result<()> {
         let node = self.shared.state.lock().node(path)?;
         node.lock().fail_sync();
         Ok(())
     }
 
-    /// Ends what [`SimDisk::fail_after`] or [`SimDisk::fail_once_after`] began.
+    /// Cancels [`SimDisk::fail_after`] or [`SimDisk::fail_once_after`].
     pub fn heal(&self) {
         self.shared.state.lock().failure = None;
     }
 
-    /// Bytes that files may take in all, in whole pages; `None` for no limit. Beyond it,
-    /// writes answer [`Error::NoSpace`] and change nothing.
+    /// Limits the total size of files, counted in whole pages. `None` means no limit. A write beyond the limit fails
+    /// with [`Error::NoSpace`] and changes nothing.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.shared.state.lock().capacity = bytes;
     }
 
-    /// Bytes that files take.
+    /// The total size of all allocated pages.
     pub fn used_bytes(&self) -> u64 {
         self.shared.state.lock().used_bytes()
     }
@@ -217,14 +216,12 @@ impl SimDisk {
     /// Every file with its length, in order of path.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let state = self.shared.state.lock();
-        let names = state
-            .folders
-            .iter()
-            .flat_map(|(path, folder)| folder.now.iter().map(move |(name, node)| (path.join(name), node)));
+        let names =
+            state.dirs.iter().flat_map(|(path, dir)| dir.now.iter().map(move |(name, node)| (path.join(name), node)));
         names.map(|(path, node)| (path, node.lock().now().len())).collect()
     }
 
-    /// Flips the bits of `mask` in one byte of a file, as a failing medium does.
+    /// Flips the bits of `mask` in one byte of a file, as a failing device might.
     pub fn damage(&self, path: &Path, offset: u64, mask: u8) -> Result<()> {
         let node = self.shared.state.lock().node(path)?;
         node.lock().damage(offset, mask);
@@ -232,7 +229,7 @@ impl SimDisk {
     }
 
     /// Counts a sync and calls the hook.
-    fn sync_point(&self, path: &Path, folder: bool) -> Result<()> {
+    fn sync_point(&self, path: &Path, is_dir: bool) -> Result<()> {
         let number = {
             let mut state = self.shared.state.lock();
             state.change_allowed()?;
@@ -241,7 +238,7 @@ impl SimDisk {
         };
         let hook = self.shared.hook.lock().clone();
         if let Some(hook) = hook {
-            hook(self, &SyncPoint { number, path: path.to_owned(), folder });
+            hook(self, &SyncPoint { number, path: path.to_owned(), folder: is_dir });
         }
         Ok(())
     }
@@ -263,7 +260,7 @@ impl State {
     }
 
     fn used_bytes(&self) -> u64 {
-        let nodes = self.folders.values().flat_map(|folder| folder.now.values());
+        let nodes = self.dirs.values().flat_map(|dir| dir.now.values());
         nodes.map(|node| node.lock().now().stored_bytes()).sum()
     }
 
@@ -274,16 +271,16 @@ impl State {
         }
     }
 
-    fn folder(&mut self, path: &Path) -> Result<&mut Folder> {
-        self.folders.get_mut(&normal(path)).ok_or(Error::NotFound)
+    fn dir(&mut self, path: &Path) -> Result<&mut Directory> {
+        self.dirs.get_mut(&normal(path)).ok_or(Error::NotFound)
     }
 
     fn node(&self, path: &Path) -> Result<Node> {
-        if self.folders.contains_key(&normal(path)) {
+        if self.dirs.contains_key(&normal(path)) {
             return Err(Error::IsDirectory);
         }
         let (parent, name) = split(path)?;
-        self.folders.get(&parent).and_then(|folder| folder.now.get(&name)).cloned().ok_or(Error::NotFound)
+        self.dirs.get(&parent).and_then(|dir| dir.now.get(&name)).cloned().ok_or(Error::NotFound)
     }
 
     fn op(&mut self, changes: Vec<(String, Option<Node>)>) -> NameOp {
@@ -291,43 +288,43 @@ impl State {
         NameOp { id: self.next_op, changes }
     }
 
-    /// A folder whose kept operations hold half of a rename that the other folder loses, and
-    /// how many it may keep.
+    /// Finds a directory that would keep half of a rename whose other half is lost, and how many operations it may
+    /// keep.
     fn half_kept<'a>(&'a self, kept: &BTreeMap<&'a PathBuf, usize>) -> Option<(&'a PathBuf, usize)> {
         let is_lost = |id: u64| {
-            self.folders.iter().any(|(path, folder)| {
+            self.dirs.iter().any(|(path, dir)| {
                 let keep = kept.get(path).copied().unwrap_or(0);
-                folder.pending.iter().skip(keep).any(|op| op.id == id)
+                dir.pending.iter().skip(keep).any(|op| op.id == id)
             })
         };
-        self.folders.iter().find_map(|(path, folder)| {
+        self.dirs.iter().find_map(|(path, dir)| {
             let keep = kept.get(path).copied().unwrap_or(0);
-            let half = folder.pending.iter().take(keep).position(|op| is_lost(op.id))?;
+            let half = dir.pending.iter().take(keep).position(|op| is_lost(op.id))?;
             Some((path, half))
         })
     }
 
-    /// Makes a folder's names durable, and with the second half of each rename into or out of
-    /// it what came before that half in the other folder, as a journal does.
-    fn settle(&mut self, path: &Path) {
-        let count = self.folders.get(path).map_or(0, |folder| folder.pending.len());
+    /// Makes a directory's entries durable. As in a journal, a rename into or out of it also makes the other directory
+    /// durable up to that rename.
+    fn make_durable(&mut self, path: &Path) {
+        let count = self.dirs.get(path).map_or(0, |dir| dir.pending.len());
         let mut work = vec![(path.to_owned(), count)];
         while let Some((path, count)) = work.pop() {
-            let Some(folder) = self.folders.get_mut(&path) else { continue };
-            let count = count.min(folder.pending.len());
-            let settled: Vec<NameOp> = folder.pending.drain(..count).collect();
+            let Some(dir) = self.dirs.get_mut(&path) else { continue };
+            let count = count.min(dir.pending.len());
+            let settled: Vec<NameOp> = dir.pending.drain(..count).collect();
             for op in &settled {
-                op.apply(&mut folder.durable);
+                op.apply(&mut dir.durable);
             }
-            for (other, folder) in &self.folders {
-                let last = folder.pending.iter().rposition(|op| settled.iter().any(|done| done.id == op.id));
+            for (other, dir) in &self.dirs {
+                let last = dir.pending.iter().rposition(|op| settled.iter().any(|done| done.id == op.id));
                 work.extend(last.map(|last| (other.clone(), last + 1)));
             }
         }
     }
 }
 
-impl Folder {
+impl Directory {
     fn change(&mut self, op: NameOp) {
         op.apply(&mut self.now);
         self.pending.push(op);
@@ -364,36 +361,36 @@ impl Disk for SimDisk {
             Err(_) => {}
         }
         let (parent, name) = split(path)?;
-        state.folder(&parent)?;
+        state.dir(&parent)?;
         state.change_allowed()?;
         let node = Node::default();
         let op = state.op(vec![(name, Some(node.clone()))]);
-        state.folder(&parent)?.change(op);
+        state.dir(&parent)?.change(op);
         Ok(Arc::new(SimFile { disk: self.clone(), path: path.to_owned(), node, fixed_len: None }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let mut state = self.shared.state.lock();
         let node = state.node(from)?;
-        let ((from_folder, from_name), (to_folder, to_name)) = (split(from)?, split(to)?);
-        state.folder(&to_folder)?;
+        let ((from_dir, from_name), (to_dir, to_name)) = (split(from)?, split(to)?);
+        state.dir(&to_dir)?;
         match state.node(to) {
             Err(Error::NotFound) => {}
             Err(error) => return Err(error),
-            // Two names of one file stay as they are, says rename(2); here, one name is itself.
+            // rename(2) does nothing if both names refer to the same file.
             Ok(target) if Arc::ptr_eq(&target, &node) => return Ok(()),
             Ok(_) => {}
         }
         state.change_allowed()?;
         let (removal, arrival) = ((from_name, None), (to_name, Some(node)));
-        if from_folder == to_folder {
+        if from_dir == to_dir {
             let op = state.op(vec![removal, arrival]);
-            state.folder(&to_folder)?.change(op);
+            state.dir(&to_dir)?.change(op);
         } else {
             let op = state.op(vec![removal]);
             let id = op.id;
-            state.folder(&from_folder)?.change(op);
-            state.folder(&to_folder)?.change(NameOp { id, changes: vec![arrival] });
+            state.dir(&from_dir)?.change(op);
+            state.dir(&to_dir)?.change(NameOp { id, changes: vec![arrival] });
         }
         Ok(())
     }
@@ -404,7 +401,7 @@ impl Disk for SimDisk {
         state.change_allowed()?;
         let (parent, name) = split(path)?;
         let op = state.op(vec![(name, None)]);
-        state.folder(&parent)?.change(op);
+        state.dir(&parent)?.change(op);
         Ok(())
     }
 
@@ -412,29 +409,29 @@ impl Disk for SimDisk {
         let mut state = self.shared.state.lock();
         state.change_allowed()?;
         let path = normal(path);
-        for folder in path.ancestors() {
-            if let Ok((parent, name)) = split(folder)
-                && state.folders.get(&parent).is_some_and(|parent| parent.now.contains_key(&name))
+        for dir in path.ancestors() {
+            if let Ok((parent, name)) = split(dir)
+                && state.dirs.get(&parent).is_some_and(|parent| parent.now.contains_key(&name))
             {
                 return Err(Error::NotDirectory);
             }
         }
-        for folder in path.ancestors() {
-            state.folders.entry(folder.to_owned()).or_default();
+        for dir in path.ancestors() {
+            state.dirs.entry(dir.to_owned()).or_default();
         }
         Ok(())
     }
 
     fn list(&self, path: &Path) -> Result<Vec<(String, u64)>> {
         let mut state = self.shared.state.lock();
-        let folder = state.folder(path)?;
-        Ok(folder.now.iter().map(|(name, node)| (name.clone(), node.lock().now().len())).collect())
+        let dir = state.dir(path)?;
+        Ok(dir.now.iter().map(|(name, node)| (name.clone(), node.lock().now().len())).collect())
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
-        self.shared.state.lock().folder(path)?;
+        self.shared.state.lock().dir(path)?;
         self.sync_point(path, true)?;
-        self.shared.state.lock().settle(&normal(path));
+        self.shared.state.lock().make_durable(&normal(path));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! What the simulated disk may lose and what it must keep.
+//! Tests of what the simulated disk may lose and what it must keep.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn conforms() {
 }
 
 #[test]
-fn synced_bytes_stay_and_each_unsynced_page_may_go() {
+fn synced_bytes_survive_and_any_unsynced_page_may_be_lost() {
     let (disk, file) = disk_with("/d/f");
     file.write_at(&[1; 8192], 0).unwrap();
     file.sync_data().unwrap();
@@ -55,7 +55,7 @@ fn a_cut_is_the_same_for_the_same_seed() {
 }
 
 #[test]
-fn unsynced_names_go_from_the_end() {
+fn a_prefix_of_unsynced_entries_survives() {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/d")).unwrap();
     for name in ["a", "b", "c"] {
@@ -85,7 +85,7 @@ fn an_unsynced_removal_may_bring_the_file_back_with_its_synced_bytes() {
 }
 
 #[test]
-fn a_rename_between_folders_is_whole_or_not_at_all() {
+fn a_rename_between_directories_is_atomic() {
     let (disk, file) = disk_with("/d/f");
     disk.create_dir_all(Path::new("/e")).unwrap();
     file.write_at(b"x", 0).unwrap();
@@ -109,7 +109,7 @@ fn a_rename_between_folders_is_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_fork_has_everything_and_goes_its_own_way() {
+fn a_fork_is_a_complete_and_independent_copy() {
     let (disk, file) = disk_with("/d/f");
     file.write_at(b"one", 0).unwrap();
     disk.create(Path::new("/d/unsynced")).unwrap();
@@ -163,7 +163,7 @@ fn injected_failures_and_a_full_disk_change_nothing() {
 }
 
 #[test]
-fn damage_reaches_the_medium() {
+fn injected_corruption_is_durable() {
     let (disk, file) = disk_with("/d/f");
     file.write_at(&[0xff; 10], 0).unwrap();
     file.sync_data().unwrap();

@@ -1,5 +1,4 @@
-//! redb's storage on a kernel [`DiskFile`], so that its file goes through the same door as
-//! every other, and what it answers comes back as the kernel's errors.
+//! A redb storage backend on a [`DiskFile`], so that redb uses the same disk driver and error types as everything else.
 
 use std::fmt;
 use std::io;
@@ -8,34 +7,33 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use nexus_kernel::disk::DiskFile;
 use nexus_kernel::error::Error;
+use nexus_kernel::ports::disk::DiskFile;
 use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend, StorageError};
 use rustix::fs::FlockOperation;
 
-/// What is known of a database's file beside what redb tells; shared with the backend.
-pub struct FileFacts {
+/// The state of a database's file that redb does not expose. Shared with the backend.
+pub struct FileStatus {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// The first operation that failed. redb refuses everything after it, and says no more
-    /// of the cause.
+    /// The first failed operation. redb rejects all later ones without repeating the cause.
     failure: Mutex<Option<Failure>>,
     moved_bytes: AtomicU64,
-    /// Whether the content was found to be not what redb wrote.
+    /// Whether corruption has been detected.
     damaged: AtomicBool,
 }
 
 /// A failed file operation.
 #[derive(Clone)]
 pub struct Failure {
-    /// What was tried.
+    /// The operation that failed.
     pub operation: Operation,
-    /// What the disk answered.
+    /// The disk's error.
     pub error: Error,
 }
 
-/// What redb does to its file.
+/// The kinds of file operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
     Read,
@@ -44,9 +42,8 @@ pub enum Operation {
 }
 
 impl Failure {
-    /// Whether it leaves open what the file holds. A read changes nothing, and a write that
-    /// finds no space is one of a page that nothing refers to yet, or, where blocks are
-    /// copy-on-write, of the header, which then stays as it was.
+    /// Whether the failure leaves the file's content unknown. A read changes nothing. A write that runs out of space
+    /// targets either an unreferenced page or, on a copy-on-write file system, the header, which then stays intact.
     pub fn is_fatal(&self) -> bool {
         match self.operation {
             Operation::Read => false,
@@ -56,9 +53,9 @@ impl Failure {
     }
 }
 
-impl FileFacts {
-    pub fn new(file: Arc<dyn DiskFile>, path: &Path) -> Arc<FileFacts> {
-        Arc::new(FileFacts {
+impl FileStatus {
+    pub fn new(file: Arc<dyn DiskFile>, path: &Path) -> Arc<FileStatus> {
+        Arc::new(FileStatus {
             path: path.to_owned(),
             file,
             failure: Mutex::default(),
@@ -81,24 +78,24 @@ impl FileFacts {
         self.failure.lock().clone()
     }
 
-    /// Bytes read and written since the file was opened: what a cache can hold at the most.
+    /// The bytes read and written since the file was opened: an upper bound on the size of the cache.
     pub fn moved_bytes(&self) -> u64 {
         self.moved_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether damage was met since the file was opened.
+    /// Whether corruption has been detected since the file was opened.
     pub fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Notes that the content is not what it should be.
+    /// Records corruption and returns the error for it.
     pub fn damaged(&self, what: &dyn fmt::Display) -> Error {
         self.damaged.store(true, Ordering::Relaxed);
         damaged(&self.path, what)
     }
 
-    /// What redb says, in the kernel's words. redb calls all but the first failure
-    /// "previous"; the cause is worth more.
+    /// Translates a redb error. redb reports every failure after the first as "previous I/O error", so the original
+    /// cause is returned instead.
     pub fn error(&self, error: StorageError) -> Error {
         match error {
             StorageError::Io(error) if error.kind() == io::ErrorKind::InvalidData => self.damaged(&error),
@@ -120,15 +117,15 @@ impl FileFacts {
         }
     }
 
-    /// Locks or unlocks the whole file, where there is one. The lock belongs to the open
-    /// file, so it also keeps a second opening in this process away.
+    /// Locks or unlocks the whole file, if it has a descriptor. The lock belongs to the open file description, so it
+    /// also excludes a second open in this process.
     fn lock(&self, range: (Bound<u64>, Bound<u64>), operation: FlockOperation) -> Result<bool, BackendError> {
         let whole = matches!(range, (Bound::Unbounded | Bound::Included(0), Bound::Unbounded));
         match self.file.as_fd() {
             Some(fd) if whole => match rustix::fs::flock(fd, operation) {
                 Ok(()) => Ok(true),
                 Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
-                // A file system without locks: the data folder's own lock has to do.
+                // The file system has no locks, so the data directory's lock must suffice.
                 Err(rustix::io::Errno::NOLCK | rustix::io::Errno::OPNOTSUPP) => Err(BackendError::Unsupported),
                 Err(error) => Err(BackendError::Io(error.into())),
             },
@@ -136,9 +133,9 @@ impl FileFacts {
         }
     }
 
-    /// Gives up the lock of a database that is not closed.
+    /// Releases the lock of a database that will not be closed.
     pub fn unlock(&self) {
-        // Without the lock there is nothing to give up.
+        // It does not matter if the lock was not held.
         let _ = self.lock((Bound::Unbounded, Bound::Unbounded), FlockOperation::Unlock);
     }
 
@@ -154,8 +151,8 @@ impl FileFacts {
     }
 }
 
-/// redb's view of a file.
-pub struct RedbBackend(pub Arc<FileFacts>);
+/// The storage backend that redb calls.
+pub struct RedbBackend(pub Arc<FileStatus>);
 
 impl fmt::Debug for RedbBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -206,10 +203,10 @@ impl StorageBackend for RedbBackend {
     }
 }
 
-/// The error for a file that is not what it should be.
+/// The error for a corrupt file.
 pub fn damaged(path: &Path, what: &dyn fmt::Display) -> Error {
     Error::Corrupt(format!(
-        "the metastore {} is damaged or is not one ({what}); restore the data folder from a backup",
+        "the metastore {} is damaged or is not a metastore ({what}); restore the data directory from a backup",
         path.display()
     ))
 }

@@ -1,10 +1,10 @@
-//! One opening of a redb file: a database, its format and its transactions. A failed write
-//! makes redb refuse everything after it, so an opening lives until the first failure;
-//! [`super::RedbMetastore`] opens the next.
+//! One open instance of a redb database: its format and its transactions.
 //!
-//! Format 1: a table for each [`Table`], named by [`Table::name`], of raw keys and values;
-//! and the table `nexus` with `format` (the number 1) and `commit` (how many commits the file
-//! holds), each a big-endian u64.
+//! redb rejects everything after a failed write, so an instance lasts until its first failure, and
+//! [`super::RedbMetastore`] then opens another.
+//!
+//! Format 1 has one table of raw keys and values for each [`Table`], named by [`Table::name`]. The table `nexus` holds
+//! `format` (the number 1) and `commit` (the number of commits in the file), each a big-endian u64.
 
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -12,36 +12,35 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::metastore::{Durability, Table, Visitor, WriteBatch};
+use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::ports::metastore::{Durability, Table, Visitor, WriteBatch};
 use redb::{
     CommitError, Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
     StorageError, TableDefinition, TableError, TransactionError,
 };
 
 use super::RedbOptions;
-use super::backend::{Failure, FileFacts, RedbBackend, damaged};
+use super::backend::{Failure, FileStatus, RedbBackend, damaged};
 use super::scratch_file::ScratchFile;
 
 /// The format that this build writes, and the only one that it reads.
 const FORMAT: u64 = 1;
 
 type RawTable = TableDefinition<'static, &'static [u8], &'static [u8]>;
-const OWN: TableDefinition<'static, &str, u64> = TableDefinition::new("nexus");
+const META_TABLE: TableDefinition<'static, &str, u64> = TableDefinition::new("nexus");
 
 fn raw(table: Table) -> RawTable {
     TableDefinition::new(table.name())
 }
 
-/// An open database. Closing it, which dropping does too, makes its buffered commits durable
-/// if nothing has failed.
+/// An open database. Closing or dropping it makes its buffered commits durable, unless an operation has failed.
 pub struct RedbDatabase {
     database: Option<Database>,
-    facts: Arc<FileFacts>,
+    status: Arc<FileStatus>,
 }
 
-/// Whether to read a file whole before trusting it.
+/// Whether to verify the whole file when opening it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Verify {
     No,
@@ -49,40 +48,40 @@ pub enum Verify {
     Always,
 }
 
-/// The tables of one moment.
+/// The tables of one read transaction.
 pub struct Tables {
     tables: [ReadOnlyTable<&'static [u8], &'static [u8]>; Table::ALL.len()],
-    facts: Arc<FileFacts>,
+    status: Arc<FileStatus>,
 }
 
 impl RedbDatabase {
-    /// Makes a database with empty tables in the empty file at `path`.
+    /// Creates the file at `path` and formats it with empty tables.
     pub fn format(disk: &dyn Disk, path: &Path, options: &RedbOptions) -> Result<()> {
         let file = disk.create(path)?;
         let this = RedbDatabase::start(file, path, options, false)?;
         this.guard(|database| {
-            let mut txn = database.begin_write().map_err(|e| transaction_error(&this.facts, e))?;
+            let mut txn = database.begin_write().map_err(|e| transaction_error(&this.status, e))?;
             txn.set_quick_repair(true);
             for table in Table::ALL {
-                txn.open_table(raw(table)).map_err(|e| table_error(&this.facts, e))?;
+                txn.open_table(raw(table)).map_err(|e| table_error(&this.status, e))?;
             }
             {
-                let mut own = txn.open_table(OWN).map_err(|e| table_error(&this.facts, e))?;
-                own.insert("format", FORMAT).map_err(|e| this.facts.error(e))?;
-                own.insert("commit", 0).map_err(|e| this.facts.error(e))?;
+                let mut own = txn.open_table(META_TABLE).map_err(|e| table_error(&this.status, e))?;
+                own.insert("format", FORMAT).map_err(|e| this.status.error(e))?;
+                own.insert("commit", 0).map_err(|e| this.status.error(e))?;
             }
-            txn.commit().map_err(|e| commit_error(&this.facts, e))
+            txn.commit().map_err(|e| commit_error(&this.status, e))
         })?;
         this.close()
     }
 
-    /// Opens the file at `path`; answers the database and how many commits it holds.
+    /// Opens the file at `path`. Returns the database and its number of commits.
     pub fn open(disk: &dyn Disk, path: &Path, options: &RedbOptions, verify: Verify) -> Result<(RedbDatabase, u64)> {
         RedbDatabase::open_file(disk.open(path)?, path, options, verify)
     }
 
-    /// As [`RedbDatabase::open`] for a file that is open, which is not changed: what is
-    /// written stays in memory.
+    /// Opens a database without modifying `file`: writes stay in memory. Returns the database and its number of
+    /// commits.
     pub fn open_in_memory(
         file: Arc<dyn DiskFile>,
         path: &Path,
@@ -100,7 +99,7 @@ impl RedbDatabase {
     ) -> Result<(RedbDatabase, u64)> {
         let len = file.len()?;
         if len == 0 {
-            // redb would make a new database of it.
+            // redb would initialise it as a new database.
             return Err(damaged(path, &"the file is empty"));
         }
         let verify = match verify {
@@ -114,37 +113,37 @@ impl RedbDatabase {
     }
 
     fn start(file: Arc<dyn DiskFile>, path: &Path, options: &RedbOptions, verify: bool) -> Result<RedbDatabase> {
-        let facts = FileFacts::new(file, path);
-        let backend = RedbBackend(facts.clone());
+        let status = FileStatus::new(file, path);
+        let backend = RedbBackend(status.clone());
         let mut builder = Database::builder();
         builder.set_cache_size(options.cache_bytes).set_check_integrity_on_open(verify);
-        // redb trusts a file that was closed well, and may panic where that trust is betrayed.
+        // redb trusts a cleanly closed file, and may panic if that file is corrupt.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.create_with_backend(backend)));
         let database = match opened {
             Ok(Ok(database)) => database,
-            Ok(Err(error)) => return Err(database_error(&facts, error)),
-            Err(_) => return Err(facts.damaged(&"it can't be read")),
+            Ok(Err(error)) => return Err(database_error(&status, error)),
+            Err(_) => return Err(status.damaged(&"it can't be read")),
         };
-        Ok(RedbDatabase { database: Some(database), facts })
+        Ok(RedbDatabase { database: Some(database), status })
     }
 
-    /// The file below.
+    /// The underlying file.
     pub fn file(&self) -> Arc<dyn DiskFile> {
-        self.facts.file()
+        self.status.file()
     }
 
     fn check_format(&self) -> Result<u64> {
         self.guard(|database| {
-            let txn = database.begin_read().map_err(|error| transaction_error(&self.facts, error))?;
-            check_format(&txn, &self.facts)
+            let txn = database.begin_read().map_err(|error| transaction_error(&self.status, error))?;
+            check_format(&txn, &self.status)
         })
     }
 
-    /// The newest state.
+    /// Starts a read transaction on the latest state.
     pub fn tables(&self) -> Result<Tables> {
         self.guard(|database| {
-            let txn = database.begin_read().map_err(|error| transaction_error(&self.facts, error))?;
-            Tables::open(&txn, &self.facts)
+            let txn = database.begin_read().map_err(|error| transaction_error(&self.status, error))?;
+            Tables::open(&txn, &self.status)
         })
     }
 
@@ -156,11 +155,11 @@ impl RedbDatabase {
         durability: Durability,
     ) -> Result<()> {
         self.guard(|database| {
-            let mut txn = database.begin_write().map_err(|e| transaction_error(&self.facts, e))?;
+            let mut txn = database.begin_write().map_err(|e| transaction_error(&self.status, e))?;
             match durability {
                 Durability::Durable => txn.set_quick_repair(true),
                 Durability::Buffered => {
-                    txn.set_durability(redb::Durability::None).map_err(|error| self.facts.io(&error))?
+                    txn.set_durability(redb::Durability::None).map_err(|error| self.status.io(&error))?
                 }
             }
             for table in Table::ALL {
@@ -169,61 +168,61 @@ impl RedbDatabase {
                 if writes.peek().is_none() {
                     continue;
                 }
-                let mut open = txn.open_table(raw(table)).map_err(|e| table_error(&self.facts, e))?;
+                let mut open = txn.open_table(raw(table)).map_err(|e| table_error(&self.status, e))?;
                 for (_, key, value) in writes {
                     match value {
-                        Some(value) => open.insert(key.as_slice(), value.as_ref()).map_err(|e| self.facts.error(e))?,
-                        None => open.remove(key.as_slice()).map_err(|e| self.facts.error(e))?,
+                        Some(value) => open.insert(key.as_slice(), value.as_ref()).map_err(|e| self.status.error(e))?,
+                        None => open.remove(key.as_slice()).map_err(|e| self.status.error(e))?,
                     };
                 }
             }
             {
-                let mut own = txn.open_table(OWN).map_err(|e| table_error(&self.facts, e))?;
-                own.insert("commit", commits).map_err(|e| self.facts.error(e))?;
+                let mut own = txn.open_table(META_TABLE).map_err(|e| table_error(&self.status, e))?;
+                own.insert("commit", commits).map_err(|e| self.status.error(e))?;
             }
-            txn.commit().map_err(|e| commit_error(&self.facts, e))
+            txn.commit().map_err(|e| commit_error(&self.status, e))
         })
     }
 
-    /// What failed first since the file was opened.
+    /// The first failure since the file was opened.
     pub fn failure(&self) -> Option<Failure> {
-        self.facts.failure()
+        self.status.failure()
     }
 
-    /// Closes the database. Snapshots of it can't read on.
+    /// Closes the database. Its open read transactions fail from then on.
     pub fn close(mut self) -> Result<()> {
         let Some(database) = self.take() else { return Ok(()) };
         match catch_unwind(AssertUnwindSafe(|| database.close())) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(database_error(&self.facts, error)),
-            Err(_) => Err(self.facts.damaged(&"closing it failed")),
+            Ok(Err(error)) => Err(database_error(&self.status, error)),
+            Err(_) => Err(self.status.damaged(&"closing it failed")),
         }
     }
 
-    /// The database, if it is to be closed.
+    /// Takes the database, unless it is corrupt and must not be closed.
     fn take(&mut self) -> Option<Database> {
         let database = self.database.take()?;
-        if self.facts.is_damaged() {
-            // Closing would write, from a state that is not to be trusted, and may panic where
-            // no panic can be caught. Better to lose the memory.
+        if self.status.is_damaged() {
+            // Closing would write from a corrupt state, and may panic where that cannot be caught. Leaking the memory
+            // is safer.
             std::mem::forget(database);
-            self.facts.unlock();
+            self.status.unlock();
             return None;
         }
         Some(database)
     }
 
-    /// Runs `work`, taking a panic in redb for what it is: a file that is not what redb wrote.
+    /// Runs `work`, and reports a panic in redb as corruption.
     fn guard<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
         let Some(database) = &self.database else {
-            return Err(Error::Unavailable(format!("the metastore {} is closed", self.facts.path().display())));
+            return Err(Error::Unavailable(format!("the metastore {} is closed", self.status.path().display())));
         };
-        if self.facts.is_damaged() {
-            return Err(self.facts.damaged(&"damage was met before"));
+        if self.status.is_damaged() {
+            return Err(self.status.damaged(&"corruption was detected earlier"));
         }
         match catch_unwind(AssertUnwindSafe(|| work(database))) {
             Ok(result) => result,
-            Err(_) => Err(self.facts.damaged(&"a page has the wrong shape")),
+            Err(_) => Err(self.status.damaged(&"a page is malformed")),
         }
     }
 }
@@ -232,55 +231,55 @@ impl Drop for RedbDatabase {
     fn drop(&mut self) {
         let Some(database) = self.take() else { return };
         if catch_unwind(AssertUnwindSafe(|| drop(database))).is_err() {
-            tracing::error!("{}", self.facts.damaged(&"closing it failed"));
+            tracing::error!("{}", self.status.damaged(&"closing it failed"));
         }
     }
 }
 
-/// Refuses all formats but this build's; answers how many commits there are.
-fn check_format(txn: &ReadTransaction, facts: &FileFacts) -> Result<u64> {
-    let own = match txn.open_table(OWN) {
+/// Rejects any format but this build's, and returns the number of commits.
+fn check_format(txn: &ReadTransaction, status: &FileStatus) -> Result<u64> {
+    let own = match txn.open_table(META_TABLE) {
         Ok(own) => own,
-        Err(TableError::TableDoesNotExist(_)) => return Err(facts.damaged(&"no metastore format is noted in it")),
-        Err(error) => return Err(table_error(facts, error)),
+        Err(TableError::TableDoesNotExist(_)) => return Err(status.damaged(&"it has no format record")),
+        Err(error) => return Err(table_error(status, error)),
     };
     let number = |key: &str| match own.get(key) {
         Ok(Some(value)) => Ok(value.value()),
-        Ok(None) => Err(facts.damaged(&format_args!("{key} is not noted in it"))),
-        Err(error) => Err(facts.error(error)),
+        Ok(None) => Err(status.damaged(&format_args!("it has no {key} record"))),
+        Err(error) => Err(status.error(error)),
     };
     match number("format")? {
         FORMAT => number("commit"),
         other => Err(Error::UnknownVersion(format!(
-            "the metastore {} has format {other}, and this build knows format {FORMAT} only; use the build that made it",
-            facts.path().display()
+            "the metastore {} has format {other}, and this build supports only format {FORMAT}; use the build that created it",
+            status.path().display()
         ))),
     }
 }
 
-fn transaction_error(facts: &FileFacts, error: TransactionError) -> Error {
+fn transaction_error(status: &FileStatus, error: TransactionError) -> Error {
     match error {
-        TransactionError::Storage(error) => facts.error(error),
-        error => facts.io(&error),
+        TransactionError::Storage(error) => status.error(error),
+        error => status.io(&error),
     }
 }
 
-fn commit_error(facts: &FileFacts, error: CommitError) -> Error {
+fn commit_error(status: &FileStatus, error: CommitError) -> Error {
     match error {
-        CommitError::Storage(error) => facts.error(error),
-        error => facts.io(&error),
+        CommitError::Storage(error) => status.error(error),
+        error => status.io(&error),
     }
 }
 
-fn table_error(facts: &FileFacts, error: TableError) -> Error {
+fn table_error(status: &FileStatus, error: TableError) -> Error {
     match error {
-        TableError::Storage(error) => facts.error(error),
-        error => facts.damaged(&error),
+        TableError::Storage(error) => status.error(error),
+        error => status.damaged(&error),
     }
 }
 
-fn database_error(facts: &FileFacts, error: DatabaseError) -> Error {
-    let file = facts.path().display();
+fn database_error(status: &FileStatus, error: DatabaseError) -> Error {
+    let file = status.path().display();
     match error {
         DatabaseError::DatabaseAlreadyOpen | DatabaseError::LockProtocolMismatch => {
             Error::Unavailable(format!("the metastore {file} is in use by another process; stop it first"))
@@ -288,26 +287,26 @@ fn database_error(facts: &FileFacts, error: DatabaseError) -> Error {
         DatabaseError::UpgradeRequired(version) => Error::UnknownVersion(format!(
             "the metastore {file} is a redb file of version {version}, which this build can't read; use the build that made it"
         )),
-        DatabaseError::Storage(error) => facts.error(error),
-        error => facts.io(&error),
+        DatabaseError::Storage(error) => status.error(error),
+        error => status.io(&error),
     }
 }
 
 impl Tables {
-    fn open(txn: &ReadTransaction, facts: &Arc<FileFacts>) -> Result<Tables> {
-        let open = |table: Table| txn.open_table(raw(table)).map_err(|error| table_error(facts, error));
+    fn open(txn: &ReadTransaction, status: &Arc<FileStatus>) -> Result<Tables> {
+        let open = |table: Table| txn.open_table(raw(table)).map_err(|error| table_error(status, error));
         let [a, b, c, d, e, f, g, h, i] = Table::ALL;
         let tables = [open(a)?, open(b)?, open(c)?, open(d)?, open(e)?, open(f)?, open(g)?, open(h)?, open(i)?];
-        Ok(Tables { tables, facts: facts.clone() })
+        Ok(Tables { tables, status: status.clone() })
     }
 
     fn table(&self, table: Table) -> Result<&ReadOnlyTable<&'static [u8], &'static [u8]>> {
         self.tables.get(table as usize - 1).ok_or(Error::Invalid)
     }
 
-    /// Bytes of the file, and bytes of it that a cache of `limit` holds at the most.
+    /// The size of the file, and an upper bound on how much of it a cache of `limit` bytes holds.
     pub fn sizes(&self, limit: usize) -> Result<(u64, u64)> {
-        Ok((self.facts.file().len()?, self.facts.moved_bytes().min(limit as u64)))
+        Ok((self.status.file().len()?, self.status.moved_bytes().min(limit as u64)))
     }
 
     /// The value at `key`.
@@ -315,8 +314,8 @@ impl Tables {
         let table = self.table(table)?;
         match catch_unwind(AssertUnwindSafe(|| ReadableTable::get(table, key))) {
             Ok(Ok(value)) => Ok(value.map(|value| Bytes::copy_from_slice(value.value()))),
-            Ok(Err(error)) => Err(self.facts.error(error)),
-            Err(_) => Err(self.facts.damaged(&"a page has the wrong shape")),
+            Ok(Err(error)) => Err(self.status.error(error)),
+            Err(_) => Err(self.status.damaged(&"a page is malformed")),
         }
     }
 
@@ -341,14 +340,14 @@ impl Tables {
             }
         }));
         match done {
-            Ok(result) => result.map_err(|error| self.facts.error(error)),
+            Ok(result) => result.map_err(|error| self.status.error(error)),
             Err(panic) if visiting => resume_unwind(panic),
-            Err(_) => Err(self.facts.damaged(&"a page has the wrong shape")),
+            Err(_) => Err(self.status.damaged(&"a page is malformed")),
         }
     }
 }
 
-/// Which way a scan goes.
+/// The direction of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     Ascending,

@@ -1,11 +1,10 @@
-//! The metastore on redb: one file, one writer, snapshots that are opened once a commit.
+//! The metastore on redb: one file, one writer, and one shared read transaction per commit.
 //!
-//! redb refuses everything after a failed file operation, and forgets the commits that it
-//! held in memory only. So this driver keeps the batches since the last durable commit, and
-//! after a failure opens the file again and applies them anew: readers and the next writer
-//! find the state that was last acknowledged. Only a failed sync, or a write that failed for
-//! another reason than space, ends that: what the disk then holds is not known, and commits
-//! are refused until the metastore is opened anew.
+//! After a failed file operation, redb rejects everything and forgets its buffered commits. This driver therefore
+//! retains the batches since the last durable commit. After a failure it reopens the file and replays them, so readers
+//! and the next writer see the last acknowledged state. A failed sync, or a write that failed for any reason but lack
+//! of space, is fatal: the content of the disk is then unknown, and commits are rejected until the metastore is
+//! reopened.
 
 mod backend;
 mod database;
@@ -16,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use nexus_kernel::disk::{Disk, DiskFile};
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::metastore::{
+use nexus_kernel::ports::disk::{Disk, DiskFile};
+use nexus_kernel::ports::metastore::{
     Durability, MetaRead, MetaSnapshot, Metastore, MetastoreStats, Table, Visitor, WriteBatch,
 };
 use parking_lot::{Mutex, RwLock};
@@ -27,7 +26,7 @@ use backend::damaged;
 use database::{Order, RedbDatabase, Tables, Verify};
 use reserve::Reserve;
 
-/// Bytes of batches kept at the most; a buffered commit beyond that is made durable.
+/// The limit on retained batches. Beyond it, a buffered commit is made durable.
 const RETAINED_BYTES: usize = 32 << 20;
 
 /// How to open a redb metastore.
@@ -35,10 +34,10 @@ const RETAINED_BYTES: usize = 32 << 20;
 pub struct RedbOptions {
     /// Memory for redb's page cache, in bytes.
     pub cache_bytes: usize,
-    /// A file of up to this many bytes is read and verified whole when it is opened, which
-    /// takes about 0.06 s for 100 MiB in RAM. Of a larger one, damage is found when it is met.
+    /// A file up to this size is verified completely when it is opened, which takes about 0.06 s per 100 MiB in RAM. In
+    /// a larger file, corruption is detected on access.
     pub verify_up_to_bytes: u64,
-    /// Space kept back, so that a full disk still takes commits that free some.
+    /// Disk space to reserve, so that commits that free space still succeed on a full disk.
     pub reserve_bytes: u64,
 }
 
@@ -61,22 +60,22 @@ struct Inner {
     current: RwLock<Arc<RedbSnapshot>>,
 }
 
-/// What the one writer knows.
+/// The state of the single writer.
 struct Writer {
-    /// `None` while the file could not be opened again after a failure.
+    /// `None` while the file cannot be reopened after a failure.
     database: Option<RedbDatabase>,
-    /// What readers use meanwhile.
-    stand_in: Option<RedbDatabase>,
-    /// The metastore's file, as it was opened last.
+    /// An in-memory overlay that serves readers while `database` is `None`.
+    fallback: Option<RedbDatabase>,
+    /// The most recently opened handle of the file.
     file: Arc<dyn DiskFile>,
     /// Number of the newest commit.
     newest: u64,
     /// Commits that the file may not hold yet, with their numbers, ascending.
     retained: Vec<(u64, WriteBatch)>,
     retained_bytes: usize,
-    /// Why no commit is taken any more.
+    /// Why commits are rejected, if they are.
     refused: Option<Error>,
-    /// None where nothing is written.
+    /// `None` if the metastore is read-only.
     reserve: Option<Reserve>,
 }
 
@@ -88,9 +87,9 @@ struct RedbSnapshot {
 }
 
 impl RedbMetastore {
-    /// Opens the metastore at `path`; [`Error::NotFound`] if there is none. A damaged file
-    /// answers [`Error::Corrupt`], one of another format [`Error::UnknownVersion`], and one
-    /// that another process uses [`Error::Unavailable`].
+    /// Opens the metastore at `path`. Fails with [`Error::NotFound`] if there is none, [`Error::Corrupt`] if it is
+    /// damaged, [`Error::UnknownVersion`] if it has another format, and [`Error::Unavailable`] if another process is
+    /// using it.
     pub fn open(disk: Arc<dyn Disk>, path: &Path, options: RedbOptions) -> Result<RedbMetastore> {
         let verify = Verify::UpTo(options.verify_up_to_bytes);
         let (database, newest) = RedbDatabase::open(&*disk, path, &options, verify)?;
@@ -98,8 +97,8 @@ impl RedbMetastore {
         RedbMetastore::start(disk, path, options, database, newest, Some(reserve))
     }
 
-    /// Opens the metastore at `path` for reads. Its file is not changed, not even if a crash
-    /// left it unclean; commits answer [`Error::ReadOnly`].
+    /// Opens the metastore at `path` read-only. The file is not modified, even if it needs crash recovery. Commits fail
+    /// with [`Error::ReadOnly`].
     pub fn open_read_only(disk: Arc<dyn Disk>, path: &Path, options: RedbOptions) -> Result<RedbMetastore> {
         let verify = Verify::UpTo(options.verify_up_to_bytes);
         let (database, newest) = RedbDatabase::open_in_memory(disk.open(path)?, path, &options, verify)?;
@@ -118,7 +117,7 @@ impl RedbMetastore {
         let writer = Writer {
             file: database.file(),
             database: Some(database),
-            stand_in: None,
+            fallback: None,
             newest,
             retained: Vec::new(),
             retained_bytes: 0,
@@ -135,28 +134,28 @@ impl RedbMetastore {
         Ok(RedbMetastore { inner })
     }
 
-    /// Makes an empty metastore at `path`, whose folder exists, and opens it;
-    /// [`Error::Exists`] if there is something. After a crash it is there whole or not at all.
+    /// Atomically creates an empty metastore at `path` and opens it. The parent directory must exist. Fails with
+    /// [`Error::Exists`] if the file does.
     pub fn create(disk: Arc<dyn Disk>, path: &Path, options: RedbOptions) -> Result<RedbMetastore> {
         match disk.open(path) {
             Err(Error::NotFound) => {}
             Ok(_) => return Err(Error::Exists),
             Err(error) => return Err(error),
         }
-        let mut draft = path.as_os_str().to_owned();
-        draft.push(".new");
-        let draft = PathBuf::from(draft);
-        match disk.remove(&draft) {
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(".new");
+        let temporary = PathBuf::from(temporary);
+        match disk.remove(&temporary) {
             Ok(()) | Err(Error::NotFound) => {}
             Err(error) => return Err(error),
         }
-        RedbDatabase::format(&*disk, &draft, &options)?;
-        disk.rename(&draft, path)?;
+        RedbDatabase::format(&*disk, &temporary, &options)?;
+        disk.rename(&temporary, path)?;
         disk.sync_dir(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
         RedbMetastore::open(disk, path, options)
     }
 
-    /// Opens the metastore at `path`, or makes it if there is none.
+    /// Opens the metastore at `path`, creating it if necessary.
     pub fn open_or_create(disk: Arc<dyn Disk>, path: &Path, options: RedbOptions) -> Result<RedbMetastore> {
         match RedbMetastore::open(disk.clone(), path, options.clone()) {
             Err(Error::NotFound) => RedbMetastore::create(disk, path, options),
@@ -220,7 +219,7 @@ impl Inner {
             None => {}
             Some(Error::ReadOnly) => return Err(Error::ReadOnly),
             Some(why) => {
-                return Err(Error::Unavailable(format!("the metastore takes no changes after a failure: {why}")));
+                return Err(Error::Unavailable(format!("the metastore is read-only after a failure: {why}")));
             }
         }
         if writer.database.as_ref().is_none_or(|database| database.failure().is_some()) {
@@ -248,7 +247,7 @@ impl Inner {
         }
         match tables {
             Ok(tables) => self.publish(tables, number),
-            // The commit stands; that its state can't be read is the readers' trouble.
+            // The commit has succeeded, so only readers are affected.
             Err(error) => {
                 tracing::error!("metastore {}: {error}", self.path.display());
                 let _ = self.recover(writer, None);
@@ -257,10 +256,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Brings the state before commit `number` back, or finds that the file holds it.
+    /// Restores the state before commit `number`, or completes the commit if the file turns out to hold it.
     fn after_failed_commit(&self, writer: &mut Writer, number: u64, error: Error) -> Result<()> {
         if let Error::Corrupt(_) = error {
-            // The opening stays as it is, for readers: another would meet the damage, too.
+            // Readers keep the current instance, because a new one would hit the same corruption.
             writer.refuse(&self.path, &error);
             writer.database = None;
             return Err(error);
@@ -273,7 +272,7 @@ impl Inner {
             return Err(error);
         }
         match &writer.database {
-            // The failure came after the file had it all, so the commit only needs a sync.
+            // The file already holds the whole commit, so it only needs a sync.
             Some(database) if writer.newest == number && writer.refused.is_none() => {
                 let synced = database.commit([], number, Durability::Durable);
                 if let Err(error) = &synced {
@@ -287,31 +286,31 @@ impl Inner {
         }
     }
 
-    /// Opens the file again and applies what it lacks. It may hold the commit `in_flight`.
+    /// Reopens the file and replays the commits that it lacks. It may already hold commit `in_flight`.
     fn recover(&self, writer: &mut Writer, in_flight: Option<u64>) -> Result<()> {
         if let Some(reason @ (Error::Corrupt(_) | Error::ReadOnly)) = &writer.refused {
             return Err(reason.clone());
         }
         if let Some(database) = writer.database.take() {
-            // Its failure is known and handled here; closing only tells of it again.
+            // Closing only repeats the failure that is being handled.
             let _ = database.close();
         }
         match RedbDatabase::open(&*self.disk, &self.path, &self.options, Verify::No) {
             Ok((database, held)) => {
                 if held > writer.newest && in_flight != Some(held) {
                     let text =
-                        format!("a commit that was given up is in the metastore {} after all", self.path.display());
+                        format!("the metastore {} contains a commit that was reported as failed", self.path.display());
                     writer.refuse(&self.path, &Error::Io(text));
                 }
-                self.catch_up(writer, &database, held)?;
+                self.replay(writer, &database, held)?;
                 writer.file = database.file();
                 writer.database = Some(database);
-                writer.stand_in = None;
+                writer.fallback = None;
                 Ok(())
             }
             Err(error) => {
-                if writer.stand_in.is_none()
-                    && let Err(other) = self.read_on(writer)
+                if writer.fallback.is_none()
+                    && let Err(other) = self.open_fallback(writer)
                 {
                     tracing::error!("metastore {} can't be read: {other}", self.path.display());
                 }
@@ -320,8 +319,8 @@ impl Inner {
         }
     }
 
-    /// Applies to a database that holds `held` commits what it lacks, and shows it to readers.
-    fn catch_up(&self, writer: &mut Writer, database: &RedbDatabase, held: u64) -> Result<()> {
+    /// Replays the missing commits on a database that has `held` of them, and publishes it to readers.
+    fn replay(&self, writer: &mut Writer, database: &RedbDatabase, held: u64) -> Result<()> {
         let missing = writer.retained.iter().filter(|(number, _)| *number > held).map(|(_, batch)| batch);
         let missing: Vec<&WriteBatch> = missing.collect();
         let newest = held.max(writer.newest);
@@ -336,15 +335,15 @@ impl Inner {
         Ok(())
     }
 
-    /// Keeps reads going where the disk takes no writes.
-    fn read_on(&self, writer: &mut Writer) -> Result<()> {
+    /// Keeps serving reads while the disk rejects writes.
+    fn open_fallback(&self, writer: &mut Writer) -> Result<()> {
         let (database, held) =
             RedbDatabase::open_in_memory(writer.file.clone(), &self.path, &self.options, Verify::No)?;
         if held > writer.newest {
-            return Err(Error::Unavailable("it is not known which state is the newest".into()));
+            return Err(Error::Unavailable("the latest state of the metastore is unknown".into()));
         }
-        self.catch_up(writer, &database, held)?;
-        writer.stand_in = Some(database);
+        self.replay(writer, &database, held)?;
+        writer.fallback = Some(database);
         Ok(())
     }
 
@@ -353,7 +352,7 @@ impl Inner {
         let inner = current.inner.clone();
         let old = std::mem::replace(&mut *current, Arc::new(RedbSnapshot { tables, commit, inner }));
         drop(current);
-        // May end a read transaction, which has no business under the lock.
+        // This may end a read transaction, which should not happen under the lock.
         drop(old);
     }
 
@@ -361,13 +360,13 @@ impl Inner {
         Error::Unavailable(format!("the metastore {} could not be opened again after a failure", self.path.display()))
     }
 
-    /// For a snapshot of state `commit` whose opening of the file has failed: the same state
-    /// of a newer opening, if it is still the newest.
+    /// Replaces a read transaction whose database instance has failed with one on a new instance. This works only if no
+    /// commit has happened since.
     fn replacement(&self, failed: &RedbSnapshot) -> Result<Arc<RedbSnapshot>> {
         let mut writer = self.writer.lock();
         let is_failed = |current: &Arc<RedbSnapshot>| std::ptr::eq(Arc::as_ptr(current), failed);
         let recovered = if is_failed(&self.current.read()) {
-            writer.stand_in = None;
+            writer.fallback = None;
             self.recover(&mut writer, None)
         } else {
             Ok(())
@@ -379,7 +378,7 @@ impl Inner {
             Ok(current)
         } else {
             Err(Error::Unavailable(format!(
-                "an old state of the metastore {} was lost with a failure",
+                "a read transaction on the metastore {} was lost in a failure",
                 self.path.display()
             )))
         }
@@ -388,7 +387,7 @@ impl Inner {
 
 impl Writer {
     fn refuse(&mut self, path: &Path, why: &Error) {
-        tracing::error!("metastore {}: {why}; it takes no more changes", path.display());
+        tracing::error!("metastore {}: {why}; it is read-only from now on", path.display());
         self.refused.get_or_insert(why.clone());
     }
 
@@ -405,8 +404,7 @@ impl Writer {
 }
 
 impl RedbSnapshot {
-    /// Runs `read` here or, where the opening of the file below has failed, on the state that
-    /// takes this one's place.
+    /// Runs `read`. If the database instance has failed, retries it on a replacement.
     fn read<T>(&self, mut read: impl FnMut(&Tables) -> Result<T>) -> Result<T> {
         match read(&self.tables) {
             Err(error @ Error::Corrupt(_)) => Err(error),
@@ -426,7 +424,7 @@ impl RedbSnapshot {
         if start >= end {
             return Ok(());
         }
-        // A scan that is cut short goes on behind the last pair that was visited.
+        // A retried scan resumes after the last pair that was visited.
         let (mut start, mut end) = (start.to_vec(), end.to_vec());
         self.read(|tables| {
             let (from, to) = (start.clone(), end.clone());

@@ -1,41 +1,42 @@
-//! Space kept back on the metastore's disk: a file that holds nothing. Deleting files frees
-//! their space only once the metastore has noted it, and to note it takes space, too. On a
-//! full disk this file goes first, and comes back when there is room again.
+//! Reserves space on the metastore's disk with a placeholder file.
+//!
+//! Deleting files frees their space only after a metastore commit, which itself needs space. On a full disk the
+//! placeholder is deleted first, and it is recreated once there is space again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nexus_kernel::disk::Disk;
 use nexus_kernel::error::Error;
-use nexus_kernel::metastore::{Table, WriteBatch};
+use nexus_kernel::ports::disk::Disk;
+use nexus_kernel::ports::metastore::{Table, WriteBatch};
 
-/// The disk must have this many times the reserve available before it is made.
-const ROOM_FACTOR: u64 = 8;
+/// The reserve is created only if this multiple of its size is available.
+const FREE_SPACE_FACTOR: u64 = 8;
 
-/// It is never more than this part of the disk.
+/// The reserve is at most the disk's size divided by this.
 const MAX_PART_OF_DISK: u64 = 64;
 
-/// A file beside the metastore's.
+/// A placeholder file next to the metastore's.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
-    folder: PathBuf,
+    dir: PathBuf,
     path: PathBuf,
     bytes: u64,
     held: bool,
 }
 
 impl Reserve {
-    /// The reserve of the metastore at `metastore`, which may be there already.
+    /// Opens or creates the reserve of the metastore at `metastore`.
     pub fn open(disk: Arc<dyn Disk>, metastore: &Path, bytes: u64) -> Reserve {
         let mut path = metastore.as_os_str().to_owned();
         path.push(".reserve");
         let path = PathBuf::from(path);
-        let folder = metastore.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let bytes = bytes.min(disk.space(folder).map_or(0, |space| space.total / MAX_PART_OF_DISK));
-        // In a copy of the data directory, the file may be one hole that keeps nothing back.
+        let dir = metastore.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let bytes = bytes.min(disk.space(dir).map_or(0, |space| space.total / MAX_PART_OF_DISK));
+        // In a copy of the data directory, the file may be sparse and reserve nothing.
         let held = bytes > 0
             && disk.open(&path).is_ok_and(|file| file.len() == Ok(bytes) && file.allocated_bytes() == Ok(bytes));
-        let mut reserve = Reserve { disk, folder: folder.to_owned(), path, bytes, held };
+        let mut reserve = Reserve { disk, dir: dir.to_owned(), path, bytes, held };
         if !held {
             reserve.release();
             reserve.make();
@@ -43,27 +44,26 @@ impl Reserve {
         reserve
     }
 
-    /// Makes the file if it is missing and there is plenty of space. A disk that does not
-    /// take it is no error: there is no reserve then.
+    /// Creates the file if it is missing and there is plenty of space. A failure only means that there is no reserve.
     pub fn make(&mut self) {
         if self.held || self.bytes == 0 {
             return;
         }
-        let available = self.disk.space(&self.folder).map_or(0, |space| space.available);
-        if available < self.bytes.saturating_mul(ROOM_FACTOR) {
+        let available = self.disk.space(&self.dir).map_or(0, |space| space.available);
+        if available < self.bytes.saturating_mul(FREE_SPACE_FACTOR) {
             return;
         }
         let made = self.disk.create(&self.path).and_then(|file| file.allocate(0, self.bytes));
         match made {
             Ok(()) => self.held = true,
             Err(error) => {
-                tracing::debug!("no space is kept back in {}: {error}", self.path.display());
+                tracing::debug!("cannot reserve disk space in {}: {error}", self.path.display());
                 self.release();
             }
         }
     }
 
-    /// Gives the space back for `batch`, if that frees some. Answers whether there was any.
+    /// Releases the reserve if `batch` frees space. Returns whether anything was released.
     pub fn release_for(&mut self, batch: &WriteBatch) -> bool {
         let frees = |table: &Table| matches!(table, Table::Inode | Table::Extent | Table::Blob);
         self.held && batch.writes.iter().any(|(table, _, value)| value.is_none() && frees(table)) && self.release()
@@ -90,10 +90,10 @@ mod tests {
     #[test]
     fn a_reserve_that_a_copy_turned_into_a_hole_is_allocated_again() {
         const BYTES: u64 = 1 << 20;
-        let (folder, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk::new()));
-        let path = folder.path().join("meta.reserve");
+        let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk::new()));
+        let path = dir.path().join("meta.reserve");
         disk.create(&path).unwrap().set_len(BYTES).unwrap();
-        assert!(Reserve::open(disk.clone(), &folder.path().join("meta"), BYTES).held);
+        assert!(Reserve::open(disk.clone(), &dir.path().join("meta"), BYTES).held);
         assert_eq!(disk.open(&path).unwrap().allocated_bytes(), Ok(BYTES));
     }
 }

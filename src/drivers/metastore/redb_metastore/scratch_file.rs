@@ -1,16 +1,16 @@
-//! A file that takes writes into memory and leaves the one below alone: what redb needs to
-//! open a database on a disk that takes no writes, so that reads go on.
+//! A copy-on-write overlay in memory over a file. redb writes when it opens a database, so it needs this to serve reads
+//! from a disk that rejects writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nexus_kernel::disk::DiskFile;
 use nexus_kernel::error::{Error, Result};
+use nexus_kernel::ports::disk::DiskFile;
 use parking_lot::Mutex;
 
 const PAGE: usize = 4096;
 
-/// A file with changes in memory. Holds what opening a database writes: some pages.
+/// A file whose changes stay in memory. It holds only the few pages that opening a database writes.
 pub struct ScratchFile {
     below: Arc<dyn DiskFile>,
     changes: Mutex<Changes>,
@@ -18,27 +18,27 @@ pub struct ScratchFile {
 
 struct Changes {
     len: u64,
-    /// Where the file below has nothing more to say.
+    /// How much of the underlying file is still visible.
     below_len: u64,
     pages: BTreeMap<u64, Box<[u8; PAGE]>>,
 }
 
 impl ScratchFile {
-    /// Lies over `below`, which nobody writes meanwhile.
+    /// Creates an overlay on `below`, which must not be written in the meantime.
     pub fn new(below: Arc<dyn DiskFile>) -> Result<ScratchFile> {
         let len = below.len()?;
         Ok(ScratchFile { below, changes: Mutex::new(Changes { len, below_len: len, pages: BTreeMap::new() }) })
     }
 
-    /// A page as it is now.
+    /// The current content of a page.
     fn page(&self, changes: &Changes, index: u64) -> Result<Box<[u8; PAGE]>> {
         if let Some(page) = changes.pages.get(&index) {
             return Ok(page.clone());
         }
         let mut page = Box::new([0; PAGE]);
         let start = index * PAGE as u64;
-        let there = changes.below_len.saturating_sub(start).min(PAGE as u64) as usize;
-        if let Some(part) = page.get_mut(..there).filter(|part| !part.is_empty()) {
+        let visible = changes.below_len.saturating_sub(start).min(PAGE as u64) as usize;
+        if let Some(part) = page.get_mut(..visible).filter(|part| !part.is_empty()) {
             self.below.read_at(part, start)?;
         }
         Ok(page)
@@ -125,20 +125,20 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::disk::{Random, SimDisk};
-    use nexus_kernel::disk::Disk;
+    use crate::disk::SimDisk;
+    use nexus_kernel::ports::disk::Disk;
 
     #[test]
-    fn it_does_as_a_file_does_and_leaves_the_one_below_alone() {
+    fn behaves_like_a_file_without_modifying_the_underlying_one() {
         let disk = SimDisk::new();
         let below = disk.create(Path::new("/below")).unwrap();
         below.write_at(&[5; 10_000], 0).unwrap();
         let other = disk.create(Path::new("/other")).unwrap();
         other.write_at(&[5; 10_000], 0).unwrap();
         let scratch = ScratchFile::new(below.clone()).unwrap();
-        let mut random = Random::new(1);
+        let mut random = fastrand::Rng::with_seed(1);
         for step in 0..500 {
-            let (offset, len) = (random.up_to(20_000), random.up_to(9000));
+            let (offset, len) = (random.u64(..=20_000), random.u64(..=9000));
             for file in [&scratch as &dyn DiskFile, &*other] {
                 match step % 5 {
                     0 => file.set_len(offset).unwrap(),

@@ -1,12 +1,12 @@
-//! The redb driver: conformance on a real and a simulated disk, damage and failures.
+//! Tests of the redb driver: conformance on a real and a simulated disk, corruption and I/O failures.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::backend::{FileFacts, RedbBackend};
+use super::backend::{FileStatus, RedbBackend};
 use super::*;
 use crate::disk::{RealDisk, SimDisk};
 use nexus_kernel::conformance::metastore::{Medium, run};
-use nexus_kernel::metastore::Key;
+use nexus_kernel::ports::metastore::Key;
 
 const PATH: &str = "/zone/meta.redb";
 
@@ -86,7 +86,7 @@ fn value(store: &RedbMetastore, key: u64) -> Option<Bytes> {
 }
 
 #[test]
-fn a_power_cut_at_any_sync_of_making_one_leaves_it_whole_or_absent() {
+fn creation_is_atomic_across_power_cuts() {
     let simulated = Simulated::new();
     let images = Arc::new(Mutex::new(Vec::new()));
     let sink = images.clone();
@@ -106,9 +106,9 @@ fn a_power_cut_at_any_sync_of_making_one_leaves_it_whole_or_absent() {
 }
 
 #[test]
-fn one_file_is_open_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("meta.redb");
+fn a_file_cannot_be_opened_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("meta.redb");
     let open = || RedbMetastore::open_or_create(Arc::new(RealDisk::new()), &path, options());
     let first = open().unwrap();
     let text = match open().err().unwrap() {
@@ -148,7 +148,7 @@ fn another_format_is_refused_by_name() {
     drop(simulated.store().unwrap());
     let file = simulated.0.open(Path::new(PATH)).unwrap();
     let database =
-        redb::Database::builder().create_with_backend(RedbBackend(FileFacts::new(file, Path::new(PATH)))).unwrap();
+        redb::Database::builder().create_with_backend(RedbBackend(FileStatus::new(file, Path::new(PATH)))).unwrap();
     let txn = database.begin_write().unwrap();
     txn.open_table(redb::TableDefinition::<&str, u64>::new("nexus")).unwrap().insert("format", 2).unwrap();
     txn.commit().unwrap();
@@ -159,7 +159,7 @@ fn another_format_is_refused_by_name() {
     }
 }
 
-/// Fills a store, closes it well, and answers its disk.
+/// Fills a store, closes it cleanly, and returns its disk.
 fn filled() -> Simulated {
     let simulated = Simulated::new();
     let store = simulated.store().unwrap();
@@ -171,7 +171,7 @@ fn filled() -> Simulated {
 }
 
 #[test]
-fn cut_files_are_refused() {
+fn truncated_files_are_refused() {
     let simulated = filled();
     let len = simulated.0.files().first().unwrap().1;
     for cut in [1, 100, 319, 320, 4096, 5000, len / 4, len / 2, len - 4096, len - 1] {
@@ -184,18 +184,17 @@ fn cut_files_are_refused() {
     }
 }
 
-/// Each flipped bit is refused with a clear error, or hits bytes that nothing uses: then the
-/// content is all there.
+/// Each bit flip is either rejected with a clear error, or hits unused bytes and leaves the content intact.
 #[test]
-fn flipped_bits_never_go_unseen_and_never_panic() {
+fn bit_flips_are_detected_without_a_panic() {
     let simulated = filled();
     let len = simulated.0.files().first().unwrap().1;
-    let mut random = crate::disk::Random::new(7);
+    let mut random = fastrand::Rng::with_seed(7);
     let mut refused = 0;
     for round in 0..400 {
         let image = Simulated(simulated.0.fork());
-        let offset = if round < 100 { random.up_to(511) } else { random.up_to(len - 1) };
-        image.0.damage(Path::new(PATH), offset, 1 << random.up_to(7)).unwrap();
+        let offset = if round < 100 { random.u64(..=511) } else { random.u64(..=len - 1) };
+        image.0.damage(Path::new(PATH), offset, 1 << random.u64(..=7)).unwrap();
         match image.store() {
             Err(Error::Corrupt(text) | Error::UnknownVersion(text)) => {
                 assert!(text.contains(PATH), "byte {offset}: {text}");
@@ -214,7 +213,7 @@ fn flipped_bits_never_go_unseen_and_never_panic() {
 }
 
 #[test]
-fn damage_met_while_reading_is_an_error_and_ends_commits() {
+fn corruption_found_by_a_read_is_an_error_and_stops_commits() {
     let simulated = filled();
     let len = simulated.0.files().first().unwrap().1;
     let mut met = 0;
@@ -230,7 +229,7 @@ fn damage_met_while_reading_is_an_error_and_ends_commits() {
             (0..300u64).map(|key| read.get(Table::Inode, &key.to_be_bytes()).map(drop)).collect();
         results.push(read.scan(Table::Inode, &[], &[0xff; 9], &mut |_, _| std::ops::ControlFlow::Continue(())));
         if results.iter().all(Result::is_ok) {
-            // Closing it would write, and meet what reading has not.
+            // Closing would write, and could hit corruption that the reads did not.
             std::mem::forget(store);
             continue;
         }
@@ -243,7 +242,7 @@ fn damage_met_while_reading_is_an_error_and_ends_commits() {
         );
         assert!(matches!(store.commit(&put(1, b"new"), Durability::Durable), Err(Error::Corrupt(_))));
     }
-    assert!(met > 5, "damage was met {met} times");
+    assert!(met > 5, "corruption was detected {met} times");
 }
 
 #[test]
@@ -265,11 +264,10 @@ fn a_failed_write_ends_commits_but_not_reads() {
     assert_eq!(value(&again, 2).unwrap(), vec![2; 200]);
 }
 
-/// Fails each single operation of a durable commit in turn, for want of space. Only a failed
-/// sync ends commits, and after opening anew the state is one that was acknowledged, or the
-/// one that was tried.
+/// Fails each operation of a durable commit in turn with ENOSPC. Only a failed sync is fatal, and after reopening the
+/// state is either the acknowledged or the attempted one.
 #[test]
-fn want_of_space_at_any_operation_changes_nothing_and_heals() {
+fn enospc_at_any_operation_changes_nothing_and_is_recoverable() {
     let simulated = filled();
     let (mut healed, mut refused) = (0, 0);
     for operations in 0.. {
@@ -298,7 +296,11 @@ fn want_of_space_at_any_operation_changes_nothing_and_heals() {
             let read = before.get(Table::Inode, &key.to_be_bytes()).unwrap();
             assert_eq!(read.unwrap(), vec![key as u8; 200], "after {operations}");
         }
-        assert_eq!(before.get(Table::Inode, &1u64.to_be_bytes()).unwrap().unwrap(), "buffered", "a snapshot reads on");
+        assert_eq!(
+            before.get(Table::Inode, &1u64.to_be_bytes()).unwrap().unwrap(),
+            "buffered",
+            "a read transaction stays usable"
+        );
         assert_eq!((value(&store, 1).unwrap(), value(&store, 2).unwrap()), ("buffered".into(), vec![2; 200].into()));
         store.commit(&put(2, b"late"), Durability::Durable).unwrap();
         let again = Simulated(image.0.power_cut(operations)).store().unwrap();
@@ -307,10 +309,9 @@ fn want_of_space_at_any_operation_changes_nothing_and_heals() {
     assert!(healed > 3 && refused == 2, "{healed} healed, {refused} refused");
 }
 
-/// A full disk takes a commit that frees something, out of what was kept back for it; the
-/// reserve comes back with the space.
+/// On a full disk, a commit that frees space uses the reserve. The reserve is recreated once there is space.
 #[test]
-fn a_full_disk_takes_deletions() {
+fn deletions_succeed_on_a_full_disk() {
     let simulated = Simulated::new();
     let reserved = || RedbOptions { reserve_bytes: 1 << 20, ..options() };
     let open =
@@ -325,7 +326,7 @@ fn a_full_disk_takes_deletions() {
     simulated.0.set_capacity(Some(simulated.0.used_bytes()));
     let full = (2..20).find(|round| fill(*round).is_err()).unwrap();
     assert_eq!(fill(full), Err(Error::NoSpace));
-    assert!(simulated.0.open(reserve).is_ok(), "what frees nothing is kept off the reserve");
+    assert!(simulated.0.open(reserve).is_ok(), "a commit that frees nothing must not use the reserve");
     let delete = |range: std::ops::Range<u64>| {
         let writes = range.map(|key| (Table::Inode, Key::from_slice(&key.to_be_bytes()), None)).collect();
         store.commit(&WriteBatch { expect: vec![], writes }, Durability::Durable)
@@ -340,10 +341,9 @@ fn a_full_disk_takes_deletions() {
     assert_eq!(value(&open(&simulated.0.power_cut(1)), full * 1000 + 1).unwrap(), vec![full as u8; 300]);
 }
 
-/// While the disk takes no writes at all, the durable state can be read, from a file that is
-/// in the cache only in part.
+/// While the disk rejects all writes, the durable state stays readable, even if it is only partly cached.
 #[test]
-fn reads_go_on_while_the_disk_takes_no_writes() {
+fn reads_continue_while_the_disk_rejects_writes() {
     let simulated = filled();
     let store = RedbMetastore::open(
         Arc::new(simulated.0.clone()),
@@ -388,7 +388,7 @@ fn a_read_only_metastore_reads_what_is_there_and_changes_nothing() {
 }
 
 #[test]
-fn fsck_finds_damage_and_changes_nothing_of_a_killed_file() {
+fn fsck_finds_damage_and_does_not_modify_an_unclean_file() {
     let simulated = filled();
     RedbMetastore::check_integrity(&simulated.0, Path::new(PATH)).unwrap();
     let store = simulated.store().unwrap();

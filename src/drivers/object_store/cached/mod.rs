@@ -1,11 +1,11 @@
-//! [`CachedStore`]: a store that is far away, with a bounded cache on the local disk.
+//! [`CachedStore`]: a bounded local disk cache, with prefetching, in front of a remote store.
 //!
-//! A blob that was read has a file in the cache folder under its number, as long as the blob
-//! and with holes where nothing was fetched yet. That is all there is to know, so the cache
-//! survives a restart; what a crash left half written is found out by the reader's checksums,
-//! who then calls [`ObjectStore::distrust`]. A blob that goes up leaves its local file here.
+//! Each cached blob is a sparse file named after its id, with the blob's length and with holes where nothing was
+//! fetched. There is no other state, so the cache survives a restart. If a crash leaves partly written data, the
+//! reader's checksums detect it and the reader invalidates it with [`ObjectStore::distrust`]. The local file of an
+//! uploaded blob is moved into the cache.
 //!
-//! Without a folder it only reads ahead: what came is in memory until it was read.
+//! Without a directory it only prefetches, and keeps data in memory until it is read.
 
 mod frames;
 mod port;
@@ -28,72 +28,72 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::interrupt::{is_given_up, unless_given_up};
-use nexus_kernel::object_store::ObjectStore;
+use nexus_kernel::ports::object_store::ObjectStore;
+use nexus_kernel::util::interrupt::{is_cancelled, unless_cancelled};
 use parking_lot::{Condvar, Mutex};
 
 use super::transfer::StoreMemory;
 use frames::{FRAME, Frames};
 use state::{Cached, Part, State};
-use window::Depth;
+use window::PrefetchWindow;
 
-/// Threads that fetch ahead, one request each, beyond those that whole pieces would keep busy.
+/// Extra prefetch threads, beyond those that full-size chunks keep busy. Each thread runs one request at a time.
 const SPARE_FETCHERS: usize = 4;
-/// Threads that write what came to the disk.
-const KEEPERS: usize = 2;
-/// How often somebody who waits for what another one fetches looks whether he is killed.
-const LOOK: Duration = Duration::from_millis(500);
+/// Threads that write fetched data to disk.
+const WRITEBACK_THREADS: usize = 2;
+/// How often a caller that waits for another thread's fetch checks whether it was cancelled.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How much of the disk a cache may take.
+/// Limits on the disk space of a cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CacheLimits {
-    /// Bytes of content.
+    /// The most bytes to cache.
     pub bytes: u64,
-    /// Bytes of the disk that it leaves to others.
+    /// The disk space to leave free.
     pub keep_free: u64,
 }
 
 /// A store behind a cache on the local disk.
 ///
-/// Reads of what is cached go on while the store is away. What is fetched is fetched once,
-/// however many ask for it. A blob is thrown out whole, the one that was not used for longest.
+/// Cached data stays readable while the store is unavailable. Concurrent reads of a range share one request. Whole
+/// blobs are evicted, least recently used first.
 pub struct CachedStore(Arc<Shared>);
 
 struct Shared {
     store: Arc<dyn ObjectStore>,
     reads: Reads,
-    /// Where files are, and how much; nowhere, and all is in memory alone.
+    /// The cache directory and its limits. `None` if data is only buffered in memory.
     disk: Option<(PathBuf, CacheLimits)>,
-    /// Bytes of a unit of [`Frames`]: the store's grain or the granularity of holes, at most a frame.
+    /// The unit of [`Frames`]: the larger of the store's block size and the granularity of holes, at most a frame.
     unit: u64,
     state: Mutex<State>,
-    /// A fetch has ended.
+    /// Signalled when a fetch finishes.
     fetched: Condvar,
-    /// There is something to fetch ahead, or it is over.
+    /// Signalled when a prefetch is queued, and at shutdown.
     wanted: Condvar,
-    /// There is something to write to the disk, or it is over.
-    came: Condvar,
-    /// What came was written.
-    kept: Condvar,
+    /// Signalled when a chunk is ready to be written to disk, and at shutdown.
+    chunk_ready: Condvar,
+    /// Signalled when a chunk has been written.
+    chunk_written: Condvar,
 }
 
-/// What is fetched, and how.
+/// One request to the store.
 struct Fetch<'a> {
     id: BlobId,
-    /// The blob's life in the cache, and its bytes.
-    life: u64,
+    /// The generation of the blob's cache entry.
+    generation: u64,
     len: u64,
-    /// Units that are noted as being fetched.
+    /// The units to fetch, already marked as in flight.
     units: &'a Range<u64>,
-    /// Nobody waits yet.
+    /// Whether it is a prefetch.
     ahead: bool,
-    /// Memory was reserved.
+    /// Whether memory is already reserved.
     reserved: bool,
-    /// Bytes of them that the caller has read with the answer.
+    /// How many of the bytes the caller consumes straight from the result.
     read: u64,
 }
 
-/// Reads, by whether they had to wait for the store.
+/// Counters of cache hits and misses.
 #[derive(Default)]
 struct Reads {
     hits: AtomicU64,
@@ -111,24 +111,23 @@ impl Reads {
 }
 
 impl CachedStore {
-    /// A cache for `store` in the folder `dir`, which is made if missing. What an earlier run
-    /// left there is used again.
+    /// Opens a cache for `store` in `dir`, creating the directory if necessary. Existing cache files are reused.
     pub fn open(store: Arc<dyn ObjectStore>, dir: &Path, limits: CacheLimits) -> Result<CachedStore> {
         CachedStore::within(store, dir, limits, StoreMemory::alone())
     }
 
-    /// The same with its part of a limit of memory, which other stores share.
+    /// Like [`CachedStore::open`], but with a share of a memory limit that covers several stores.
     pub fn within(
         store: Arc<dyn ObjectStore>,
         dir: &Path,
         limits: CacheLimits,
         memory: Arc<StoreMemory>,
     ) -> Result<CachedStore> {
-        fs::create_dir_all(dir).map_err(|error| Error::from_io(format!("make {}", dir.display()), &error))?;
+        fs::create_dir_all(dir).map_err(|error| Error::from_io(format!("create {}", dir.display()), &error))?;
         CachedStore::start(store, Some((dir.to_owned(), limits)), memory)
     }
 
-    /// One that keeps nothing: it reads ahead, and has in memory what was not read yet.
+    /// Creates a prefetcher without a disk cache. Data stays in memory until it is read.
     pub fn reading_ahead(store: Arc<dyn ObjectStore>, memory: Arc<StoreMemory>) -> Result<CachedStore> {
         CachedStore::start(store, None, memory)
     }
@@ -140,7 +139,7 @@ impl CachedStore {
     ) -> Result<CachedStore> {
         let hole_bytes = disk.as_ref().map_or(1, |(dir, _)| scan::hole_bytes(dir));
         let unit = store.grain().max(hole_bytes).clamp(1, FRAME);
-        let fetchers = Depth::requests(memory.most()) + SPARE_FETCHERS;
+        let fetchers = PrefetchWindow::requests(memory.most()) + SPARE_FETCHERS;
         let mut state = State::new(unit, disk.is_some(), memory);
         let found = disk.as_ref().map(|(dir, _)| scan::scan(dir, unit)).transpose()?;
         for (id, frames, len) in found.into_iter().flatten() {
@@ -157,8 +156,8 @@ impl CachedStore {
             state: Mutex::new(state),
             fetched: Condvar::new(),
             wanted: Condvar::new(),
-            came: Condvar::new(),
-            kept: Condvar::new(),
+            chunk_ready: Condvar::new(),
+            chunk_written: Condvar::new(),
         });
         let start = |name: String, work: fn(&Shared)| {
             let shared = Arc::clone(&shared);
@@ -166,23 +165,23 @@ impl CachedStore {
             started.map(drop).map_err(|error| Error::from_io("cannot start a thread of the cache", &error))
         };
         for number in 0..fetchers {
-            start(format!("nexus-ahead-{number}"), Shared::fetch_ahead)?;
+            start(format!("nexus-ahead-{number}"), Shared::prefetch_loop)?;
         }
-        for number in 0..KEEPERS {
-            start(format!("nexus-keep-{number}"), Shared::keep)?;
+        for number in 0..WRITEBACK_THREADS {
+            start(format!("nexus-keep-{number}"), Shared::writeback_loop)?;
         }
-        shared.make_room(&mut shared.state.lock(), None);
+        shared.enforce_limits(&mut shared.state.lock(), None);
         Ok(CachedStore(shared))
     }
 }
 
-/// Waits for the store, or until whoever asked is killed.
+/// Waits for a request, or until the caller is cancelled.
 fn wait<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
-    unless_given_up(answer).unwrap_or(Err(Error::Interrupted))
+    unless_cancelled(answer).unwrap_or(Err(Error::Interrupted))
 }
 
 impl CachedStore {
-    /// Lets go of all that is known of a blob, also while it is being fetched.
+    /// Drops all state of a blob, even while it is being fetched.
     pub(super) fn forget(&self, id: BlobId) {
         self.0.state.lock().lens.remove(&id);
         self.0.forget(id);
@@ -191,10 +190,10 @@ impl CachedStore {
 
 impl Drop for CachedStore {
     fn drop(&mut self) {
-        // Those who fetch are not waited for: one may be in a request that takes its time.
+        // Prefetch threads are not joined, because one may be in a slow request.
         self.0.state.lock().stopping = true;
         self.0.wanted.notify_all();
-        self.0.keep_all();
+        self.0.flush();
     }
 }
 
@@ -207,7 +206,7 @@ impl Shared {
         if let Some(len) = self.state.lock().lens.get(&id) {
             return Ok(*len);
         }
-        // What an earlier run cached has the blob's length.
+        // A cache file from an earlier run has the blob's length.
         if let Some(cached) = self.state.lock().blobs.get(&id) {
             return Ok(cached.len);
         }
@@ -216,7 +215,7 @@ impl Shared {
         Ok(len)
     }
 
-    /// The parts of a range, in order, once all of it is there. A part that is in the file is in this one.
+    /// Fetches whatever is missing of a range. Returns its parts in order, and the cache file if any part is in it.
     fn find(&self, id: BlobId, range: &Range<u64>) -> Result<(Vec<Part>, Option<Arc<File>>)> {
         let all = |bytes: Bytes| (vec![Part::Memory(bytes)], None);
         let direct = || wait(self.store.get(id, range.clone())).map(all);
@@ -228,7 +227,7 @@ impl Shared {
             return Ok((Vec::new(), None));
         }
         let wanted = range.start / self.unit..range.end.div_ceil(self.unit);
-        let mut asked = false;
+        let mut requested = false;
         let mut counted = false;
         let mut state = self.state.lock();
         loop {
@@ -239,26 +238,34 @@ impl Shared {
                 }
                 return direct();
             };
-            let life = cached.life;
+            let generation = cached.generation;
             if !std::mem::replace(&mut counted, true) {
                 let hit = !cached.frames.is_loading(&wanted) && cached.frames.has_all(wanted.clone());
                 self.reads.count(range.end - range.start, hit);
             }
             if cached.frames.is_loading(&wanted) {
-                // The rest of it is not to take a round trip of its own afterwards.
+                // Request the rest now, so that it does not cost another round trip afterwards.
                 let gaps = cached.frames.gaps(wanted.clone());
                 gaps.iter().for_each(|gap| cached.frames.begin(gap.clone()));
                 self.queue(&mut state, id, gaps);
                 match state.take_queued(id, &wanted) {
-                    // Nobody is at it yet, and they may all be busy for long.
+                    // No prefetch thread has started it, and they may all stay busy for a long time.
                     Some(units) => {
                         drop(state);
-                        self.fetch(&Fetch { id, life, len, units: &units, ahead: false, reserved: true, read: 0 })?;
+                        self.fetch(&Fetch {
+                            id,
+                            generation,
+                            len,
+                            units: &units,
+                            ahead: false,
+                            reserved: true,
+                            read: 0,
+                        })?;
                         state = self.state.lock();
                     }
-                    None if is_given_up() => return Err(Error::Interrupted),
+                    None if is_cancelled() => return Err(Error::Interrupted),
                     None => {
-                        let _ = self.fetched.wait_for(&mut state, LOOK);
+                        let _ = self.fetched.wait_for(&mut state, CANCEL_POLL_INTERVAL);
                     }
                 }
                 continue;
@@ -270,19 +277,19 @@ impl Shared {
             }
             let missing = if gaps.is_empty() { None } else { Some(gaps.remove(0)) };
             self.queue(&mut state, id, gaps);
-            if !std::mem::replace(&mut asked, true) {
+            if !std::mem::replace(&mut requested, true) {
                 let ahead = state.read(id, &wanted);
                 self.queue(&mut state, id, ahead);
             }
             let Some(units) = missing else {
                 let Some(cached) = state.blobs.get_mut(&id) else { continue };
                 if !cached.frames.has_all(wanted.clone()) {
-                    // It was in memory alone, and gave way to what is fetched ahead.
+                    // It was only in memory, and was evicted for a prefetch.
                     continue;
                 }
                 let parts = cached.parts(range, self.unit);
-                state.let_go_of_read(id);
-                self.want_deferred(&mut state);
+                state.drop_read_chunks(id);
+                self.retry_deferred(&mut state);
                 let in_file = parts.iter().any(|part| matches!(part, Part::File(_)));
                 return match in_file.then(|| self.file(&mut state, id)).transpose() {
                     Ok(file) => Ok((parts, file)),
@@ -297,15 +304,15 @@ impl Shared {
             drop(state);
             let start = units.start * self.unit;
             let end = (units.end * self.unit).min(len);
-            // What is beyond it is read from memory like the rest.
+            // Any excess is read from memory later, like prefetched data.
             let is_all = start <= range.start && range.end <= end;
             let read = if is_all { range.end - range.start } else { 0 };
-            let got = self.fetch(&Fetch { id, life, len, units: &units, ahead: false, reserved: false, read })?;
+            let got = self.fetch(&Fetch { id, generation, len, units: &units, ahead: false, reserved: false, read })?;
             if start <= range.start && range.end <= start + got.len() as u64 {
                 return Ok(all(got.slice((range.start - start) as usize..(range.end - start) as usize)));
             }
             state = self.state.lock();
-            // The disk may not have taken it, so don't count on the file.
+            // The write to disk may have failed, so do not rely on the file.
             if state.blobs.get(&id).is_none_or(|cached| !cached.frames.has_all(units)) {
                 drop(state);
                 return direct();
@@ -328,7 +335,7 @@ impl Shared {
         self.fill(id, offset, &parts, file.as_deref(), out)
     }
 
-    /// Brings parts together.
+    /// Copies the parts into `out`. Falls back to the store if the cache file cannot be read.
     fn fill(&self, id: BlobId, offset: u64, parts: &[Part], file: Option<&File>, out: &mut [u8]) -> Result<()> {
         let mut rest = &mut *out;
         for part in parts {
@@ -358,7 +365,7 @@ impl Shared {
         Ok(())
     }
 
-    /// A blob's entry, made if missing; `None` if the disk takes none.
+    /// Returns a blob's entry, creating it if necessary. `None` if its file cannot be created.
     fn cached<'s>(&self, state: &'s mut State, id: BlobId, len: u64) -> Option<&'s mut Cached> {
         state.clock += 1;
         let now = state.clock;
@@ -372,7 +379,7 @@ impl Shared {
                     made.inspect_err(|error| tracing::debug!("blob {:016x} is not cached: {error}", id.0)).ok()?;
                 opened = Some(file);
             }
-            place.insert(Cached::new(now, None, len, Frames::none(len, self.unit)));
+            place.insert(Cached::new(now, None, len, Frames::new(len, self.unit)));
         }
         if let Some(file) = opened {
             state.opened(id, Arc::new(file));
@@ -382,7 +389,7 @@ impl Shared {
         Some(cached)
     }
 
-    /// A blob's file, opened if it is not.
+    /// Returns a blob's file, opening it if necessary.
     fn file(&self, state: &mut State, id: BlobId) -> std::io::Result<Arc<File>> {
         if let Some(file) = state.blobs.get(&id).and_then(|cached| cached.file.clone()) {
             return Ok(file);
@@ -393,9 +400,9 @@ impl Shared {
         Ok(file)
     }
 
-    /// Fetches units, which are kept behind the caller's back where there is memory for them.
+    /// Fetches a range of units. They are written to disk in the background if there is memory to buffer them.
     fn fetch(&self, fetch: &Fetch<'_>) -> Result<Bytes> {
-        let Fetch { id, life, len, units, ahead, reserved, read } = *fetch;
+        let Fetch { id, generation, len, units, ahead, reserved, read } = *fetch;
         let start = units.start * self.unit;
         let end = (units.end * self.unit).min(len);
         let began = Instant::now();
@@ -406,8 +413,8 @@ impl Shared {
         let cache = self.disk.as_ref().map_or(u64::MAX, |(_, limits)| limits.bytes);
         state.timed(whole.map_or(0, |_| end - start), began.elapsed(), cache);
         let may_hold = reserved || whole.is_some() && state.may_hold(units);
-        // Thrown out meanwhile, and maybe fetched anew since: that is another life.
-        let is_same = |cached: &&mut Cached| cached.life == life;
+        // The blob may have been evicted, and even cached again under a new generation.
+        let is_same = |cached: &&mut Cached| cached.generation == generation;
         let mut is_written = false;
         if let Some(bytes) = whole.filter(|_| !may_hold)
             && let Ok(file) = self.file(&mut state, id)
@@ -424,7 +431,7 @@ impl Shared {
         match whole {
             Some(bytes) if may_hold => {
                 state.hold(id, units.clone(), bytes.clone(), read);
-                self.came.notify_one();
+                self.chunk_ready.notify_one();
             }
             Some(_) if is_written => {
                 let added = cached.frames.set(units.clone(), true);
@@ -433,14 +440,14 @@ impl Shared {
             _ if may_hold => state.release(units),
             _ => {}
         }
-        self.make_room(&mut state, Some(id));
+        self.enforce_limits(&mut state, Some(id));
         drop(state);
         self.fetched.notify_all();
         got
     }
 
-    /// Throws blobs out until what is left fits; `newest` last.
-    fn make_room(&self, state: &mut State, newest: Option<BlobId>) {
+    /// Evicts blobs until the cache is within its limits. `newest` is evicted last.
+    fn enforce_limits(&self, state: &mut State, newest: Option<BlobId>) {
         let Some((dir, limits)) = &self.disk else { return };
         while state.bytes > 0 && (state.bytes > limits.bytes || is_tight(dir, limits)) {
             if !self.remove_oldest(state, newest) {
@@ -449,7 +456,7 @@ impl Shared {
         }
     }
 
-    /// Throws blobs out until `bytes` are gone; answers how many went.
+    /// Evicts blobs to free `bytes`, and returns the bytes freed.
     fn shrink(&self, bytes: u64) -> u64 {
         let mut state = self.state.lock();
         let before = state.bytes;
@@ -457,7 +464,8 @@ impl Shared {
         before.saturating_sub(state.bytes)
     }
 
-    /// Throws out what was not used for longest, `newest` last; `false` if all that is left is being fetched.
+    /// Evicts the least recently used blob, with `newest` last. Returns `false` if all remaining blobs are being
+    /// fetched.
     fn remove_oldest(&self, state: &mut State, newest: Option<BlobId>) -> bool {
         let idle = state.blobs.iter().filter(|(_, cached)| !cached.frames.is_busy());
         let oldest = idle.min_by_key(|(id, cached)| (Some(**id) == newest, cached.used)).map(|(id, _)| *id);
@@ -477,12 +485,12 @@ impl Shared {
                 }
                 _ => {}
             }
-            nexus_kernel::failpoint::reach("cache.evicted");
+            nexus_kernel::util::failpoint::reach("cache.evicted");
             self.fetched.notify_all();
         }
     }
 
-    /// Keeps the local file of a blob that has gone up.
+    /// Moves the local file of an uploaded blob into the cache.
     fn adopt(&self, id: BlobId, path: &Path, len: u64) {
         let mut state = self.state.lock();
         state.lens.insert(id, len);
@@ -490,12 +498,12 @@ impl Shared {
         let Some(place) = self.path(id) else { return };
         match fs::rename(path, place) {
             Ok(()) => {
-                let mut frames = Frames::none(len, self.unit);
+                let mut frames = Frames::new(len, self.unit);
                 state.bytes += frames.set(0..u64::MAX, true) * self.unit;
                 state.clock += 1;
                 let cached = Cached::new(state.clock, None, len, frames);
                 state.blobs.insert(id, cached);
-                self.make_room(&mut state, Some(id));
+                self.enforce_limits(&mut state, Some(id));
             }
             Err(error) => tracing::debug!("blob {:016x} is not kept in the cache: {error}", id.0),
         }

@@ -1,4 +1,4 @@
-//! [`CachedStore`] as a store.
+//! The [`ObjectStore`] implementation of [`CachedStore`].
 
 use std::future::ready;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::Result;
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Traffic};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
 
 use super::CachedStore;
 
@@ -85,7 +85,7 @@ impl ObjectStore for CachedStore {
     fn evict(&self, id: BlobId) -> u64 {
         let mut state = self.0.state.lock();
         match state.blobs.get(&id) {
-            // Somebody fetches it right now, so it is wanted.
+            // It is being fetched, so it is in use.
             Some(cached) if cached.frames.is_busy() => 0,
             Some(cached) => {
                 let bytes = cached.frames.present_in(&(0..cached.len));
@@ -124,10 +124,10 @@ impl ObjectStore for CachedStore {
         false
     }
 
-    fn traffic(&self) -> Option<Traffic> {
+    fn traffic(&self) -> Option<StoreStats> {
         let traffic = self.0.store.traffic()?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Some(Traffic {
+        Some(StoreStats {
             cached_bytes: self.0.state.lock().bytes,
             cache_hits: read(&self.0.reads.hits),
             cache_hit_bytes: read(&self.0.reads.hit_bytes),

@@ -1,66 +1,65 @@
-//! Fetching what nobody waits for yet.
+//! Queues and runs prefetch requests.
 
 use std::ops::Range;
 
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::readers::PIECE;
+use nexus_kernel::util::stream_detector::MAX_REQUEST_FRAMES;
 
 use super::frames::FRAME;
 use super::state::State;
 use super::{Fetch, Shared};
 
-/// Pieces that wait for memory. A reader asks for more before it is done with the last ones, or they are on the disk; by
-/// the time their memory is free, it waits for the next piece itself and asks for nothing.
-const MOST_DEFERRED: usize = 2;
+/// How many chunks may wait for memory. A reader requests more before it has consumed the previous chunks, or before
+/// they are on disk. By the time their memory is free, the reader is blocked on the next chunk and requests nothing.
+const MAX_DEFERRED: usize = 2;
 
 impl Shared {
-    pub(super) fn queue(&self, state: &mut State, id: BlobId, pieces: Vec<Range<u64>>) {
-        for piece in pieces {
-            if state.enqueue(id, &piece) {
+    pub(super) fn queue(&self, state: &mut State, id: BlobId, chunks: Vec<Range<u64>>) {
+        for chunk in chunks {
+            if state.enqueue(id, &chunk) {
                 self.wanted.notify_one();
             } else if let Some(cached) = state.blobs.get_mut(&id) {
-                cached.frames.refuse(&piece);
+                cached.frames.refuse(&chunk);
             }
         }
     }
 
-    /// Has a part of a blob of `len` bytes fetched for somebody who will read it; `false` if there is no
-    /// memory for all of it.
+    /// Prefetches a range of a blob of `len` bytes. Returns `false` if there is not enough memory for all of it.
     pub(super) fn want(&self, id: BlobId, len: u64, range: Range<u64>) -> bool {
         let mut state = self.state.lock();
         state.lens.entry(id).or_insert(len);
         self.cached(&mut state, id, len);
-        self.want_deferred(&mut state);
+        self.retry_deferred(&mut state);
         let frames = range.start / FRAME..range.end.min(len).div_ceil(FRAME);
-        if self.want_frames(&mut state, id, &frames) {
+        if self.prefetch_frames(&mut state, id, &frames) {
             return true;
         }
-        let may_wait = frames.end - frames.start == PIECE && state.deferred.len() < MOST_DEFERRED;
+        let may_wait = frames.end - frames.start == MAX_REQUEST_FRAMES && state.deferred.len() < MAX_DEFERRED;
         if may_wait {
             state.deferred.push_back((id, frames));
         }
         may_wait
     }
 
-    /// Memory may have become free.
-    pub(super) fn want_deferred(&self, state: &mut State) {
+    /// Retries deferred prefetches. Call it whenever memory may have been freed.
+    pub(super) fn retry_deferred(&self, state: &mut State) {
         while let Some((id, frames)) = state.deferred.front().cloned()
-            && self.want_frames(state, id, &frames)
+            && self.prefetch_frames(state, id, &frames)
         {
             state.deferred.pop_front();
         }
     }
 
-    fn want_frames(&self, state: &mut State, id: BlobId, frames: &Range<u64>) -> bool {
+    fn prefetch_frames(&self, state: &mut State, id: BlobId, frames: &Range<u64>) -> bool {
         let Some(cached) = state.blobs.get(&id) else { return true };
         for gap in cached.frames.missing(frames) {
-            for start in (gap.start..gap.end).step_by((PIECE * FRAME / self.unit) as usize) {
-                let piece = start..gap.end.min(start + PIECE * FRAME / self.unit);
-                if !state.enqueue(id, &piece) {
+            for start in (gap.start..gap.end).step_by((MAX_REQUEST_FRAMES * FRAME / self.unit) as usize) {
+                let chunk = start..gap.end.min(start + MAX_REQUEST_FRAMES * FRAME / self.unit);
+                if !state.enqueue(id, &chunk) {
                     return false;
                 }
                 if let Some(cached) = state.blobs.get_mut(&id) {
-                    cached.frames.begin(piece);
+                    cached.frames.begin(chunk);
                 }
                 self.wanted.notify_one();
             }
@@ -68,7 +67,7 @@ impl Shared {
         true
     }
 
-    pub(super) fn fetch_ahead(&self) {
+    pub(super) fn prefetch_loop(&self) {
         loop {
             let mut state = self.state.lock();
             self.wanted.wait_while(&mut state, |state| !state.stopping && state.queue.is_empty());
@@ -80,13 +79,13 @@ impl Shared {
                 state.release(&units);
                 continue;
             };
-            let (len, life) = (cached.len, cached.life);
+            let (len, generation) = (cached.len, cached.generation);
             drop(state);
             if let Err(error) =
-                self.fetch(&Fetch { id, life, len, units: &units, ahead: true, reserved: true, read: 0 })
+                self.fetch(&Fetch { id, generation, len, units: &units, ahead: true, reserved: true, read: 0 })
             {
-                // Who reads it will be told.
-                tracing::debug!("blob {:016x} could not be fetched ahead: {error}", id.0);
+                // A reader that needs this range will get the error itself.
+                tracing::debug!("cannot prefetch blob {:016x}: {error}", id.0);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What an earlier run left in the cache folder: files with holes where nothing was fetched.
+//! Rebuilds the cache's state at startup from the sparse files in its directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::MetadataExt;
@@ -19,8 +19,8 @@ pub fn hole_bytes(dir: &Path) -> u64 {
     fs::metadata(dir).map_or(0, |meta| meta.blksize()).max(page_bytes() as u64)
 }
 
-/// The blobs whose files lie in `dir`, with what is there of each and its length; the one that
-/// was written to last comes last. Files that are none of a cache are left alone.
+/// Returns the id, cached ranges and length of each blob in `dir`, least recently written first. Other files are
+/// ignored.
 pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
     let failed = |error: std::io::Error| Error::from_io(format!("read the cache {}", dir.display()), &error);
     let mut found = Vec::new();
@@ -35,7 +35,7 @@ pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
         let file = OpenOptions::new().read(true).write(true).open(entry.path()).map_err(failed)?;
         let meta = file.metadata().map_err(failed)?;
         if meta.len() == 0 {
-            // A crash came between making it and giving it the blob's length, which it would tell wrong.
+            // A crash happened before the file was given the blob's length, so it would report a wrong one.
             fs::remove_file(entry.path()).map_err(failed)?;
             continue;
         }
@@ -46,9 +46,9 @@ pub fn scan(dir: &Path, unit: u64) -> Result<Vec<(BlobId, Frames, u64)>> {
     Ok(found.into_iter().map(|(_, blob)| blob).collect())
 }
 
-/// The units of which there is no hole.
+/// The units that contain no hole.
 fn present(file: &File, len: u64, unit: u64) -> rustix::io::Result<Frames> {
-    let mut frames = Frames::none(len, unit);
+    let mut frames = Frames::new(len, unit);
     let mut at = 0;
     while at < len {
         let start = match seek(file, SeekFrom::Data(at)) {

@@ -1,5 +1,4 @@
-//! What a cache knows: of each blob what is there, what is on its way, and what of it is in memory. Decides
-//! only; files and requests are elsewhere.
+//! The cache's bookkeeping: which ranges of each blob are cached, in flight, or buffered in memory. Does no I/O.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -12,100 +11,99 @@ use nexus_kernel::ids::BlobId;
 
 use super::super::transfer::StoreMemory;
 use super::frames::{FRAME, Frames};
-use super::window::Depth;
+use super::window::PrefetchWindow;
 
-/// Requests that wait for one of those who fetch ahead; what is beyond is fetched when it is read.
-const MOST_QUEUED: usize = 128;
-/// How long a piece that nobody has read yet stays in memory, should others want that: whoever it was fetched for
-/// is about to come, and would have to read it from the disk.
-const DUE: Duration = Duration::from_secs(1);
-/// Pieces that wait to be written to the disk, at the most.
-const MOST_UNKEPT: usize = 256;
-/// Readers remembered that came to the end of a blob.
-const MOST_FINISHED: usize = 8;
-/// How much larger the number of a blob is, at the most, in which a file goes on.
+/// The length limit of the prefetch queue. Anything beyond it is fetched on demand.
+const MAX_QUEUED: usize = 128;
+/// How long an unread chunk is protected from eviction from memory. Its reader is about to arrive, and would otherwise
+/// have to read it from disk.
+const UNREAD_GRACE: Duration = Duration::from_secs(1);
+/// The most chunks that wait to be written to disk.
+const MAX_DIRTY_CHUNKS: usize = 256;
+/// How many streams that reached the end of a blob are remembered.
+const MAX_FINISHED: usize = 8;
+/// A stream can continue in a blob whose id is at most this much higher.
 const NEXT_BLOBS: u64 = 16;
-/// Files of the cache that are open at once, about: as many blobs as the cache has may be more than a
-/// process may open.
-const MOST_OPEN: usize = 64;
+/// The approximate limit on open cache files. The cache may have more blobs than a process can open.
+const MAX_OPEN_FILES: usize = 64;
 
 pub struct State {
     /// Bytes of a unit of [`Frames`].
     pub unit: u64,
-    /// Whether there are files.
+    /// Whether there is a cache directory.
     has_files: bool,
     pub blobs: HashMap<BlobId, Cached>,
-    /// Bytes of blobs that the store has told of.
+    /// Blob lengths that the store has reported.
     pub lens: HashMap<BlobId, u64>,
-    /// Bytes that are there.
+    /// The total of cached bytes.
     pub bytes: u64,
     pub clock: u64,
-    /// What is to be fetched ahead.
+    /// Queued prefetch requests.
     pub queue: VecDeque<(BlobId, Range<u64>)>,
-    /// Frames that are to be once there is memory.
+    /// Frames to prefetch once there is memory.
     pub deferred: VecDeque<(BlobId, Range<u64>)>,
-    /// Pieces that are to be written to the disk.
-    pub unkept: VecDeque<Place>,
-    pub depth: Depth,
-    /// Bytes reserved, of that, and of what stores share.
+    /// Chunks waiting to be written to disk.
+    pub dirty: VecDeque<ChunkId>,
+    pub depth: PrefetchWindow,
+    /// The bytes reserved from both the prefetch window and the shared memory limit.
     pub memory: u64,
     shared: Arc<StoreMemory>,
-    /// Pieces in memory, the oldest first.
-    held: VecDeque<Place>,
-    /// Pieces that were in memory so far.
-    pieces: u64,
-    /// Pieces that are being written.
+    /// Chunks in memory, oldest first.
+    held: VecDeque<ChunkId>,
+    /// The number of the latest chunk.
+    chunks: u64,
+    /// How many chunks are being written.
     pub writing: usize,
-    /// Readers that came to the end of a blob, with their window.
+    /// Streams that reached the end of a blob, with their prefetch windows.
     finished: VecDeque<(BlobId, u64)>,
-    /// Blobs whose files are open, the one opened last at the end.
+    /// Blobs whose files are open, oldest first.
     open: VecDeque<BlobId>,
     pub stopping: bool,
 }
 
-/// Where a piece is: its blob, which of the blob's lives in the cache, and its number. Not its first unit, for there can
-/// be another one that begins there: what is let go of is not there any more, though an older piece still has a part.
-pub type Place = (BlobId, u64, u64);
+/// Identifies a chunk by its blob, the generation of the blob's entry, and a serial number. The first unit would not be
+/// unique: an evicted range is fetched again even if an older chunk still overlaps it.
+pub type ChunkId = (BlobId, u64, u64);
 
-/// What is cached of a blob.
+/// The cache entry of a blob.
 pub struct Cached {
-    /// Tells it from the same blob after it was thrown out and came back.
-    pub life: u64,
+    /// Distinguishes this entry from a later one for the same blob.
+    pub generation: u64,
     /// Its file, if that is open.
     pub file: Option<Arc<File>>,
     pub len: u64,
     pub frames: Frames,
     /// When it was last used, by [`State::clock`].
     pub used: u64,
-    /// What of it is in memory.
-    held: Vec<Held>,
+    /// Its chunks in memory.
+    held: Vec<Chunk>,
 }
 
-/// A piece that came and is in memory: until it is in the file, and was read.
-struct Held {
+/// A fetched chunk. It stays in memory until it has been both written to disk and read.
+struct Chunk {
     number: u64,
     units: Range<u64>,
     bytes: Bytes,
-    /// Bytes that nobody has read yet, about.
+    /// The approximate number of bytes not yet read.
     unread: u64,
-    came: Instant,
-    copy: Copied,
+    fetched_at: Instant,
+    copy: Writeback,
 }
 
-/// Whether a piece is in its blob's file.
+/// The writeback state of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Copied {
+enum Writeback {
     /// It waits to be written.
-    Due,
+    Pending,
     /// It is being written.
-    UnderWay,
-    /// It is there.
+    InProgress,
+    /// It has been written.
     Done,
     /// There is no file.
     Never,
 }
 
-/// A part of what is there.
+/// A part of a cached range.
 pub enum Part {
     /// It is in memory.
     Memory(Bytes),
@@ -114,12 +112,12 @@ pub enum Part {
 }
 
 impl Cached {
-    /// Nothing of a blob, or what its file has.
-    pub fn new(life: u64, file: Option<Arc<File>>, len: u64, frames: Frames) -> Cached {
-        Cached { life, file, len, frames, used: life, held: Vec::new() }
+    /// An entry with no chunks in memory.
+    pub fn new(generation: u64, file: Option<Arc<File>>, len: u64, frames: Frames) -> Cached {
+        Cached { generation, file, len, frames, used: generation, held: Vec::new() }
     }
 
-    /// Where the bytes of a range are that is there, in order; they count as read.
+    /// Locates the parts of a cached range, in order, and counts them as read.
     pub fn parts(&mut self, range: &Range<u64>, unit: u64) -> Vec<Part> {
         let (mut parts, mut at) = (Vec::new(), range.start);
         while at < range.end {
@@ -149,26 +147,30 @@ impl Drop for State {
     }
 }
 
-impl Held {
+impl Chunk {
     fn range(&self, unit: u64) -> Range<u64> {
         let start = self.units.start * unit;
         start..start + self.bytes.len() as u64
     }
 
-    /// Whether nothing is done with it any more until it is read.
+    /// Whether it needs no further writeback.
     fn is_settled(&self) -> bool {
-        matches!(self.copy, Copied::Done | Copied::Never)
+        matches!(self.copy, Writeback::Done | Writeback::Never)
     }
 
-    /// Whether it may make room: it was read, and if it is not in the file it is fetched anew should it be read again; or
-    /// nobody has come for it.
-    fn is_spare(&self) -> bool {
-        if self.unread == 0 { self.copy != Copied::UnderWay } else { self.is_settled() && self.came.elapsed() >= DUE }
+    /// Whether it can be evicted from memory: either it was read, or it has gone unread for too long. If it is not on
+    /// disk, a later read fetches it again.
+    fn is_evictable(&self) -> bool {
+        if self.unread == 0 {
+            self.copy != Writeback::InProgress
+        } else {
+            self.is_settled() && self.fetched_at.elapsed() >= UNREAD_GRACE
+        }
     }
 }
 
 impl State {
-    /// Of an empty cache with units of so many bytes, with or without files, and with its part of a limit of memory.
+    /// The state of an empty cache with units of `unit` bytes and a share of a memory limit.
     pub fn new(unit: u64, has_files: bool, shared: Arc<StoreMemory>) -> State {
         State {
             unit,
@@ -179,12 +181,12 @@ impl State {
             clock: 0,
             queue: VecDeque::new(),
             deferred: VecDeque::new(),
-            unkept: VecDeque::new(),
-            depth: Depth::default(),
+            dirty: VecDeque::new(),
+            depth: PrefetchWindow::default(),
             memory: 0,
             shared,
             held: VecDeque::new(),
-            pieces: 0,
+            chunks: 0,
             writing: 0,
             finished: VecDeque::new(),
             open: VecDeque::new(),
@@ -192,94 +194,97 @@ impl State {
         }
     }
 
-    /// Whether nothing is on its way, from the store or to the disk.
+    /// Whether no fetch or writeback is pending.
     #[cfg(test)]
     pub fn is_settled(&self) -> bool {
         let is_busy = self.blobs.values().any(|cached| cached.frames.is_busy());
-        !is_busy && self.queue.is_empty() && self.unkept.is_empty() && self.writing == 0
+        !is_busy && self.queue.is_empty() && self.dirty.is_empty() && self.writing == 0
     }
 
-    /// Takes a request out of the queue that would bring any of `wanted`.
+    /// Removes and returns a queued request that overlaps `wanted`.
     pub fn take_queued(&mut self, id: BlobId, wanted: &Range<u64>) -> Option<Range<u64>> {
         let brings =
-            |(of, piece): &(BlobId, Range<u64>)| *of == id && piece.start < wanted.end && wanted.start < piece.end;
+            |(of, chunk): &(BlobId, Range<u64>)| *of == id && chunk.start < wanted.end && wanted.start < chunk.end;
         let at = self.queue.iter().position(brings)?;
-        self.queue.remove(at).map(|(_, piece)| piece)
+        self.queue.remove(at).map(|(_, chunk)| chunk)
     }
 
-    /// Reserves memory for a request that fetches ahead, and queues it; `false` if it must not be.
-    pub fn enqueue(&mut self, id: BlobId, piece: &Range<u64>) -> bool {
-        let fits = self.queue.len() < MOST_QUEUED && self.reserve(self.piece_bytes(piece));
+    /// Reserves memory for a prefetch and queues it. Returns `false` if the queue or the memory is full.
+    pub fn enqueue(&mut self, id: BlobId, chunk: &Range<u64>) -> bool {
+        let fits = self.queue.len() < MAX_QUEUED && self.reserve(self.chunk_bytes(chunk));
         if fits {
-            self.queue.push_back((id, piece.clone()));
+            self.queue.push_back((id, chunk.clone()));
         }
         fits
     }
 
-    /// Reserves memory, for which what is in memory and need not be has to go.
+    /// Reserves memory, evicting chunks if necessary.
     fn reserve(&mut self, bytes: u64) -> bool {
         while self.memory + bytes > self.depth.bytes() || !self.shared.take_ahead(bytes) {
-            let Some(place) = self.held.iter().copied().find(|place| self.held_at(*place).is_some_and(Held::is_spare))
+            let Some(place) =
+                self.held.iter().copied().find(|place| self.chunk(*place).is_some_and(Chunk::is_evictable))
             else {
                 return false;
             };
-            self.let_go(place);
+            self.drop_chunk(place);
         }
         self.memory += bytes;
         true
     }
 
-    /// Notes how long a request took; the cache has room for `cache` bytes, and must not throw out what is yet to be read.
+    /// Feeds a request's duration to the prefetch window. The window is limited to half of the `cache` size, so that
+    /// unread data is not evicted.
     pub fn timed(&mut self, bytes: u64, took: Duration, cache: u64) {
-        self.depth.came(bytes, took, self.shared.most().min(cache / 2));
+        self.depth.record(bytes, took, self.shared.most().min(cache / 2));
     }
 
-    pub fn piece_bytes(&self, piece: &Range<u64>) -> u64 {
-        (piece.end - piece.start) * self.unit
+    pub fn chunk_bytes(&self, chunk: &Range<u64>) -> u64 {
+        (chunk.end - chunk.start) * self.unit
     }
 
-    /// Gives back what [`State::enqueue`] has reserved.
-    pub fn release(&mut self, piece: &Range<u64>) {
-        let bytes = self.piece_bytes(piece).min(self.memory);
+    /// Releases the memory that [`State::enqueue`] reserved.
+    pub fn release(&mut self, chunk: &Range<u64>) {
+        let bytes = self.chunk_bytes(chunk).min(self.memory);
         self.memory -= bytes;
         self.shared.give_ahead(bytes);
     }
 
-    /// Whether a piece that somebody asked for, and who has it, may be in memory until it is written.
-    pub fn may_hold(&mut self, piece: &Range<u64>) -> bool {
-        self.unkept.len() < MOST_UNKEPT && self.reserve(self.piece_bytes(piece))
+    /// Tries to reserve memory to buffer a chunk that was fetched on demand until it is written.
+    pub fn may_hold(&mut self, chunk: &Range<u64>) -> bool {
+        self.dirty.len() < MAX_DIRTY_CHUNKS && self.reserve(self.chunk_bytes(chunk))
     }
 
-    /// Notes a piece that came, for which memory was reserved, and of which so many bytes were read. From now
-    /// on it is there.
+    /// Adds a fetched chunk whose memory is reserved, and marks it as cached. `read` bytes of it are already consumed.
     pub fn hold(&mut self, id: BlobId, units: Range<u64>, bytes: Bytes, read: u64) {
         let unit = self.unit;
         let Some(cached) = self.blobs.get_mut(&id) else { return self.release(&units) };
         self.bytes += cached.frames.set(units.clone(), true) * unit;
-        self.pieces += 1;
-        let number = self.pieces;
-        let place = (id, cached.life, number);
+        self.chunks += 1;
+        let number = self.chunks;
+        let place = (id, cached.generation, number);
         let unread = (bytes.len() as u64).saturating_sub(read);
-        let copy = if self.has_files { Copied::Due } else { Copied::Never };
-        cached.held.push(Held { number, units, bytes, unread, came: Instant::now(), copy });
+        let copy = if self.has_files { Writeback::Pending } else { Writeback::Never };
+        cached.held.push(Chunk { number, units, bytes, unread, fetched_at: Instant::now(), copy });
         self.held.push_back(place);
         if self.has_files {
-            self.unkept.push_back(place);
+            self.dirty.push_back(place);
         }
     }
 
-    fn held_at(&self, (id, life, number): Place) -> Option<&Held> {
-        let cached = self.blobs.get(&id).filter(|cached| cached.life == life)?;
+    fn chunk(&self, (id, generation, number): ChunkId) -> Option<&Chunk> {
+        let cached = self.blobs.get(&id).filter(|cached| cached.generation == generation)?;
         cached.held.iter().find(|held| held.number == number)
     }
 
-    /// The next piece to write to the disk, with its blob's offset.
-    pub fn next_unkept(&mut self) -> Option<(Place, u64, Bytes)> {
-        while let Some(place) = self.unkept.pop_front() {
-            let (id, life, number) = place;
-            let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.life == life) else { continue };
+    /// Takes the next chunk to write to disk, with its offset in the blob.
+    pub fn next_dirty(&mut self) -> Option<(ChunkId, u64, Bytes)> {
+        while let Some(place) = self.dirty.pop_front() {
+            let (id, generation, number) = place;
+            let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else {
+                continue;
+            };
             if let Some(held) = cached.held.iter_mut().find(|held| held.number == number) {
-                held.copy = Copied::UnderWay;
+                held.copy = Writeback::InProgress;
                 self.writing += 1;
                 return Some((place, held.units.start * self.unit, held.bytes.clone()));
             }
@@ -287,31 +292,31 @@ impl State {
         None
     }
 
-    /// Notes that a piece was written, or that the disk did not take it.
-    pub fn written(&mut self, place: Place, is_there: bool) {
+    /// Records the outcome of writing a chunk.
+    pub fn written(&mut self, place: ChunkId, is_cached: bool) {
         self.writing = self.writing.saturating_sub(1);
-        let (id, life, number) = place;
-        let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.life == life) else { return };
+        let (id, generation, number) = place;
+        let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else { return };
         let Some(held) = cached.held.iter_mut().find(|held| held.number == number) else { return };
-        held.copy = if is_there { Copied::Done } else { Copied::Due };
-        if !is_there || held.unread == 0 {
-            self.let_go(place);
+        held.copy = if is_cached { Writeback::Done } else { Writeback::Pending };
+        if !is_cached || held.unread == 0 {
+            self.drop_chunk(place);
         }
     }
 
-    /// Lets go of pieces of a blob that were read and are in the file.
-    pub fn let_go_of_read(&mut self, id: BlobId) {
+    /// Drops a blob's chunks that have been read and need no writeback.
+    pub fn drop_read_chunks(&mut self, id: BlobId) {
         let Some(cached) = self.blobs.get(&id) else { return };
-        let done = |held: &&Held| held.is_settled() && held.unread == 0;
-        let places: Vec<_> = cached.held.iter().filter(done).map(|held| (id, cached.life, held.number)).collect();
-        places.into_iter().for_each(|place| self.let_go(place));
+        let done = |held: &&Chunk| held.is_settled() && held.unread == 0;
+        let places: Vec<_> = cached.held.iter().filter(done).map(|held| (id, cached.generation, held.number)).collect();
+        places.into_iter().for_each(|place| self.drop_chunk(place));
     }
 
-    /// Lets go of all pieces but those that are yet to be written to their files.
-    pub fn let_go_of_kept(&mut self) {
+    /// Drops all chunks that need no writeback.
+    pub fn drop_clean_chunks(&mut self) {
         let places: Vec<_> =
-            self.held.iter().copied().filter(|place| self.held_at(*place).is_some_and(Held::is_settled)).collect();
-        places.into_iter().for_each(|place| self.let_go(place));
+            self.held.iter().copied().filter(|place| self.chunk(*place).is_some_and(Chunk::is_settled)).collect();
+        places.into_iter().for_each(|place| self.drop_chunk(place));
     }
 
     /// Whether anything is in memory.
@@ -319,50 +324,50 @@ impl State {
         !self.held.is_empty()
     }
 
-    /// Lets go of a piece; without a copy in the file it is not there any more.
-    fn let_go(&mut self, place: Place) {
-        let (id, life, number) = place;
+    /// Drops a chunk from memory. Unless it is on disk, its range is no longer cached.
+    fn drop_chunk(&mut self, place: ChunkId) {
+        let (id, generation, number) = place;
         self.held.retain(|other| *other != place);
         let unit = self.unit;
-        let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.life == life) else { return };
+        let Some(cached) = self.blobs.get_mut(&id).filter(|cached| cached.generation == generation) else { return };
         let Some(at) = cached.held.iter().position(|held| held.number == number) else { return };
         let held = cached.held.swap_remove(at);
-        if held.copy != Copied::Done {
+        if held.copy != Writeback::Done {
             self.bytes = self.bytes.saturating_sub(cached.frames.set(held.units.clone(), false) * unit);
         }
         self.release(&held.units);
     }
 
-    /// Takes parts of a blob for wrong: they are not there any more.
+    /// Invalidates a range of a blob.
     pub fn distrust(&mut self, id: BlobId, range: &Range<u64>) {
         let unit = self.unit;
         let Some(cached) = self.blobs.get_mut(&id) else { return };
         let units = cached.frames.of_bytes(range);
-        let life = cached.life;
-        let overlaps = |held: &&Held| held.units.start < units.end && units.start < held.units.end;
-        let places: Vec<_> = cached.held.iter().filter(overlaps).map(|held| (id, life, held.number)).collect();
+        let generation = cached.generation;
+        let overlaps = |held: &&Chunk| held.units.start < units.end && units.start < held.units.end;
+        let places: Vec<_> = cached.held.iter().filter(overlaps).map(|held| (id, generation, held.number)).collect();
         self.bytes = self.bytes.saturating_sub(cached.frames.set(units, false) * unit);
-        places.into_iter().for_each(|place| self.let_go(place));
+        places.into_iter().for_each(|place| self.drop_chunk(place));
     }
 
     /// Forgets a blob.
     pub fn remove(&mut self, id: BlobId) -> bool {
         let Some(cached) = self.blobs.get(&id) else { return false };
-        let places: Vec<_> = cached.held.iter().map(|held| (id, cached.life, held.number)).collect();
-        places.into_iter().for_each(|place| self.let_go(place));
+        let places: Vec<_> = cached.held.iter().map(|held| (id, cached.generation, held.number)).collect();
+        places.into_iter().for_each(|place| self.drop_chunk(place));
         self.open.retain(|other| *other != id);
         let removed = self.blobs.remove(&id);
         self.bytes = self.bytes.saturating_sub(removed.map_or(0, |cached| cached.frames.present() * self.unit));
         true
     }
 
-    /// Notes that a blob's file is open; closes another one if there are too many.
+    /// Records a blob's open file, and closes the oldest one if there are too many.
     pub fn opened(&mut self, id: BlobId, file: Arc<File>) {
         if let Some(cached) = self.blobs.get_mut(&id) {
             cached.file = Some(file);
             self.open.push_back(id);
         }
-        while self.open.len() > MOST_OPEN {
+        while self.open.len() > MAX_OPEN_FILES {
             let Some(oldest) = self.open.pop_front() else { return };
             if let Some(cached) = self.blobs.get_mut(&oldest) {
                 cached.file = None;
@@ -370,22 +375,22 @@ impl State {
         }
     }
 
-    /// Notes a read; answers what to fetch ahead. Who came to the end of a blob and begins one
-    /// that was made soon after it is known there.
+    /// Records a read and returns the ranges to prefetch. A stream that finished one blob keeps its window when it
+    /// starts a blob that was created soon after.
     pub fn read(&mut self, id: BlobId, wanted: &Range<u64>) -> Vec<Range<u64>> {
         let Some(cached) = self.blobs.get_mut(&id) else { return Vec::new() };
-        let readers = cached.frames.readers();
-        readers.allow(self.depth.bytes() / FRAME);
-        if wanted.start == 0 && readers.is_new() {
+        let streams = cached.frames.streams();
+        streams.set_max_window(self.depth.bytes() / FRAME);
+        if wanted.start == 0 && streams.is_new() {
             let goes_on = |(of, _): &(BlobId, u64)| of.0 < id.0 && id.0 - of.0 <= NEXT_BLOBS;
             let before = self.finished.iter().position(goes_on).and_then(|at| self.finished.remove(at));
             if let Some((_, window)) = before {
-                readers.go_on(window);
+                streams.continue_stream(window);
             }
         }
         let ahead = cached.frames.read(wanted);
-        if let Some(window) = cached.frames.readers().take_finished() {
-            if self.finished.len() >= MOST_FINISHED {
+        if let Some(window) = cached.frames.streams().take_finished() {
+            if self.finished.len() >= MAX_FINISHED {
                 self.finished.pop_front();
             }
             self.finished.push_back((id, window));
@@ -398,70 +403,69 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::window::LEAST;
+    use super::super::window::MIN_WINDOW_BYTES;
     use super::*;
-    use crate::disk::Random;
 
     const UNIT: u64 = 4096;
     const UNITS: u64 = 12;
     const ID: BlobId = BlobId(7);
 
-    /// What was fetched ahead stays for its reader, who would have to read it from the disk; but not for one who is gone.
+    /// A prefetched chunk stays in memory for its reader, but not indefinitely.
     #[test]
-    fn what_will_be_read_makes_no_room_for_more() {
+    fn a_recent_unread_chunk_is_not_evicted() {
         let mut state = State::new(UNIT, true, StoreMemory::alone());
-        let units = LEAST / UNIT;
-        state.blobs.insert(ID, Cached::new(1, None, LEAST, Frames::none(LEAST, UNIT)));
+        let units = MIN_WINDOW_BYTES / UNIT;
+        state.blobs.insert(ID, Cached::new(1, None, MIN_WINDOW_BYTES, Frames::new(MIN_WINDOW_BYTES, UNIT)));
         assert!(state.may_hold(&(0..units)));
-        state.hold(ID, 0..units, vec![0; LEAST as usize].into(), 0);
-        let (place, ..) = state.next_unkept().unwrap();
+        state.hold(ID, 0..units, vec![0; MIN_WINDOW_BYTES as usize].into(), 0);
+        let (place, ..) = state.next_dirty().unwrap();
         state.written(place, true);
-        let came = |state: &mut State, at| state.blobs.get_mut(&ID).unwrap().held[0].came = at;
-        came(&mut state, Instant::now() + Duration::from_secs(3600));
+        let fetched_at = |state: &mut State, at| state.blobs.get_mut(&ID).unwrap().held[0].fetched_at = at;
+        fetched_at(&mut state, Instant::now() + Duration::from_secs(3600));
         assert!(!state.enqueue(ID, &(0..1)) && state.is_holding());
-        came(&mut state, Instant::now() - DUE);
+        fetched_at(&mut state, Instant::now() - UNREAD_GRACE);
         assert!(state.enqueue(ID, &(0..1)) && !state.is_holding());
     }
 
-    /// Pieces come and go in any order, overlap, and are written by two at a time.
+    /// Chunks are added and dropped in any order, overlap, and are written by two threads.
     #[test]
-    fn what_counts_as_there_is_in_memory_or_in_the_file() {
+    fn every_cached_unit_is_in_memory_or_on_disk() {
         for seed in 0..500 {
-            let mut random = Random::new(seed);
+            let mut random = fastrand::Rng::with_seed(seed);
             let mut state = State::new(UNIT, true, StoreMemory::alone());
             let len = UNITS * UNIT;
-            state.blobs.insert(ID, Cached::new(1, None, len, Frames::none(len, UNIT)));
+            state.blobs.insert(ID, Cached::new(1, None, len, Frames::new(len, UNIT)));
             let (mut file, mut writing) = (BTreeSet::new(), Vec::new());
             for step in 0..300 {
-                match random.up_to(5) {
+                match random.u64(..=5) {
                     0 | 1 => {
                         let missing: Vec<_> = (0..UNITS).filter(|unit| !state.blobs[&ID].frames.has(*unit)).collect();
-                        let Some(start) = missing.get(random.up_to(UNITS) as usize % missing.len().max(1)) else {
+                        let Some(start) = missing.get(random.u64(..=UNITS) as usize % missing.len().max(1)) else {
                             continue;
                         };
-                        let units = *start..(start + 1 + random.up_to(6)).min(UNITS);
+                        let units = *start..(start + 1 + random.u64(..=6)).min(UNITS);
                         if state.may_hold(&units) {
-                            let bytes = Bytes::from(vec![0; (state.piece_bytes(&units)) as usize]);
-                            let read = if random.up_to(1) == 0 { bytes.len() as u64 } else { 0 };
+                            let bytes = Bytes::from(vec![0; (state.chunk_bytes(&units)) as usize]);
+                            let read = if random.u64(..=1) == 0 { bytes.len() as u64 } else { 0 };
                             state.hold(ID, units, bytes, read);
                         }
                     }
-                    2 if writing.len() < 2 => writing.extend(state.next_unkept()),
+                    2 if writing.len() < 2 => writing.extend(state.next_dirty()),
                     3 if !writing.is_empty() => {
-                        let (place, offset, bytes) = writing.swap_remove(random.up_to(1) as usize % writing.len());
-                        let is_there = random.up_to(9) > 0;
-                        if is_there {
+                        let (place, offset, bytes) = writing.swap_remove(random.u64(..=1) as usize % writing.len());
+                        let is_cached = random.u64(..=9) > 0;
+                        if is_cached {
                             file.extend(offset / UNIT..(offset + bytes.len() as u64) / UNIT);
                         }
-                        state.written(place, is_there);
+                        state.written(place, is_cached);
                     }
-                    // Others want the memory.
+                    // Memory pressure.
                     4 => {
-                        let spare = |held: &Held| held.is_settled() || held.is_spare();
-                        let place = state.held.iter().copied().find(|place| state.held_at(*place).is_some_and(spare));
-                        place.into_iter().for_each(|place| state.let_go(place));
+                        let spare = |held: &Chunk| held.is_settled() || held.is_evictable();
+                        let place = state.held.iter().copied().find(|place| state.chunk(*place).is_some_and(spare));
+                        place.into_iter().for_each(|place| state.drop_chunk(place));
                     }
-                    _ => state.let_go_of_read(ID),
+                    _ => state.drop_read_chunks(ID),
                 }
                 let cached = &state.blobs[&ID];
                 for unit in (0..UNITS).filter(|unit| cached.frames.has(*unit)) {

@@ -1,47 +1,49 @@
-//! [`Depth`]: how much is fetched ahead. A long line is only full with much on its way; on one that is full, more would
-//! only have a reader wait longer for its next piece.
+//! [`PrefetchWindow`]: the adaptive prefetch window.
+//!
+//! A high-latency link needs many bytes in flight to be saturated. On a saturated link, more would only delay the
+//! reader's next chunk.
 
 use std::time::Duration;
 
-use nexus_kernel::readers::PIECE;
+use nexus_kernel::util::stream_detector::MAX_REQUEST_FRAMES;
 
 use super::frames::FRAME;
 
-/// Bytes at first and at the least, where there is memory for them.
-pub const LEAST: u64 = 32 << 20;
-/// At the most: 64 requests, which leaves a store some for others.
-const MOST: u64 = 256 << 20;
-/// It grows while pieces come within this time, and shrinks while they take twice as long.
-const QUICK: Duration = Duration::from_secs(1);
+/// The initial and smallest window, memory permitting.
+pub const MIN_WINDOW_BYTES: u64 = 32 << 20;
+/// The largest window: 64 requests, which leaves the store some for other callers.
+const MAX_WINDOW_BYTES: u64 = 256 << 20;
+/// The window grows while requests finish within this time, and shrinks while they take twice as long.
+const FAST_REQUEST: Duration = Duration::from_secs(1);
 
-/// Bytes of the requests that fetch ahead, waiting and under way, and of what came and is still in memory.
-pub struct Depth(u64);
+/// The limit on prefetched bytes that are queued, in flight or buffered in memory.
+pub struct PrefetchWindow(u64);
 
-impl Default for Depth {
-    fn default() -> Depth {
-        Depth(LEAST)
+impl Default for PrefetchWindow {
+    fn default() -> PrefetchWindow {
+        PrefetchWindow(MIN_WINDOW_BYTES)
     }
 }
 
-impl Depth {
-    /// Requests at once that it takes to use so much memory.
-    pub fn requests(room: u64) -> usize {
-        (room.clamp(LEAST, MOST) / (PIECE * FRAME)) as usize
+impl PrefetchWindow {
+    /// The number of concurrent requests needed to use `limit_bytes` bytes.
+    pub fn requests(limit_bytes: u64) -> usize {
+        (limit_bytes.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES) / (MAX_REQUEST_FRAMES * FRAME)) as usize
     }
 
-    /// How many there may be now.
+    /// The current window.
     pub fn bytes(&self) -> u64 {
         self.0
     }
 
-    /// So many bytes came in that time, and there is `room` for so many in all.
-    pub fn came(&mut self, bytes: u64, took: Duration, room: u64) {
-        if took >= 2 * QUICK {
+    /// Adapts the window after a request for `bytes` that lasted `took`. `limit_bytes` is the memory limit.
+    pub fn record(&mut self, bytes: u64, took: Duration, limit_bytes: u64) {
+        if took >= 2 * FAST_REQUEST {
             self.0 = self.0.saturating_sub(bytes);
-        } else if took < QUICK && bytes >= PIECE * FRAME / 2 {
+        } else if took < FAST_REQUEST && bytes >= MAX_REQUEST_FRAMES * FRAME / 2 {
             self.0 += bytes;
         }
-        self.0 = self.0.min(room).clamp(LEAST, MOST);
+        self.0 = self.0.min(limit_bytes).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
     }
 }
 
@@ -50,16 +52,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_follows_the_line_within_its_room() {
-        let mut depth = Depth::default();
-        let mut after = |bytes, took, room| {
-            (0..1000).for_each(|_| depth.came(bytes, took, room));
+    fn the_window_adapts_to_the_link_within_the_memory_limit() {
+        let mut depth = PrefetchWindow::default();
+        let mut after = |bytes, took, limit_bytes| {
+            (0..1000).for_each(|_| depth.record(bytes, took, limit_bytes));
             depth.bytes()
         };
-        assert_eq!(after(FRAME, QUICK / 5, MOST), LEAST, "small ones are quick on any line");
-        assert_eq!(after(PIECE * FRAME, QUICK / 5, u64::MAX), MOST);
-        assert_eq!(after(PIECE * FRAME, QUICK / 5, 2 * LEAST), 2 * LEAST);
-        assert_eq!(after(PIECE * FRAME, QUICK, MOST), 2 * LEAST);
-        assert_eq!(after(PIECE * FRAME, 3 * QUICK, MOST), LEAST);
+        assert_eq!(
+            after(FRAME, FAST_REQUEST / 5, MAX_WINDOW_BYTES),
+            MIN_WINDOW_BYTES,
+            "small requests are fast on any link"
+        );
+        assert_eq!(after(MAX_REQUEST_FRAMES * FRAME, FAST_REQUEST / 5, u64::MAX), MAX_WINDOW_BYTES);
+        assert_eq!(after(MAX_REQUEST_FRAMES * FRAME, FAST_REQUEST / 5, 2 * MIN_WINDOW_BYTES), 2 * MIN_WINDOW_BYTES);
+        assert_eq!(after(MAX_REQUEST_FRAMES * FRAME, FAST_REQUEST, MAX_WINDOW_BYTES), 2 * MIN_WINDOW_BYTES);
+        assert_eq!(after(MAX_REQUEST_FRAMES * FRAME, 3 * FAST_REQUEST, MAX_WINDOW_BYTES), MIN_WINDOW_BYTES);
     }
 }

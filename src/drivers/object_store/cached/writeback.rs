@@ -1,6 +1,7 @@
-//! Writing what came to the cache's files, behind the back of those who asked for it. Large pieces go past
-//! the system's own cache: what a file's readers have in memory need not be there twice, and a copy of
-//! each byte costs more than all else that is done with it here.
+//! Writes fetched data to the cache files in the background.
+//!
+//! Large chunks use direct I/O. Readers already have the data in memory, and copying it into the page cache would cost
+//! more than everything else that is done here.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -12,64 +13,64 @@ use rustix::fs::OFlags;
 
 use super::Shared;
 use super::frames::FRAME;
-use super::state::Place;
+use super::state::ChunkId;
 
-/// What addresses, offsets and lengths have to be a multiple of, to be written past the system's cache: the
-/// device's block size, whatever the page size. A device with larger blocks refuses the write, which is then buffered.
+/// The alignment of addresses, offsets and lengths for direct I/O: the device's block size, regardless of the page
+/// size. A device with larger blocks rejects the write, which is then buffered.
 pub const ALIGN: usize = 4096;
-/// How long pieces stay in memory that nobody comes for, at the least.
+/// The minimum time that unread chunks stay in memory.
 const LINGER: Duration = Duration::from_secs(2);
 
 impl Shared {
-    /// The work of a thread that writes.
-    pub(super) fn keep(&self) {
+    /// The loop of a writeback thread.
+    pub(super) fn writeback_loop(&self) {
         let mut state = self.state.lock();
         let mut idle = false;
         while !state.stopping {
-            if let Some(piece) = state.next_unkept() {
+            if let Some(chunk) = state.next_dirty() {
                 drop(state);
-                self.keep_piece(piece);
+                self.write_chunk(chunk);
                 state = self.state.lock();
                 idle = false;
             } else if !state.is_holding() {
-                self.came.wait(&mut state);
-            } else if self.came.wait_for(&mut state, LINGER).timed_out() {
-                // Whoever they were fetched for has gone, or has a file to read them from.
+                self.chunk_ready.wait(&mut state);
+            } else if self.chunk_ready.wait_for(&mut state, LINGER).timed_out() {
+                // Their reader has gone, or can read them from the file.
                 if std::mem::replace(&mut idle, true) {
-                    state.let_go_of_kept();
+                    state.drop_clean_chunks();
                 }
             }
         }
     }
 
-    /// Writes all that is left, and waits for what others write.
-    pub(super) fn keep_all(&self) {
-        self.came.notify_all();
+    /// Writes all pending chunks and waits for the writes in progress.
+    pub(super) fn flush(&self) {
+        self.chunk_ready.notify_all();
         loop {
             let mut state = self.state.lock();
-            let Some(piece) = state.next_unkept() else {
-                self.kept.wait_while(&mut state, |state| state.writing > 0);
+            let Some(chunk) = state.next_dirty() else {
+                self.chunk_written.wait_while(&mut state, |state| state.writing > 0);
                 return;
             };
             drop(state);
-            self.keep_piece(piece);
+            self.write_chunk(chunk);
         }
     }
 
-    fn keep_piece(&self, (place, offset, bytes): (Place, u64, Bytes)) {
+    fn write_chunk(&self, (place, offset, bytes): (ChunkId, u64, Bytes)) {
         let (id, ..) = place;
-        let is_there = self.write_past(id, offset, &bytes) || {
+        let is_cached = self.write_direct(id, offset, &bytes) || {
             let file = self.file(&mut self.state.lock(), id);
             file.is_ok_and(|file| file.write_all_at(&bytes, offset).is_ok())
         };
         let mut state = self.state.lock();
-        state.written(place, is_there);
-        self.want_deferred(&mut state);
-        self.kept.notify_all();
+        state.written(place, is_cached);
+        self.retry_deferred(&mut state);
+        self.chunk_written.notify_all();
     }
 
-    /// Writes past the system's cache; `false` where that can't be.
-    fn write_past(&self, id: BlobId, offset: u64, bytes: &Bytes) -> bool {
+    /// Writes with O_DIRECT. Returns `false` if that is not possible.
+    fn write_direct(&self, id: BlobId, offset: u64, bytes: &Bytes) -> bool {
         let is_aligned = bytes.as_ptr().align_offset(ALIGN) == 0
             && offset.is_multiple_of(ALIGN as u64)
             && bytes.len().is_multiple_of(ALIGN);

@@ -15,7 +15,7 @@ use object_store::{
 use tokio::time::Instant;
 
 use super::BoxFuture;
-use super::failure::is_refusal_of_form;
+use super::failure::is_unsupported_request;
 use super::transport::{Cause, CopyStatus, Fault};
 use super::url::Provider;
 
@@ -60,7 +60,7 @@ impl EtagForm {
         }
         let (result, is_quoted) = match request(form(true)).await {
             Err(mismatch @ Error::Precondition { .. }) => match request(form(false)).await {
-                Err(error) if is_refusal_of_form(&error) => return Err(mismatch),
+                Err(error) if is_unsupported_request(&error) => return Err(mismatch),
                 result => (result, false),
             },
             result => (result, true),

@@ -1,5 +1,4 @@
-//! Opening a bucket: credentials come from where the cloud's own tools take them, and go
-//! nowhere else.
+//! Builds the clients for a bucket. Credentials come from the provider's usual sources and are sent nowhere else.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,28 +15,28 @@ use super::adapter::Adapter;
 use super::bucket::{Amending, Signer};
 use super::credentials::{self, Environment, HttpSettings};
 use super::credentials_file::CredentialsFile;
-use super::directory::FolderStore;
+use super::directory::DirectoryStore;
 use super::failure::explain;
 use super::transport::Connector;
-use super::transport::Vouched;
+use super::transport::PayloadSigning;
 use super::url::{Provider, StoreUrl};
 
-/// How long a connection may take to be made, and is kept without use.
-pub(super) const CONNECT: Duration = Duration::from_secs(5);
-pub(super) const IDLE: Duration = Duration::from_secs(60);
+/// The timeouts for connecting, and for keeping an idle connection.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a bucket is reached.
+/// Connection settings for a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CloudOptions {
-    /// Where the service answers, if not at its usual address: `http://127.0.0.1:9000`.
+    /// The service's address, if it is not the default. For example, `http://127.0.0.1:9000`.
     pub endpoint: Option<String>,
-    /// The bucket's region, where that counts (S3).
+    /// The bucket's region (S3 only).
     pub region: Option<String>,
-    /// The file with the credentials, if they are not those of the environment.
+    /// A file with credentials, used instead of those in the environment.
     pub credentials: Option<CredentialsFile>,
-    /// How long nothing may move of a request before that try is given up.
+    /// The inactivity timeout: an attempt fails if no bytes are transferred for this long.
     pub silence: Duration,
-    /// How long after its first try a request is tried again.
+    /// How long a request is retried, counted from its first attempt.
     pub deadline: Duration,
     /// The deadline while the service asks for fewer requests, if it differs.
     pub throttled_deadline: Option<Duration>,
@@ -56,26 +55,26 @@ impl Default for CloudOptions {
     }
 }
 
-/// A client for a bucket, in its several roles.
+/// All the clients of one bucket.
 pub struct Parts {
-    /// Requests.
+    /// The general client.
     pub objects: Arc<dyn ObjectStore>,
-    /// Listings by the page.
+    /// The client for paginated listings.
     pub pages: Arc<dyn PaginatedListStore>,
-    /// The client of S3 itself, with the region that it signs for.
+    /// The underlying S3 client and the region that it signs for.
     pub s3: Option<(AmazonS3, String)>,
-    /// One that stores an object in one request for less, where there is one; a service may refuse it.
-    pub light: Option<Arc<dyn ObjectStore>>,
+    /// A cheaper client for single-request puts that does not sign bodies, where that is safe. A service may reject it.
+    pub unsigned_client: Option<Arc<dyn ObjectStore>>,
     /// Signs the requests that an attached bucket amends.
     pub signer: Signer,
 }
 
-/// Clients of a store.
+/// The clients of a store.
 pub struct Clients {
-    /// Requests.
+    /// The general client.
     pub objects: Arc<dyn ObjectStore>,
-    /// As [`Parts::light`].
-    pub light: Option<Arc<dyn ObjectStore>>,
+    /// See [`Parts::unsigned_client`].
+    pub unsigned_client: Option<Arc<dyn ObjectStore>>,
 }
 
 /// How HTTP is spoken to S3, for requests made without the client library. They pass this to a [`Connector`], too.
@@ -86,23 +85,23 @@ pub fn client_options(options: &CloudOptions) -> ClientOptions {
 
 fn http_options(options: &CloudOptions, http: &HttpSettings) -> ClientOptions {
     let client = ClientOptions::new().with_timeout_disabled().with_read_timeout(options.silence);
-    http.apply(client.with_connect_timeout(CONNECT).with_pool_idle_timeout(IDLE))
+    http.apply(client.with_connect_timeout(CONNECT_TIMEOUT).with_pool_idle_timeout(IDLE_TIMEOUT))
 }
 
-/// Clients for the store. Nothing is asked of it yet.
-/// Tries that failed are counted in `failed`.
+/// Builds the clients of a store, without sending a request. Failed attempts are counted in `failed`.
 pub fn connect(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) -> Result<Clients> {
-    let only = |objects| Ok(Clients { objects, light: None });
+    let only = |objects| Ok(Clients { objects, unsigned_client: None });
     match url.provider {
-        Provider::Folder => only(Arc::new(FolderStore::new(Path::new(&url.bucket)))),
+        Provider::Folder => only(Arc::new(DirectoryStore::new(Path::new(&url.bucket)))),
         Provider::Memory => only(Arc::new(InMemory::new())),
-        _ => connect_parts(url, options, failed).map(|parts| Clients { objects: parts.objects, light: parts.light }),
+        _ => connect_parts(url, options, failed)
+            .map(|parts| Clients { objects: parts.objects, unsigned_client: parts.unsigned_client }),
     }
 }
 
-/// The same for a bucket, with all that it can do.
+/// Builds all the clients of a bucket, without sending a request. Failed attempts are counted in `failed`.
 pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<AtomicU64>) -> Result<Parts> {
-    // Fails where there is one already, which is as good.
+    // This only fails if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = Environment::of_process();
     let connector = Connector::new(options, failed);
@@ -114,22 +113,23 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
             let builder = builder.with_http_connector(Amending(connector.with_settings(http)));
             let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
             let builder = builder.with_client_options(client).with_retry(retry);
-            let light = light(&builder).map(|builder| builder.build().map_err(unusable(url))).transpose()?;
-            let light = light.map(|store| Adapter::wrap(store, url.provider));
+            let unsigned_client =
+                unsigned_client(&builder).map(|builder| builder.build().map_err(unusable(url))).transpose()?;
+            let unsigned_client = unsigned_client.map(|store| Adapter::wrap(store, url.provider));
             let store = builder.build().map_err(unusable(url))?;
             let (objects, pages) = (Adapter::wrap(store.clone(), url.provider), Arc::new(store.clone()));
             let signer = Signer::S3(store.credentials().clone(), region.clone());
-            Ok(Parts { objects, pages, s3: Some((store, region)), light, signer })
+            Ok(Parts { objects, pages, s3: Some((store, region)), unsigned_client, signer })
         }
         Provider::Gcs => {
             let (builder, http) = credentials::google(options, &environment).map_err(Error::Unavailable)?;
             let client = http_options(options, &http);
             let builder = builder.with_bucket_name(&url.bucket).with_http_connector(Amending(connector));
             let store = Arc::new(builder.with_client_options(client).with_retry(retry).build().map_err(unusable(url))?);
-            Ok(Parts { objects: store.clone(), pages: store, s3: None, light: None, signer: Signer::None })
+            Ok(Parts { objects: store.clone(), pages: store, s3: None, unsigned_client: None, signer: Signer::None })
         }
         Provider::Folder | Provider::Memory => Err(Error::Unavailable(format!(
-            "{url} is no bucket: give s3://, gs:// or az:// (a folder is shown elsewhere by mount --bind)"
+            "{url} is not a bucket: use s3://, gs:// or az:// (for a local directory, use mount --bind)"
         ))),
         Provider::Azure => {
             let (builder, http) = credentials::azure(options, &environment).map_err(Error::Unavailable)?;
@@ -141,23 +141,23 @@ pub fn connect_parts(url: &StoreUrl, options: &CloudOptions, failed: &Arc<Atomic
                 objects: Adapter::wrap(store.clone(), url.provider),
                 pages: store,
                 s3: None,
-                light: None,
+                unsigned_client: None,
                 signer,
             })
         }
     }
 }
 
-/// A client that does not sign bodies, where that is as safe.
-fn light(builder: &AmazonS3Builder) -> Option<AmazonS3Builder> {
-    let said = |key| builder.get_config_value(&key);
-    let endpoint = said(AmazonS3ConfigKey::S3Endpoint).or_else(|| said(AmazonS3ConfigKey::Endpoint));
-    let said = std::env::var("AWS_UNSIGNED_PAYLOAD").ok();
+/// A client that does not sign bodies, if that is safe for the endpoint.
+fn unsigned_client(builder: &AmazonS3Builder) -> Option<AmazonS3Builder> {
+    let setting = |key| builder.get_config_value(&key);
+    let endpoint = setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
+    let setting = std::env::var("AWS_UNSIGNED_PAYLOAD").ok();
     let builder = builder.clone().with_unsigned_payload(true);
-    match Vouched::at(endpoint.as_deref(), said.as_deref()) {
-        Vouched::Signed => None,
-        Vouched::ByTls => Some(builder),
-        Vouched::Summed => Some(builder.with_checksum_algorithm(Checksum::CRC64NVME)),
+    match PayloadSigning::at(endpoint.as_deref(), setting.as_deref()) {
+        PayloadSigning::Signed => None,
+        PayloadSigning::TlsOnly => Some(builder),
+        PayloadSigning::Checksummed => Some(builder.with_checksum_algorithm(Checksum::CRC64NVME)),
     }
 }
 
@@ -170,17 +170,17 @@ fn unusable(url: &StoreUrl) -> impl Fn(object_store::Error) -> Error {
 mod tests {
     use super::*;
 
-    /// Where the requests really go decides.
+    /// The endpoint that actually receives the requests decides.
     #[test]
-    fn an_address_that_is_for_s3_alone_counts_first() {
+    fn the_s3_specific_endpoint_takes_precedence() {
         let here = || AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");
-        assert!(light(&here()).is_some());
-        assert!(light(&here().with_config(AmazonS3ConfigKey::S3Endpoint, "http://10.0.0.7:9000")).is_none());
-        assert!(light(&here().with_config(AmazonS3ConfigKey::S3Endpoint, "https://10.0.0.7:9000")).is_some());
+        assert!(unsigned_client(&here()).is_some());
+        assert!(unsigned_client(&here().with_config(AmazonS3ConfigKey::S3Endpoint, "http://10.0.0.7:9000")).is_none());
+        assert!(unsigned_client(&here().with_config(AmazonS3ConfigKey::S3Endpoint, "https://10.0.0.7:9000")).is_some());
     }
 
-    /// A service that answers the first request on a connection, and resets that when the next one comes.
-    fn forgetful(connections: usize) -> (String, std::thread::JoinHandle<()>) {
+    /// A server that answers the first request on each connection, and resets the connection at the second.
+    fn resetting_server(connections: usize) -> (String, std::thread::JoinHandle<()>) {
         use std::io::{Read, Write};
         const GONE: &str = "<DeleteResult><Deleted><Key>a</Key></Deleted></DeleteResult>";
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -195,7 +195,7 @@ mod tests {
                 }
                 let head = format!("HTTP/1.1 200 OK\r\netag: \"e\"\r\ncontent-length: {}\r\n\r\n{GONE}", GONE.len());
                 stream.write_all(head.as_bytes()).unwrap();
-                // What was not read when it is closed has it reset.
+                // Closing with unread data sends a reset.
                 let _ = stream.peek(&mut part[..1]);
             }
         });
@@ -203,12 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_is_reset_when_it_is_used_again_costs_nothing() {
+    fn a_reset_of_a_reused_connection_is_retried() {
         use futures_util::{StreamExt, TryStreamExt};
         let keys = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(keys.path(), "[default]\naws_access_key_id = a\naws_secret_access_key = b\n").unwrap();
         let credentials = Some(CredentialsFile { file: keys.path().to_owned(), profile: None });
-        let (endpoint, served) = forgetful(4);
+        let (endpoint, served) = resetting_server(4);
         let region = Some("eu-west-1".to_owned());
         let options = CloudOptions { endpoint: Some(endpoint), region, credentials, ..CloudOptions::default() };
         let store = connect(&"s3://b/p".parse().unwrap(), &options, &Arc::default()).unwrap().objects;

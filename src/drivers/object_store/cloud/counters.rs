@@ -1,9 +1,9 @@
-//! What the requests to one store have counted and learned.
+//! Request counters and other state shared by the clients of one store.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use nexus_kernel::object_store::Traffic;
+use nexus_kernel::ports::object_store::StoreStats;
 
 use super::adapter::Fencing;
 use super::limits::Limiter;
@@ -17,7 +17,7 @@ pub(super) struct Counters {
     pub(super) lists: AtomicU64,
     pub(super) deletes: AtomicU64,
     pub(super) failures: AtomicU64,
-    /// Tries of the client library's; see [`Traffic::failed_tries`].
+    /// Failed attempts, including those that were retried; see [`StoreStats::failed_tries`].
     pub(super) failed_tries: Arc<AtomicU64>,
     pub(super) bytes_up: AtomicU64,
     pub(super) bytes_down: AtomicU64,
@@ -27,11 +27,11 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// What they tell, with what waited for limits.
-    pub(super) fn traffic(&self, limiter: Option<&Limiter>) -> Traffic {
+    /// The current values, with the limiter's waiting statistics.
+    pub(super) fn traffic(&self, limiter: Option<&Limiter>) -> StoreStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (throttled, throttled_ms) = limiter.map_or((0, 0), Limiter::waited);
-        Traffic {
+        StoreStats {
             puts: read(&self.puts),
             gets: read(&self.gets),
             heads: read(&self.heads),
@@ -44,7 +44,7 @@ impl Counters {
             bytes_up: read(&self.bytes_up),
             bytes_down: read(&self.bytes_down),
             is_taken_over: self.is_taken_over.load(Ordering::Relaxed),
-            ..Traffic::default()
+            ..StoreStats::default()
         }
     }
 }

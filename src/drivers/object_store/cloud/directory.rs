@@ -1,15 +1,14 @@
-//! [`FolderStore`]: a folder of this machine, or of a server whose disk is mounted, as a bucket.
+//! [`DirectoryStore`]: a local or network-mounted directory used as a bucket.
 //!
-//! `object_store`'s own [`LocalFileSystem`] does most: what is stored comes whole or not at all, through a
-//! file `NAME#1` beside it, and is durable then. What it can't do is done here: replacing an object on the
-//! condition that it is still the one that was read, which claims of a volume need; and listing in order.
+//! The client library's [`LocalFileSystem`] does most of the work: it writes atomically and durably through a temporary
+//! file `NAME#1`. This adds what it lacks: compare-and-swap, which claims need, and sorted listings.
 //!
 //! ```text
-//! NEXUS.lock    flock(2)ed for as long as NEXUS is compared and replaced
+//! NEXUS.lock    flock(2)ed while NEXUS is compared and replaced
 //! ```
 //!
-//! The folder is looked up anew at each request, so that a disk that comes back is found, and one that is
-//! gone answers no "not found".
+//! The directory is resolved again for each request, so a disk that is mounted again is found, and a missing disk is
+//! not reported as "not found".
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -32,36 +31,36 @@ use super::BoxFuture;
 const LOCK: &str = "NEXUS.lock";
 const CLAIM: &str = "NEXUS";
 const BLOBS: &str = "blobs";
-/// How long another daemon may hold the lock, which is for two small files.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for another daemon's lock, which it only holds to access two small files.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Objects as files below a folder.
+/// Stores objects as files below a directory.
 #[derive(Clone, Debug)]
-pub struct FolderStore {
+pub struct DirectoryStore {
     root: PathBuf,
 }
 
-impl FolderStore {
-    /// In the folder `root`, which need not be there yet.
-    pub fn new(root: &Path) -> FolderStore {
-        FolderStore { root: root.to_owned() }
+impl DirectoryStore {
+    /// A store in `root`, which need not exist yet.
+    pub fn new(root: &Path) -> DirectoryStore {
+        DirectoryStore { root: root.to_owned() }
     }
 
     fn files(&self) -> Result<LocalFileSystem> {
         Ok(LocalFileSystem::new_with_prefix(&self.root)?.with_fsync(true))
     }
 
-    /// Removes what uploads left that were cut short; only for whom nobody else may store there.
+    /// Removes the temporary files of interrupted uploads. Only the owner of the claim may call this.
     pub fn sweep(&self) {
-        for folder in [self.root.clone(), self.root.join(BLOBS)] {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        for dir in [self.root.clone(), self.root.join(BLOBS)] {
+            for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
                 if is_left_over(&name)
                     && let Err(error) = fs::remove_file(entry.path())
                 {
-                    tracing::warn!("{} is left over, and can't be removed: {error}", entry.path().display());
+                    tracing::warn!("cannot remove the temporary file {}: {error}", entry.path().display());
                 }
             }
         }
@@ -71,13 +70,13 @@ impl FolderStore {
         let path = self.root.join(LOCK);
         let locked = tokio::task::spawn_blocking(move || lock(&path)).await;
         locked.map_err(io::Error::other).and_then(|locked| locked).map_err(|error| Error::Generic {
-            store: "folder",
-            source: format!("{LOCK} can't be locked ({error}), so that two daemons could not be told apart").into(),
+            store: "directory",
+            source: format!("cannot lock {LOCK} ({error}), which is needed to exclude other daemons").into(),
         })
     }
 }
 
-/// Whether a file's name is that of an upload of ours that was not ended.
+/// Whether a file name is that of one of our unfinished uploads.
 fn is_left_over(name: &str) -> bool {
     let Some((object, number)) = name.split_once('#') else { return false };
     let is_blob = object.len() == 16 && object.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -85,17 +84,17 @@ fn is_left_over(name: &str) -> bool {
 }
 
 fn lock(path: &Path) -> io::Result<File> {
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let mut options = OpenOptions::new();
         let file = options.create(true).truncate(false).write(true).mode(0o600).open(path)?;
         match file.try_lock() {
             Ok(()) => {
-                // It may have been removed just before, with the claim that it was for.
+                // The lock file may have just been deleted, along with the claim.
                 match fs::metadata(path) {
-                    Ok(there) => {
+                    Ok(current) => {
                         let own = file.metadata()?;
-                        if (there.dev(), there.ino()) == (own.dev(), own.ino()) {
+                        if (current.dev(), current.ino()) == (own.dev(), own.ino()) {
                             return Ok(file);
                         }
                     }
@@ -112,13 +111,13 @@ fn lock(path: &Path) -> io::Result<File> {
     }
 }
 
-impl fmt::Display for FolderStore {
+impl fmt::Display for DirectoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "folder {}", self.root.display())
+        write!(f, "directory {}", self.root.display())
     }
 }
 
-/// Reads the whole range at once; as a stream it would come in many small pieces.
+/// Reads the whole range at once, because the stream would deliver many small chunks.
 async fn read_now(got: GetResult) -> Result<GetResult> {
     let GetResult { payload, meta, range, attributes, extensions } = got;
     let payload = match payload {
@@ -130,7 +129,7 @@ async fn read_now(got: GetResult) -> Result<GetResult> {
             });
             let read = read.await.map_err(io::Error::other).and_then(|read| read);
             let bytes = read.map_err(|error| Error::Generic {
-                store: "folder",
+                store: "directory",
                 source: format!("{} can't be read: {error}", path.display()).into(),
             })?;
             GetResultPayload::Stream(stream::once(async move { Ok(bytes.into()) }).boxed())
@@ -140,7 +139,7 @@ async fn read_now(got: GetResult) -> Result<GetResult> {
     Ok(GetResult { payload, meta, range, attributes, extensions })
 }
 
-impl ObjectStore for FolderStore {
+impl ObjectStore for DirectoryStore {
     fn put_opts<'s, 'p, 'f>(
         &'s self,
         location: &'p Key,
@@ -158,12 +157,12 @@ impl ObjectStore for FolderStore {
                 return files.put_opts(location, payload, options).await;
             };
             let _lock = self.lock().await?;
-            let there = match files.head(location).await {
+            let current = match files.head(location).await {
                 Ok(meta) => meta.e_tag,
                 Err(Error::NotFound { .. }) => None,
                 Err(error) => return Err(error),
             };
-            if there.is_none() || there != version.e_tag {
+            if current.is_none() || current != version.e_tag {
                 let source = "it was changed meanwhile".into();
                 return Err(Error::Precondition { path: location.to_string(), source });
             }
@@ -200,7 +199,9 @@ impl ObjectStore for FolderStore {
     fn delete_stream(&self, locations: BoxStream<'static, Result<Key>>) -> BoxStream<'static, Result<Key>> {
         let root = self.root.clone();
         match self.files() {
-            Ok(files) => files.delete_stream(locations).inspect_ok(move |key| gone(&root, key)).boxed(),
+            Ok(files) => {
+                files.delete_stream(locations).inspect_ok(move |key| clean_up_after_delete(&root, key)).boxed()
+            }
             Err(error) => stream::once(async move { Err(error) }).boxed(),
         }
     }
@@ -246,10 +247,10 @@ impl ObjectStore for FolderStore {
     }
 }
 
-/// With the claim goes what was made beside it, as far as it is empty.
-fn gone(root: &Path, key: &Key) {
+/// When the claim is deleted, also removes the lock file, and the blob directory if it is empty.
+fn clean_up_after_delete(root: &Path, key: &Key) {
     if key.as_ref() == CLAIM {
-        // Nobody is disturbed by what stays.
+        // Leftovers are harmless.
         let _ = fs::remove_file(root.join(LOCK));
         let _ = fs::remove_dir(root.join(BLOBS));
     }
@@ -269,13 +270,13 @@ mod tests {
         UpdateVersion { e_tag: put.e_tag, version: put.version }
     }
 
-    /// Of many who replace what they have read, one does.
+    /// Exactly one of several concurrent compare-and-swaps succeeds.
     #[test]
-    fn a_claim_is_replaced_by_one_alone() {
-        let folder = tempfile::tempdir().unwrap();
+    fn only_one_concurrent_claim_succeeds() {
+        let dir = tempfile::tempdir().unwrap();
         let key = Key::from(CLAIM);
         run(async {
-            let store = FolderStore::new(folder.path());
+            let store = DirectoryStore::new(dir.path());
             let update = |version| PutOptions::from(PutMode::Update(version));
             let none = UpdateVersion { e_tag: Some("x".into()), version: None };
             assert!(matches!(store.put_opts(&key, "a".into(), update(none)).await, Err(Error::Precondition { .. })));
@@ -286,7 +287,7 @@ mod tests {
             ));
             for round in 0..20 {
                 let tries = (0..8).map(|who| {
-                    let (store, key, version) = (FolderStore::new(folder.path()), key.clone(), now.clone());
+                    let (store, key, version) = (DirectoryStore::new(dir.path()), key.clone(), now.clone());
                     let text = format!("{round} {who}");
                     tokio::spawn(
                         async move { store.put_opts(&key, text.into(), PutMode::Update(version).into()).await },
@@ -304,35 +305,35 @@ mod tests {
                 now = version(won.remove(0));
             }
             store.delete(&key).await.unwrap();
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0, "something is left beside the claim");
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "something is left beside the claim");
         });
     }
 
     #[test]
-    fn a_folder_that_is_gone_is_not_one_that_is_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = FolderStore::new(&folder.path().join("disk"));
+    fn a_missing_directory_is_not_treated_as_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(&dir.path().join("disk"));
         run(async {
             let got = store.get(&Key::from("blobs/x")).await;
             assert!(matches!(got, Err(Error::Generic { .. })), "{got:?}");
             assert!(store.list(None).try_collect::<Vec<_>>().await.is_err());
             assert!(store.delete(&Key::from("blobs/x")).await.is_err());
             assert!(store.put(&Key::from("blobs/x"), "x".into()).await.is_err());
-            assert!(!folder.path().join("disk").exists(), "it was made");
+            assert!(!dir.path().join("disk").exists(), "it was made");
         });
     }
 
     #[test]
-    fn what_was_cut_short_is_swept_and_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join(BLOBS)).unwrap();
+    fn only_interrupted_uploads_are_swept() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(BLOBS)).unwrap();
         let left = ["blobs/0123456789abcdef#1", "NEXUS#12"];
         let other = ["blobs/0123456789abcdef", "NEXUS", "song#1", "blobs/0123456789abcdef#x", "blobs/a#1"];
         for name in left.iter().chain(&other) {
-            fs::write(folder.path().join(name), "x").unwrap();
+            fs::write(dir.path().join(name), "x").unwrap();
         }
-        FolderStore::new(folder.path()).sweep();
-        assert!(left.iter().all(|name| !folder.path().join(name).exists()));
-        assert!(other.iter().all(|name| folder.path().join(name).exists()));
+        DirectoryStore::new(dir.path()).sweep();
+        assert!(left.iter().all(|name| !dir.path().join(name).exists()));
+        assert!(other.iter().all(|name| dir.path().join(name).exists()));
     }
 }

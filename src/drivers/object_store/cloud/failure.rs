@@ -1,11 +1,11 @@
-//! What a cloud's error means, as one sentence that tells what to do.
+//! Translates cloud errors into kernel errors with one actionable sentence.
 
 use std::error::Error as StdError;
 use std::io;
 
 use http::StatusCode;
 use nexus_kernel::error::Error;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use super::transport::{Cause, Fault};
 
@@ -18,24 +18,24 @@ pub const DENIED: &str = "access is denied: the key must be allowed to list, rea
 /// The way out for a service without conditional writes, and its risk.
 pub const NO_FENCING_ADVICE: &str = "To use it anyway, give --no-fencing, and never mount or restore the volume on two \
     machines at once: without fencing, they could overwrite each other's data";
-const NO_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS names a file that can't be used: it has to be the JSON file of \
+const NO_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS names an unusable file: it must be the JSON file of \
                        a service account's key";
 
 /// How the client library's own errors begin, and what to do about them. Paths and keys only come later in the text.
 const LIBRARY_ERRORS: [(&str, &str); 7] = [
-    ("Unable to canonicalize", "there is no such folder: mount the disk that it is on, or make it"),
+    ("Unable to canonicalize", "no such directory: mount its disk, or create it"),
     (
         "Unable to rename file: Operation not permitted",
-        "the file system of that folder has no hard links, by which an object is there whole or not at all: use another",
+        "the directory's file system has no hard links, which atomic writes need: use another file system",
     ),
-    ("Account must be specified", "whose storage is not known: set AZURE_STORAGE_ACCOUNT_NAME"),
-    ("Invalid Access Key", "AZURE_STORAGE_ACCOUNT_KEY is no key: it has to be base64, as the portal shows it"),
+    ("Account must be specified", "the storage account is unknown: set AZURE_STORAGE_ACCOUNT_NAME"),
+    ("Invalid Access Key", "AZURE_STORAGE_ACCOUNT_KEY is not a valid key: it must be base64, as the portal shows it"),
     ("Unable to open service account", NO_FILE),
     ("Unable to decode service account", NO_FILE),
     ("No RSA key found", NO_FILE),
 ];
 
-/// Where credentials are looked for, in that order, by how the store's name begins.
+/// The error for missing credentials. It lists the sources in order, for the provider that `what` names.
 pub fn no_credentials(what: &str) -> String {
     let places = match what.split_once("://").map_or("", |(scheme, _)| scheme) {
         "gs" => {
@@ -80,26 +80,28 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
     let Some(fault) = Fault::behind(error) else {
         let text = causes(error).next().unwrap_or(error).to_string();
         let text: String = text.chars().take(MAX_CHARS).collect();
-        return Error::Unavailable(format!("{what} does not answer as it should: {}", printable(&text)));
+        return Error::Unavailable(format!("{what} is not responding correctly: {}", printable(&text)));
     };
     let advice = match fault.cause {
         // The object has become shorter since its size was read.
         Cause::BadRange => return Error::Conflict,
         Cause::Transient => {
-            let text = format!("{what} does not answer as it should ({fault}): check the service and the network");
+            let text = format!("{what} is not responding correctly ({fault}): check the service and the network");
             return Error::Unavailable(text);
         }
-        Cause::Throttled => "it asks for fewer requests: try again later, or lower the store's limit of requests",
-        Cause::ConnectionRefused => "nothing answers at its address: is the service running, and --endpoint right?",
-        Cause::UnknownHost => "its host is not found: check --endpoint, and this machine's network",
+        Cause::Throttled => "the service is throttling requests: try again later, or lower the store's request limit",
+        Cause::ConnectionRefused => {
+            "the connection was refused: check that the service is running and that --endpoint is correct"
+        }
+        Cause::UnknownHost => "cannot resolve the host: check --endpoint and this machine's network",
         Cause::Certificate => &format!(
             "its TLS certificate is not trusted ({fault}): check --endpoint, or name the file with your certificate \
              authority in AWS_CA_BUNDLE (S3) or SSL_CERT_FILE"
         ),
-        Cause::BadEndpoint => "its address can't be used: check --endpoint, and whether it takes http:// or https://",
-        Cause::NoBucket => "there is no such bucket: check its name, or make it",
-        Cause::NoContainer => "there is no such container: check its name, or make it",
-        Cause::BadBucketName => "that can't be a bucket's name",
+        Cause::BadEndpoint => "invalid endpoint: check --endpoint, including whether it needs http:// or https://",
+        Cause::NoBucket => "there is no such bucket: check its name, or create it",
+        Cause::NoContainer => "there is no such container: check its name, or create it",
+        Cause::BadBucketName => "invalid bucket name",
         Cause::NoObject => &format!("the bucket is not found ({fault}): check its name, and --endpoint"),
         Cause::NoUpload => "the service no longer knows an upload that was in progress: try again",
         Cause::NoConditions => &format!("the service does not support conditional writes. {NO_FENCING_ADVICE}"),
@@ -108,8 +110,8 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
         Cause::Disabled => &format!("the account, bucket or key is disabled ({fault}): check it with the provider"),
         Cause::NoCredentials => &no_credentials(what),
         Cause::BadCredentials => "the credentials are refused: check them, and this machine's clock",
-        Cause::UnknownKey => "the access key is not known there: check AWS_ACCESS_KEY_ID or the profile",
-        Cause::BadSignature => "the secret key does not fit the access key: check it",
+        Cause::UnknownKey => "the access key is unknown: check AWS_ACCESS_KEY_ID or the profile",
+        Cause::BadSignature => "the secret key does not match the access key: check it",
         Cause::Expired => "the credentials have expired: renew them",
         Cause::BadToken => "the session token is not valid: renew it",
         Cause::ClockSkew => "this machine's clock is wrong: set it",
@@ -128,7 +130,7 @@ pub fn explain_http(what: &str, error: &(dyn StdError + 'static)) -> Error {
 }
 
 /// Whether a service may have refused a request for its form, and not for what it asks.
-pub fn is_refusal_of_form(error: &object_store::Error) -> bool {
+pub fn is_unsupported_request(error: &object_store::Error) -> bool {
     // A bucket's policy can demand signed bodies, hence 403.
     let statuses = [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::NOT_IMPLEMENTED];
     Fault::behind(error).is_some_and(|fault| {
@@ -144,10 +146,8 @@ fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (
 /// What to do about an error that arose on this machine.
 fn local_advice(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     match error.downcast_ref().map(io::Error::kind) {
-        Some(io::ErrorKind::StorageFull) => Some("the disk that it is on is full: make room there"),
-        Some(io::ErrorKind::ReadOnlyFilesystem) => {
-            Some("the disk that it is on is mounted read-only: mount it for writing")
-        }
+        Some(io::ErrorKind::StorageFull) => Some("its disk is full: free some space"),
+        Some(io::ErrorKind::ReadOnlyFilesystem) => Some("its disk is mounted read-only: remount it read-write"),
         _ => {
             let text = error.to_string();
             LIBRARY_ERRORS.iter().find(|(start, _)| text.starts_with(start)).map(|(_, advice)| *advice)
@@ -169,14 +169,11 @@ mod tests {
             );
         }
         let full = object_store::Error::Generic { store: "a folder", source: io::Error::from_raw_os_error(28).into() };
-        assert_eq!(
-            explain("file:///a", &full).to_string(),
-            "file:///a: the disk that it is on is full: make room there"
-        );
+        assert_eq!(explain("file:///a", &full).to_string(), "file:///a: its disk is full: free some space");
     }
 
     #[test]
-    fn missing_credentials_are_told_with_where_they_are_looked_for() {
+    fn the_missing_credentials_error_lists_the_sources() {
         for (what, says) in [
             ("s3://b", "AWS_SHARED_CREDENTIALS_FILE"),
             ("gs://b", "GOOGLE_APPLICATION_CREDENTIALS"),
@@ -189,14 +186,14 @@ mod tests {
         }
     }
 
-    /// As the clients word what is wrong with their settings.
+    /// The messages are those of the client library.
     #[test]
-    fn settings_that_do_not_do_are_told() {
+    fn invalid_settings_are_explained() {
         for (words, says) in [
             ("Unable to open service account file from /x: No such file", "GOOGLE_APPLICATION_CREDENTIALS"),
             ("Unable to decode service account file: expected value", "GOOGLE_APPLICATION_CREDENTIALS"),
             ("Account must be specified", "set AZURE_STORAGE_ACCOUNT_NAME"),
-            ("Invalid Access Key: Invalid padding", "AZURE_STORAGE_ACCOUNT_KEY is no key"),
+            ("Invalid Access Key: Invalid padding", "AZURE_STORAGE_ACCOUNT_KEY is not a valid key"),
         ] {
             let error = object_store::Error::Generic { store: "a cloud", source: words.into() };
             assert!(matches!(explain("az://b", &error), Error::Unavailable(text) if text.contains(says)), "{words}");
@@ -204,9 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_passed_on_in_few_words() {
+    fn unknown_errors_are_shortened() {
         let error = object_store::Error::Generic { store: "S3", source: "x ".repeat(1000).into() };
         let Error::Unavailable(text) = explain("s3://b", &error) else { panic!("{error:?}") };
-        assert!(text.starts_with("s3://b does not answer as it should: ") && text.chars().count() < 300, "{text}");
+        assert!(text.starts_with("s3://b is not responding correctly: ") && text.chars().count() < 300, "{text}");
     }
 }

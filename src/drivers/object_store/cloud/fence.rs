@@ -1,11 +1,12 @@
-//! Whose a prefix is. The object `NEXUS` names the volume and the daemon that changed the
-//! prefix last, under a number that each opening raises by a conditional put. So another
-//! volume's prefix is refused before anything is written, and of two copies of a data folder
-//! only the one that was opened last may store or delete: the other one finds out before it deletes, and before
-//! it takes anything for stored. Only content that it has on its way may still arrive, as garbage.
+//! Ownership and fencing of a prefix.
 //!
-//! The data folder keeps what it last wrote, or was about to write, in a file of its own. An
-//! opening that was cut short between the two is taken up again.
+//! The claim object `NEXUS` names the volume and the daemon that owns the prefix, with an epoch that each open
+//! increments by a conditional put. Another volume's prefix is therefore rejected before anything is written. Of two
+//! copies of a data directory, only the one opened last can store or delete: the other detects the takeover before it
+//! deletes anything or treats an upload as stored. Its uploads that are already in flight may still arrive, as garbage.
+//!
+//! A file in the data directory records the previous claim and the one about to be written, so an open that was
+//! interrupted between the two writes can be resumed.
 //!
 //! Without fencing, for services that lack conditional puts, the object is compared first and then replaced. A daemon
 //! still notices a takeover at its next check, but two that open at the same moment can both write until then. The
@@ -28,53 +29,53 @@ use super::{CloudStore, Provider, Remote, StoreUrl};
 const TITLE: &str = "nexus volume in an object store, format 1";
 /// Last line of the object if fencing is off.
 const UNFENCED: &str = "fencing off";
-/// Epoch of a mark that stands for whichever the volume made last. Those that are made begin at 1.
-const ANY: u64 = 0;
-/// Longest object of that name that is looked at.
-const MOST_BYTES: u64 = 4096;
-/// Where a check takes this long, content sets out beside the next ones instead of after them...
-const FAR: Duration = Duration::from_millis(10);
-/// ...for this time: less than a request may be on its way in any case.
+/// A wildcard epoch that matches the volume's latest claim. Real epochs start at 1.
+const ANY_EPOCH: u64 = 0;
+/// The largest claim object that is read.
+const MAX_BYTES: u64 = 4096;
+/// If a check takes at least this long, content uploads run concurrently with the next checks instead of after them.
+const SLOW_CHECK: Duration = Duration::from_millis(10);
+/// How long a passed check allows that. It is less than a request can be in flight anyway.
 const FRESH: Duration = Duration::from_secs(2);
 
-/// Who claims a prefix.
+/// The identity under which a daemon claims a prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claimant {
     /// The volume's id, as text.
     pub volume: String,
-    /// A word that no other daemon has: random.
+    /// A random token that is unique to this daemon.
     pub word: String,
-    /// The file in the data folder that remembers claims.
+    /// The file in the data directory that records claims.
     pub file: PathBuf,
 }
 
 impl Claimant {
-    /// Has the next claim follow the last one that this volume made, from whichever data folder: for one that was
-    /// restored.
+    /// Lets the next claim succeed this volume's latest one, whichever data directory made it. Used after a restore.
     pub fn follow_any(&self) -> Result<()> {
-        let any = Mark { volume: self.volume.clone(), epoch: ANY, word: String::new() };
-        Memory { before: Some(any.clone()), now: Some(any) }.write(&self.file)
+        let any = Mark { volume: self.volume.clone(), epoch: ANY_EPOCH, word: String::new() };
+        ClaimRecord { before: Some(any.clone()), now: Some(any) }.write(&self.file)
     }
 }
 
-/// Asked before a prefix is claimed that the claimant had last; [`Error::Corrupt`] refuses. It may block.
+/// An extra check before a prefix is claimed again by its last owner. [`Error::Corrupt`] rejects the claim. It may
+/// block.
 pub type Precondition = Arc<dyn Fn() -> Result<()> + Send + Sync>;
 
-/// A claim of one daemon.
+/// One daemon's claim on a prefix.
 #[derive(Clone)]
 pub struct Fence {
     claimant: Claimant,
     precondition: Option<Precondition>,
-    /// What it has refused with; it is not asked again.
+    /// The precondition's rejection, after which it is not called again.
     unmet: Arc<OnceLock<String>>,
     claimed: Arc<Mutex<Option<Mark>>>,
-    /// Held by the one change that claims what could not be claimed before.
+    /// Held while a deferred claim is made, so that concurrent writes claim only once.
     claiming: Arc<tokio::sync::Mutex<()>>,
-    /// When the check began that has ended last, if it has passed and was of a store that is [`FAR`].
+    /// The start time of the latest check, if it passed and took at least [`SLOW_CHECK`].
     passed: Arc<Mutex<Option<Instant>>>,
 }
 
-/// What the object says.
+/// The content of a claim.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Mark {
     volume: String,
@@ -82,9 +83,9 @@ pub(super) struct Mark {
     word: String,
 }
 
-/// What the data folder remembers: what was written, and what was to follow.
+/// The local record of claims: the previous one, and the one that was to replace it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Memory {
+struct ClaimRecord {
     before: Option<Mark>,
     now: Option<Mark>,
 }
@@ -134,16 +135,16 @@ impl Fence {
         Fence { claimant, precondition, unmet, claimed, claiming, passed }
     }
 
-    /// Takes the prefix over from whoever had it, if it is this volume's.
+    /// Takes over the prefix if it belongs to this volume or to none.
     pub(super) async fn claim(self, remote: Arc<Remote>) -> Result<()> {
-        let there = read_version(&remote).await?;
-        let memory = Memory::read(&self.claimant.file)?;
-        let next = decide(&remote.name, &self.claimant, there.as_ref().map(|claim| &claim.mark), &memory)?;
+        let stored = read_version(&remote).await?;
+        let record = ClaimRecord::read(&self.claimant.file)?;
+        let next = decide(&remote.name, &self.claimant, stored.as_ref().map(|claim| &claim.mark), &record)?;
         self.meet_precondition(&remote).await?;
-        Memory { before: there.as_ref().map(|claim| claim.mark.clone()), now: Some(next.clone()) }
+        ClaimRecord { before: stored.as_ref().map(|claim| claim.mark.clone()), now: Some(next.clone()) }
             .write(&self.claimant.file)?;
-        let is_first = there.is_none();
-        let mode = match there {
+        let is_first = stored.is_none();
+        let mode = match stored {
             None => PutMode::Create,
             Some(claim) => {
                 remote.counters.fencing.get_or_init(|| claim.fencing);
@@ -152,14 +153,14 @@ impl Fence {
         };
         match put(&remote, &next, mode).await {
             Ok(()) => {}
-            // It may be our own try that the client library made twice.
+            // The conflict may be with our own put, if it was retried.
             Err(Error::Exists | Error::Conflict) if read(&remote).await?.as_ref() == Some(&next) => {}
             Err(Error::Exists | Error::Conflict) => return Err(taken(&remote.name)),
             Err(error) => return Err(error),
         }
         if is_first && !remote.is_volatile {
-            // It has arrived: where nothing is from now on, a disk is missing, or somebody has emptied it.
-            Memory { before: Some(next.clone()), now: Some(next.clone()) }.write(&self.claimant.file)?;
+            // Record that the claim exists. From now on, an empty prefix means a missing disk or an emptied bucket.
+            ClaimRecord { before: Some(next.clone()), now: Some(next.clone()) }.write(&self.claimant.file)?;
         }
         *self.claimed.lock() = Some(next);
         Ok(())
@@ -179,12 +180,12 @@ impl Fence {
         met
     }
 
-    /// Whether content may set out before its check has ended.
+    /// Whether a content upload may start before its check has finished.
     pub(super) fn is_fresh(&self) -> bool {
         self.passed.lock().is_some_and(|at| at.elapsed() < FRESH)
     }
 
-    /// Refuses if somebody else has claimed the prefix since; claims it now if it could not be before.
+    /// Fails if another daemon has claimed the prefix since. Makes the claim now if it was deferred.
     pub(super) async fn check(self, remote: Arc<Remote>) -> Result<()> {
         let claimed = self.claimed.lock().clone();
         let mark = match claimed {
@@ -199,66 +200,66 @@ impl Fence {
             }
         };
         let began = Instant::now();
-        let there = read(&remote).await;
-        let is_ours = there.as_ref().is_ok_and(|there| there.as_ref() == Some(&mark));
-        *self.passed.lock() = (is_ours && began.elapsed() >= FAR).then_some(began);
-        match there? {
-            Some(there) if there == mark => Ok(()),
+        let stored = read(&remote).await;
+        let is_ours = stored.as_ref().is_ok_and(|stored| stored.as_ref() == Some(&mark));
+        *self.passed.lock() = (is_ours && began.elapsed() >= SLOW_CHECK).then_some(began);
+        match stored? {
+            Some(stored) if stored == mark => Ok(()),
             Some(_) => {
                 remote.counters.is_taken_over.store(true, std::sync::atomic::Ordering::Relaxed);
                 Err(taken(&remote.name))
             }
             None => Err(Error::Unavailable(format!(
-                "{} has lost what says whose it is (the object NEXUS): nothing more is stored or deleted there",
+                "{} has lost its ownership claim (the object NEXUS): nothing more is stored or deleted there",
                 remote.name
             ))),
         }
     }
 }
 
-/// What to write, if the prefix may be claimed at all.
-fn decide(name: &str, claimant: &Claimant, there: Option<&Mark>, memory: &Memory) -> Result<Mark> {
+/// Returns the claim to write, or an error if the prefix may not be claimed.
+fn decide(name: &str, claimant: &Claimant, stored: Option<&Mark>, record: &ClaimRecord) -> Result<Mark> {
     let mark = |epoch| Mark { volume: claimant.volume.clone(), epoch, word: claimant.word.clone() };
-    let Some(there) = there else {
-        // Never written: a new volume, or one whose making was cut short.
-        return match &memory.now {
+    let Some(stored) = stored else {
+        // Never claimed: the volume is new, or its creation was interrupted.
+        return match &record.now {
             None => Ok(mark(1)),
-            Some(now) if memory.before.is_none() && now.epoch == 1 => Ok(mark(1)),
+            Some(now) if record.before.is_none() && now.epoch == 1 => Ok(mark(1)),
             Some(_) => Err(Error::Corrupt(format!(
                 "{name} is empty, though this volume has its content there: it is another bucket, its disk is not \
-                 mounted, or somebody has emptied it"
+                 mounted, or it was emptied"
             ))),
         };
     };
-    if there.volume != claimant.volume {
+    if stored.volume != claimant.volume {
         return Err(Error::Corrupt(format!(
-            "{name} belongs to another volume ({}): choose a prefix of its own for this one",
-            there.volume
+            "{name} belongs to another volume ({}): choose a separate prefix for this volume",
+            stored.volume
         )));
     }
-    let is_ours = |mark: &Option<Mark>| mark.as_ref().is_some_and(|mark| mark == there || mark.epoch == ANY);
-    if is_ours(&memory.now) || is_ours(&memory.before) {
-        return Ok(mark(there.epoch.saturating_add(1)));
+    let is_ours = |mark: &Option<Mark>| mark.as_ref().is_some_and(|mark| mark == stored || mark.epoch == ANY_EPOCH);
+    if is_ours(&record.now) || is_ours(&record.before) {
+        return Ok(mark(stored.epoch.saturating_add(1)));
     }
     Err(Error::Corrupt(format!(
-        "{name} was used by another copy of this data folder since: this one is a copy, or an old backup, and must \
-         not change what is there. If the other one is gone for good, `nexus-fuse restore` brings back the volume as it \
-         was last"
+        "{name} was used by another copy of this data directory since: this one is a copy or an old backup, and must \
+         not modify the store. If the other one is permanently lost, `nexus-fuse restore` recovers the volume's \
+         latest state"
     )))
 }
 
 fn taken(name: &str) -> Error {
     Error::Unavailable(format!(
-        "{name} has been taken over by another copy of this data folder: nothing more is stored or deleted there"
+        "{name} has been taken over by another copy of this data directory: nothing more is stored or deleted there"
     ))
 }
 
-/// What the object says; `None` if it is not there.
+/// Reads the claim. `None` if there is none.
 pub(super) async fn read(remote: &Remote) -> Result<Option<Mark>> {
     Ok(read_version(remote).await?.map(|claim| claim.mark))
 }
 
-/// Removes the object: the prefix is nobody's any more.
+/// Deletes the claim, which leaves the prefix unowned.
 pub(super) async fn remove(remote: &Remote) -> Result<()> {
     use std::sync::atomic::Ordering;
     remote.counters.deletes.fetch_add(1, Ordering::Relaxed);
@@ -282,11 +283,11 @@ async fn read_version(remote: &Remote) -> Result<Option<Claim>> {
     };
     let foreign = || {
         Error::Corrupt(format!(
-            "{} has an object NEXUS that no volume of this version made: choose another prefix",
+            "{} has an object NEXUS that this version of Nexus did not create: choose another prefix",
             remote.name
         ))
     };
-    if got.meta.size > MOST_BYTES {
+    if got.meta.size > MAX_BYTES {
         return Err(foreign());
     }
     let version = UpdateVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
@@ -329,11 +330,11 @@ impl Mark {
     }
 }
 
-impl Memory {
-    fn read(path: &Path) -> Result<Memory> {
+impl ClaimRecord {
+    fn read(path: &Path) -> Result<ClaimRecord> {
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Memory::default()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(ClaimRecord::default()),
             Err(error) => return Err(Error::from_io(format!("read {}", path.display()), &error)),
         };
         let lines: Vec<&str> = text.lines().collect();
@@ -341,10 +342,10 @@ impl Memory {
         let damaged = || Error::Corrupt(format!("{} is damaged", path.display()));
         let now = marks.next().ok_or_else(damaged)?.ok_or_else(damaged)?;
         let before = marks.next().map(|mark| mark.ok_or_else(damaged)).transpose()?;
-        Ok(Memory { before, now: Some(now) })
+        Ok(ClaimRecord { before, now: Some(now) })
     }
 
-    /// Durably, before the object says so.
+    /// Writes the record durably. It must be written before the claim object.
     fn write(&self, path: &Path) -> Result<()> {
         let text: String = self.now.iter().chain(&self.before).map(Mark::text).collect();
         let temporary = path.with_extension("tmp");
@@ -353,7 +354,7 @@ impl Memory {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, path)?;
-            path.parent().map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all())
+            path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
         };
         write().map_err(|error| Error::from_io(format!("write {}", path.display()), &error))
     }
@@ -368,48 +369,48 @@ mod tests {
     }
 
     #[test]
-    fn only_who_wrote_last_goes_on() {
+    fn only_the_last_owner_can_claim_again() {
         let claimant = Claimant { volume: "v".into(), word: "w".into(), file: PathBuf::new() };
-        let decide = |there: Option<Mark>, memory: &Memory| decide("s3://b", &claimant, there.as_ref(), memory);
+        let decide = |stored: Option<Mark>, record: &ClaimRecord| decide("s3://b", &claimant, stored.as_ref(), record);
         let (one, two) = (mark("v", 1, "a"), mark("v", 2, "b"));
-        let new = Memory::default();
+        let new = ClaimRecord::default();
         assert_eq!(decide(None, &new).unwrap().epoch, 1);
-        assert!(decide(Some(one.clone()), &new).is_err(), "somebody else's folder made it");
+        assert!(decide(Some(one.clone()), &new).is_err(), "claimed from another data directory");
         assert!(decide(Some(mark("other", 1, "a")), &new).is_err());
-        let first = Memory { before: None, now: Some(one.clone()) };
+        let first = ClaimRecord { before: None, now: Some(one.clone()) };
         assert_eq!(decide(None, &first).unwrap().epoch, 1, "the first put did not arrive");
         assert_eq!(decide(Some(one.clone()), &first).unwrap().epoch, 2);
-        let arrived = Memory { before: Some(one.clone()), now: Some(one.clone()) };
+        let arrived = ClaimRecord { before: Some(one.clone()), now: Some(one.clone()) };
         assert!(decide(None, &arrived).is_err(), "a disk that is missing, or an emptied bucket");
         assert_eq!(decide(Some(one.clone()), &arrived).unwrap().epoch, 2);
-        assert!(decide(Some(two.clone()), &first).is_err(), "an old copy of the folder");
-        let second = Memory { before: Some(one.clone()), now: Some(two.clone()) };
+        assert!(decide(Some(two.clone()), &first).is_err(), "an old copy of the data directory");
+        let second = ClaimRecord { before: Some(one.clone()), now: Some(two.clone()) };
         assert_eq!(decide(Some(two), &second).unwrap().epoch, 3);
         assert_eq!(decide(Some(one), &second).unwrap().epoch, 2, "the second put did not arrive");
         assert!(decide(None, &second).is_err(), "an emptied bucket");
     }
 
     #[test]
-    fn a_restored_folder_follows_whichever_claim_is_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let claimant = Claimant { volume: "v".into(), word: "w".into(), file: folder.path().join("store") };
+    fn a_restored_data_directory_succeeds_any_claim_of_its_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let claimant = Claimant { volume: "v".into(), word: "w".into(), file: dir.path().join("store") };
         claimant.follow_any().unwrap();
-        let memory = Memory::read(&claimant.file).unwrap();
-        let decide = |there: Option<Mark>| decide("s3://b", &claimant, there.as_ref(), &memory);
+        let record = ClaimRecord::read(&claimant.file).unwrap();
+        let decide = |stored: Option<Mark>| decide("s3://b", &claimant, stored.as_ref(), &record);
         assert_eq!(decide(Some(mark("v", 7, "a"))).unwrap().epoch, 8);
         assert!(decide(Some(mark("other", 7, "a"))).is_err());
         assert!(decide(None).is_err(), "a disk that is missing");
     }
 
     #[test]
-    fn the_folder_remembers() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("store");
-        assert_eq!(Memory::read(&path).unwrap(), Memory::default());
-        let memory = Memory { before: Some(mark("v", 1, "a")), now: Some(mark("v", 2, "b")) };
-        memory.write(&path).unwrap();
-        assert_eq!(Memory::read(&path).unwrap(), memory);
+    fn the_claim_record_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("store");
+        assert_eq!(ClaimRecord::read(&path).unwrap(), ClaimRecord::default());
+        let record = ClaimRecord { before: Some(mark("v", 1, "a")), now: Some(mark("v", 2, "b")) };
+        record.write(&path).unwrap();
+        assert_eq!(ClaimRecord::read(&path).unwrap(), record);
         fs::write(&path, "something else").unwrap();
-        assert!(matches!(Memory::read(&path), Err(Error::Corrupt(_))));
+        assert!(matches!(ClaimRecord::read(&path), Err(Error::Corrupt(_))));
     }
 }

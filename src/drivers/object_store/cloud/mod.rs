@@ -1,7 +1,7 @@
-//! [`CloudStore`]: blobs as objects of a bucket in S3, Google Cloud Storage or Azure.
+//! [`CloudStore`]: stores blobs as objects in S3, Google Cloud Storage, Azure or a directory.
 //!
 //! ```text
-//! <prefix>/NEXUS                  whose the prefix is, and which daemon may change it: see `fence`
+//! <prefix>/NEXUS                  the claim: which volume and daemon own the prefix (see `fence`)
 //! <prefix>/blobs/<16 hex digits>  a blob, byte for byte
 //! ```
 
@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Traffic};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
@@ -46,102 +46,103 @@ use super::transfer::StoreMemory;
 use counters::Counters;
 use failure::explain;
 use limits::{Limited, Urgency};
-use read_coalescer::{BULK, Moderation};
+use read_coalescer::{BULK_BYTES, ReadCoalescer};
 use transport::{Cause, Fault};
-use upload::multipart_cleanup::Unfinished;
+use upload::multipart_cleanup::MultipartCleanup;
 
-/// How long a store may take to answer when it is opened. It may be tried once more, so that whoever waits
-/// does so for about twice as long.
-const OPENING: Duration = Duration::from_secs(5);
-/// Threads that wait for the network.
+/// The timeout for requests while a volume is being opened. There may be one retry, so the wait can be about twice
+/// this.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Worker threads for network I/O.
 const THREADS: usize = 2;
-/// What a read is rounded to: a page, which is what a random read asks for.
-const GRAIN: u64 = 4 << 10;
-/// Bytes of a page, and of an answer that begins at one.
+/// The block size of reads: one page, which is what a random read asks for.
+const BLOCK_BYTES: u64 = 4 << 10;
+/// Responses of about [`MIN_ALIGNED_BYTES`] bytes or more are aligned to this in memory.
 const PAGE: usize = 4 << 10;
-const LARGE: usize = 64 << 10;
+const MIN_ALIGNED_BYTES: usize = 64 << 10;
 
-/// Blobs in a bucket. A request of which nothing moves is given up, so no caller waits for ever.
+/// Blobs in a bucket. Requests have an inactivity timeout, so no caller waits forever.
 pub struct CloudStore {
     remote: Arc<Remote>,
-    /// For a store that is a folder: what remains there of uploads that were cut short.
-    leftovers: Option<directory::FolderStore>,
-    /// Its threads, unless it uses a neighbour's.
+    /// For a directory store: used to remove the files of interrupted uploads.
+    leftovers: Option<directory::DirectoryStore>,
+    /// `None` if it shares the runtime of another store in the same bucket.
     runtime: Option<Runtime>,
     handle: Handle,
     fence: Option<Fence>,
-    /// What uploads hold in memory.
+    /// Limits the memory that uploads use.
     memory: Arc<StoreMemory>,
     limiter: Option<Arc<Limiter>>,
-    /// The same bucket, asked for no longer than whoever opens the volume waits.
+    /// The same bucket with the shorter timeouts for opening a volume.
     opening: Option<Arc<Remote>>,
-    /// For S3: uploads that an earlier daemon left unfinished.
-    unfinished: Option<Arc<Unfinished>>,
-    /// What it said where it did not answer whoever opened the volume, who then lists its content.
-    silent: Mutex<Option<String>>,
+    /// For S3: aborts multipart uploads that an earlier daemon left unfinished.
+    multipart_cleanup: Option<Arc<MultipartCleanup>>,
+    /// The error if the store was unavailable when it was claimed. The startup listing returns it instead of waiting
+    /// again.
+    open_error: Mutex<Option<String>>,
 }
 
-/// A bucket with a prefix, as requests see it.
+/// The clients and the prefix of a bucket, shared with requests in flight.
 struct Remote {
     objects: Arc<dyn object_store::ObjectStore>,
-    /// Stores an object in one request for less.
-    light: Option<Arc<dyn object_store::ObjectStore>>,
-    /// The service took from `objects` what it had refused from `light`.
-    is_light_refused: AtomicBool,
-    /// As messages call it.
+    /// A cheaper client for single-request puts that does not sign bodies.
+    unsigned_client: Option<Arc<dyn object_store::ObjectStore>>,
+    /// Set once the service has accepted a signed put that it rejected unsigned.
+    is_unsigned_refused: AtomicBool,
+    /// The name in messages.
     name: String,
     prefix: String,
-    /// Whether all of it is gone at each start, and what is not found was lost then.
+    /// Whether the store loses everything at each restart, so that a missing blob is expected.
     is_volatile: bool,
     deletes_at_once: usize,
     counters: Arc<Counters>,
-    /// Of the threads that its requests run on.
-    moderation: Arc<Moderation>,
+    /// Belongs to the runtime that the requests run on.
+    coalescer: Arc<ReadCoalescer>,
 }
 
 impl CloudStore {
-    /// A store to read from. Asks nothing yet.
+    /// Opens a store, which is read-only until it is claimed. Sends no request.
     pub fn open(url: &StoreUrl, options: &CloudOptions) -> Result<CloudStore> {
         CloudStore::limited(url, options, Limiter::new(StoreLimits::default()))
     }
 
-    /// The same with its part of a limit of memory, which other stores share.
+    /// Gives the store a share of a memory limit that covers several stores.
     pub fn within(mut self, memory: Arc<StoreMemory>) -> CloudStore {
         self.memory = memory;
         self
     }
 
-    /// The same, under limits.
+    /// Like [`CloudStore::open`], but with request and bandwidth limits.
     pub fn limited(url: &StoreUrl, options: &CloudOptions, limiter: Arc<Limiter>) -> Result<CloudStore> {
-        let (counters, moderation) = (Arc::<Counters>::default(), Arc::<Moderation>::default());
+        let (counters, coalescer) = (Arc::<Counters>::default(), Arc::<ReadCoalescer>::default());
         let remote = |options: &CloudOptions| -> Result<Remote> {
             let clients = connect::connect(url, options, &counters.failed_tries)?;
             let limited =
                 |client| Arc::new(Limited::new(client, limiter.clone())) as Arc<dyn object_store::ObjectStore>;
             Ok(Remote {
                 objects: limited(clients.objects),
-                light: clients.light.map(limited),
-                is_light_refused: AtomicBool::new(false),
+                unsigned_client: clients.unsigned_client.map(limited),
+                is_unsigned_refused: AtomicBool::new(false),
                 name: url.to_string(),
                 prefix: url.prefix.clone(),
                 is_volatile: url.is_volatile(),
                 deletes_at_once: url.deletes_at_once(),
                 counters: counters.clone(),
-                moderation: moderation.clone(),
+                coalescer: coalescer.clone(),
             })
         };
         let mut store = CloudStore::over_remote(remote(options)?)?;
         if url.is_bucket() {
-            let patience = OPENING.min(options.deadline);
+            let timeout = OPEN_TIMEOUT.min(options.deadline);
             // A service that throttles is reachable, and worth the full wait.
             let throttled_deadline = options.throttled_deadline.or(Some(options.deadline));
-            let options = CloudOptions { silence: patience, deadline: patience, throttled_deadline, ..options.clone() };
+            let options = CloudOptions { silence: timeout, deadline: timeout, throttled_deadline, ..options.clone() };
             store.opening = Some(Arc::new(remote(&options)?));
             if let Some((s3, region)) = connect::connect_parts(url, &options, &counters.failed_tries)?.s3 {
-                store.unfinished = Some(Arc::new(Unfinished::new(s3, region, url, &options)?));
+                store.multipart_cleanup = Some(Arc::new(MultipartCleanup::new(s3, region, url, &options)?));
             }
         }
-        store.leftovers = url.folder().map(directory::FolderStore::new);
+        store.leftovers = url.folder().map(directory::DirectoryStore::new);
         store.limiter = Some(limiter);
         Ok(store)
     }
@@ -152,9 +153,9 @@ impl CloudStore {
     }
 
     fn over_remote(remote: Remote) -> Result<CloudStore> {
-        let moderation = remote.moderation.clone();
+        let coalescer = remote.coalescer.clone();
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .on_thread_park(move || moderation.nap())
+            .on_thread_park(move || coalescer.pause())
             .worker_threads(THREADS)
             .thread_name("nexus-cloud")
             .enable_all()
@@ -175,23 +176,23 @@ impl CloudStore {
             memory: StoreMemory::alone(),
             limiter: None,
             opening: None,
-            unfinished: None,
-            silent: Mutex::default(),
+            multipart_cleanup: None,
+            open_error: Mutex::default(),
         }
     }
 
-    /// Claims the prefix for the volume that `claimant` speaks for, so that it may be changed.
-    /// [`Error::Unavailable`] if the store does not answer, which leaves the claim to the first
-    /// change; [`Error::Corrupt`] if the prefix is somebody else's.
+    /// Claims the prefix for the claimant's volume, which makes the store writable. Fails with [`Error::Corrupt`] if
+    /// the prefix has another owner. If the store is unreachable, fails with [`Error::Unavailable`] and defers the
+    /// claim to the first write.
     pub fn claim(&mut self, claimant: Claimant) -> Result<()> {
         self.claim_if(claimant, None)
     }
 
-    /// The same, if something more holds.
+    /// Like [`CloudStore::claim`], but only if `precondition` holds.
     pub fn claim_if(&mut self, claimant: Claimant, precondition: Option<Precondition>) -> Result<()> {
         let fence = Fence::new(claimant, precondition);
         let claimed = self.run(fence.clone().claim(self.opening()));
-        *self.silent.get_mut() = match &claimed {
+        *self.open_error.get_mut() = match &claimed {
             Err(Error::Unavailable(why)) => Some(why.clone()),
             _ => None,
         };
@@ -199,39 +200,40 @@ impl CloudStore {
             Ok(()) | Err(Error::Unavailable(_)) => self.fence = Some(fence),
             Err(_) => {}
         }
-        // Whoever had the folder before stores nothing there any more.
+        // The previous owner can no longer write to the directory.
         if let (Ok(()), Some(folder)) = (&claimed, &self.leftovers) {
             folder.sweep();
         }
         if claimed.is_ok() {
-            self.give_up_unfinished();
+            self.abort_unfinished_uploads();
         }
         claimed
     }
 
-    /// Whoever had the prefix before ends no upload any more, so what is unfinished there is given up. Listed
-    /// before this daemon begins any; a service that can't list them is asked for nothing more.
-    fn give_up_unfinished(&self) {
-        let Some(unfinished) = self.unfinished.clone() else { return };
-        let (theirs, counters, name) = (unfinished.clone(), self.remote.counters.clone(), self.remote.name.clone());
+    /// Aborts the multipart uploads that the previous owner left unfinished. They are listed before this daemon starts
+    /// any. If the service cannot list them, nothing is done.
+    fn abort_unfinished_uploads(&self) {
+        let Some(multipart_cleanup) = self.multipart_cleanup.clone() else { return };
+        let (lister, counters, name) =
+            (multipart_cleanup.clone(), self.remote.counters.clone(), self.remote.name.clone());
         counters.lists.fetch_add(1, Ordering::Relaxed);
-        let begun = match self.run(async move { theirs.list().await }) {
-            Ok(begun) if begun.is_empty() => return,
-            Ok(begun) => begun,
+        let pending = match self.run(async move { lister.list().await }) {
+            Ok(pending) if pending.is_empty() => return,
+            Ok(pending) => pending,
             Err(error) => return tracing::debug!("{error}"),
         };
-        tracing::info!("{name}: {} uploads that were cut short are given up", begun.len());
+        tracing::info!("{name}: aborting {} interrupted multipart uploads", pending.len());
         self.handle.spawn(async move {
-            for begun in begun {
+            for pending in pending {
                 counters.deletes.fetch_add(1, Ordering::Relaxed);
-                if let Err(error) = unfinished.abort(&begun).await {
+                if let Err(error) = multipart_cleanup.abort(&pending).await {
                     tracing::warn!("{error}");
                 }
             }
         });
     }
 
-    /// Whose the prefix is; `None` if nobody has claimed it.
+    /// The id of the volume that owns the prefix. `None` if it is unclaimed.
     pub fn owner(&self) -> Result<Option<String>> {
         let remote = self.opening();
         self.run(async move { Ok(fence::read(&remote).await?.map(|mark| mark.volume().to_owned())) })
@@ -241,7 +243,7 @@ impl CloudStore {
         self.opening.as_ref().unwrap_or(&self.remote).clone()
     }
 
-    /// Runs a request on the store's own threads, and waits for it on this one.
+    /// Runs a request on the store's runtime and blocks until it finishes.
     fn run<T: Send + 'static>(&self, request: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
         nexus_kernel::block_on(self.spawn(request))
     }
@@ -250,32 +252,32 @@ impl CloudStore {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
-        let prompt = self.remote.moderation.prompt();
+        let low_latency = self.remote.coalescer.low_latency();
         self.spawn_bulk(async move {
-            let _prompt = prompt;
+            let _guard = low_latency;
             request.await
         })
     }
 
-    /// For a request that a millisecond more or less makes no difference to.
+    /// Spawns a request that can tolerate a millisecond of read coalescing.
     fn spawn_bulk<T: Send + 'static>(
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
         let task = self.handle.spawn(request);
-        Box::pin(async move {
-            task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was cut short: {error}"))))
-        })
+        Box::pin(
+            async move { task.await.unwrap_or_else(|error| Err(Error::Io(format!("a request was aborted: {error}")))) },
+        )
     }
 
     fn fetch(&self, id: BlobId, range: Range<u64>, urgency: Urgency) -> BoxFuture<'static, Result<Bytes>> {
         let (remote, len) = (self.remote.clone(), range.end.saturating_sub(range.start));
         let get = async move { remote.get(id, range, urgency).await };
-        if len > BULK { self.spawn_bulk(get) } else { self.spawn(get) }
+        if len > BULK_BYTES { self.spawn_bulk(get) } else { self.spawn(get) }
     }
 
-    /// Refuses unless this volume may change what is there.
-    async fn may_change(remote: Arc<Remote>, fence: Option<Fence>) -> Result<()> {
+    /// Fails unless this daemon holds the claim.
+    async fn check_claim(remote: Arc<Remote>, fence: Option<Fence>) -> Result<()> {
         match fence {
             Some(fence) => fence.check(remote).await,
             None => Err(Error::ReadOnly),
@@ -283,39 +285,39 @@ impl CloudStore {
     }
 }
 
-/// All of an answer. A large one begins at a page in memory, so that a disk takes it as it is.
-async fn collect(answer: GetResult, wanted: u64, moderation: &Moderation) -> object_store::Result<Bytes> {
+/// Reads a whole response. A large one is page-aligned in memory, so that it can be written with direct I/O.
+async fn collect(response: GetResult, wanted: u64, coalescer: &ReadCoalescer) -> object_store::Result<Bytes> {
     use futures_util::StreamExt;
-    let room = usize::try_from(wanted).unwrap_or(usize::MAX).saturating_add(PAGE);
-    if room < LARGE {
-        return answer.bytes().await;
+    let capacity = usize::try_from(wanted).unwrap_or(usize::MAX).saturating_add(PAGE);
+    if capacity < MIN_ALIGNED_BYTES {
+        return response.bytes().await;
     }
-    let mut all: Vec<u8> = Vec::with_capacity(room);
+    let mut all: Vec<u8> = Vec::with_capacity(capacity);
     let skip = all.as_ptr().align_offset(PAGE).min(PAGE);
     all.resize(skip, 0);
-    let mut stream = answer.into_stream();
+    let mut stream = response.into_stream();
     while let Some(chunk) = stream.next().await {
         let chunk = chunk?;
         all.extend_from_slice(&chunk);
-        moderation.came(chunk.len() as u64, wanted.saturating_sub((all.len() - skip) as u64));
+        coalescer.received(chunk.len() as u64, wanted.saturating_sub((all.len() - skip) as u64));
     }
     Ok(Bytes::from(all).slice(skip..))
 }
 
 impl Remote {
-    /// With one client, and counters of its own.
+    /// A remote with a single client and its own counters.
     fn plain(objects: Arc<dyn object_store::ObjectStore>, name: String, prefix: String) -> Remote {
-        let (is_light_refused, counters, moderation) = Default::default();
+        let (is_unsigned_refused, counters, coalescer) = Default::default();
         Remote {
             objects,
-            light: None,
-            is_light_refused,
+            unsigned_client: None,
+            is_unsigned_refused,
             name,
             prefix,
             is_volatile: false,
             deletes_at_once: 1,
             counters,
-            moderation,
+            coalescer,
         }
     }
 
@@ -331,7 +333,7 @@ impl Remote {
         self.key(&format!("blobs/{:016x}", id.0))
     }
 
-    /// The kernel's error, counted where it is one for the person who looks at the numbers.
+    /// Translates an error, and counts it unless it is an expected outcome.
     fn failed(&self, error: &object_store::Error) -> Error {
         let error = explain(&self.name, error);
         if !matches!(error, Error::NotFound | Error::Exists | Error::Conflict) {
@@ -340,16 +342,15 @@ impl Remote {
         error
     }
 
-    /// "Not found" holds only of a store that is the one it should be: not of an empty bucket,
-    /// or another one, under the same name.
-    async fn if_here(&self, error: Error) -> Error {
+    /// Trusts "not found" only if the claim is present. Otherwise the bucket may have been emptied or replaced.
+    async fn verify_not_found(&self, error: Error) -> Error {
         if error != Error::NotFound || self.is_volatile {
             return error;
         }
         match fence::read(self).await {
             Ok(Some(_)) => Error::NotFound,
             Ok(None) => Error::Unavailable(format!(
-                "{} has lost what says whose it is, so nothing else that is missing there counts as deleted",
+                "{} has lost its ownership claim, so missing objects are not treated as deleted",
                 self.name
             )),
             Err(error) => error,
@@ -371,7 +372,7 @@ impl Remote {
         let mut options = GetOptions::new().with_range(Some(range.clone()));
         options.extensions.insert(urgency);
         let got = match self.objects.get_opts(&self.blob(id), options).await {
-            Ok(answer) => collect(answer, wanted, &self.moderation).await,
+            Ok(response) => collect(response, wanted, &self.coalescer).await,
             Err(error) => Err(error),
         };
         match got {
@@ -381,17 +382,17 @@ impl Remote {
             }
             Err(object_store::Error::NotFound { path, source }) => {
                 let error = self.failed(&object_store::Error::NotFound { path, source });
-                Err(self.if_here(error).await)
+                Err(self.verify_not_found(error).await)
             }
             // Its retries have used up the deadline; asking for the length would double the wait.
             Err(error) if Fault::behind(&error).is_some_and(|fault| fault.cause != Cause::BadRange) => {
                 Err(self.failed(&error))
             }
-            // A range that is not there whole, or an answer that is cut short: the length tells.
+            // The blob's length distinguishes an invalid range from a truncated response.
             other => match (self.len(id).await?, other) {
                 (len, _) if range.end > len => Err(Error::Invalid),
                 (_, Ok(bytes)) => Err(Error::Unavailable(format!(
-                    "{} answered {} bytes of blob {:016x} for {}..{}",
+                    "{} returned {} bytes of blob {:016x} for {}..{}",
                     self.name,
                     bytes.len(),
                     id.0,
@@ -407,7 +408,7 @@ impl Remote {
         self.counters.heads.fetch_add(1, Ordering::Relaxed);
         match self.objects.head(&self.blob(id)).await {
             Ok(meta) => Ok(meta.size),
-            Err(error) => Err(self.if_here(self.failed(&error)).await),
+            Err(error) => Err(self.verify_not_found(self.failed(&error)).await),
         }
     }
 
@@ -418,10 +419,10 @@ impl Remote {
         let keys: Vec<_> = ids.into_iter().map(|id| Ok(self.blob(id))).collect();
         let mut gone = self.objects.delete_stream(futures_util::stream::iter(keys).boxed());
         let mut outcome = Ok(());
-        // To the end, so that one that can't be deleted keeps no others.
+        // Drain the stream, so that one failure does not prevent the other deletions.
         while let Some(one) = gone.next().await {
             let Err(error) = one else { continue };
-            match self.if_here(self.failed(&error)).await {
+            match self.verify_not_found(self.failed(&error)).await {
                 Error::NotFound => {}
                 error => outcome = outcome.and(Err(error)),
             }
@@ -439,10 +440,10 @@ impl Remote {
             && let Some(entry) = listing.next().await
         {
             let meta = entry.map_err(|error| self.failed(&error))?;
-            // What else lies there, or below, is nobody's blob.
+            // Other objects in or below the directory are not blobs.
             let mut parts = meta.location.prefix_match(&blobs).into_iter().flatten();
             let name = parts.next().filter(|name| name.as_ref().len() == 16 && parts.next().is_none());
-            // Not every service knows where to begin.
+            // Not every service honours the start offset.
             let id = name.and_then(|name| u64::from_str_radix(name.as_ref(), 16).ok()).filter(|id| *id > after.0);
             if let Some(id) = id {
                 found.push(Listed { id: BlobId(id), len: Some(meta.size) });
@@ -463,7 +464,7 @@ impl ObjectStore for CloudStore {
     }
 
     fn get_ahead<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
-        self.fetch(id, range, Urgency::Ahead)
+        self.fetch(id, range, Urgency::Prefetch)
     }
 
     fn head<'a>(&'a self, id: BlobId) -> BoxFuture<'a, Result<BlobInfo>> {
@@ -478,25 +479,26 @@ impl ObjectStore for CloudStore {
     fn delete_all<'a>(&'a self, ids: &'a [BlobId]) -> BoxFuture<'a, Result<()>> {
         let (remote, fence, ids) = (self.remote.clone(), self.fence.clone(), ids.to_vec());
         self.spawn(async move {
-            Self::may_change(remote.clone(), fence).await?;
+            Self::check_claim(remote.clone(), fence).await?;
             remote.delete_all(ids).await
         })
     }
 
     fn list<'a>(&'a self, after: BlobId, limit: usize) -> BoxFuture<'a, Result<Vec<Listed>>> {
-        // Whoever opens the volume has waited for it, and goes on without. It may be back for all others.
+        // Opening the volume has already waited for the store once, and continues without it. Later listings try again.
         if after == BlobId::BEFORE_CONTENT
-            && let Some(why) = self.silent.lock().take()
+            && let Some(why) = self.open_error.lock().take()
         {
             return Box::pin(std::future::ready(Err(Error::Unavailable(why))));
         }
         let remote = self.remote.clone();
         self.spawn(async move {
-            // As for what is not found: an empty bucket lists nothing of what this volume has.
+            // Check the claim, as for "not found": an emptied bucket must not pass for an empty store.
             if after > BlobId::BEFORE_CONTENT {
                 return remote.list(after, limit).await;
             }
-            match futures_util::future::join(remote.if_here(Error::NotFound), remote.list(after, limit)).await {
+            match futures_util::future::join(remote.verify_not_found(Error::NotFound), remote.list(after, limit)).await
+            {
                 (Error::NotFound, listed) => listed,
                 (error, _) => Err(error),
             }
@@ -506,7 +508,7 @@ impl ObjectStore for CloudStore {
     fn release<'a>(&'a self) -> BoxFuture<'a, Result<()>> {
         let (remote, fence) = (self.remote.clone(), self.fence.clone());
         self.spawn(async move {
-            Self::may_change(remote.clone(), fence).await?;
+            Self::check_claim(remote.clone(), fence).await?;
             if !remote.list(BlobId::NONE, 1).await?.is_empty() {
                 return Err(Error::Conflict);
             }
@@ -520,32 +522,32 @@ impl ObjectStore for CloudStore {
 
     fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let (own, other): (StoreUrl, StoreUrl) = (self.address()?.parse().ok()?, address.parse().ok()?);
-        // Behind `#` stands how it is coded.
+        // A `#` suffix means that the other store is compressed or encrypted.
         if (own.provider, &own.bucket) != (other.provider, &other.bucket) || address.contains('#') {
             return None;
         }
         let remote = Remote::plain(self.remote.objects.clone(), other.to_string(), other.prefix);
         let remote =
-            Remote { counters: self.remote.counters.clone(), moderation: self.remote.moderation.clone(), ..remote };
+            Remote { counters: self.remote.counters.clone(), coalescer: self.remote.coalescer.clone(), ..remote };
         Some(Arc::new(CloudStore::on(self.handle.clone(), remote)))
     }
 
     fn grain(&self) -> u64 {
-        GRAIN
+        BLOCK_BYTES
     }
 
     fn is_local(&self) -> bool {
         false
     }
 
-    fn traffic(&self) -> Option<Traffic> {
+    fn traffic(&self) -> Option<StoreStats> {
         Some(self.remote.counters.traffic(self.limiter.as_deref()))
     }
 }
 
 impl Drop for CloudStore {
     fn drop(&mut self) {
-        // A request that still runs need not be waited for: nobody asks for its answer.
+        // Nothing is waiting for the requests that are still running.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,5 +1,4 @@
-//! Trying a bucket: all that a volume asks of its store, on objects of its own that are gone
-//! afterwards, with how fast it was.
+//! Tests and times every operation that a volume needs from a bucket, using temporary objects.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,30 +11,30 @@ use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
 use super::adapter::Fencing;
-use super::failure::{NO_FENCING_ADVICE, is_refusal_of_form};
+use super::failure::{NO_FENCING_ADVICE, is_unsupported_request};
 use super::{CloudStore, Remote};
 
 /// Bytes of the small object.
 const SMALL_BYTES: usize = 4096;
-/// Bytes of a part; no service takes smaller ones, but for the last.
+/// The part size. Only the last part of an upload may be smaller.
 const PART_BYTES: usize = 8 << 20;
 /// Parts of the large object.
 const PARTS: usize = 2;
-/// Times that the small object is read.
+/// How often the small object is read.
 const READS: usize = 8;
 
-/// One thing that was tried.
+/// The result of one step of a probe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProbeStep {
-    /// What.
+    /// The name of the step.
     pub what: &'static str,
-    /// How well it went, or why it did not.
+    /// A summary such as the latency, or the error.
     pub outcome: std::result::Result<String, String>,
 }
 
 impl CloudStore {
-    /// Tries, with one small object named after `word`, what a new volume can't do without: storing,
-    /// both kinds of conditional write, deleting.
+    /// Checks the operations that a new volume cannot do without: put, both kinds of conditional write, and delete.
+    /// Uses one small object named after the unique token `word`.
     pub fn try_changes(&self, word: &str) -> Result<()> {
         let probe = Probe::new(self.opening(), word);
         self.run(async move {
@@ -48,8 +47,8 @@ impl CloudStore {
         })
     }
 
-    /// Tries every kind of request that a volume makes, and stops at the first that does not work, since the others
-    /// build on it. What it stores is named after `word`, which nobody else uses, and deleted in the end.
+    /// Tries every kind of request that a volume makes, and stops at the first failure, because later steps depend on
+    /// earlier ones. Its objects are named after the unique token `word`, and are deleted at the end.
     pub fn probe(&self, word: &str) -> Vec<ProbeStep> {
         // A wrong address is reported as promptly as by a mount.
         let (first, probe) = (Probe::new(self.opening(), word), Probe::new(self.remote.clone(), word));
@@ -85,7 +84,7 @@ struct Probe {
 
 impl Probe {
     fn new(remote: Arc<Remote>, word: &str) -> Probe {
-        // Without a slash: of a store that is a folder, one would stay.
+        // No slash, because a directory store would be left with an empty subdirectory.
         Probe {
             small: remote.key(&format!("nexus-test-{word}-small")),
             large: remote.key(&format!("nexus-test-{word}-large")),
@@ -175,7 +174,7 @@ impl Probe {
 
     /// The same put has just worked without a condition, so a refusal is due to the condition.
     fn condition_failed(&self, error: &object_store::Error) -> Error {
-        match self.remote.fencing() == Fencing::On && is_refusal_of_form(error) {
+        match self.remote.fencing() == Fencing::On && is_unsupported_request(error) {
             true => self.unfenced("does not support conditional writes"),
             false => self.failed(error),
         }
@@ -248,7 +247,7 @@ impl Probe {
         match stored.await {
             Ok(_) => Ok(rate(PARTS * PART_BYTES, started.elapsed())),
             Err(error) => {
-                // Unfinished parts cost money; a service that forgets them by itself is as good.
+                // Unfinished parts cost money. If the abort fails, the service may expire them itself.
                 let _ = upload.abort().await;
                 Err(self.failed(&error))
             }
@@ -279,7 +278,7 @@ impl Probe {
         }
     }
 
-    /// Deletes in one request where the service can, as the collector does.
+    /// Deletes in one request where the service allows, as GC does.
     async fn remove(&self, keys: &[&Key]) -> Result<()> {
         let keys: Vec<_> = keys.iter().map(|key| Ok(Key::clone(key))).collect();
         let results: Vec<_> =
@@ -298,7 +297,7 @@ impl Probe {
     }
 
     fn wrong(&self) -> Error {
-        Error::Corrupt(format!("{} answers other bytes than were stored", self.remote.name))
+        Error::Corrupt(format!("{} returned different bytes than were stored", self.remote.name))
     }
 }
 
@@ -307,7 +306,7 @@ async fn timed<T>(request: impl Future<Output = Result<T>>) -> Result<(T, Durati
     request.await.map(|value| (value, started.elapsed()))
 }
 
-/// Bytes that are not all the same.
+/// Non-uniform test data.
 fn pattern(len: usize) -> Bytes {
     (0..len).map(|at| (at % 251) as u8).collect()
 }

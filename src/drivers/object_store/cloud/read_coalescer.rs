@@ -1,5 +1,5 @@
-//! [`Moderation`]: large answers are taken off their connections a millisecond's worth at a time, as network cards
-//! moderate their interrupts. A thread that is woken for each packet spends more on waking than on the bytes.
+//! [`ReadCoalescer`]: reads large responses from their sockets once per millisecond, like interrupt coalescing in a
+//! network card. A thread that wakes for every packet spends more time waking than processing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,65 +7,66 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// How long bytes gather in their sockets, whose buffers take a multiple of that.
-const NAP: Duration = Duration::from_millis(1);
-/// Bytes that a request asks for, or has yet to get, from which on a nap does not count beside its time.
-pub const BULK: u64 = 512 << 10;
-/// Bytes that are worth being woken for.
-const PLENTY: u64 = 1 << 20;
+/// How long bytes accumulate in the sockets, whose buffers hold several times as much.
+const PAUSE: Duration = Duration::from_millis(1);
+/// A request with at least this many bytes left is long enough for a pause not to matter.
+pub const BULK_BYTES: u64 = 512 << 10;
+/// A thread that receives this much between two waits does not need to pause.
+const FAST_LINK_BYTES: u64 = 1 << 20;
 
-/// Tells the threads of a store when to leave the network alone. They never do while any other request is under way.
+/// Decides when a store's threads pause before polling the network. They never pause while a latency-sensitive request
+/// is in flight.
 #[derive(Default)]
-pub struct Moderation {
-    /// Bytes of large answers since a thread last ran out of work.
-    came: AtomicU64,
+pub struct ReadCoalescer {
+    /// Bytes of large responses received since a thread last went idle.
+    received: AtomicU64,
     state: Mutex<State>,
-    stirred: Condvar,
+    interrupted: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    prompt: usize,
+    low_latency: usize,
     until: Option<Instant>,
 }
 
-/// A request that no nap may delay, until this is dropped.
-pub struct Prompt(Arc<Moderation>);
+/// Prevents pauses until it is dropped.
+pub struct LatencyGuard(Arc<ReadCoalescer>);
 
-impl Moderation {
-    /// Ends a nap, and lets none begin.
-    pub fn prompt(self: &Arc<Self>) -> Prompt {
-        self.state.lock().prompt += 1;
-        self.stirred.notify_all();
-        Prompt(self.clone())
+impl ReadCoalescer {
+    /// Ends the current pause, and prevents new ones while the guard lives.
+    pub fn low_latency(self: &Arc<Self>) -> LatencyGuard {
+        self.state.lock().low_latency += 1;
+        self.interrupted.notify_all();
+        LatencyGuard(self.clone())
     }
 
-    /// So many bytes of an answer have come, which lacks `left` more.
-    pub fn came(&self, bytes: u64, left: u64) {
-        if left >= BULK {
-            self.came.fetch_add(bytes, Ordering::Relaxed);
+    /// Records that `bytes` of a response have arrived and `left` remain.
+    pub fn received(&self, bytes: u64, left: u64) {
+        if left >= BULK_BYTES {
+            self.received.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    /// For a thread that has run out of work, before it waits for the network.
-    pub fn nap(&self) {
+    /// Pauses if that is worthwhile. Called by an idle thread before it polls the network.
+    pub fn pause(&self) {
         let mut state = self.state.lock();
         if let Some(until) = self.until(&mut state, Instant::now()) {
-            self.stirred.wait_while_until(&mut state, |state| state.prompt == 0, until);
+            self.interrupted.wait_while_until(&mut state, |state| state.low_latency == 0, until);
         }
     }
 
-    /// The same time for all threads: one that listened meanwhile would be woken for each packet.
+    /// The end of the pause. All threads share it, because one that kept polling would wake for every packet.
     fn until(&self, state: &mut State, now: Instant) -> Option<Instant> {
-        let is_trickle = (1..PLENTY).contains(&self.came.swap(0, Ordering::Relaxed));
-        state.until = state.until.filter(|until| now < *until).or_else(|| is_trickle.then(|| now + NAP));
-        state.until.filter(|_| state.prompt == 0)
+        let is_trickle = (1..FAST_LINK_BYTES).contains(&self.received.swap(0, Ordering::Relaxed));
+        state.until = state.until.filter(|until| now < *until).or_else(|| is_trickle.then(|| now + PAUSE));
+        state.until.filter(|_| state.low_latency == 0)
     }
 }
 
-impl Drop for Prompt {
+impl Drop for LatencyGuard {
     fn drop(&mut self) {
-        self.0.state.lock().prompt -= 1;
+        self.0.state.lock().low_latency -= 1;
     }
 }
 
@@ -74,22 +75,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_trickle_that_nobody_is_in_a_hurry_beside_is_left_to_gather() {
-        let (moderation, mut now) = (Arc::<Moderation>::default(), Instant::now());
-        let mut naps_after = |bytes, left| {
-            now += NAP;
-            moderation.came(bytes, left);
-            moderation.until(&mut moderation.state.lock(), now).is_some()
+    fn only_slow_bulk_reads_are_coalesced() {
+        let (coalescer, mut now) = (Arc::<ReadCoalescer>::default(), Instant::now());
+        let mut pauses_after = |bytes, left| {
+            now += PAUSE;
+            coalescer.received(bytes, left);
+            coalescer.until(&mut coalescer.state.lock(), now).is_some()
         };
-        assert!(naps_after(4096, BULK));
-        assert!(!naps_after(0, BULK), "nothing comes: the thread waits until something does");
-        assert!(!naps_after(PLENTY, BULK), "the line is as fast as the thread");
-        assert!(!naps_after(4096, BULK - 1), "the end is near");
-        let prompt = moderation.prompt();
-        assert!(!naps_after(4096, BULK));
-        drop(prompt);
-        assert!(naps_after(4096, BULK));
-        let joins = moderation.until(&mut moderation.state.lock(), now + NAP / 2);
-        assert_eq!(joins, Some(now + NAP), "another thread");
+        assert!(pauses_after(4096, BULK_BYTES));
+        assert!(!pauses_after(0, BULK_BYTES), "nothing arrives, so the thread can block");
+        assert!(!pauses_after(FAST_LINK_BYTES, BULK_BYTES), "the link is as fast as the thread");
+        assert!(!pauses_after(4096, BULK_BYTES - 1), "the end is near");
+        let low_latency = coalescer.low_latency();
+        assert!(!pauses_after(4096, BULK_BYTES));
+        drop(low_latency);
+        assert!(pauses_after(4096, BULK_BYTES));
+        let joins = coalescer.until(&mut coalescer.state.lock(), now + PAUSE / 2);
+        assert_eq!(joins, Some(now + PAUSE), "another thread");
     }
 }

@@ -1,4 +1,4 @@
-//! The store over the client library's own memory, which answers as a bucket does.
+//! Tests of [`CloudStore`] over the client library's in-memory store and over directories.
 
 use std::sync::atomic::AtomicU64;
 
@@ -8,35 +8,35 @@ use object_store::memory::InMemory;
 
 use super::*;
 
-fn claimed(objects: &Arc<InMemory>, folder: &std::path::Path, volume: &str) -> Result<CloudStore> {
+fn claimed(objects: &Arc<InMemory>, dir: &std::path::Path, volume: &str) -> Result<CloudStore> {
     static WORDS: AtomicU64 = AtomicU64::new(0);
     let mut store = CloudStore::over(objects.clone(), "memory".into(), "some/prefix".into())?;
     let word = format!("w{}", WORDS.fetch_add(1, Ordering::Relaxed));
-    store.claim(Claimant { volume: volume.into(), word, file: folder.join("store") })?;
+    store.claim(Claimant { volume: volume.into(), word, file: dir.join("store") })?;
     Ok(store)
 }
 
 #[test]
 fn conforms() {
-    let folder = tempfile::tempdir().unwrap();
-    run(&claimed(&Arc::default(), folder.path(), "v").unwrap(), folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    run(&claimed(&Arc::default(), dir.path(), "v").unwrap(), dir.path());
 }
 
-fn at(url: &str, folder: &std::path::Path, volume: &str, word: &str) -> Result<CloudStore> {
+fn at(url: &str, dir: &std::path::Path, volume: &str, word: &str) -> Result<CloudStore> {
     let mut store = CloudStore::open(&url.parse().unwrap(), &CloudOptions::default())?;
-    store.claim(Claimant { volume: volume.into(), word: word.into(), file: folder.join("claim") })?;
+    store.claim(Claimant { volume: volume.into(), word: word.into(), file: dir.join("claim") })?;
     Ok(store)
 }
 
 #[test]
-fn folders_and_memory_conform() {
+fn directory_and_memory_stores_conform() {
     let scratch = tempfile::tempdir().unwrap();
     for url in [format!("file://{}/a folder", scratch.path().display()), "memory://".to_owned()] {
         std::fs::create_dir_all(scratch.path().join("a folder")).unwrap();
         let claims = tempfile::tempdir().unwrap();
         let store = at(&url, claims.path(), "v", "w").unwrap();
         run(&store, scratch.path());
-        // Given away only once it is empty.
+        // The claim can be released only once the store is empty.
         let id = BlobId::new(1, 99);
         block_on(store.put(id, &mut Memory::new("content"))).unwrap();
         assert_eq!(block_on(store.release()), Err(Error::Conflict), "{url}");
@@ -51,33 +51,33 @@ fn folders_and_memory_conform() {
 }
 
 #[test]
-fn a_folder_has_one_volume_and_one_daemon() {
-    let (folder, one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let url = format!("file://{}", folder.path().display());
+fn a_directory_has_one_volume_and_one_daemon() {
+    let (dir, one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let url = format!("file://{}", dir.path().display());
     let old = at(&url, one.path(), "v", "first").unwrap();
     let id = BlobId::new(1, 1);
     block_on(old.put(id, &mut Memory::new("content"))).unwrap();
     assert!(matches!(at(&url, two.path(), "other", "x"), Err(Error::Corrupt(text)) if text.contains("another volume")));
     std::fs::copy(one.path().join("claim"), two.path().join("claim")).unwrap();
-    std::fs::write(folder.path().join("blobs/0000000000000001#1"), "half").unwrap();
+    std::fs::write(dir.path().join("blobs/0000000000000001#1"), "half").unwrap();
     let copy = at(&url, two.path(), "v", "second").unwrap();
-    assert!(!folder.path().join("blobs/0000000000000001#1").exists(), "half an upload stays");
+    assert!(!dir.path().join("blobs/0000000000000001#1").exists(), "a partial upload was not removed");
     assert!(matches!(block_on(old.delete(id)), Err(Error::Unavailable(text)) if text.contains("taken over")));
     assert!(block_on(old.put(BlobId::new(1, 2), &mut Memory::new("more"))).is_err());
-    // The disk goes, and an empty folder is in its place: nothing counts as deleted, nothing is stored.
-    std::fs::rename(folder.path().join("NEXUS"), folder.path().join("elsewhere")).unwrap();
-    std::fs::rename(folder.path().join("blobs"), folder.path().join("elsewhere.blobs")).unwrap();
+    // The disk is unmounted, leaving an empty directory. Nothing counts as deleted and nothing is stored.
+    std::fs::rename(dir.path().join("NEXUS"), dir.path().join("elsewhere")).unwrap();
+    std::fs::rename(dir.path().join("blobs"), dir.path().join("elsewhere.blobs")).unwrap();
     assert!(matches!(block_on(copy.get(id, 0..1)), Err(Error::Unavailable(_))));
     assert!(matches!(block_on(copy.put(BlobId::new(1, 3), &mut Memory::new("x"))), Err(Error::Unavailable(_))));
-    std::fs::rename(folder.path().join("elsewhere"), folder.path().join("NEXUS")).unwrap();
-    std::fs::rename(folder.path().join("elsewhere.blobs"), folder.path().join("blobs")).unwrap();
+    std::fs::rename(dir.path().join("elsewhere"), dir.path().join("NEXUS")).unwrap();
+    std::fs::rename(dir.path().join("elsewhere.blobs"), dir.path().join("blobs")).unwrap();
     assert_eq!(block_on(copy.get(id, 0..7)).unwrap(), "content");
 }
 
 #[test]
-fn a_folder_whose_disk_is_missing_is_not_claimed_anew() {
-    let (folder, claims) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (disk, away) = (folder.path().join("disk"), folder.path().join("away"));
+fn a_directory_whose_disk_is_missing_is_not_claimed_again() {
+    let (dir, claims) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (disk, away) = (dir.path().join("disk"), dir.path().join("away"));
     std::fs::create_dir(&disk).unwrap();
     let url = format!("file://{}", disk.display());
     drop(at(&url, claims.path(), "v", "first").unwrap());
@@ -93,9 +93,9 @@ fn a_folder_whose_disk_is_missing_is_not_claimed_anew() {
 }
 
 #[test]
-fn large_blobs_go_up_in_parts() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = claimed(&Arc::default(), folder.path(), "v").unwrap();
+fn large_blobs_use_multipart_upload() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = claimed(&Arc::default(), dir.path(), "v").unwrap();
     let bytes: Vec<u8> = (0..20_000_001_u32).map(|i| (i / 7) as u8).collect();
     let id = BlobId::new(3, 9);
     let before = store.traffic().unwrap();
@@ -117,26 +117,25 @@ fn a_prefix_has_one_volume_and_one_daemon() {
     assert!(
         matches!(claimed(&objects, two.path(), "other"), Err(Error::Corrupt(text)) if text.contains("another volume"))
     );
-    // A copy of the data folder is opened; the first daemon still runs.
+    // A copy of the data directory is opened while the first daemon is still running.
     std::fs::copy(one.path().join("store"), two.path().join("store")).unwrap();
     let copy = claimed(&objects, two.path(), "v").unwrap();
     assert!(matches!(block_on(old.delete(id)), Err(Error::Unavailable(text)) if text.contains("taken over")));
     assert!(block_on(old.put(BlobId::new(1, 2), &mut Memory::new("more"))).is_err());
     assert!(old.traffic().unwrap().is_taken_over && !copy.traffic().unwrap().is_taken_over);
     block_on(copy.put(BlobId::new(1, 3), &mut Memory::new("more"))).unwrap();
-    // The folder that was left behind can't be opened any more.
+    // The original data directory can no longer be opened.
     assert!(matches!(claimed(&objects, one.path(), "v"), Err(Error::Corrupt(text)) if text.contains("copy")));
     assert_eq!(block_on(copy.get(id, 0..7)).unwrap(), "content");
 }
 
-/// A store that did not answer when it was opened is claimed by the first change, of which there
-/// may be several at once.
+/// A store that was unreachable when it was opened is claimed by the first write, and several writes may race.
 #[test]
-fn changes_that_come_together_claim_once() {
+fn concurrent_writes_claim_once() {
     for round in 0..20 {
-        let (objects, folder) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
+        let (objects, dir) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
         let mut store = CloudStore::over(objects, "memory".into(), "some/prefix".into()).unwrap();
-        let claimant = Claimant { volume: "v".into(), word: "w".into(), file: folder.path().join("store") };
+        let claimant = Claimant { volume: "v".into(), word: "w".into(), file: dir.path().join("store") };
         store.fence = Some(Fence::new(claimant, None));
         let put = |n| block_on(store.put(BlobId::new(1, n), &mut Memory::new("content")));
         let puts: Vec<_> = std::thread::scope(|scope| {
@@ -149,9 +148,9 @@ fn changes_that_come_together_claim_once() {
 }
 
 #[test]
-fn an_emptied_bucket_is_not_one_without_blobs() {
-    let (objects, folder) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
-    let store = claimed(&objects, folder.path(), "v").unwrap();
+fn an_emptied_bucket_is_unavailable_rather_than_empty() {
+    let (objects, dir) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
+    let store = claimed(&objects, dir.path(), "v").unwrap();
     let id = BlobId::new(1, 1);
     assert_eq!(block_on(store.head(id)), Err(Error::NotFound));
     block_on(objects.delete(&Key::from("some/prefix/NEXUS"))).unwrap();
@@ -189,13 +188,13 @@ fn without_a_claim_nothing_is_changed() {
     assert_eq!(block_on(store.delete(BlobId::new(1, 1))), Err(Error::ReadOnly));
 }
 
-/// What somebody waits for comes before all that is read ahead and was asked for earlier.
+/// A demand read overtakes all prefetches that were queued earlier.
 #[test]
-fn demand_overtakes_what_is_read_ahead() {
+fn demand_overtakes_prefetch() {
     const LEN: u64 = 512 << 10;
-    let (objects, folder) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
+    let (objects, dir) = (Arc::new(InMemory::new()), tempfile::tempdir().unwrap());
     let id = BlobId::new(1, 1);
-    block_on(claimed(&objects, folder.path(), "v").unwrap().put(id, &mut Memory::new(vec![7; LEN as usize]))).unwrap();
+    block_on(claimed(&objects, dir.path(), "v").unwrap().put(id, &mut Memory::new(vec![7; LEN as usize]))).unwrap();
     let limits = StoreLimits { max_requests: Some(2), download: Some(2 << 20), upload: None };
     let limiter = Limiter::new(limits);
     let limited = Arc::new(Limited::new(objects, limiter.clone()));
@@ -218,7 +217,7 @@ fn demand_overtakes_what_is_read_ahead() {
 }
 
 #[test]
-fn far_away_content_goes_beside_the_check_and_does_not_count_without_it() {
+fn on_a_slow_link_content_uploads_overlap_the_claim_check_but_depend_on_it() {
     use object_store::throttle::{ThrottleConfig, ThrottledStore};
     /// Content, or a backup.
     struct Source(Memory, bool);
@@ -247,7 +246,7 @@ fn far_away_content_goes_beside_the_check_and_does_not_count_without_it() {
     std::fs::copy(one.path().join("store"), two.path().join("store")).unwrap();
     let copy = claimed(&objects, two.path(), "v").unwrap();
     let copys = read_mark();
-    // Overtaken right after a check that has passed: before content, and before a backup.
+    // A takeover right after a passed check, followed by a content upload or by a backup.
     for (n, first, arrives) in [(10, BlobId::new(1, 1), true), (20, backup, false)] {
         block_on(objects.put(&mark, olds.clone().into())).unwrap();
         put(BlobId::new(1, n)).unwrap();
@@ -261,7 +260,7 @@ fn far_away_content_goes_beside_the_check_and_does_not_count_without_it() {
 
 #[test]
 fn a_full_segment_is_one_request_when_it_is_encrypted_and_takes_little_memory_when_it_is_mapped() {
-    /// Notes how much memory is held when it is read.
+    /// Records how much memory is reserved when it is read.
     struct Mapped(Memory, Arc<StoreMemory>, u64);
     impl BlobSource for Mapped {
         fn len(&self) -> u64 {
@@ -275,8 +274,8 @@ fn a_full_segment_is_one_request_when_it_is_encrypted_and_takes_little_memory_wh
             true
         }
     }
-    let folder = tempfile::tempdir().unwrap();
-    let store = claimed(&Arc::default(), folder.path(), "v").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = claimed(&Arc::default(), dir.path(), "v").unwrap();
     let mut source = Mapped(Memory::new(vec![7; (8 << 20) + 4096]), store.memory.clone(), 0);
     let before = store.traffic().unwrap().puts;
     block_on(store.put(BlobId::new(1, 1), &mut source)).unwrap();

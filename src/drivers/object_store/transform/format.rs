@@ -1,24 +1,23 @@
-//! How a blob lies in an object: its frames one after the other, each compressed and then
-//! encrypted on its own; a table of their lengths; and a footer.
+//! The object format of a compressed or encrypted blob: independently compressed and then encrypted frames, a table of
+//! their lengths, and a footer.
 //!
 //! ```text
-//! frame 0, frame 1, ...      65,536 bytes of the blob each, the last one what is left
-//! table                      u32 a frame: bytes stored; the highest bit if compressed
+//! frame 0, frame 1, ...      65,536 bytes of the blob each; the last may be shorter
+//! table                      a u32 per frame: its stored length, with the highest bit set if compressed
 //! footer                     96 bytes, integers big-endian:
 //!   magic "NXSCODED"  version u8 (1)  compression u8  encrypted u8  0 u8  frames u32
-//!   blob's bytes u64  key's mark 8 bytes  salt 32 bytes  0 [16]  tag 16 bytes
+//!   blob length u64  key id 8 bytes  salt 32 bytes  0 [16]  tag 16 bytes
 //! ```
 //!
-//! The tag is AES-256-GCM's of table and footer, or their CRC-32C and zeros if nothing is
-//! encrypted. Frame `n` is message `n` under the object's key; the blob's id, its length and
-//! the frame's number and entry of the table are authenticated with it, so that no frame can
-//! stand in for another, and no object for another or a shorter one.
+//! The tag is the AES-256-GCM tag of the table and footer, or their zero-padded CRC-32C without encryption. Frame `n`
+//! uses nonce `n` with the object's key. Its associated data is the blob's id and length and the frame's number and
+//! table entry, so frames and objects cannot be swapped or truncated.
 
 use nexus_kernel::ids::BlobId;
 
 use super::keys::{Cipher, KeyId};
 
-/// Bytes of a frame, as checksums and the cache have it.
+/// The frame size, which is the same as for checksums and the cache.
 pub const FRAME: u64 = 64 << 10;
 /// Bytes of the footer.
 pub const FOOTER: usize = 96;
@@ -26,11 +25,11 @@ pub const FOOTER: usize = 96;
 pub const SALT: usize = 32;
 /// Bytes that encryption adds to a frame, and the length of a tag.
 pub const TAG: usize = 16;
-/// Bytes of the longest blob that is read: its table is 4 MiB.
-pub const MOST_BYTES: u64 = FRAME << 20;
+/// The largest supported blob. Its table is 4 MiB.
+pub const MAX_BYTES: u64 = FRAME << 20;
 /// Marks a compressed frame in the table.
 const COMPRESSED: u32 = 1 << 31;
-/// Number of the message that authenticates table and footer.
+/// The nonce for authenticating the table and footer.
 const FOOTER_MESSAGE: u64 = 1 << 63;
 
 const MAGIC: &[u8; 8] = b"NXSCODED";
@@ -39,12 +38,12 @@ const VERSION: u8 = 1;
 /// How frames are compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
     /// LZ4's block format: fast.
     Lz4,
-    /// Zstandard of this level, 1 to 19: smaller.
+    /// Zstandard at this level, 1 to 19: smaller output.
     Zstd(u8),
 }
 
@@ -57,7 +56,7 @@ impl Compression {
         }
     }
 
-    /// A frame made smaller; `None` if it can't be.
+    /// Compresses a frame. Returns `None` if that does not make it smaller.
     pub fn compress(self, plain: &[u8]) -> Option<Vec<u8>> {
         let small = match self {
             Compression::None => return None,
@@ -67,8 +66,8 @@ impl Compression {
         (small.len() < plain.len()).then_some(small)
     }
 
-    /// A frame of `len` bytes brought back; `None` if it is none.
-    fn expand(self, small: &[u8], len: usize) -> Option<Vec<u8>> {
+    /// Decompresses a frame of `len` bytes. Returns `None` if the input is invalid.
+    fn decompress(self, small: &[u8], len: usize) -> Option<Vec<u8>> {
         let plain = match self {
             Compression::None => return None,
             Compression::Lz4 => lz4_flex::block::decompress(small, len).ok()?,
@@ -78,11 +77,11 @@ impl Compression {
     }
 }
 
-/// What a footer says.
+/// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
     pub compression: Compression,
-    /// The key's mark, if it is encrypted.
+    /// The key's id, if the object is encrypted.
     pub key: Option<KeyId>,
     pub frames: u32,
     pub len: u64,
@@ -124,7 +123,7 @@ impl Footer {
         Some(out)
     }
 
-    /// What the last bytes of an object say, before it is known whether they are genuine.
+    /// Parses the last bytes of an object. The result is not yet authenticated.
     pub fn parse(bytes: &[u8; FOOTER]) -> Result<Footer, &'static str> {
         let mut rest = bytes.as_slice();
         let mut take = |n: usize| -> &[u8] {
@@ -133,42 +132,42 @@ impl Footer {
             head
         };
         if take(8) != MAGIC {
-            return Err("it was not stored by this file system, or not with compression and encryption");
+            return Err("it was not written by Nexus with compression or encryption");
         }
         let (version, compression, encrypted) = match take(4) {
             [version, compression, encrypted, _] => (*version, *compression, *encrypted),
-            _ => return Err("it is cut short"),
+            _ => return Err("it is truncated"),
         };
         if version != VERSION {
-            return Err("its format is not known");
+            return Err("its format is unknown");
         }
         let compression = match compression {
             0 => Compression::None,
             1 => Compression::Lz4,
             2 => Compression::Zstd(0),
-            _ => return Err("its compression is not known"),
+            _ => return Err("its compression is unknown"),
         };
         let number = |bytes: &[u8]| bytes.iter().fold(0u64, |sum, byte| (sum << 8) | u64::from(*byte));
         let (frames, len) = (number(take(4)) as u32, number(take(8)));
         let key: KeyId = take(8).try_into().unwrap_or_default();
         let salt: [u8; SALT] = take(SALT).try_into().unwrap_or_default();
-        if len > MOST_BYTES || u64::from(frames) != len.div_ceil(FRAME) {
-            return Err("its length is none");
+        if len > MAX_BYTES || u64::from(frames) != len.div_ceil(FRAME) {
+            return Err("its length is invalid");
         }
         Ok(Footer { compression, key: (encrypted == 1).then_some(key), frames, len, salt })
     }
 
-    /// The table in the last bytes of an object, if all of it is genuine.
+    /// Authenticates the table and footer at the end of an object, and returns the table.
     pub fn open_table(&self, tail: &[u8], id: BlobId, cipher: Option<&Cipher>) -> Result<Vec<u32>, &'static str> {
-        let (body, tag) = tail.split_at_checked(tail.len().saturating_sub(TAG)).ok_or("it is cut short")?;
+        let (body, tag) = tail.split_at_checked(tail.len().saturating_sub(TAG)).ok_or("it is truncated")?;
         let genuine = match cipher {
             Some(cipher) => cipher.open(FOOTER_MESSAGE, &context(id, body), &mut tag.to_vec()).is_some(),
             None => tag.strip_prefix(&crc32c(body).to_be_bytes()).is_some_and(|rest| rest.iter().all(|b| *b == 0)),
         };
         if !genuine {
-            return Err("its end is damaged");
+            return Err("its table or footer fails verification");
         }
-        let table = body.get(..4 * self.frames as usize).ok_or("it is cut short")?;
+        let table = body.get(..4 * self.frames as usize).ok_or("it is truncated")?;
         Ok(table.chunks(4).map(|entry| entry.iter().fold(0, |sum, byte| (sum << 8) | u32::from(*byte))).collect())
     }
 
@@ -177,7 +176,7 @@ impl Footer {
         self.len.saturating_sub(n * FRAME).min(FRAME) as usize
     }
 
-    /// What is stored of frame `n`, and its entry of the table.
+    /// Encodes frame `n`. Returns its table entry and its stored bytes.
     pub fn encode_frame(&self, n: u64, plain: &[u8], id: BlobId, cipher: Option<&Cipher>) -> Option<(u32, Vec<u8>)> {
         let small = self.compression.compress(plain);
         let flag = if small.is_some() { COMPRESSED } else { 0 };
@@ -190,7 +189,7 @@ impl Footer {
         Some((entry, stored))
     }
 
-    /// Frame `n` from what is stored of it; `None` if it is not genuine.
+    /// Decodes frame `n`. Returns `None` if it is corrupt or fails authentication.
     pub fn decode_frame(
         &self,
         n: u64,
@@ -207,7 +206,7 @@ impl Footer {
         let len = self.frame_len(n);
         match entry & COMPRESSED {
             0 => (bytes.len() == len).then_some(bytes),
-            _ => self.compression.expand(&bytes, len),
+            _ => self.compression.decompress(&bytes, len),
         }
     }
 
@@ -220,7 +219,7 @@ impl Footer {
     }
 }
 
-/// Bytes that an entry of the table stands for.
+/// The stored length in a table entry.
 pub fn stored_len(entry: u32) -> u64 {
     u64::from(entry & !COMPRESSED)
 }

@@ -1,8 +1,8 @@
-//! Keys: what encrypts objects and hides their names.
+//! Keys that encrypt objects and their names.
 //!
-//! A key ring is text, a key a line: `name:KEY` or `KEY`, in hex or base64. The first key
-//! encrypts what is stored from now on, all of them decrypt; names of objects are hidden with the
-//! last one, which therefore stays as long as the store. To rotate, put a new line on top.
+//! A key ring is text with one key per line: `name:KEY` or `KEY`, in hex or base64. The first key encrypts new objects,
+//! and all keys decrypt. The last key encrypts object names, so it must stay for the life of the store. To rotate keys,
+//! add a line at the top.
 
 use std::fmt;
 
@@ -15,12 +15,12 @@ use ring::hmac;
 
 /// Bytes of a key.
 const KEY_BYTES: usize = 32;
-/// Most keys of a ring.
-const MOST_KEYS: usize = 64;
-/// Rounds of the permutation that hides names.
+/// The most keys in a ring.
+const MAX_KEYS: usize = 64;
+/// Rounds of the permutation that encrypts names.
 const ROUNDS: u8 = 8;
 
-/// A key's public mark: derived from it, and says nothing of it.
+/// A key's public id. It is derived from the key and reveals nothing about it.
 pub type KeyId = [u8; 8];
 
 /// A secret of 32 bytes.
@@ -44,7 +44,7 @@ impl KeyType for Length {
     }
 }
 
-/// `N` bytes that follow from a key, for one purpose.
+/// Derives `N` bytes from a key for one purpose, with HKDF.
 fn derive<const N: usize>(master: &[u8], salt: &[u8], purpose: &[&[u8]]) -> Option<[u8; N]> {
     let mut out = [0; N];
     let prk = Salt::new(HKDF_SHA256, salt).extract(master);
@@ -59,12 +59,12 @@ impl Key {
         Some(Key { master, id })
     }
 
-    /// Its mark.
+    /// The key's public id.
     pub fn id(&self) -> KeyId {
         self.id
     }
 
-    /// The cipher of one object: never the same for two, for each has a salt of its own.
+    /// The cipher for one object. Each object has its own salt, and so its own key.
     pub(super) fn cipher(&self, salt: &[u8], id: BlobId) -> Option<Cipher> {
         let bytes: [u8; KEY_BYTES] = derive(&self.master, salt, &[b"nexus object", &id.0.to_be_bytes()])?;
         UnboundKey::new(&AES_256_GCM, &bytes).ok().map(|key| Cipher(LessSafeKey::new(key)))
@@ -80,13 +80,13 @@ impl fmt::Debug for Key {
 impl Drop for Key {
     fn drop(&mut self) {
         self.master.fill(0);
-        // So that the compiler does not take the line above for useless.
+        // Keeps the compiler from removing the zeroing as a dead store.
         std::hint::black_box(&self.master);
     }
 }
 
 impl KeyRing {
-    /// Reads a ring; a sentence that holds nothing secret if it is none.
+    /// Parses a key ring. The error message never contains a secret.
     pub fn parse(text: &str) -> Result<KeyRing, String> {
         let mut keys = Vec::new();
         for (number, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
@@ -101,8 +101,8 @@ impl KeyRing {
         if keys.is_empty() {
             return Err("there is no key: write one like name:64 hex digits".to_owned());
         }
-        if keys.len() > MOST_KEYS {
-            return Err(format!("there are more than {MOST_KEYS} keys"));
+        if keys.len() > MAX_KEYS {
+            return Err(format!("there are more than {MAX_KEYS} keys"));
         }
         Ok(KeyRing { keys })
     }
@@ -112,21 +112,21 @@ impl KeyRing {
         self.keys.first()
     }
 
-    /// The mark of the key that hides names: the same for the life of a store.
+    /// The id of the key that encrypts names. It stays the same for the life of a store.
     pub fn names_id(&self) -> Option<KeyId> {
         self.keys.last().map(Key::id)
     }
 
-    /// The key with this mark.
+    /// The key with this id.
     pub(super) fn find(&self, id: KeyId) -> Option<&Key> {
         self.keys.iter().find(|key| key.id == id)
     }
 
-    /// What hides the names of objects.
-    pub(super) fn names(&self) -> Option<Names> {
+    /// The cipher for object names.
+    pub(super) fn names(&self) -> Option<NameCipher> {
         let key = self.keys.last()?;
         derive::<KEY_BYTES>(&key.master, &[], &[b"nexus names"])
-            .map(|bytes| Names(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
+            .map(|bytes| NameCipher(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
     }
 }
 
@@ -153,7 +153,7 @@ fn key_bytes(line: &str) -> Option<[u8; KEY_BYTES]> {
     line.split_once(':').and_then(|(_, key)| decode(key)).or_else(|| decode(line))
 }
 
-/// Decodes either base64 alphabet. Text with hex digits only is a hex key that was cut short.
+/// Decodes either base64 alphabet. Text with only hex digits is taken for a truncated hex key.
 fn unbase64(text: &str) -> Option<[u8; KEY_BYTES]> {
     if text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -175,7 +175,7 @@ fn unhex(text: &str) -> Option<[u8; KEY_BYTES]> {
     Some(out)
 }
 
-/// AES-256-GCM with the key of one object. A number is used for one message only.
+/// AES-256-GCM with the key of one object. Each `number` is a nonce, and must be used for only one message.
 pub(super) struct Cipher(LessSafeKey);
 
 impl Cipher {
@@ -184,7 +184,7 @@ impl Cipher {
         self.0.seal_in_place_append_tag(nonce(number), Aad::from(context), data).ok()
     }
 
-    /// Decrypts in place; `None` if anything was changed.
+    /// Decrypts in place. Returns `None` if authentication fails.
     pub fn open<'d>(&self, number: u64, context: &[u8], data: &'d mut [u8]) -> Option<&'d mut [u8]> {
         self.0.open_in_place(nonce(number), Aad::from(context), data).ok()
     }
@@ -198,12 +198,11 @@ fn nonce(number: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// A permutation of 64-bit numbers that nobody can follow without the key: a Feistel network
-/// of HMAC-SHA256 rounds.
-pub(super) struct Names(hmac::Key);
+/// A keyed pseudorandom permutation of 64-bit numbers: a Feistel network with HMAC-SHA256 rounds.
+pub(super) struct NameCipher(hmac::Key);
 
-impl Names {
-    pub fn hide(&self, id: BlobId) -> BlobId {
+impl NameCipher {
+    pub fn encrypt(&self, id: BlobId) -> BlobId {
         let (mut left, mut right) = halves(id.0);
         for round in 0..ROUNDS {
             (left, right) = (right, left ^ self.round(round, right));
@@ -211,7 +210,7 @@ impl Names {
         BlobId(whole(left, right))
     }
 
-    pub fn show(&self, hidden: BlobId) -> BlobId {
+    pub fn decrypt(&self, hidden: BlobId) -> BlobId {
         let (mut left, mut right) = halves(hidden.0);
         for round in (0..ROUNDS).rev() {
             (left, right) = (right ^ self.round(round, left), left);
@@ -236,25 +235,27 @@ fn whole(left: u32, right: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
     fn names_are_a_permutation() {
         let ring = KeyRing::parse(&format!("a:{}", "5a".repeat(32))).unwrap();
         let names = ring.names().unwrap();
-        let mut hidden: Vec<u64> = (0..2000).map(|n| names.hide(BlobId(n)).0).collect();
+        let mut hidden: Vec<u64> = (0..2000).map(|n| names.encrypt(BlobId(n)).0).collect();
         for (n, name) in hidden.iter().enumerate() {
-            assert_eq!(names.show(BlobId(*name)), BlobId(n as u64));
+            assert_eq!(names.decrypt(BlobId(*name)), BlobId(n as u64));
         }
         hidden.sort_unstable();
         hidden.dedup();
         assert_eq!(hidden.len(), 2000);
         let near = hidden.windows(2).filter(|pair| pair[1] - pair[0] < 1 << 32).count();
-        assert!(near < 20, "{near} names lie side by side");
+        assert!(near < 20, "{near} names are adjacent");
     }
 
     #[test]
-    fn what_is_no_ring_is_refused_without_telling_it() {
+    fn an_invalid_ring_is_refused_without_revealing_it() {
         let good = "0123456789abcdefABCDEF".repeat(3)[..64].to_owned();
         assert!(KeyRing::parse(&format!("# two\n new: {good}\n\nold:{good}\n")).is_ok());
         assert!(KeyRing::parse(&good).is_ok(), "a key needs no name");
@@ -272,5 +273,22 @@ mod tests {
             assert!(!problem.contains("0123"), "{problem}");
         }
         assert!(!format!("{:?}", KeyRing::parse(&format!("a:{good}")).unwrap()).contains("12"));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn hex_and_base64_give_the_same_key(key in any::<[u8; KEY_BYTES]>()) {
+            let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+            for text in [hex, STANDARD_NO_PAD.encode(key)] {
+                prop_assert_eq!(key_bytes(&format!("name:{text}")), Some(key));
+            }
+        }
+
+        #[test]
+        fn parsing_a_ring_never_panics(text in any::<String>()) {
+            let _ = KeyRing::parse(&text);
+        }
     }
 }

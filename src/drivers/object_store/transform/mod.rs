@@ -1,6 +1,7 @@
-//! [`CodedStore`]: compression and encryption before a store that is far away. The bytes that
-//! it takes and gives are the blob's own; what the store below sees is in [`format`], under
-//! names that tell nothing if there is a key.
+//! [`TransformStore`]: a layer that compresses and encrypts the blobs of a remote store.
+//!
+//! Callers see plain blobs. The inner store sees objects in the [`format`](mod@format), under encrypted names if there
+//! is a key.
 
 mod format;
 mod keys;
@@ -16,37 +17,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, Traffic};
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed, ObjectStore, StoreStats};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 
 pub use format::Compression;
 use format::{FOOTER, FRAME, Footer, SALT, stored_len};
-use keys::{Cipher, Names};
+use keys::{Cipher, NameCipher};
 pub use keys::{Key, KeyRing};
 
-/// Bytes that are read of an object's end before it is known how long its table is: enough
-/// for a blob of 64 MiB.
+/// How much of an object's end is read before its table's length is known. It is enough for a 64 MiB blob.
 const TAIL: u64 = 4 * 1024 + FOOTER as u64;
-/// Objects whose tables are remembered, at the most; of a blob of 64 MiB it takes 12 KiB.
-const MOST_TABLES: usize = 256;
-/// Frames in all of these tables: 12 bytes each, so 3 MiB. A larger table is remembered alone.
-const MOST_FRAMES: usize = 1 << 18;
-/// Blobs that are listed below at a time.
+/// The most frame tables cached. That of a 64 MiB blob takes 12 KiB.
+const MAX_TABLES: usize = 256;
+/// The most frames in all cached tables: 3 MiB at 12 bytes each. A larger table is cached alone.
+const MAX_FRAMES: usize = 1 << 18;
+/// The page size for listing the inner store.
 const LIST_BLOBS: usize = 1024;
 
 /// A store whose objects are compressed, encrypted, or both.
-pub struct CodedStore {
+pub struct TransformStore {
     inner: Arc<dyn ObjectStore>,
     compression: Compression,
     keys: Option<KeyRing>,
-    names: Option<Names>,
-    /// Where a blob is coded before it is stored, in a file without a name.
+    names: Option<NameCipher>,
+    /// The directory for the anonymous files that blobs are encoded into before upload.
     scratch: PathBuf,
     random: SystemRandom,
     tables: Mutex<Tables>,
-    /// All blobs, in order, while somebody pages through them: their names below have another
-    /// order. Eight bytes a blob, which go once the end is told.
+    /// All blob ids, sorted, while a caller pages through them. Encrypted names sort differently, so the inner store's
+    /// pages cannot be used. Takes eight bytes per blob, until the last page is returned.
     listing: Mutex<Arc<Vec<BlobId>>>,
     next_scratch: AtomicU64,
 }
@@ -55,7 +55,7 @@ pub struct CodedStore {
 struct Tables {
     known: HashMap<BlobId, (u64, Arc<Object>)>,
     clock: u64,
-    /// Frames of all of them.
+    /// The total number of frames in the cached tables.
     frames: usize,
 }
 
@@ -72,7 +72,7 @@ impl Tables {
         self.clock += 1;
         self.frames += object.table.len();
         self.known.insert(id, (self.clock, object));
-        while self.known.len() > MOST_TABLES || (self.frames > MOST_FRAMES && self.known.len() > 1) {
+        while self.known.len() > MAX_TABLES || (self.frames > MAX_FRAMES && self.known.len() > 1) {
             let oldest = self.known.iter().min_by_key(|(_, (used, _))| *used).map(|(id, _)| *id);
             let Some(oldest) = oldest else { break };
             self.remove(oldest);
@@ -86,11 +86,11 @@ impl Tables {
     }
 }
 
-/// What is known of an object.
+/// The footer, frame table and cipher of an object.
 struct Object {
     footer: Footer,
     table: Vec<u32>,
-    /// Where each frame begins, and the last one ends.
+    /// The offset of each frame, followed by the end of the last one.
     starts: Vec<u64>,
     cipher: Option<Cipher>,
 }
@@ -112,22 +112,22 @@ impl Object {
     }
 }
 
-impl CodedStore {
-    /// A store over `inner`. New objects are compressed so, and encrypted if there are keys;
-    /// what is there is read as it was stored. `scratch` is a folder for blobs on their way.
+impl TransformStore {
+    /// Wraps `inner`. New objects use `compression`, and are encrypted if there are `keys`. Existing objects are read
+    /// however they were compressed. `scratch` is a directory for temporary files.
     pub fn new(
         inner: Arc<dyn ObjectStore>,
         compression: Compression,
         keys: Option<KeyRing>,
         scratch: &Path,
-    ) -> Result<CodedStore> {
+    ) -> Result<TransformStore> {
         std::fs::create_dir_all(scratch)
-            .map_err(|error| Error::from_io(format!("make {}", scratch.display()), &error))?;
+            .map_err(|error| Error::from_io(format!("create {}", scratch.display()), &error))?;
         let names = match &keys {
-            Some(keys) => Some(keys.names().ok_or_else(unable)?),
+            Some(keys) => Some(keys.names().ok_or_else(crypto_error)?),
             None => None,
         };
-        Ok(CodedStore {
+        Ok(TransformStore {
             inner,
             compression,
             keys,
@@ -140,42 +140,39 @@ impl CodedStore {
         })
     }
 
-    /// What its address has behind that of the store below: the mark of the key that hides names, if there is one.
+    /// The suffix added to the inner store's address. It includes the id of the key that encrypts names, if any.
     fn coding(&self) -> String {
-        let mark = self.keys.as_ref().and_then(KeyRing::names_id).into_iter().flatten();
-        format!("#coded{}", mark.map(|byte| format!("{byte:02x}")).collect::<String>())
+        let hex_id = self.keys.as_ref().and_then(KeyRing::names_id).into_iter().flatten();
+        format!("#coded{}", hex_id.map(|byte| format!("{byte:02x}")).collect::<String>())
     }
 
     fn inner_id(&self, id: BlobId) -> BlobId {
-        self.names.as_ref().map_or(id, |names| names.hide(id))
+        self.names.as_ref().map_or(id, |names| names.encrypt(id))
     }
 
     fn cipher(&self, footer: &Footer, id: BlobId) -> Result<Option<Cipher>> {
         let Some(key_id) = footer.key else {
-            // An object that anybody could have put there is not taken for an encrypted one.
+            // With keys, a plain object is rejected, because anyone could have written it.
             return if self.keys.is_some() { Err(damaged(id, "it is not encrypted")) } else { Ok(None) };
         };
         let key = self.keys.as_ref().and_then(|keys| keys.find(key_id));
         let key = key.ok_or_else(|| {
-            let mark: String = key_id.iter().map(|byte| format!("{byte:02x}")).collect();
-            Error::Corrupt(format!(
-                "blob {:016x} was encrypted with the key of mark {mark}, which is not among those given",
-                id.0
-            ))
+            let hex_id: String = key_id.iter().map(|byte| format!("{byte:02x}")).collect();
+            Error::Corrupt(format!("blob {:016x} was encrypted with key {hex_id}, which is not in the key ring", id.0))
         })?;
-        key.cipher(&footer.salt, id).map(Some).ok_or_else(unable)
+        key.cipher(&footer.salt, id).map(Some).ok_or_else(crypto_error)
     }
 
-    /// Reads an object's end.
-    async fn look(&self, id: BlobId) -> Result<Arc<Object>> {
+    /// Reads, verifies and caches an object's footer and table.
+    async fn load_table(&self, id: BlobId) -> Result<Arc<Object>> {
         let inner = self.inner_id(id);
         let stored = self.inner.head(inner).await?.len;
         let mut tail = self.inner.get(inner, stored.saturating_sub(TAIL)..stored).await?;
-        let footer = tail.last_chunk::<FOOTER>().ok_or_else(|| damaged(id, "it is cut short"))?;
+        let footer = tail.last_chunk::<FOOTER>().ok_or_else(|| damaged(id, "it is truncated"))?;
         let footer = Footer::parse(footer).map_err(|why| damaged(id, why))?;
         let wanted = footer.tail_len();
         if wanted > stored {
-            return Err(damaged(id, "it is cut short"));
+            return Err(damaged(id, "it is truncated"));
         }
         if wanted > tail.len() as u64 {
             tail = self.inner.get(inner, stored - wanted..stored).await?;
@@ -186,7 +183,7 @@ impl CodedStore {
         let table = footer.open_table(tail, id, cipher.as_ref()).map_err(|why| damaged(id, why))?;
         let object = Arc::new(Object::new(footer, table, cipher));
         if object.stored() != stored {
-            return Err(damaged(id, "its length is not what its end says"));
+            return Err(damaged(id, "its length does not match its frame table"));
         }
         self.tables.lock().insert(id, object.clone());
         Ok(object)
@@ -196,13 +193,12 @@ impl CodedStore {
         let known = self.tables.lock().get(id);
         if let Some(object) = known {
             match self.read_by(&object, id, &range, ahead).await {
-                // The object may be another than the one remembered: an upload that was given up
-                // can arrive after the one that followed it.
+                // The cached table may be stale: an abandoned upload can arrive after its retry.
                 Err(Error::Corrupt(_)) => self.tables.lock().remove(id),
                 other => return other,
             }
         }
-        let object = self.look(id).await?;
+        let object = self.load_table(id).await?;
         self.read_by(&object, id, &range, ahead).await
     }
 
@@ -217,62 +213,62 @@ impl CodedStore {
         let start_of = |frame: u64| object.starts.get(frame as usize).copied().ok_or(Error::Invalid);
         let (from, to) = (start_of(first)?, start_of(end)?);
         let inner = self.inner_id(id);
-        let asked = if ahead { self.inner.get_ahead(inner, from..to) } else { self.inner.get(inner, from..to) };
-        let stored = match asked.await {
-            // The object ends before, though its table says that it does not.
-            Err(Error::Invalid) => return Err(damaged(id, "it is cut short")),
+        let request = if ahead { self.inner.get_ahead(inner, from..to) } else { self.inner.get(inner, from..to) };
+        let stored = match request.await {
+            // The object is shorter than its table says.
+            Err(Error::Invalid) => return Err(damaged(id, "it is truncated")),
             other => other?,
         };
         let mut out = Vec::with_capacity(((end - first) * FRAME) as usize);
         for n in first..end {
             let place = (start_of(n)? - from) as usize..(start_of(n + 1)? - from) as usize;
-            let bytes = stored.get(place).ok_or_else(|| damaged(id, "the answer is cut short"))?;
+            let bytes = stored.get(place).ok_or_else(|| damaged(id, "the response is truncated"))?;
             let entry = object.table.get(n as usize).copied().ok_or(Error::Invalid)?;
             let plain = object.footer.decode_frame(n, entry, bytes, id, object.cipher.as_ref());
-            out.extend(plain.ok_or_else(|| damaged(id, &format!("frame {n} is not as it was stored")))?);
+            out.extend(plain.ok_or_else(|| damaged(id, &format!("frame {n} fails verification")))?);
         }
         let skip = (range.start - first * FRAME) as usize;
         Ok(Bytes::from(out).slice(skip..skip + (range.end - range.start) as usize))
     }
 
-    /// Codes a blob into a file without a name.
-    fn encode(&self, id: BlobId, source: &mut dyn BlobSource) -> Result<(Coded, Object)> {
+    /// Encodes a blob into an anonymous file.
+    fn encode(&self, id: BlobId, source: &mut dyn BlobSource) -> Result<(EncodedBlob, Object)> {
         let len = source.len();
-        if len > format::MOST_BYTES {
+        if len > format::MAX_BYTES {
             return Err(Error::FileTooLarge);
         }
         let mut salt = [0; SALT];
-        self.random.fill(&mut salt).map_err(|_| unable())?;
+        self.random.fill(&mut salt).map_err(|_| crypto_error())?;
         let key = match &self.keys {
-            Some(keys) => Some(keys.first().ok_or_else(unable)?.id()),
+            Some(keys) => Some(keys.first().ok_or_else(crypto_error)?.id()),
             None => None,
         };
         let frames = u32::try_from(len.div_ceil(FRAME)).map_err(|_| Error::FileTooLarge)?;
         let footer = Footer { compression: self.compression, key, frames, len, salt };
         let cipher = self.cipher(&footer, id)?;
-        let mut coded =
-            Coded { file: self.scratch_file()?, len: 0, at: 0, pages: None, is_content: source.is_content() };
+        let mut encoded =
+            EncodedBlob { file: self.scratch_file()?, len: 0, at: 0, pages: None, is_content: source.is_content() };
         let mut table = Vec::new();
-        // Else a source may read all of itself at once, and no limit of memory holds here.
+        // Without a mapping, a source may read all of itself into memory, and no memory limit applies here.
         source.map();
         for n in 0..u64::from(frames) {
             let plain = fill(source, (len - n * FRAME).min(FRAME) as usize)?;
-            let (entry, stored) = footer.encode_frame(n, &plain, id, cipher.as_ref()).ok_or_else(unable)?;
-            coded.append(&stored)?;
+            let (entry, stored) = footer.encode_frame(n, &plain, id, cipher.as_ref()).ok_or_else(crypto_error)?;
+            encoded.append(&stored)?;
             table.push(entry);
         }
-        coded.append(&footer.encode(&table, id, cipher.as_ref()).ok_or_else(unable)?)?;
-        Ok((coded, Object::new(footer, table, cipher)))
+        encoded.append(&footer.encode(&table, id, cipher.as_ref()).ok_or_else(crypto_error)?)?;
+        Ok((encoded, Object::new(footer, table, cipher)))
     }
 
     fn scratch_file(&self) -> Result<File> {
         let failed =
-            |error: std::io::Error| Error::from_io(format!("make a file in {}", self.scratch.display()), &error);
+            |error: std::io::Error| Error::from_io(format!("create a file in {}", self.scratch.display()), &error);
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(0o600);
         match options.clone().custom_flags(libc::O_TMPFILE).open(&self.scratch) {
             Ok(file) => Ok(file),
-            // A file system that has no files without names.
+            // The file system does not support O_TMPFILE.
             Err(_) => {
                 let number = self.next_scratch.fetch_add(1, Ordering::Relaxed);
                 let path = self.scratch.join(format!("coding.{}.{number}", std::process::id()));
@@ -283,14 +279,14 @@ impl CodedStore {
         }
     }
 
-    /// All blobs, from the store below, in order of their own ids.
+    /// Lists all blobs of the inner store, sorted by their plain ids.
     async fn list_all(&self) -> Result<Vec<BlobId>> {
         let (mut all, mut after) = (Vec::new(), BlobId::NONE);
         loop {
             let page = self.inner.list(after, LIST_BLOBS).await?;
             let Some(last) = page.last() else { break };
             after = last.id;
-            all.extend(page.iter().map(|line| self.names.as_ref().map_or(line.id, |names| names.show(line.id))));
+            all.extend(page.iter().map(|line| self.names.as_ref().map_or(line.id, |names| names.decrypt(line.id))));
         }
         all.sort_unstable();
         Ok(all)
@@ -301,7 +297,7 @@ fn damaged(id: BlobId, why: &str) -> Error {
     Error::Corrupt(format!("blob {:016x} in the object store is damaged: {why}", id.0))
 }
 
-fn unable() -> Error {
+fn crypto_error() -> Error {
     Error::Io("the encryption library failed".to_owned())
 }
 
@@ -322,25 +318,25 @@ fn fill(source: &mut dyn BlobSource, len: usize) -> Result<Bytes> {
     Ok(out.into())
 }
 
-/// A coded blob on its way.
-struct Coded {
+/// An encoded blob that is being uploaded.
+struct EncodedBlob {
     file: File,
     len: u64,
     at: u64,
-    /// What is left of it, if it is mapped.
+    /// The remaining bytes, if the file is mapped.
     pages: Option<Bytes>,
     is_content: bool,
 }
 
-impl Coded {
+impl EncodedBlob {
     fn append(&mut self, bytes: &[u8]) -> Result<()> {
-        self.file.write_all_at(bytes, self.len).map_err(|error| Error::from_io("write a coded blob", &error))?;
+        self.file.write_all_at(bytes, self.len).map_err(|error| Error::from_io("write an encoded blob", &error))?;
         self.len += bytes.len() as u64;
         Ok(())
     }
 }
 
-impl BlobSource for Coded {
+impl BlobSource for EncodedBlob {
     fn len(&self) -> u64 {
         self.len
     }
@@ -350,7 +346,7 @@ impl BlobSource for Coded {
             return Ok(pages.split_to(max.min(pages.len())));
         }
         let mut buf = vec![0; (self.len - self.at).min(max as u64) as usize];
-        self.file.read_exact_at(&mut buf, self.at).map_err(|error| Error::from_io("read a coded blob", &error))?;
+        self.file.read_exact_at(&mut buf, self.at).map_err(|error| Error::from_io("read an encoded blob", &error))?;
         self.at += buf.len() as u64;
         Ok(buf.into())
     }
@@ -365,11 +361,11 @@ impl BlobSource for Coded {
     }
 }
 
-impl ObjectStore for CodedStore {
+impl ObjectStore for TransformStore {
     fn put<'a>(&'a self, id: BlobId, source: &'a mut dyn BlobSource) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (mut coded, object) = self.encode(id, source)?;
-            self.inner.put(self.inner_id(id), &mut coded).await?;
+            let (mut encoded, object) = self.encode(id, source)?;
+            self.inner.put(self.inner_id(id), &mut encoded).await?;
             self.tables.lock().insert(id, Arc::new(object));
             Ok(())
         })
@@ -384,7 +380,7 @@ impl ObjectStore for CodedStore {
     }
 
     fn get_original<'a>(&'a self, id: BlobId, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
-        // Who goes through a whole blob begins here, and has its table read and checked once more.
+        // A pass over the whole blob starts here, and should verify the stored table again.
         if range.start == 0 {
             self.tables.lock().remove(id);
         }
@@ -395,9 +391,9 @@ impl ObjectStore for CodedStore {
         Box::pin(async move {
             let known = self.tables.lock().get(id);
             let object = match known {
-                // Asked each time, for it must be there now.
+                // Always ask the store, because the object must exist now.
                 Some(object) if self.inner.head(self.inner_id(id)).await?.len == object.stored() => object,
-                _ => self.look(id).await?,
+                _ => self.load_table(id).await?,
             };
             Ok(BlobInfo { id, len: object.footer.len })
         })
@@ -457,10 +453,10 @@ impl ObjectStore for CodedStore {
 
     fn neighbour(&self, address: &str) -> Option<Arc<dyn ObjectStore>> {
         let inner = self.inner.neighbour(address.strip_suffix(&self.coding())?)?;
-        Some(Arc::new(CodedStore::new(inner, self.compression, self.keys.clone(), &self.scratch).ok()?))
+        Some(Arc::new(TransformStore::new(inner, self.compression, self.keys.clone(), &self.scratch).ok()?))
     }
 
-    fn traffic(&self) -> Option<Traffic> {
+    fn traffic(&self) -> Option<StoreStats> {
         self.inner.traffic()
     }
 }

@@ -1,6 +1,7 @@
-//! A record store in a SQLite database: one connection, used by one thread at a time.
-//! Transactions begin with the write lock, so that they wait for other processes' instead of
-//! meeting a conflict half way.
+//! A record store in a SQLite database, with one connection that threads take turns to use.
+//!
+//! Transactions take the write lock when they begin, so they wait for other processes instead of hitting a conflict
+//! halfway.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::record_store::{RecordStore, RecordTransaction, Row, Value};
+use nexus_kernel::ports::record_store::{RecordStore, RecordTransaction, Row, Value};
 use parking_lot::ReentrantMutex;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -17,7 +18,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi, params_from_ite
 /// How long a statement waits for another process that uses the database.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 
-/// The only pragmas that statements may use: others change how durable the store is.
+/// The only pragmas that callers may use. Others could weaken durability.
 const PRAGMAS: [&str; 2] = ["table_info", "user_version"];
 
 /// A record store in SQLite.
@@ -28,13 +29,13 @@ pub struct SqliteRecordStore {
     name: String,
     /// Reentrant, so that use from within a transaction is an error instead of a deadlock.
     connection: ReentrantMutex<Connection>,
-    /// Whether what runs now is this driver's own, or a caller's statement.
+    /// Whether the running statement is the driver's own rather than a caller's.
     own: Arc<AtomicBool>,
 }
 
 impl SqliteRecordStore {
-    /// Opens the database at `path`, making it if there is none. What is there but no
-    /// database is [`Error::Corrupt`].
+    /// Opens the database at `path`, creating it if necessary. Fails with [`Error::Corrupt`] if the file is not a
+    /// database.
     pub fn open(path: &Path) -> Result<SqliteRecordStore> {
         let name = path.display().to_string();
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -49,7 +50,7 @@ impl SqliteRecordStore {
         Ok(store)
     }
 
-    /// An empty store that ends with the value.
+    /// Opens an empty store in memory, which is lost when it is dropped.
     pub fn open_in_memory() -> Result<SqliteRecordStore> {
         let name = "in memory".to_owned();
         let connection = Connection::open_in_memory().map_err(|error| translate(&name, error))?;
@@ -71,7 +72,7 @@ impl SqliteRecordStore {
         Ok(store)
     }
 
-    /// Runs what only this driver may.
+    /// Runs the driver's own statements, which bypass the authorizer.
     fn own<T>(&self, work: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
         let connection = self.connection.lock();
         self.own.store(true, Ordering::Relaxed);
@@ -82,11 +83,11 @@ impl SqliteRecordStore {
 
     fn prepare<'a>(&self, connection: &'a Connection, sql: &str, params: &[Value]) -> Result<Statement<'a>> {
         if params.iter().any(|value| matches!(value, Value::Real(real) if real.is_nan())) {
-            // SQLite would keep NULL in its place.
+            // SQLite would store NULL instead.
             return Err(self.refuse("a parameter is not a number"));
         }
         if sql.contains('\0') {
-            // SQLite would take it for the end, and leave out what follows.
+            // SQLite would ignore everything after it.
             return Err(self.refuse("a statement with a zero byte"));
         }
         connection.prepare(sql).map_err(|error| self.error(error))
@@ -152,15 +153,15 @@ impl RecordStore for SqliteRecordStore {
     }
 }
 
-/// An open transaction; what is not committed when it goes is rolled back.
+/// An open transaction. It is rolled back on drop unless it was committed.
 struct Transaction<'a> {
     store: &'a SqliteRecordStore,
     connection: &'a Connection,
 }
 
 impl Transaction<'_> {
-    /// Refuses to go on after a rollback that a statement or an error brought about: what
-    /// followed would be committed without what came before.
+    /// Fails if a statement or an error has rolled the transaction back. Later statements would otherwise commit
+    /// without the earlier ones.
     fn check(&self) -> Result<()> {
         match self.connection.is_autocommit() {
             true => Err(self.store.refuse("the transaction was rolled back by an earlier error")),
@@ -174,12 +175,12 @@ impl RecordTransaction for Transaction<'_> {
         self.check()?;
         let mut statement = self.store.prepare(self.connection, sql, params)?;
         if statement.column_count() > 0 {
-            return Err(self.store.refuse("a statement that answers rows is a query"));
+            return Err(self.store.refuse("a statement that returns rows must be run as a query"));
         }
         let before = self.connection.total_changes();
         let params = params_from_iter(params.iter().map(bound));
         let changed = statement.execute(params).map_err(|error| self.store.error(error))?;
-        // SQLite's count is the last one's where a statement counts nothing, such as CREATE.
+        // For statements such as CREATE, SQLite reports the previous statement's count.
         let counted = self.connection.total_changes() != before;
         Ok(if counted { changed as u64 } else { 0 })
     }
@@ -201,8 +202,7 @@ impl Drop for Transaction<'_> {
     }
 }
 
-/// Whether a caller's statement may do this. Transactions are the driver's own affair, as are
-/// its settings and its files.
+/// Authorises a caller's statement. Only the driver may control transactions, settings and attached files.
 fn permit(context: &AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Transaction { .. }
@@ -224,7 +224,7 @@ fn bound(value: &Value) -> ToSqlOutput<'_> {
     })
 }
 
-/// What SQLite says, in the kernel's words.
+/// Translates a SQLite error.
 fn translate(name: &str, error: rusqlite::Error) -> Error {
     let text = format!("record store {name}: {error}");
     let Some(cause) = error.sqlite_error() else { return Error::Io(text) };

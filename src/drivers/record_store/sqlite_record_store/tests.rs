@@ -1,5 +1,5 @@
-//! The SQLite driver: conformance on a file and in memory, two openings, damage, a full
-//! database and what statements may not do.
+//! Tests of the SQLite driver: conformance, concurrent connections, corruption, a full database and forbidden
+//! statements.
 
 use super::*;
 use nexus_kernel::conformance::record_store::{add_concurrently, run, run_durable};
@@ -17,22 +17,22 @@ fn count(store: &SqliteRecordStore) -> Value {
     store.query("SELECT COUNT(*) FROM t", &[]).unwrap().remove(0).remove(0)
 }
 
-/// A store in a file of a folder, with the table `t`.
-fn store_with_table(folder: &TempDir) -> SqliteRecordStore {
-    let store = SqliteRecordStore::open(&folder.path().join("records.db")).unwrap();
+/// A store in `dir` with the table `t`.
+fn store_with_table(dir: &TempDir) -> SqliteRecordStore {
+    let store = SqliteRecordStore::open(&dir.path().join("records.db")).unwrap();
     done(&store, "CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)").unwrap();
     store
 }
 
 #[test]
 fn conforms_in_a_file() {
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let made = std::cell::Cell::new(0);
     run(&|| {
         made.set(made.get() + 1);
-        shared(SqliteRecordStore::open(&folder.path().join(format!("{}.db", made.get()))))
+        shared(SqliteRecordStore::open(&dir.path().join(format!("{}.db", made.get()))))
     });
-    let path = folder.path().join("kept.db");
+    let path = dir.path().join("kept.db");
     run_durable(&|| shared(SqliteRecordStore::open(&path)));
 }
 
@@ -42,9 +42,9 @@ fn conforms_in_memory() {
 }
 
 #[test]
-fn two_openings_of_a_file_are_serializable() {
-    let folder = TempDir::new().unwrap();
-    let (first, second) = (store_with_table(&folder), SqliteRecordStore::open(&folder.path().join("records.db")));
+fn two_connections_are_serializable() {
+    let dir = TempDir::new().unwrap();
+    let (first, second) = (store_with_table(&dir), SqliteRecordStore::open(&dir.path().join("records.db")));
     let second = second.unwrap();
     done(&first, "CREATE TABLE counter (value INTEGER)").unwrap();
     done(&second, "INSERT INTO counter VALUES (0)").unwrap();
@@ -53,8 +53,8 @@ fn two_openings_of_a_file_are_serializable() {
 
 #[test]
 fn a_writer_elsewhere_is_a_conflict() {
-    let folder = TempDir::new().unwrap();
-    let (first, second) = (store_with_table(&folder), SqliteRecordStore::open(&folder.path().join("records.db")));
+    let dir = TempDir::new().unwrap();
+    let (first, second) = (store_with_table(&dir), SqliteRecordStore::open(&dir.path().join("records.db")));
     let second = second.unwrap();
     second.own(|connection| connection.busy_timeout(Duration::ZERO)).unwrap();
     first
@@ -70,15 +70,15 @@ fn a_writer_elsewhere_is_a_conflict() {
 
 #[test]
 fn what_is_committed_survives_a_kill() {
-    let (folder, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let store = store_with_table(&folder);
+    let (dir, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let store = store_with_table(&dir);
     done(&store, "INSERT INTO t (id) VALUES (1)").unwrap();
     store
         .transaction(&mut |transaction| {
             transaction.execute("INSERT INTO t (id) VALUES (2)", &[])?;
-            // What the next process finds when this one ends here, without a word.
+            // Copy the files as a crash at this point would leave them.
             for name in ["records.db", "records.db-wal"] {
-                std::fs::copy(folder.path().join(name), copy.path().join(name)).unwrap();
+                std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
             }
             Ok(())
         })
@@ -89,8 +89,8 @@ fn what_is_committed_survives_a_kill() {
 
 #[test]
 fn every_commit_is_synced() {
-    let folder = TempDir::new().unwrap();
-    let store = store_with_table(&folder);
+    let dir = TempDir::new().unwrap();
+    let store = store_with_table(&dir);
     let ask = |name: &str| {
         store.own(|connection| {
             connection.pragma_query_value(None, name, |row| Ok(store.value(row.get_ref(0)?).unwrap()))
@@ -109,16 +109,16 @@ fn every_commit_is_synced() {
 }
 
 #[test]
-fn damage_is_told_apart() {
-    let folder = TempDir::new().unwrap();
-    let path = folder.path().join("records.db");
+fn corruption_is_reported_as_such() {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("records.db");
     std::fs::write(&path, [b'x'; 8192]).unwrap();
     let Err(Error::Corrupt(text)) = SqliteRecordStore::open(&path) else { panic!("a file of x is a database") };
     assert!(text.contains("records.db"), "{text}");
     assert_eq!(std::fs::read(&path).unwrap(), [b'x'; 8192], "and it is left as it is");
     std::fs::remove_file(&path).unwrap();
 
-    let store = store_with_table(&folder);
+    let store = store_with_table(&dir);
     store
         .transaction(&mut |transaction| {
             let insert = "INSERT INTO t (body) VALUES (?1)";
@@ -133,21 +133,21 @@ fn damage_is_told_apart() {
     let result = store.query("SELECT body FROM t", &[]);
     assert!(matches!(result, Err(Error::Corrupt(_))), "{result:?}");
 
-    let error = SqliteRecordStore::open(&folder.path().join("no folder/records.db")).err().unwrap();
+    let error = SqliteRecordStore::open(&dir.path().join("no folder/records.db")).err().unwrap();
     assert!(matches!(&error, Error::Io(text) if text.contains("no folder/records.db")), "{error:?}");
 }
 
 #[test]
-fn a_text_that_is_none_is_damage() {
+fn invalid_utf8_is_corruption() {
     let store = SqliteRecordStore::open_in_memory().unwrap();
     let result = store.query("SELECT CAST(x'ff' AS TEXT)", &[]);
     assert!(matches!(result, Err(Error::Corrupt(_))), "{result:?}");
 }
 
 #[test]
-fn a_full_database_says_so_and_goes_on() {
-    let folder = TempDir::new().unwrap();
-    let store = store_with_table(&folder);
+fn a_full_database_reports_no_space_and_stays_usable() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_table(&dir);
     let limit = |pages: u32| {
         store.own(|connection| connection.pragma_update_and_check(None, "max_page_count", pages, |_| Ok(()))).unwrap();
     };
@@ -156,7 +156,7 @@ fn a_full_database_says_so_and_goes_on() {
         transaction.execute("INSERT INTO t (id) VALUES (1)", &[])?;
         let full = transaction.execute("INSERT INTO t (body) VALUES (zeroblob(1000000))", &[]);
         assert_eq!(full, Err(Error::NoSpace));
-        // Whatever became of the first row, the transaction never commits by halves.
+        // Whether or not the first row was rolled back, the transaction never commits partially.
         transaction.execute("INSERT INTO t (id) VALUES (3)", &[]).map(|_| ())
     });
     let expected = if result.is_ok() { 2 } else { 0 };

@@ -1,23 +1,23 @@
-//! What reading ahead costs and saves: requests and bytes at the store, by how a blob is read.
+//! Tests of prefetching: the requests and bytes that each access pattern causes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::Memory;
-use nexus_kernel::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
-use nexus_kernel::readers::PIECE;
+use nexus_kernel::ports::object_store::{BlobInfo, BlobSource, BoxFuture, Listed};
+use nexus_kernel::util::stream_detector::MAX_REQUEST_FRAMES;
 
-use super::super::window::LEAST;
+use super::super::window::MIN_WINDOW_BYTES;
 use super::super::*;
 use crate::object_store::MemoryStore;
 
-/// A store in memory that counts, and holds requests back when told to.
+/// An in-memory store that counts requests and can block prefetches.
 #[derive(Default)]
 struct Counting {
     memory: MemoryStore,
     gets: AtomicU64,
     bytes: AtomicU64,
-    /// Requests that fetch ahead are not answered.
+    /// Blocks prefetch requests.
     held: AtomicBool,
     holding: AtomicU64,
 }
@@ -58,19 +58,19 @@ struct Bench {
     remote: Arc<Counting>,
     store: CachedStore,
     content: Vec<u8>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Bench {
-    /// A cache before so many blobs with the same content, from number 1 on.
+    /// A cache in front of `blobs` identical blobs, numbered from 1.
     fn new(blobs: u64) -> Bench {
-        let (folder, remote) = (tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
+        let (dir, remote) = (tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
         let content: Vec<u8> = (0..TOTAL).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 11) as u8).collect();
         for id in 1..=blobs {
             block_on(remote.put(BlobId(id), &mut Memory::new(content.clone()))).unwrap();
         }
-        let store = CachedStore::open(remote.clone(), folder.path(), PLENTY).unwrap();
-        Bench { remote, store, content, _folder: folder }
+        let store = CachedStore::open(remote.clone(), dir.path(), PLENTY).unwrap();
+        Bench { remote, store, content, _dir: dir }
     }
 
     fn read(&self, blob: u64, range: Range<u64>) {
@@ -78,7 +78,7 @@ impl Bench {
         assert_eq!(got, self.content[range.start as usize..range.end as usize]);
     }
 
-    /// Waits until nothing is fetched ahead; answers requests and bytes so far.
+    /// Waits until no prefetch is in flight, and returns the requests and bytes so far.
     fn settled(&self) -> (u64, u64) {
         while !self.store.0.state.lock().is_settled() {
             std::thread::yield_now();
@@ -88,7 +88,7 @@ impl Bench {
 }
 
 #[test]
-fn forward_and_backward_take_few_requests_and_nothing_twice() {
+fn forward_and_backward_scans_use_few_requests_and_fetch_nothing_twice() {
     for backward in [false, true] {
         let bench = Bench::new(1);
         for number in 0..TOTAL / 4096 {
@@ -102,7 +102,7 @@ fn forward_and_backward_take_few_requests_and_nothing_twice() {
 }
 
 #[test]
-fn two_readers_in_one_blob_are_both_served_ahead() {
+fn two_streams_in_one_blob_are_both_prefetched() {
     let bench = Bench::new(1);
     for at in (0..TOTAL / 2).step_by(4096) {
         bench.read(1, at..at + 4096);
@@ -110,12 +110,12 @@ fn two_readers_in_one_blob_are_both_served_ahead() {
     }
     let (gets, bytes) = bench.settled();
     assert!(gets <= 56, "{gets} requests");
-    // The first one's window ends where the second one was, of which the disk may have been too slow to keep all.
+    // The first reader's window overlaps the second's range, which the disk may have been too slow to cache.
     assert!((TOTAL..TOTAL + (12 << 20)).contains(&bytes), "{bytes} bytes");
 }
 
 #[test]
-fn steps_bring_what_is_read_and_nothing_between() {
+fn strided_reads_do_not_fetch_the_gaps() {
     let bench = Bench::new(1);
     for at in (0..TOTAL).step_by(256 << 10) {
         bench.read(1, at..at + 4096);
@@ -125,21 +125,20 @@ fn steps_bring_what_is_read_and_nothing_between() {
 }
 
 #[test]
-fn random_reads_bring_what_is_asked_for() {
+fn random_reads_fetch_only_their_frames() {
     let bench = Bench::new(1);
-    let (mut random, mut asked) = (1_u64, std::collections::HashSet::new());
+    let (mut random, mut requested) = (fastrand::Rng::with_seed(1), std::collections::HashSet::new());
     for _ in 0..300 {
-        random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        let at = (random >> 33) % (TOTAL / 4096) * 4096;
-        asked.insert(at / FRAME);
+        let at = random.u64(..TOTAL / 4096) * 4096;
+        requested.insert(at / FRAME);
         bench.read(1, at..at + 4096);
     }
     let (gets, bytes) = bench.settled();
-    assert_eq!((gets, bytes), (asked.len() as u64, asked.len() as u64 * FRAME));
+    assert_eq!((gets, bytes), (requested.len() as u64, requested.len() as u64 * FRAME));
 }
 
 #[test]
-fn a_reader_goes_on_in_the_next_blob_as_fast_as_it_was() {
+fn a_stream_keeps_its_window_in_the_next_blob() {
     let bench = Bench::new(2);
     for at in (0..TOTAL).step_by(1 << 20) {
         bench.read(1, at..at + (1 << 20));
@@ -151,7 +150,7 @@ fn a_reader_goes_on_in_the_next_blob_as_fast_as_it_was() {
 }
 
 #[test]
-fn what_is_there_is_not_fetched_again_with_the_gaps_around_it() {
+fn cached_data_between_gaps_is_not_fetched_again() {
     let bench = Bench::new(1);
     bench.read(1, 4 * FRAME..12 * FRAME);
     bench.read(1, 2 * FRAME..16 * FRAME);
@@ -159,18 +158,18 @@ fn what_is_there_is_not_fetched_again_with_the_gaps_around_it() {
 }
 
 #[test]
-fn many_readers_share_one_limit_of_memory() {
+fn readers_share_one_memory_limit() {
     let blobs = 6;
     let bench = Bench::new(blobs);
     bench.remote.held.store(true, Ordering::SeqCst);
     let most = |bench: &Bench| {
         let reserved = bench.store.0.state.lock().memory;
-        assert!(reserved <= LEAST, "{reserved} bytes");
+        assert!(reserved <= MIN_WINDOW_BYTES, "{reserved} bytes");
         reserved
     };
-    // Each takes what is queued for it itself, so that only what the threads hold is in its way.
+    // Each reader runs its own queued requests, so it is blocked only by those that the prefetch threads hold.
     std::thread::scope(|scope| {
-        let readers: Vec<_> = (1..=blobs)
+        let streams: Vec<_> = (1..=blobs)
             .map(|blob| {
                 let bench = &bench;
                 scope.spawn(move || {
@@ -181,47 +180,47 @@ fn many_readers_share_one_limit_of_memory() {
                 })
             })
             .collect();
-        // A reader that waits for what is held asks for no more, so one may be all there is.
+        // A blocked reader requests nothing more, so there may be only one blocked request.
         let is_held = || bench.remote.holding.load(Ordering::SeqCst) > 0;
-        while !is_held() && !readers.iter().all(|reader| reader.is_finished()) {
+        while !is_held() && !streams.iter().all(|reader| reader.is_finished()) {
             std::thread::yield_now();
         }
         most(&bench);
         bench.remote.held.store(false, Ordering::SeqCst);
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
+        streams.into_iter().for_each(|reader| reader.join().unwrap());
     });
     bench.settled();
     assert!(bench.store.0.state.lock().blobs.values().all(|cached| !cached.frames.is_busy()));
 }
 
 #[test]
-fn what_does_not_fit_the_limit_is_refused() {
+fn a_prefetch_beyond_the_memory_limit_is_refused() {
     let mut state = State::new(FRAME, true, StoreMemory::alone());
-    let pieces = LEAST / (PIECE * FRAME);
-    for number in 0..pieces {
-        assert!(state.enqueue(BlobId(1), &(number * PIECE..(number + 1) * PIECE)));
+    let chunks = MIN_WINDOW_BYTES / (MAX_REQUEST_FRAMES * FRAME);
+    for number in 0..chunks {
+        assert!(state.enqueue(BlobId(1), &(number * MAX_REQUEST_FRAMES..(number + 1) * MAX_REQUEST_FRAMES)));
     }
     assert!(!state.enqueue(BlobId(1), &(0..1)));
-    state.release(&(0..PIECE));
+    state.release(&(0..MAX_REQUEST_FRAMES));
     assert!(state.enqueue(BlobId(1), &(0..1)));
 }
 
-/// What a file goes on with in other blobs is asked for by whoever knows that, up to what there is memory for.
+/// When a file continues in other blobs, the caller prefetches them explicitly, up to the memory limit.
 #[test]
-fn what_will_be_read_is_fetched_while_there_is_memory() {
+fn explicit_prefetch_runs_up_to_the_memory_limit() {
     let bench = Bench::new(2);
     assert!(bench.store.want(BlobId(1), TOTAL, 8 << 20..TOTAL - (16 << 20)));
     let (gets, bytes) = bench.settled();
-    assert_eq!((gets, bytes), ((16 << 20) / (PIECE * FRAME), 16 << 20));
-    let is_there = |range: Range<u64>| bench.store.cached(BlobId(1), range.clone()) == range.end - range.start;
-    assert!(is_there(8 << 20..24 << 20) && !is_there(0..1 << 20));
-    // Nothing of that is fetched again, and what was read and kept makes room.
+    assert_eq!((gets, bytes), ((16 << 20) / (MAX_REQUEST_FRAMES * FRAME), 16 << 20));
+    let is_cached = |range: Range<u64>| bench.store.cached(BlobId(1), range.clone()) == range.end - range.start;
+    assert!(is_cached(8 << 20..24 << 20) && !is_cached(0..1 << 20));
+    // None of that is fetched again, and data that was read and written to disk frees its memory.
     bench.read(1, 8 << 20..24 << 20);
     assert!(bench.store.want(BlobId(1), TOTAL, 8 << 20..TOTAL));
     assert_eq!(bench.settled().1, 32 << 20);
     bench.remote.held.store(true, Ordering::SeqCst);
-    assert!(!bench.store.want(BlobId(2), TOTAL, 0..TOTAL), "more than there may be in memory");
-    assert!(bench.store.0.state.lock().memory <= LEAST);
+    assert!(!bench.store.want(BlobId(2), TOTAL, 0..TOTAL), "exceeds the memory limit");
+    assert!(bench.store.0.state.lock().memory <= MIN_WINDOW_BYTES);
     bench.remote.held.store(false, Ordering::SeqCst);
     bench.settled();
     bench.read(2, 0..TOTAL);
@@ -229,14 +228,14 @@ fn what_will_be_read_is_fetched_while_there_is_memory() {
 }
 
 #[test]
-fn a_piece_that_has_no_memory_yet_is_fetched_once_it_has() {
-    let (bench, piece) = (Bench::new(2), PIECE * FRAME);
+fn a_deferred_prefetch_runs_once_memory_is_free() {
+    let (bench, chunk) = (Bench::new(2), MAX_REQUEST_FRAMES * FRAME);
     bench.remote.held.store(true, Ordering::SeqCst);
-    assert!(bench.store.want(BlobId(1), TOTAL, 0..LEAST));
-    let taken = [0, 1, 2].map(|n| bench.store.want(BlobId(2), TOTAL, n * piece..(n + 1) * piece));
-    assert_eq!((taken, bench.store.0.state.lock().memory), ([true, true, false], LEAST));
+    assert!(bench.store.want(BlobId(1), TOTAL, 0..MIN_WINDOW_BYTES));
+    let taken = [0, 1, 2].map(|n| bench.store.want(BlobId(2), TOTAL, n * chunk..(n + 1) * chunk));
+    assert_eq!((taken, bench.store.0.state.lock().memory), ([true, true, false], MIN_WINDOW_BYTES));
     bench.remote.held.store(false, Ordering::SeqCst);
-    bench.read(1, 0..2 * piece);
+    bench.read(1, 0..2 * chunk);
     bench.settled();
-    assert_eq!(bench.store.cached(BlobId(2), 0..TOTAL), 2 * piece);
+    assert_eq!(bench.store.cached(BlobId(2), 0..TOTAL), 2 * chunk);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Method;
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::path::Path as Key;
 use object_store::{CopyMode, CopyOptions};
 
@@ -19,7 +19,7 @@ const MAX_COPY_BYTES: u64 = 5 << 30;
 const POLLS: (u32, Duration) = (600, Duration::from_secs(1));
 
 impl Bucket {
-    /// Whether the service copies an object of so many bytes.
+    /// Whether the service can copy an object of `size` bytes.
     pub fn copies(&self, size: u64) -> bool {
         self.inner.provider != Provider::S3 || size <= MAX_COPY_BYTES
     }

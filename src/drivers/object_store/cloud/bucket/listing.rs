@@ -6,39 +6,39 @@ use object_store::list::PaginatedListOptions;
 use object_store::path::Path as Key;
 use object_store::{ObjectMeta, ObjectStoreExt};
 
-use super::super::limits::{Urgency, Way};
-use super::super::transport::Sieve;
+use super::super::limits::{Direction, Urgency};
+use super::super::transport::ListingFilter;
 use super::super::url::Provider;
 use super::amend::Amendment;
 use super::prefix::ALIAS;
 use super::{Inner, count};
 
-/// Keys of a page at the most.
+/// The most keys in one page.
 pub const PAGE_KEYS: usize = 1000;
 
-/// An object as listings tell of it.
+/// An object in a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectInfo {
-    /// Its key below the bucket's prefix, without a slash at its end.
+    /// Its key relative to the bucket's prefix, without a trailing slash.
     pub key: String,
-    /// Bytes.
+    /// Its size in bytes.
     pub size: u64,
     /// When it was stored: seconds since 1970 and nanoseconds.
     pub modified: (i64, u32),
-    /// Tells its states apart.
+    /// Identifies this version of the object.
     pub etag: Option<String>,
 }
 
-/// A part of a listing.
+/// One page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     /// Objects.
     pub objects: Vec<ObjectInfo>,
-    /// What comes before the next slash in keys that have one, without that slash.
+    /// The common prefixes (subdirectories), without the trailing slash.
     pub prefixes: Vec<String>,
-    /// Keys and prefixes that nothing can be done with, like `a//b`; whole, as the service wrote them.
+    /// Keys and prefixes that cannot be addressed, such as `a//b`, exactly as the service sent them.
     pub odd: Vec<String>,
-    /// Where the listing goes on; `None` at its end.
+    /// The continuation token. `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -69,11 +69,11 @@ impl Inner {
         prefix: String,
         delimited: bool,
         token: Option<String>,
-        most: usize,
+        max_keys: usize,
     ) -> Result<Page> {
-        // The client library leaves the object that is called as the prefix out of Azure's listings.
+        // For Azure, the client library omits the object whose key equals the prefix.
         let lacks = self.provider == Provider::Azure && token.is_none() && !prefix.is_empty() && !prefix.ends_with('/');
-        let listed = self.listed(self.full(&prefix), delimited, token, most);
+        let listed = self.listed(self.full(&prefix), delimited, token, max_keys);
         if !lacks {
             return listed.await;
         }
@@ -86,19 +86,20 @@ impl Inner {
         Ok(page)
     }
 
-    async fn listed(&self, prefix: String, delimited: bool, token: Option<String>, most: usize) -> Result<Page> {
-        let sieve = if self.is_aliased { Sieve::replacing(&self.prefix, ALIAS) } else { Sieve::default() };
+    async fn listed(&self, prefix: String, delimited: bool, token: Option<String>, max_keys: usize) -> Result<Page> {
+        let filter =
+            if self.is_aliased { ListingFilter::replacing(&self.prefix, ALIAS) } else { ListingFilter::default() };
         count(&self.counters.lists);
         let (result, next) = match &self.pages {
             Some(pages) => {
                 let mut options = PaginatedListOptions {
                     delimiter: delimited.then_some("/".into()),
-                    max_keys: Some(most.min(PAGE_KEYS)),
+                    max_keys: Some(max_keys.min(PAGE_KEYS)),
                     page_token: token,
                     ..PaginatedListOptions::default()
                 };
-                options.extensions.insert(sieve.clone());
-                let _place = self.limiter.begin(Way::Down, 0, Urgency::Demand).await;
+                options.extensions.insert(filter.clone());
+                let _permit = self.limiter.begin(Direction::Down, 0, Urgency::Demand).await;
                 let page = pages.list_paginated(Some(&prefix), options).await.map_err(|error| self.failed(&error))?;
                 (page.result, page.page_token)
             }
@@ -106,17 +107,17 @@ impl Inner {
         };
         let objects = result.objects.into_iter().map(|meta| self.info(meta));
         let prefixes = result.common_prefixes.iter().map(|key| self.relative(key)).collect();
-        Ok(Page { objects: objects.collect(), prefixes, odd: sieve.caught(), next })
+        Ok(Page { objects: objects.collect(), prefixes, odd: filter.removed(), next })
     }
 
-    /// A listing of a store that has no pages.
+    /// Lists a store that does not support pagination.
     async fn whole(&self, prefix: &str, delimited: bool) -> Result<object_store::ListResult> {
         use futures_util::TryStreamExt;
-        let folder = Key::from(prefix.rsplit_once('/').map_or("", |(folder, _)| folder));
+        let dir = Key::from(prefix.rsplit_once('/').map_or("", |(dir, _)| dir));
         let mut result = if delimited {
-            self.objects.list_with_delimiter(Some(&folder)).await.map_err(|error| self.failed(&error))?
+            self.objects.list_with_delimiter(Some(&dir)).await.map_err(|error| self.failed(&error))?
         } else {
-            let objects: std::result::Result<Vec<_>, _> = self.objects.list(Some(&folder)).try_collect().await;
+            let objects: std::result::Result<Vec<_>, _> = self.objects.list(Some(&dir)).try_collect().await;
             let objects = objects.map_err(|error| self.failed(&error))?;
             object_store::ListResult { common_prefixes: Vec::new(), objects, extensions: Default::default() }
         };

@@ -3,7 +3,7 @@
 use futures_util::future::join;
 use http::Method;
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::path::Path as Key;
 use object_store::{PutOptions, PutPayload};
 
@@ -17,7 +17,7 @@ impl Bucket {
     /// The properties of an object, with its tags.
     pub fn properties(&self, key: &str) -> Result<Properties> {
         let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
-        self.ask(async move {
+        self.run_cancellable(async move {
             // Not every S3 service reports the number of tags in its reply to HEAD.
             if inner.provider != Provider::S3 {
                 return Ok(inner.inspect(&key).await?.1);
@@ -42,7 +42,9 @@ impl Bucket {
 
     fn untagged(&self, key: &str, is_marker: bool) -> Result<Properties> {
         let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
-        self.ask(async move { Ok(Properties::from_reply(inner.provider, &inner.head_reply(&key, is_marker).await?)) })
+        self.run_cancellable(async move {
+            Ok(Properties::from_reply(inner.provider, &inner.head_reply(&key, is_marker).await?))
+        })
     }
 
     /// Creates the empty object `<dir>/` that shows an empty directory to others. Returns `false`, and does nothing,

@@ -1,5 +1,7 @@
-//! [`Bucket`]: somebody's own objects below a prefix, by their keys: paged listings, ranged
-//! reads of one state of an object, whole puts, copies, deletes. Calls wait; each has a deadline.
+//! [`Bucket`]: a blocking client for a user's existing objects below a prefix.
+//!
+//! It offers paginated listings, ranged reads of one version of an object, atomic puts, copies and deletes. Every call
+//! has a deadline.
 
 mod amend;
 mod copy;
@@ -19,9 +21,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nexus_kernel::error::{Error, Result};
-use nexus_kernel::interrupt::unless_given_up;
-use nexus_kernel::object_store::Traffic;
-use nexus_kernel::text::printable;
+use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::util::interrupt::unless_cancelled;
+use nexus_kernel::util::text::printable;
 use object_store::list::PaginatedListStore;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload};
@@ -41,30 +43,31 @@ pub use listing::{ObjectInfo, PAGE_KEYS, Page};
 use prefix::{ALIAS, needs_alias};
 pub use properties::Properties;
 
-/// Threads that wait for the network.
+/// Worker threads for network I/O.
 const THREADS: usize = 2;
-/// Bytes of a part of an upload, but for objects that would have more than that many; services take 10,000.
+/// The part size of a multipart upload. It grows if there would be more than [`MAX_PARTS`]; services allow 10,000.
 const PART: u64 = 8 << 20;
-const MOST_PARTS: u64 = 9_000;
-/// Parts of an object that are under way at once: at first, and at the most.
+const MAX_PARTS: u64 = 9_000;
+/// The initial and the maximum number of an object's parts in flight.
 const PARTS: (usize, usize) = (2, 8);
-/// A part that takes less makes room for one more beside it. On a slow line each of many would run out of time.
-const QUICK: Duration = Duration::from_secs(2);
+/// Each part that finishes within this time raises the concurrency by one. On a slow link, many parallel parts would
+/// all time out.
+const FAST_PART: Duration = Duration::from_secs(2);
 
 /// Objects below a prefix.
 pub struct Bucket {
     inner: Arc<Inner>,
-    /// What is being stored is in here.
+    /// Limits the memory that uploads use.
     memory: Arc<StoreMemory>,
     runtime: Option<Runtime>,
 }
 
 struct Inner {
     objects: Arc<dyn ObjectStore>,
-    /// `None` where a listing comes as a whole.
+    /// `None` if the store does not support pagination.
     pages: Option<Arc<dyn PaginatedListStore>>,
     signer: Signer,
-    /// What goes past `objects` begins here, too.
+    /// For requests that bypass `objects`.
     limiter: Arc<Limiter>,
     counters: Counters,
     provider: Provider,
@@ -75,7 +78,7 @@ struct Inner {
 }
 
 impl Bucket {
-    /// The bucket at `url`, with its part of a limit of memory. Asks nothing yet.
+    /// Opens the bucket at `url` with a share of a memory limit. Sends no request.
     pub fn open(
         url: &StoreUrl,
         options: &CloudOptions,
@@ -98,7 +101,7 @@ impl Bucket {
         Bucket::over(inner, memory)
     }
 
-    /// An empty one in memory, for tests.
+    /// An empty bucket in memory, for tests.
     pub fn in_memory() -> Result<Bucket> {
         Bucket::in_memory_under(StoreLimits::default())
     }
@@ -143,23 +146,23 @@ impl Bucket {
         join(self.spawn(work)?)
     }
 
-    /// The same for what only brings something: it goes on without a caller who is killed.
-    fn ask<T: Send + 'static>(&self, work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-        let ended = unless_given_up(self.spawn(work)?).ok_or(Error::Interrupted)?;
-        ended.unwrap_or_else(cut_short)
+    /// Runs a read-only request. If the caller is cancelled, the request continues in the background.
+    fn run_cancellable<T: Send + 'static>(&self, work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+        let ended = unless_cancelled(self.spawn(work)?).ok_or(Error::Interrupted)?;
+        ended.unwrap_or_else(aborted)
     }
 
-    /// What it was asked for since it was opened.
-    pub fn traffic(&self) -> Traffic {
+    /// The request counters since the bucket was opened.
+    pub fn traffic(&self) -> StoreStats {
         self.inner.counters.traffic(Some(&self.inner.limiter))
     }
 
-    /// Other limits, for requests that wait already, too.
+    /// Changes the limits, including for requests that are already waiting.
     pub fn set_limits(&self, limits: StoreLimits) {
         self.inner.limiter.set(limits);
     }
 
-    /// Whether it can be listed; if not, the error says what to do.
+    /// Checks that the bucket can be listed. The error says what to do if not.
     pub fn check(&self) -> Result<()> {
         match self.page("", true, None, 1) {
             Err(Error::AccessDenied) => Err(Error::Unavailable(format!("{}: {DENIED}", self.inner.name))),
@@ -167,33 +170,33 @@ impl Bucket {
         }
     }
 
-    /// A page of at most `most` keys that begin with `prefix`; those with a further slash are
-    /// told as prefixes if it is `delimited`.
-    pub fn page(&self, prefix: &str, delimited: bool, token: Option<String>, most: usize) -> Result<Page> {
+    /// Lists up to `max_keys` keys that start with `prefix`. If `delimited`, keys with a further slash are returned as
+    /// common prefixes.
+    pub fn page(&self, prefix: &str, delimited: bool, token: Option<String>, max_keys: usize) -> Result<Page> {
         let (inner, prefix) = (self.inner.clone(), prefix.to_owned());
-        self.ask(async move { inner.page(prefix, delimited, token, most).await })
+        self.run_cancellable(async move { inner.page(prefix, delimited, token, max_keys).await })
     }
 
-    /// Bytes of the state `etag` of an object. [`Error::Conflict`] if it is in another one.
+    /// Reads a range of version `etag` of an object. Fails with [`Error::Conflict`] if the object has changed.
     pub fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> Result<Bytes> {
         self.get(key, etag, range, Urgency::Demand)
     }
 
-    /// The same for somebody who does not wait for them: what others wait for goes first.
+    /// Like [`Bucket::read`], but at prefetch priority.
     pub fn read_ahead(&self, key: &str, etag: Option<String>, range: Range<u64>) -> Result<Bytes> {
-        self.get(key, etag, range, Urgency::Ahead)
+        self.get(key, etag, range, Urgency::Prefetch)
     }
 
     fn get(&self, key: &str, etag: Option<String>, range: Range<u64>, urgency: Urgency) -> Result<Bytes> {
         let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
-        self.ask(async move {
+        self.run_cancellable(async move {
             let wanted = range.end.saturating_sub(range.start);
             count(&inner.counters.gets);
             let mut options = GetOptions { if_match: etag.clone(), range: Some(range.into()), ..GetOptions::default() };
             options.extensions.insert(urgency);
             let read = async {
                 let got = inner.objects.get_opts(&key, options).await?;
-                // Not every service heeds the condition.
+                // Not every service enforces the condition.
                 if etag.is_some() && got.meta.e_tag.is_some() && quoted(got.meta.e_tag.clone()) != etag {
                     return Ok(None);
                 }
@@ -205,8 +208,8 @@ impl Bucket {
         })
     }
 
-    /// Stores the first `len` bytes of `file` as an object, whole or not at all; answers its ETag.
-    /// [`Error::Interrupted`] if it goes in parts, and `is_wanted` says no before one of them.
+    /// Atomically stores the first `len` bytes of `file` as an object, and returns its ETag. A multipart upload calls
+    /// `is_wanted` before each part, and fails with [`Error::Interrupted`] if it returns `false`.
     pub fn put(&self, key: &str, file: &File, len: u64, is_wanted: &dyn Fn() -> bool) -> Result<Option<String>> {
         self.put_with(key, file, len, &Properties::for_key(key), is_wanted)
     }
@@ -228,7 +231,7 @@ impl Bucket {
         self.put_whole(key, bytes, properties, PutMode::Overwrite)
     }
 
-    /// Makes an empty object, and answers its ETag; [`Error::Exists`] if there is one.
+    /// Creates an empty object and returns its ETag. Fails with [`Error::Exists`] if there is one.
     pub fn create(&self, key: &str) -> Result<Option<String>> {
         self.put_whole(self.inner.key(key)?, Bytes::new(), &Properties::for_key(key), PutMode::Create)
     }
@@ -266,18 +269,18 @@ impl Bucket {
             let options = PutMultipartOptions { attributes, ..Default::default() };
             inner.call(&target, first, inner.objects.put_multipart_opts(&target, options)).await
         })?;
-        let mut under_way: VecDeque<JoinHandle<Result<Duration>>> = VecDeque::new();
+        let mut in_flight: VecDeque<JoinHandle<Result<Duration>>> = VecDeque::new();
         let mut at_once = PARTS.0;
-        let part = PART.max(len.div_ceil(MOST_PARTS));
+        let part = PART.max(len.div_ceil(MAX_PARTS));
         let mut at = 0;
         let mut sent = Ok(());
         while sent.is_ok() && at < len {
             while sent.is_ok()
-                && under_way.len() >= at_once
-                && let Some(oldest) = under_way.pop_front()
+                && in_flight.len() >= at_once
+                && let Some(oldest) = in_flight.pop_front()
             {
                 sent = join(oldest).map(|took| {
-                    at_once = if took < QUICK { (at_once + 1).min(PARTS.1) } else { PARTS.0 };
+                    at_once = if took < FAST_PART { (at_once + 1).min(PARTS.1) } else { PARTS.0 };
                 });
             }
             let take = part.min(len - at);
@@ -289,7 +292,7 @@ impl Bucket {
                 let (inner, sending) = (self.inner.clone(), upload.put_part(PutPayload::from(bytes)));
                 count(&inner.counters.puts);
                 let key = key.clone();
-                under_way.push_back(self.spawn(async move {
+                in_flight.push_back(self.spawn(async move {
                     let (_held, began) = (held, Instant::now());
                     inner.call(&key, Amendment::default(), sending).await?;
                     inner.counters.bytes_up.fetch_add(take, Ordering::Relaxed);
@@ -299,9 +302,9 @@ impl Bucket {
             });
             at += take;
         }
-        for part in under_way {
-            let came = join(part).map(drop);
-            sent = sent.and(came);
+        for part in in_flight {
+            let result = join(part).map(drop);
+            sent = sent.and(result);
         }
         let inner = self.inner.clone();
         self.run(async move {
@@ -315,23 +318,23 @@ impl Bucket {
             if done.is_err()
                 && let Err(left) = inner.call(&key, Amendment::default(), upload.abort()).await
             {
-                tracing::warn!("{}: parts of an upload stay behind: {left}", inner.name);
+                tracing::warn!("{}: cannot abort a multipart upload, so its parts remain: {left}", inner.name);
             }
             done
         })
     }
 
-    /// A part of a file, once there is memory for it.
+    /// Waits for upload memory, then reads a part of a file.
     fn read_part(&self, file: &File, at: u64, len: u64) -> Result<(PartMemory, Bytes)> {
         let memory = self.memory.clone();
         let held = self.run(async move { Ok(memory.take_part(len).await) })?;
         let mut part = vec![0; len as usize];
         let read = file.read_exact_at(&mut part, at);
-        read.map_err(|error| Error::from_io("cannot read what is to be stored", &error))?;
+        read.map_err(|error| Error::from_io("cannot read the file to upload", &error))?;
         Ok((held, part.into()))
     }
 
-    /// Deletes an object. One that is not there is deleted already.
+    /// Deletes an object. Succeeds if it does not exist.
     pub fn delete(&self, key: &str) -> Result<()> {
         let (inner, key) = (self.inner.clone(), self.inner.key(key)?);
         self.run(async move { inner.delete(&key, false).await })
@@ -374,11 +377,11 @@ fn count(counter: &AtomicU64) {
 }
 
 fn join<T>(task: JoinHandle<Result<T>>) -> Result<T> {
-    nexus_kernel::block_on(task).unwrap_or_else(cut_short)
+    nexus_kernel::block_on(task).unwrap_or_else(aborted)
 }
 
-fn cut_short<T>(error: tokio::task::JoinError) -> Result<T> {
-    Err(Error::Io(format!("a request was cut short: {error}")))
+fn aborted<T>(error: tokio::task::JoinError) -> Result<T> {
+    Err(Error::Io(format!("a request was aborted: {error}")))
 }
 
 #[cfg(test)]
@@ -387,7 +390,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn limits_hold_for_parts_and_ranges() {
+    fn limits_apply_to_parts_and_ranges() {
         const RATE: u64 = 8 << 20;
         let limits = StoreLimits { max_requests: Some(2), upload: Some(RATE), download: Some(RATE) };
         let bucket = Bucket::in_memory_under(limits).unwrap();
@@ -404,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_at_the_same_time_shares_a_limit_of_memory() {
+    fn concurrent_uploads_share_a_memory_limit() {
         let mut bucket = Bucket::in_memory().unwrap();
         let memory = crate::object_store::TransferMemory::new(2 * PART);
         bucket.memory = memory.share();
@@ -440,7 +443,7 @@ mod tests {
         bucket.delete("a/b").unwrap();
         assert_eq!(bucket.read("a/b", None, 0..1), Err(Error::NotFound));
         assert_eq!(bucket.put("a//b", &file, 3, &|| true), Err(Error::Invalid));
-        let Traffic { puts, gets, heads, lists, deletes, failures, bytes_up, bytes_down, .. } = bucket.traffic();
+        let StoreStats { puts, gets, heads, lists, deletes, failures, bytes_up, bytes_down, .. } = bucket.traffic();
         assert_eq!((puts, gets, heads, lists, deletes, failures), (4, 3, 1, 2, 1, 0), "copies are puts, too");
         assert_eq!((bytes_up, bytes_down), (10, 3));
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::path::Path as Key;
 
 use super::super::url::StoreUrl;
@@ -73,6 +73,8 @@ pub fn percent_decode(path: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     #[test]
@@ -95,5 +97,14 @@ mod tests {
             assert!(error.contains(reason) && !error.contains(char::is_control), "{error}");
         }
         assert!(StoreUrl::parse_existing("s3://key:secret@bucket/a b").is_err());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn percent_encoding_round_trips(key in any::<String>()) {
+            prop_assert_eq!(percent_decode(&percent_encode(&key)), key.as_bytes());
+        }
     }
 }

@@ -188,6 +188,8 @@ pub fn parse_tags(xml: &str) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::super::amend::Amendment;
     use super::*;
 
@@ -238,5 +240,17 @@ mod tests {
         let xml = "<Tagging><TagSet><Tag><Key>a &amp; b</Key><Value>c</Value></Tag><Tag><Key>d</Key><Value/></Tag>\
                    </TagSet></Tagging>";
         assert_eq!(parse_tags(xml), owned(&[("a & b", "c"), ("d", "")]));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn times_round_trip(seconds in -10_000_000_000..100_000_000_000_i64, nanos in 0..1_000_000_000_u32) {
+            for provider in [Provider::S3, Provider::Azure] {
+                let text = format_time(provider, (seconds, nanos)).unwrap();
+                prop_assert_eq!(parse_time(&text), Some((seconds, nanos)));
+            }
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
 
 use super::super::connect::CloudOptions;

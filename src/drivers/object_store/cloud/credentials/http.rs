@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::{Certificate, ClientOptions};
 use reqwest::Url;
 

@@ -1,4 +1,4 @@
-//! [`Renewed`]: keeps the keys for S3 current. Temporary keys last an hour, and a mount lasts for months.
+//! [`RefreshingCredentials`]: keeps the keys for S3 current. Temporary keys last an hour, and a mount lasts for months.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const LONGEST: Duration = Duration::from_secs(3600);
 /// Requests do not wait for a renewal while the current keys last longer than this.
 const MARGIN: Duration = Duration::from_secs(60);
 
-/// Marks errors of the client library's that are from here.
+/// The `store` of client library errors that originate here.
 pub const KEYS: &str = "credentials";
 
 /// The result of a lookup.
@@ -56,7 +56,7 @@ impl Validity {
 type Lookup = dyn Fn() -> Result<Keys, String> + Send + Sync;
 
 /// Gives the client library the keys for each request.
-pub struct Renewed {
+pub struct RefreshingCredentials {
     lookup: Arc<Lookup>,
     last: Arc<Mutex<Option<Cached>>>,
     /// Held during a lookup, so that only one runs at a time.
@@ -95,10 +95,10 @@ impl Cached {
     }
 }
 
-impl Renewed {
+impl RefreshingCredentials {
     /// Keys from `lookup`, which is first called when a request needs them.
-    pub fn new(lookup: impl Fn() -> Result<Keys, String> + Send + Sync + 'static) -> Renewed {
-        Renewed { lookup: Arc::new(lookup), last: Arc::default(), renewing: Arc::default() }
+    pub fn new(lookup: impl Fn() -> Result<Keys, String> + Send + Sync + 'static) -> RefreshingCredentials {
+        RefreshingCredentials { lookup: Arc::new(lookup), last: Arc::default(), renewing: Arc::default() }
     }
 
     async fn keys(&self) -> Result<Keys, String> {
@@ -133,7 +133,7 @@ impl Renewed {
     }
 }
 
-impl CredentialProvider for Renewed {
+impl CredentialProvider for RefreshingCredentials {
     type Credential = AwsCredential;
 
     fn get_credential<'s, 'f>(&'s self) -> BoxFuture<'f, object_store::Result<Arc<AwsCredential>>>
@@ -146,7 +146,7 @@ impl CredentialProvider for Renewed {
     }
 }
 
-impl fmt::Debug for Renewed {
+impl fmt::Debug for RefreshingCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Renewed").finish_non_exhaustive()
     }
@@ -183,7 +183,7 @@ mod tests {
     fn requests_do_not_wait_for_a_renewal_while_their_keys_last() {
         let (answer, answers) = std::sync::mpsc::channel();
         let answers = Mutex::new(answers);
-        let renewed = Renewed::new(move || answers.lock().recv().map_err(|error| error.to_string()));
+        let renewed = RefreshingCredentials::new(move || answers.lock().recv().map_err(|error| error.to_string()));
         let (now, at) = (SystemTime::now(), Instant::now() - PAUSE);
         *renewed.last.lock() =
             Some(Cached { keys: Ok(keys("old", Validity::Until(now + LONGEST))), at, renew_at: now });

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 /// The longest file that is read.
 const MAX_FILE_BYTES: u64 = 16 << 20;

@@ -1,4 +1,4 @@
-//! [`Limited`]: a client whose requests wait until the limits of their store let them begin.
+//! [`Limited`]: a client wrapper that makes each request wait for the store's limits.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,12 +13,12 @@ use object_store::{
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result, UploadPart,
 };
 
-use super::{Limiter, Urgency, Way};
+use super::{Direction, Limiter, Urgency};
 use crate::object_store::cloud::BoxFuture;
 
-/// A client under limits. What a request is for, [`Urgency`] in its options' extensions tells; without,
-/// somebody waits for it. A request that is tried again is paid for once. Reads and uploads carry the limiter in
-/// their extensions, which tells the HTTP client when the store is being closed.
+/// A rate-limited client. A request's priority is the [`Urgency`] in its extensions, and defaults to demand. A retried
+/// request is charged once. Reads and uploads carry the limiter in their extensions, which tells the HTTP client when
+/// the store is being closed.
 #[derive(Debug)]
 pub struct Limited {
     inner: Arc<dyn ObjectStore>,
@@ -26,7 +26,7 @@ pub struct Limited {
 }
 
 impl Limited {
-    /// `inner` under the limits of `limiter`.
+    /// Wraps `inner` with the limits of `limiter`.
     pub fn new(inner: Arc<dyn ObjectStore>, limiter: Arc<Limiter>) -> Limited {
         Limited { inner, limiter }
     }
@@ -38,7 +38,7 @@ impl fmt::Display for Limited {
     }
 }
 
-/// Bytes that a request asks for, as far as it tells.
+/// The bytes that a request asks for, or 0 if that is unknown.
 fn wanted(range: Option<&GetRange>) -> u64 {
     match range {
         Some(GetRange::Bounded(Range { start, end })) => end.saturating_sub(*start),
@@ -47,16 +47,16 @@ fn wanted(range: Option<&GetRange>) -> u64 {
     }
 }
 
-/// A stream whose request ends with it.
+/// A stream that holds a request permit until it is dropped.
 fn limited_stream<T: Send + 'static>(
     limiter: &Arc<Limiter>,
     begin: impl FnOnce() -> BoxStream<'static, T> + Send + 'static,
 ) -> BoxStream<'static, T> {
     let limiter = limiter.clone();
     let begun = async move {
-        let place = limiter.begin(Way::Down, 0, Urgency::Demand).await;
+        let permit = limiter.begin(Direction::Down, 0, Urgency::Demand).await;
         begin().inspect(move |_| {
-            let _held = &place;
+            let _held = &permit;
         })
     };
     begun.into_stream().flatten().boxed()
@@ -75,7 +75,7 @@ impl ObjectStore for Limited {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, payload.content_length() as u64, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, payload.content_length() as u64, Urgency::Demand).await;
             options.extensions.insert(self.limiter.clone());
             self.inner.put_opts(location, payload, options).await
         })
@@ -92,7 +92,7 @@ impl ObjectStore for Limited {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
             options.extensions.insert(self.limiter.clone());
             let inner = self.inner.put_multipart_opts(location, options).await?;
             Ok(Box::new(LimitedUpload { inner, limiter: self.limiter.clone() }) as Box<dyn MultipartUpload>)
@@ -108,17 +108,17 @@ impl ObjectStore for Limited {
         Box::pin(async move {
             let bytes = if options.head { 0 } else { wanted(options.range.as_ref()) };
             let urgency = options.extensions.get::<Urgency>().copied().unwrap_or(Urgency::Demand);
-            let place = self.limiter.begin(Way::Down, bytes, urgency).await;
+            let permit = self.limiter.begin(Direction::Down, bytes, urgency).await;
             options.extensions.insert(self.limiter.clone());
             let mut result = self.inner.get_opts(location, options).await?;
             result.payload = match result.payload {
                 GetResultPayload::Stream(stream) => {
                     let held = stream.inspect(move |_| {
-                        let _held = &place;
+                        let _held = &permit;
                     });
                     GetResultPayload::Stream(held.boxed())
                 }
-                // A file that is open, of which nobody else is asked.
+                // An open local file needs no further requests.
                 file => file,
             };
             Ok(result)
@@ -138,7 +138,7 @@ impl ObjectStore for Limited {
     {
         Box::pin(async move {
             let bytes = ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum();
-            let _place = self.limiter.begin(Way::Down, bytes, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Down, bytes, Urgency::Demand).await;
             self.inner.get_ranges(location, ranges).await
         })
     }
@@ -165,7 +165,7 @@ impl ObjectStore for Limited {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Down, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Down, 0, Urgency::Demand).await;
             self.inner.list_with_delimiter(prefix).await
         })
     }
@@ -183,7 +183,7 @@ impl ObjectStore for Limited {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
             self.inner.copy_opts(from, to, options).await
         })
     }
@@ -201,13 +201,13 @@ impl ObjectStore for Limited {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
             self.inner.rename_opts(from, to, options).await
         })
     }
 }
 
-/// Parts under limits.
+/// A rate-limited multipart upload.
 #[derive(Debug)]
 struct LimitedUpload {
     inner: Box<dyn MultipartUpload>,
@@ -219,7 +219,7 @@ impl MultipartUpload for LimitedUpload {
         let (bytes, limiter) = (data.content_length() as u64, self.limiter.clone());
         let part = self.inner.put_part(data);
         Box::pin(async move {
-            let _place = limiter.begin(Way::Up, bytes, Urgency::Demand).await;
+            let _permit = limiter.begin(Direction::Up, bytes, Urgency::Demand).await;
             part.await
         })
     }
@@ -230,7 +230,7 @@ impl MultipartUpload for LimitedUpload {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
             self.inner.complete().await
         })
     }
@@ -241,7 +241,7 @@ impl MultipartUpload for LimitedUpload {
         Self: 'f,
     {
         Box::pin(async move {
-            let _place = self.limiter.begin(Way::Up, 0, Urgency::Demand).await;
+            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
             self.inner.abort().await
         })
     }

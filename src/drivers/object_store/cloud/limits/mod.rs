@@ -1,5 +1,5 @@
-//! [`Limiter`]: what a store may be asked for at once, and in a second. All requests of a store go through
-//! [`Limited`], and nothing else limits them.
+//! [`Limiter`]: a store's limits on concurrent requests and bandwidth. Every request goes through [`Limited`], and
+//! nothing else limits it.
 
 mod limited;
 mod rate_limiter;
@@ -12,33 +12,33 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use rate_limiter::{Pace, Payer};
+use rate_limiter::{RateLimiter, Waiter};
 use slots::{Slots, Ticket};
 
 pub use crate::object_store::StoreLimits;
 pub use limited::Limited;
 
-/// Requests at once where nobody has set a limit: each takes memory, and hundreds of programs may wait for a store.
-const USUAL_REQUESTS: u32 = 96;
+/// The default limit on requests in flight. Each one uses memory, and hundreds of processes may be waiting for a store.
+const DEFAULT_MAX_REQUESTS: u32 = 96;
 
-/// Whether somebody waits for a request.
+/// The priority of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Urgency {
-    /// Somebody does.
+    /// A caller is waiting for it.
     Demand,
-    /// It is for later.
-    Ahead,
+    /// It is a prefetch.
+    Prefetch,
 }
 
-/// Limits that can be changed while they hold. Those who wait are bounded by those who ask: every
-/// request has a caller of its own that waits for it.
+/// Request and bandwidth limits that can be changed at run time. The queues are bounded by the number of callers,
+/// because each request has its own.
 #[derive(Debug)]
 pub struct Limiter {
     state: Mutex<State>,
-    /// A place became free, or there are other limits.
+    /// Notified when a slot is freed or the limits change.
     freed: Notify,
     begun: Instant,
-    /// Requests that waited, and for how many microseconds.
+    /// How many requests had to wait, and their total wait in microseconds.
     waited: AtomicU64,
     waited_us: AtomicU64,
     is_closing: AtomicBool,
@@ -48,21 +48,21 @@ pub struct Limiter {
 struct State {
     limits: StoreLimits,
     slots: Slots,
-    up: Pace,
-    down: Pace,
+    up: RateLimiter,
+    down: RateLimiter,
 }
 
-/// Which way bytes go.
+/// The direction of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     /// To the store.
     Up,
-    /// From it.
+    /// From the store.
     Down,
 }
 
 impl Limiter {
-    /// With these limits.
+    /// Creates a limiter.
     pub fn new(limits: StoreLimits) -> Arc<Limiter> {
         let limiter = Limiter {
             state: Mutex::default(),
@@ -90,117 +90,117 @@ impl Limiter {
         self.state.lock().limits
     }
 
-    /// Other limits, for requests that wait already, too.
+    /// Changes the limits, including for requests that are already waiting.
     pub fn set(&self, limits: StoreLimits) {
         let now = self.begun.elapsed();
         let mut state = self.state.lock();
         state.limits = limits;
-        state.slots.set(limits.max_requests.or(Some(USUAL_REQUESTS)));
+        state.slots.set(limits.max_requests.or(Some(DEFAULT_MAX_REQUESTS)));
         state.up.set(now, limits.upload);
         state.down.set(now, limits.download);
         drop(state);
         self.freed.notify_waiters();
     }
 
-    /// How many requests have waited, and for how many milliseconds all together.
+    /// How many requests had to wait, and their total wait in milliseconds.
     pub fn waited(&self) -> (u64, u64) {
         (self.waited.load(Ordering::Relaxed), self.waited_us.load(Ordering::Relaxed) / 1000)
     }
 
-    /// How many wait for bytes or places.
+    /// How many requests are waiting for bandwidth or a slot.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         let state = self.state.lock();
         state.slots.waiting() + state.up.waiting() + state.down.waiting()
     }
 
-    /// Waits until a request may begin that moves so many bytes. Its place is taken only when it has
-    /// its bytes, so that one that waits for them keeps no other from beginning.
-    pub async fn begin(self: &Arc<Limiter>, way: Way, bytes: u64, urgency: Urgency) -> Place {
-        let came = Instant::now();
+    /// Waits until a request that transfers `bytes` may start. It takes a slot only after its bandwidth is granted, so
+    /// waiting for bandwidth does not block other requests.
+    pub async fn begin(self: &Arc<Limiter>, direction: Direction, bytes: u64, urgency: Urgency) -> Permit {
+        let started = Instant::now();
         let mut waited = false;
         if bytes > 0 {
-            let payer = self.state.lock().pace(way).join(self.begun.elapsed(), bytes, urgency);
-            let waiting = Paying { limiter: self, way, payer };
+            let waiter = self.state.lock().rate_limiter(direction).join(self.begun.elapsed(), bytes, urgency);
+            let waiting = BandwidthWait { limiter: self, direction, waiter };
             loop {
-                let asked = self.state.lock().pace(way).ask(self.begun.elapsed(), waiting.payer);
-                let Err(wait) = asked else { break };
+                let polled = self.state.lock().rate_limiter(direction).poll(self.begun.elapsed(), waiting.waiter);
+                let Err(wait) = polled else { break };
                 waited = true;
                 tokio::time::sleep(wait).await;
             }
         }
-        // In one step, so that nobody queues behind a request that need not wait.
-        let (ticket, mut has_place) = {
+        // One step, so that nothing queues behind a request that need not wait.
+        let (ticket, mut has_slot) = {
             let slots = &mut self.state.lock().slots;
             let ticket = slots.join(urgency);
             (ticket, slots.enter(ticket))
         };
-        let waiting = Entering { limiter: self, ticket };
-        while !has_place {
+        let waiting = SlotWait { limiter: self, ticket };
+        while !has_slot {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
-            has_place = self.state.lock().slots.enter(waiting.ticket);
-            if !has_place {
+            has_slot = self.state.lock().slots.enter(waiting.ticket);
+            if !has_slot {
                 waited = true;
                 freed.await;
             }
         }
         if waited {
-            let us = u64::try_from(came.elapsed().as_micros()).unwrap_or(u64::MAX);
+            let us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
             self.waited.fetch_add(1, Ordering::Relaxed);
             self.waited_us.fetch_add(us, Ordering::Relaxed);
         }
         drop(waiting);
-        // The next in the queue may enter as well.
+        // The next request in the queue may be able to start too.
         self.freed.notify_waiters();
-        Place { limiter: self.clone(), urgency }
+        Permit { limiter: self.clone(), urgency }
     }
 }
 
 impl State {
-    fn pace(&mut self, way: Way) -> &mut Pace {
-        match way {
-            Way::Up => &mut self.up,
-            Way::Down => &mut self.down,
+    fn rate_limiter(&mut self, direction: Direction) -> &mut RateLimiter {
+        match direction {
+            Direction::Up => &mut self.up,
+            Direction::Down => &mut self.down,
         }
     }
 }
 
-/// Leaves the queue when its request is given up.
-struct Paying<'a> {
+/// Leaves the bandwidth queue if the request is cancelled.
+struct BandwidthWait<'a> {
     limiter: &'a Limiter,
-    way: Way,
-    payer: Payer,
+    direction: Direction,
+    waiter: Waiter,
 }
 
-impl Drop for Paying<'_> {
+impl Drop for BandwidthWait<'_> {
     fn drop(&mut self) {
-        self.limiter.state.lock().pace(self.way).leave(self.payer);
+        self.limiter.state.lock().rate_limiter(self.direction).leave(self.waiter);
     }
 }
 
-/// The same, for a place.
-struct Entering<'a> {
+/// Leaves the slot queue if the request is cancelled.
+struct SlotWait<'a> {
     limiter: &'a Limiter,
     ticket: Ticket,
 }
 
-impl Drop for Entering<'_> {
+impl Drop for SlotWait<'_> {
     fn drop(&mut self) {
         self.limiter.state.lock().slots.leave(self.ticket);
         self.limiter.freed.notify_waiters();
     }
 }
 
-/// A request that is under way.
+/// The slot of a request in flight, released on drop.
 #[derive(Debug)]
-pub struct Place {
+pub struct Permit {
     limiter: Arc<Limiter>,
     urgency: Urgency,
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.limiter.state.lock().slots.end(self.urgency);
         self.limiter.freed.notify_waiters();

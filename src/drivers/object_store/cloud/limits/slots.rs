@@ -1,18 +1,18 @@
-//! [`Slots`]: how many requests are under way. Decides only.
+//! [`Slots`]: the limit on requests in flight. It never blocks.
 
 use std::collections::VecDeque;
 
 use super::Urgency;
 
-/// Who waits to begin.
+/// A request that is waiting for a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ticket(u64, Urgency);
 
-/// Places for requests, given in the order in which they are asked for; demand first. What is read
-/// ahead leaves one place free where there are several, so that demand waits for no large request.
+/// Grants slots in FIFO order, with demand before prefetch. If there are several slots, prefetches leave one free, so
+/// that demand never waits for a large prefetch.
 #[derive(Debug, Default)]
 pub struct Slots {
-    most: Option<u32>,
+    limit: Option<u32>,
     used: u32,
     used_ahead: u32,
     demand: VecDeque<u64>,
@@ -21,12 +21,12 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// At most so many from now on. Those under way go on.
-    pub fn set(&mut self, most: Option<u32>) {
-        self.most = most.map(|most| most.max(1));
+    /// Changes the limit. Requests in flight are not affected.
+    pub fn set(&mut self, limit: Option<u32>) {
+        self.limit = limit.map(|limit| limit.max(1));
     }
 
-    /// Someone wants to begin; to enter when it may, or to leave.
+    /// Queues a request. The caller must enter or leave.
     pub fn join(&mut self, urgency: Urgency) -> Ticket {
         self.last += 1;
         let id = self.last;
@@ -34,16 +34,18 @@ impl Slots {
         Ticket(id, urgency)
     }
 
-    /// Begins, if it may.
+    /// Takes a slot if the request may start.
     pub fn enter(&mut self, ticket: Ticket) -> bool {
         let Ticket(id, urgency) = ticket;
-        let may = match self.most {
+        let may = match self.limit {
             None => true,
-            Some(most) => {
+            Some(limit) => {
                 let is_next = self.queue(urgency).front() == Some(&id);
                 let is_free = match urgency {
-                    Urgency::Demand => self.used < most,
-                    Urgency::Ahead => self.demand.is_empty() && self.used < most && self.used_ahead < (most - 1).max(1),
+                    Urgency::Demand => self.used < limit,
+                    Urgency::Prefetch => {
+                        self.demand.is_empty() && self.used < limit && self.used_ahead < (limit - 1).max(1)
+                    }
                 };
                 is_next && is_free
             }
@@ -51,23 +53,23 @@ impl Slots {
         if may {
             self.queue(urgency).retain(|other| *other != id);
             self.used += 1;
-            self.used_ahead += u32::from(urgency == Urgency::Ahead);
+            self.used_ahead += u32::from(urgency == Urgency::Prefetch);
         }
         may
     }
 
-    /// It does not want to begin any more.
+    /// Cancels a waiting request.
     pub fn leave(&mut self, ticket: Ticket) {
         self.queue(ticket.1).retain(|other| *other != ticket.0);
     }
 
-    /// One that had entered has ended.
+    /// Releases the slot of a finished request.
     pub fn end(&mut self, urgency: Urgency) {
         self.used = self.used.saturating_sub(1);
-        self.used_ahead = self.used_ahead.saturating_sub(u32::from(urgency == Urgency::Ahead));
+        self.used_ahead = self.used_ahead.saturating_sub(u32::from(urgency == Urgency::Prefetch));
     }
 
-    /// How many wait.
+    /// How many requests are waiting.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         self.demand.len() + self.ahead.len()
@@ -76,7 +78,7 @@ impl Slots {
     fn queue(&mut self, urgency: Urgency) -> &mut VecDeque<u64> {
         match urgency {
             Urgency::Demand => &mut self.demand,
-            Urgency::Ahead => &mut self.ahead,
+            Urgency::Prefetch => &mut self.ahead,
         }
     }
 }
@@ -86,38 +88,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_given_in_order_and_demand_comes_first() {
+    fn slots_are_granted_in_order_with_demand_first() {
         let mut slots = Slots::default();
         slots.set(Some(2));
-        let [first, second, third] = [(); 3].map(|()| slots.join(Urgency::Ahead));
+        let [first, second, third] = [(); 3].map(|()| slots.join(Urgency::Prefetch));
         assert!(!slots.enter(second), "it is not its turn");
         assert!(slots.enter(first));
-        assert!(!slots.enter(second), "the other place is for demand");
+        assert!(!slots.enter(second), "the other slot is for demand");
         let [one, two] = [(); 2].map(|()| slots.join(Urgency::Demand));
         assert!(slots.enter(one));
         assert!(!slots.enter(two), "both are taken");
-        slots.end(Urgency::Ahead);
+        slots.end(Urgency::Prefetch);
         assert!(!slots.enter(second), "demand waits");
         assert!(slots.enter(two));
         slots.end(Urgency::Demand);
         slots.leave(second);
         assert!(slots.enter(third));
         slots.end(Urgency::Demand);
-        slots.end(Urgency::Ahead);
+        slots.end(Urgency::Prefetch);
         assert_eq!((slots.used, slots.used_ahead), (0, 0));
     }
 
     #[test]
-    fn one_place_serves_both_and_none_is_no_limit() {
+    fn a_single_slot_serves_both_priorities_and_none_is_unlimited() {
         let mut slots = Slots::default();
         slots.set(Some(1));
-        let (ahead, demand) = (slots.join(Urgency::Ahead), slots.join(Urgency::Demand));
+        let (ahead, demand) = (slots.join(Urgency::Prefetch), slots.join(Urgency::Demand));
         assert!(!slots.enter(ahead) && slots.enter(demand));
         slots.end(Urgency::Demand);
         assert!(slots.enter(ahead));
         slots.set(None);
         for _ in 0..100 {
-            let more = slots.join(Urgency::Ahead);
+            let more = slots.join(Urgency::Prefetch);
             assert!(slots.enter(more));
         }
     }

@@ -1,4 +1,4 @@
-//! The limits over the client library's own memory.
+//! Tests of the limits over the client library's in-memory store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn store(limits: StoreLimits) -> (Arc<Limited>, Arc<Limiter>) {
 }
 
 #[test]
-fn bytes_are_paid_for_before_they_are_sent() {
+fn bytes_are_charged_before_they_are_sent() {
     let (store, limiter) = store(StoreLimits { upload: Some(1 << 20), ..StoreLimits::default() });
     runtime().block_on(async {
         let began = Instant::now();
@@ -39,7 +39,7 @@ fn bytes_are_paid_for_before_they_are_sent() {
 }
 
 #[test]
-fn a_read_holds_its_place_until_its_bytes_are_there() {
+fn a_read_holds_its_slot_until_the_body_is_consumed() {
     let (store, limiter) = store(StoreLimits { max_requests: Some(1), ..StoreLimits::default() });
     runtime().block_on(async {
         let path = Path::from("a");
@@ -55,10 +55,10 @@ fn a_read_holds_its_place_until_its_bytes_are_there() {
         while limiter.state.lock().slots.waiting() == 0 {
             tokio::task::yield_now().await;
         }
-        assert!(!second.load(Ordering::SeqCst), "two were under way");
+        assert!(!second.load(Ordering::SeqCst), "two requests were in flight");
         assert_eq!(got.bytes().await.unwrap(), "content");
         task.await.unwrap();
-        // Whoever is given up while it waits leaves nothing behind.
+        // A request that is cancelled while waiting leaves the queue.
         let held = store.get_opts(&path, GetOptions::default()).await.unwrap();
         assert!(tokio::time::timeout(Duration::from_millis(20), store.head(&path)).await.is_err());
         drop(held);

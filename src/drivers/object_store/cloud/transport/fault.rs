@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, StatusCode};
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::client::HttpError;
 
 use super::operation::Operation;

@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use fault::{Cause, Fault};
-pub use listing_filter::Sieve;
-pub use payload_signing::Vouched;
+pub use listing_filter::ListingFilter;
+pub use payload_signing::PayloadSigning;
 pub use reply::CopyStatus;
 
 use super::BoxFuture;

@@ -1,41 +1,42 @@
-//! How the bodies of requests to S3 are vouched for. The client library signs their SHA-256, which takes
-//! longer than all else that is done with a body, here and once more where it arrives. Where nobody can
-//! stand between the two, a signature of the request without its body is as good.
+//! Decides how the integrity of S3 request bodies is protected.
+//!
+//! The client library signs the body's SHA-256, which costs more than everything else that is done with it, on both
+//! ends. Where no attacker can intercept the connection, signing only the headers is just as safe.
 
-/// What goes along with a body.
+/// How a request body is protected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Vouched {
+pub enum PayloadSigning {
     /// Its SHA-256 is signed.
     Signed,
-    /// Nothing: the connection is encrypted and authenticated.
-    ByTls,
-    /// A CRC-64, which the service holds it against.
-    Summed,
+    /// By TLS alone.
+    TlsOnly,
+    /// By a CRC-64 that the service verifies.
+    Checksummed,
 }
 
-impl Vouched {
-    /// For a service at `endpoint`, or at Amazon's usual address; `said` is what the environment says of
-    /// bodies without a signature.
-    pub fn at(endpoint: Option<&str>, said: Option<&str>) -> Vouched {
-        if said.is_some_and(|said| said.eq_ignore_ascii_case("false") || said == "0") {
-            return Vouched::Signed;
+impl PayloadSigning {
+    /// Chooses the protection for a service at `endpoint`, or at Amazon's default address. `setting` is the value of
+    /// `AWS_UNSIGNED_PAYLOAD`.
+    pub fn at(endpoint: Option<&str>, setting: Option<&str>) -> PayloadSigning {
+        if setting.is_some_and(|setting| setting.eq_ignore_ascii_case("false") || setting == "0") {
+            return PayloadSigning::Signed;
         }
         match endpoint {
-            // Not every other service takes the checksum, and TLS has its own.
-            Some(endpoint) if endpoint.starts_with("https://") => Vouched::ByTls,
-            Some(endpoint) if is_here(endpoint) => Vouched::Summed,
-            Some(_) => Vouched::Signed,
-            None => Vouched::Summed,
+            // Not every other service accepts the checksum, and TLS has its own.
+            Some(endpoint) if endpoint.starts_with("https://") => PayloadSigning::TlsOnly,
+            Some(endpoint) if is_loopback(endpoint) => PayloadSigning::Checksummed,
+            Some(_) => PayloadSigning::Signed,
+            None => PayloadSigning::Checksummed,
         }
     }
 }
 
-/// Whether an address without encryption is this machine's own.
-fn is_here(endpoint: &str) -> bool {
+/// Whether a plain HTTP endpoint is on this machine.
+fn is_loopback(endpoint: &str) -> bool {
     let Some(rest) = endpoint.strip_prefix("http://") else { return false };
     let host = rest.split('/').next().unwrap_or_default();
     let name = match host.strip_prefix('[') {
-        Some(six) => six.split(']').next().unwrap_or_default(),
+        Some(ipv6) => ipv6.split(']').next().unwrap_or_default(),
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),
     };
     name == "localhost" || name.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
@@ -46,22 +47,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nobody_can_change_on_its_way_goes_without_a_signature() {
+    fn bodies_are_unsigned_only_on_tamper_proof_connections() {
         let cases = [
-            (None, Vouched::Summed),
-            (Some("https://minio.example:9000"), Vouched::ByTls),
-            (Some("http://127.0.0.1:9000"), Vouched::Summed),
-            (Some("http://localhost"), Vouched::Summed),
-            (Some("http://[::1]:9000/path"), Vouched::Summed),
-            (Some("http://10.0.0.7:9000"), Vouched::Signed),
-            (Some("http://minio.example"), Vouched::Signed),
-            (Some("http://localhost.example"), Vouched::Signed),
-            (Some("http://127.0.0.1.example:80"), Vouched::Signed),
+            (None, PayloadSigning::Checksummed),
+            (Some("https://minio.example:9000"), PayloadSigning::TlsOnly),
+            (Some("http://127.0.0.1:9000"), PayloadSigning::Checksummed),
+            (Some("http://localhost"), PayloadSigning::Checksummed),
+            (Some("http://[::1]:9000/path"), PayloadSigning::Checksummed),
+            (Some("http://10.0.0.7:9000"), PayloadSigning::Signed),
+            (Some("http://minio.example"), PayloadSigning::Signed),
+            (Some("http://localhost.example"), PayloadSigning::Signed),
+            (Some("http://127.0.0.1.example:80"), PayloadSigning::Signed),
         ];
         for (endpoint, expected) in cases {
-            assert_eq!(Vouched::at(endpoint, None), expected, "{endpoint:?}");
-            assert_eq!(Vouched::at(endpoint, Some("True")), expected, "{endpoint:?}");
-            assert_eq!(Vouched::at(endpoint, Some("False")), Vouched::Signed, "{endpoint:?}");
+            assert_eq!(PayloadSigning::at(endpoint, None), expected, "{endpoint:?}");
+            assert_eq!(PayloadSigning::at(endpoint, Some("True")), expected, "{endpoint:?}");
+            assert_eq!(PayloadSigning::at(endpoint, Some("False")), PayloadSigning::Signed, "{endpoint:?}");
         }
     }
 }

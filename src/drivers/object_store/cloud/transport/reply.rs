@@ -8,7 +8,7 @@ use object_store::client::{HttpRequest, HttpResponse};
 
 use super::fault::{Cause, Fault};
 use super::listing;
-use super::listing_filter::Sieve;
+use super::listing_filter::ListingFilter;
 use super::operation::{Operation, is_conditional};
 use super::xml::Element;
 
@@ -58,9 +58,14 @@ pub async fn check(operation: Operation, request: &HttpRequest, reply: HttpRespo
     head.headers.insert(CONTENT_LENGTH, body.len().into());
     let reply = HttpResponse::from_parts(head, body.into());
     match operation {
-        Operation::List => {
-            request.extensions().get::<Sieve>().cloned().unwrap_or_default().pass(reply).await.map_err(interrupted)
-        }
+        Operation::List => request
+            .extensions()
+            .get::<ListingFilter>()
+            .cloned()
+            .unwrap_or_default()
+            .apply(reply)
+            .await
+            .map_err(interrupted),
         _ => Ok(reply),
     }
 }

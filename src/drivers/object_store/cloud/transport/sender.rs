@@ -1,5 +1,6 @@
-//! [`Sender`]: requests with large bodies, which may take as long as the line needs while their bytes move. The client
-//! library can only limit the time until the answer, within which a slow line would never have sent an object.
+//! [`Sender`]: sends large request bodies with an inactivity timeout.
+//!
+//! The client library can only limit the time until the response, which an upload over a slow link would always exceed.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,18 +11,18 @@ use object_store::client::{HttpError, HttpErrorKind, HttpRequest, HttpResponse, 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::super::connect::{CONNECT, IDLE};
+use super::super::connect::{CONNECT_TIMEOUT, IDLE_TIMEOUT};
 use super::super::credentials::HttpSettings;
 
-/// Bytes that are handed to a connection at a time.
+/// The bytes handed to the connection at a time.
 const PIECE: usize = 128 << 10;
-/// How many times the silence is waited on top of it, at the most, for bytes that lie in buffers on the way.
-const MOST_DRAINING: u32 = 6;
+/// The most extra time allowed for buffered bytes to drain, as a multiple of the inactivity timeout.
+const MAX_DRAIN_FACTOR: u32 = 6;
 
 /// Sends large bodies.
 #[derive(Debug)]
 pub struct Sender {
-    /// Made when it is first needed, as that reads the system's certificates.
+    /// Created on first use, because that loads the system's certificates.
     client: OnceLock<reqwest::Client>,
     allows_http: bool,
     silence: Duration,
@@ -29,17 +30,17 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// One that gives a request up of which nothing has moved for `silence`.
+    /// A sender that fails a request after `silence` without progress.
     pub fn new(allows_http: bool, silence: Duration, http: HttpSettings) -> Sender {
         Sender { client: OnceLock::new(), allows_http, silence, http }
     }
 
-    /// Whether a request is one for this.
+    /// Whether a request is large enough to need this sender.
     pub fn takes(request: &HttpRequest) -> bool {
         request.method() == "PUT" && request.body().content_length() > PIECE
     }
 
-    /// Makes the request, and reads all of its answer.
+    /// Sends the request and reads the whole response.
     pub async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         head.headers.insert(reqwest::header::CONTENT_LENGTH, body.content_length().into());
@@ -52,13 +53,13 @@ impl Sender {
             Ok::<_, HttpError>(piece)
         });
         let request = self.client()?.put(head.uri.to_string()).headers(head.headers);
-        let mut answer = std::pin::pin!(answer(request.body(reqwest::Body::wrap_stream(pieces))));
+        let mut response = std::pin::pin!(response(request.body(reqwest::Body::wrap_stream(pieces))));
         loop {
             let seen = *moved.lock();
-            // What was handed on last has not arrived yet; that takes the longer the slower the rest was.
-            let draining = (seen - began).min(self.silence * MOST_DRAINING);
-            match timeout_at(seen + self.silence + draining, &mut answer).await {
-                Ok(answer) => return answer.map_err(failed),
+            // The last bytes are still in buffers. The slower the upload has been, the longer they take to drain.
+            let draining = (seen - began).min(self.silence * MAX_DRAIN_FACTOR);
+            match timeout_at(seen + self.silence + draining, &mut response).await {
+                Ok(response) => return response.map_err(failed),
                 Err(late) if *moved.lock() == seen => return Err(HttpError::new(HttpErrorKind::Timeout, late)),
                 Err(_) => {}
             }
@@ -71,7 +72,8 @@ impl Sender {
         }
         let builder = self.http.client_builder().user_agent(concat!("nexus/", env!("CARGO_PKG_VERSION")));
         let builder = builder.http1_only().https_only(!self.allows_http);
-        let client = builder.connect_timeout(CONNECT).pool_idle_timeout(IDLE).build().map_err(failed)?;
+        let client =
+            builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT).build().map_err(failed)?;
         Ok(self.client.get_or_init(|| client))
     }
 }
@@ -80,12 +82,12 @@ fn pieces(part: Bytes) -> impl Iterator<Item = Bytes> {
     (0..part.len()).step_by(PIECE).map(move |at| part.slice(at..part.len().min(at + PIECE)))
 }
 
-async fn answer(request: reqwest::RequestBuilder) -> reqwest::Result<HttpResponse> {
-    let came = request.send().await?;
-    let (status, headers) = (came.status(), came.headers().clone());
-    let mut answer = HttpResponse::new(came.bytes().await?.into());
-    (*answer.status_mut(), *answer.headers_mut()) = (status, headers);
-    Ok(answer)
+async fn response(request: reqwest::RequestBuilder) -> reqwest::Result<HttpResponse> {
+    let received = request.send().await?;
+    let (status, headers) = (received.status(), received.headers().clone());
+    let mut response = HttpResponse::new(received.bytes().await?.into());
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    Ok(response)
 }
 
 fn failed(error: reqwest::Error) -> HttpError {
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_that_takes_nothing_is_given_up() {
+    fn a_stalled_upload_times_out() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut request = HttpRequest::new(vec![0; 8 << 20].into());

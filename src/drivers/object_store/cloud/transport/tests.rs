@@ -203,7 +203,7 @@ fn retries_end_at_the_deadline_and_honour_retry_after() {
     let deadline = Duration::from_millis(400);
     let (service, started) = (Service::with_deadline(Provider::S3, deadline), Instant::now());
     let (result, _) = service.create(&[&error(503, "SlowDown")]);
-    assert!(result.unwrap_err().to_string().contains("fewer requests") && started.elapsed() >= deadline);
+    assert!(result.unwrap_err().to_string().contains("throttling") && started.elapsed() >= deadline);
     let (service, started) = (Service::new(Provider::Gcs), Instant::now());
     assert_eq!(service.create(&[&reply(429, "retry-after: 1\r\n", ""), &ok("")]), (Ok(()), 2));
     assert!(started.elapsed() >= Duration::from_secs(1));

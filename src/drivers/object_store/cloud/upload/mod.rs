@@ -1,5 +1,4 @@
-//! Storing a blob: a small one in one request, a large one in parts that go up side by side.
-//! It is there whole or not at all.
+//! Uploads a blob atomically: a small one in one request, a large one in concurrent parts.
 
 pub(super) mod multipart_cleanup;
 
@@ -9,82 +8,84 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use nexus_kernel::error::{Error, Result};
 use nexus_kernel::ids::BlobId;
-use nexus_kernel::object_store::{BlobSource, BoxFuture};
+use nexus_kernel::ports::object_store::{BlobSource, BoxFuture};
 use object_store::path::Path as Key;
 use object_store::{MultipartUpload, ObjectStoreExt, PutMode, PutPayload};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::super::transfer::PartMemory;
-use super::failure::{explain, is_refusal_of_form};
+use super::failure::{explain, is_unsupported_request};
 use super::fence::Fence;
 use super::{CloudStore, Remote};
 
-/// Bytes of a part. S3 takes no smaller ones than 5 MiB, and 10,000 of them.
+/// The part size. S3 requires at least 5 MiB, and allows 10,000 parts.
 const PART: usize = 8 << 20;
-/// Most bytes that go in one request: a full segment also when it is encrypted, which makes it a little longer.
-const WHOLE: usize = PART + (64 << 10);
-/// Memory that a request takes whose body is mapped: the buffers of its connection, at the most.
-const MAPPED: u64 = 1 << 20;
+/// The largest single-request upload: a full segment plus the overhead of encryption.
+const MAX_SINGLE_PUT_BYTES: usize = PART + (64 << 10);
+/// The memory charged for a request with a mapped body: an upper bound on its connection's buffers.
+const MAPPED_BODY_BYTES: u64 = 1 << 20;
 
 type Upload = Box<dyn MultipartUpload>;
 type Sending = FuturesUnordered<BoxFuture<'static, Result<()>>>;
 
-/// Stores a blob, if this volume may.
+/// Uploads a blob, if this daemon holds the claim.
 pub(super) async fn put(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-    if source.len() <= WHOLE as u64 {
+    if source.len() <= MAX_SINGLE_PUT_BYTES as u64 {
         return put_whole(store, id, source).await;
     }
-    may_change(store).await?;
+    check_claim(store).await?;
     put_parts(store, id, source).await
 }
 
-/// Refuses unless this volume may change what is there; is asked from now on, not once somebody waits.
-fn may_change(store: &CloudStore) -> BoxFuture<'static, Result<()>> {
-    store.spawn(CloudStore::may_change(store.remote.clone(), store.fence.clone()))
+/// Starts checking the claim right away, not only when the future is polled.
+fn check_claim(store: &CloudStore) -> BoxFuture<'static, Result<()>> {
+    store.spawn(CloudStore::check_claim(store.remote.clone(), store.fence.clone()))
 }
 
 async fn put_whole(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) -> Result<()> {
-    let room = store.memory.take_part(if source.map() { MAPPED } else { source.len() }).await;
-    // While the bytes are read.
-    let may = may_change(store);
-    let bytes = next_part(source, WHOLE)?;
+    let reserved = store.memory.take_part(if source.map() { MAPPED_BODY_BYTES } else { source.len() }).await;
+    // The check runs while the bytes are read.
+    let check = check_claim(store);
+    let bytes = next_part(source, MAX_SINGLE_PUT_BYTES)?;
     check_len(id, bytes.len() as u64, source)?;
     let remote = store.remote.clone();
     let len = bytes.len() as u64;
     let put = async move {
         let put = remote.put_new(&remote.blob(id), bytes.into()).await;
-        drop(room);
+        drop(reserved);
         put.map_err(|error| remote.failed(&error))?;
         remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
         Ok(())
     };
-    // A backup counts by being there; and where a folder's disk is missing, nothing is to be written in its place.
+    // A backup takes effect just by existing, and nothing may be written where a directory store's disk is missing.
+    // Both must wait for the check.
     let is_harmless = source.is_content() && store.leftovers.is_none();
     if is_harmless && store.fence.as_ref().is_some_and(Fence::is_fresh) {
-        let (may, put) = join(may, store.spawn(put)).await;
-        return may.and(put);
+        let (check, put) = join(check, store.spawn(put)).await;
+        return check.and(put);
     }
-    may.await?;
+    check.await?;
     store.spawn(put).await
 }
 
 impl Remote {
-    /// Stores an object that is not there yet, in one request.
+    /// Creates an object in one request. Fails if it exists.
     pub(super) async fn put_new(&self, key: &Key, body: PutPayload) -> object_store::Result<()> {
         let options = || self.conditional(PutMode::Create);
-        let light = self.light.as_ref().filter(|_| !self.is_light_refused.load(Ordering::Relaxed));
-        if let Some(light) = light {
+        let unsigned_client =
+            self.unsigned_client.as_ref().filter(|_| !self.is_unsigned_refused.load(Ordering::Relaxed));
+        if let Some(unsigned_client) = unsigned_client {
             self.counters.puts.fetch_add(1, Ordering::Relaxed);
-            match light.put_opts(key, body.clone(), options()).await {
-                Err(error) if is_refusal_of_form(&error) => {}
+            match unsigned_client.put_opts(key, body.clone(), options()).await {
+                Err(error) if is_unsupported_request(&error) => {}
                 other => return other.map(drop),
             }
         }
         self.counters.puts.fetch_add(1, Ordering::Relaxed);
         self.objects.put_opts(key, body, options()).await?;
-        if light.is_some() && !self.is_light_refused.swap(true, Ordering::Relaxed) {
-            tracing::info!("{}: bodies are signed from now on, as it does not take them otherwise", self.name);
+        if unsigned_client.is_some() && !self.is_unsigned_refused.swap(true, Ordering::Relaxed) {
+            tracing::info!("{}: the service rejects unsigned bodies; signing them from now on", self.name);
         }
         Ok(())
     }
@@ -95,11 +96,11 @@ async fn put_parts(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource) 
     put_begun(store, id, source, upload).await
 }
 
-/// Sends all parts of an upload and completes it, or leaves nothing of it.
+/// Sends all parts of an upload and completes it, or aborts it on failure.
 async fn put_begun(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource, mut upload: Upload) -> Result<()> {
     let mut sending = Sending::new();
     let sent = send_parts(store, id, source, &mut upload, &mut sending).await;
-    // A part that comes after an abort may stay behind.
+    // A part that arrives after the abort could be left behind.
     while sending.next().await.is_some() {}
     let remote = store.remote.clone();
     let end = store.spawn(async move {
@@ -113,20 +114,24 @@ async fn put_begun(store: &CloudStore, id: BlobId, source: &mut dyn BlobSource, 
         if done.is_err()
             && let Err(left) = upload.abort().await
         {
-            tracing::warn!("parts of blob {:016x} stay behind: {}", id.0, explain(&remote.name, &left));
+            tracing::warn!(
+                "cannot abort the upload of blob {:016x}, so its parts remain: {}",
+                id.0,
+                explain(&remote.name, &left)
+            );
         }
         done
     });
     end.await
 }
 
-/// Begins an upload, and looks meanwhile whether the blob is there: nobody else makes it, so that
-/// is enough.
+/// Starts a multipart upload while checking that the blob does not exist. That is enough, because no other writer uses
+/// this id.
 async fn begin(remote: Arc<Remote>, id: BlobId) -> Result<Upload> {
     let key = remote.blob(id);
     remote.counters.puts.fetch_add(1, Ordering::Relaxed);
-    let (there, begun) = join(remote.len(id), remote.objects.put_multipart(&key)).await;
-    let refused = match there {
+    let (existing, begun) = join(remote.len(id), remote.objects.put_multipart(&key)).await;
+    let refused = match existing {
         Err(Error::NotFound) => return begun.map_err(|error| remote.failed(&error)),
         Ok(_) => Error::Exists,
         Err(error) => error,
@@ -134,12 +139,12 @@ async fn begin(remote: Arc<Remote>, id: BlobId) -> Result<Upload> {
     if let Ok(mut upload) = begun
         && let Err(left) = upload.abort().await
     {
-        tracing::warn!("an upload of blob {:016x} stays behind: {}", id.0, explain(&remote.name, &left));
+        tracing::warn!("cannot abort the upload of blob {:016x}: {}", id.0, explain(&remote.name, &left));
     }
     Err(refused)
 }
 
-/// Sends all parts; on failure those in `sending` are still on their way.
+/// Sends all parts. After a failure, those in `sending` are still in flight.
 async fn send_parts(
     store: &CloudStore,
     id: BlobId,
@@ -149,8 +154,8 @@ async fn send_parts(
 ) -> Result<()> {
     let mut total = 0;
     loop {
-        // Whichever part ends first makes room, of this upload or of another.
-        let room = store.memory.take_part(source.len().min(PART as u64)).await;
+        // Any finished part frees memory, whichever upload it belongs to.
+        let reserved = store.memory.take_part(source.len().min(PART as u64)).await;
         while let Some(Some(ended)) = sending.next().now_or_never() {
             ended?;
         }
@@ -159,7 +164,7 @@ async fn send_parts(
             break;
         }
         total += part.len() as u64;
-        sending.push(send_part(store, upload, part, room));
+        sending.push(send_part(store, upload, part, reserved));
     }
     while let Some(ended) = sending.next().await {
         ended?;
@@ -167,25 +172,30 @@ async fn send_parts(
     check_len(id, total, source)
 }
 
-/// Starts to send a part; the answer is when it has arrived.
-fn send_part(store: &CloudStore, upload: &mut Upload, part: Bytes, room: PartMemory) -> BoxFuture<'static, Result<()>> {
+/// Starts sending a part. The future resolves when it is stored.
+fn send_part(
+    store: &CloudStore,
+    upload: &mut Upload,
+    part: Bytes,
+    reserved: PartMemory,
+) -> BoxFuture<'static, Result<()>> {
     let (remote, len) = (store.remote.clone(), part.len() as u64);
     remote.counters.puts.fetch_add(1, Ordering::Relaxed);
     let sending = upload.put_part(PutPayload::from(part));
     store.spawn(async move {
         let sent = sending.await;
-        drop(room);
+        drop(reserved);
         sent.map_err(|error| remote.failed(&error))?;
         remote.counters.bytes_up.fetch_add(len, Ordering::Relaxed);
         Ok(())
     })
 }
 
-/// The next bytes of a source, `size` of them unless it ends.
+/// Reads the next `size` bytes of a source, or fewer at its end.
 fn next_part(source: &mut dyn BlobSource, size: usize) -> Result<Bytes> {
     let most = source.len().min(size as u64) as usize;
     let first = source.next(size)?;
-    // Most give all that is asked for at once.
+    // Most sources return everything at once.
     if first.len() >= most || first.is_empty() {
         return Ok(first);
     }
@@ -201,11 +211,11 @@ fn next_part(source: &mut dyn BlobSource, size: usize) -> Result<Bytes> {
     Ok(part.freeze())
 }
 
-fn check_len(id: BlobId, came: u64, source: &dyn BlobSource) -> Result<()> {
-    if came == source.len() {
+fn check_len(id: BlobId, read_bytes: u64, source: &dyn BlobSource) -> Result<()> {
+    if read_bytes == source.len() {
         return Ok(());
     }
-    Err(Error::Io(format!("blob {:016x}: {came} bytes came, {} were announced", id.0, source.len())))
+    Err(Error::Io(format!("blob {:016x}: read {read_bytes} bytes, expected {}", id.0, source.len())))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Uploads to S3 that a killed daemon left unfinished: their parts are kept, and paid for, until somebody
-//! says that they are not wanted. The client library can't list them, so these requests are made here.
+//! Aborts S3 multipart uploads that a killed daemon left unfinished.
+//!
+//! Their parts are stored, and billed, until they are aborted. The client library cannot list them, so the requests are
+//! built here.
 
 use object_store::aws::{AmazonS3, AwsAuthorizer};
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody};
@@ -12,55 +14,55 @@ use super::super::transport::Connector;
 use super::super::url::StoreUrl;
 use nexus_kernel::error::{Error, Result};
 
-/// Uploads that are looked at: one page of a listing. What is beyond waits for the next opening.
-const MOST: &str = "1000";
-/// Bytes of a listing that are read, at the most.
-const MOST_BYTES: usize = 4 << 20;
+/// The most uploads handled, which is one page of a listing. The rest wait until the store is opened again.
+const MAX_UPLOADS: &str = "1000";
+/// The most bytes of a listing that are parsed.
+const MAX_BYTES: usize = 4 << 20;
 
 /// A client for unfinished uploads below a prefix.
-pub struct Unfinished {
+pub struct MultipartCleanup {
     store: AmazonS3,
     region: String,
     http: HttpClient,
     name: String,
-    /// Where the blobs are, with a slash at the end.
-    folder: String,
+    /// The prefix of the blobs, with a trailing slash.
+    blob_prefix: String,
 }
 
-/// An upload that was begun.
+/// An unfinished multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Begun {
+pub struct PendingUpload {
     key: String,
     upload: String,
 }
 
-impl Unfinished {
-    /// For the blobs below `url`, through a client that signs for `region`.
-    pub fn new(store: AmazonS3, region: String, url: &StoreUrl, options: &CloudOptions) -> Result<Unfinished> {
+impl MultipartCleanup {
+    /// A client for the blobs below `url` that signs for `region`.
+    pub fn new(store: AmazonS3, region: String, url: &StoreUrl, options: &CloudOptions) -> Result<MultipartCleanup> {
         let name = url.to_string();
         let http = Connector::new(options, &Default::default()).connect(&client_options(options));
         let http = http.map_err(|error| explain(&name, &error))?;
-        let folder = if url.prefix.is_empty() { "blobs/".to_owned() } else { format!("{}/blobs/", url.prefix) };
-        Ok(Unfinished { store, region, http, name, folder })
+        let blob_prefix = if url.prefix.is_empty() { "blobs/".to_owned() } else { format!("{}/blobs/", url.prefix) };
+        Ok(MultipartCleanup { store, region, http, name, blob_prefix })
     }
 
-    /// Uploads of blobs that were begun and not ended. To be asked before this daemon begins any.
-    pub async fn list(&self) -> Result<Vec<Begun>> {
-        let query = [("uploads", ""), ("prefix", self.folder.as_str()), ("max-uploads", MOST)];
+    /// Lists unfinished uploads of blobs. Call it before this daemon starts any.
+    pub async fn list(&self) -> Result<Vec<PendingUpload>> {
+        let query = [("uploads", ""), ("prefix", self.blob_prefix.as_str()), ("max-uploads", MAX_UPLOADS)];
         let listing = self.send("GET", "", &query).await?;
-        Ok(parse(&listing, &self.folder))
+        Ok(parse(&listing, &self.blob_prefix))
     }
 
-    /// Gives up one of them, with its parts.
-    pub async fn abort(&self, begun: &Begun) -> Result<()> {
+    /// Aborts an upload, which deletes its parts.
+    pub async fn abort(&self, begun: &PendingUpload) -> Result<()> {
         self.send("DELETE", &begun.key, &[("uploadId", &begun.upload)]).await.map(drop)
     }
 
-    /// A request for an object, or for the bucket if there is no key.
+    /// Sends a request for an object, or for the bucket if `key` is empty.
     async fn send(&self, method: &str, key: &str, query: &[(&str, &str)]) -> Result<String> {
         let bad =
             |what: String| Error::Unavailable(format!("{}: cannot look for unfinished uploads: {what}", self.name));
-        // Only for the address; the request is signed anew.
+        // The presigned URL only supplies the address. The request is signed again below.
         const ANY: &str = "x";
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         let minute = std::time::Duration::from_secs(60);
@@ -80,13 +82,13 @@ impl Unfinished {
         authorizer.try_authorize(&mut request, None).map_err(|error| explain(&self.name, &error))?;
         let response = self.http.execute(request).await.map_err(|error| explain_http(&self.name, &error))?;
         let body = response.into_body().bytes().await.map_err(|error| bad(error.to_string()))?;
-        let body = body.get(..body.len().min(MOST_BYTES)).unwrap_or_default();
+        let body = body.get(..body.len().min(MAX_BYTES)).unwrap_or_default();
         Ok(String::from_utf8_lossy(body).into_owned())
     }
 }
 
-/// What a listing of uploads tells of blobs in a folder; what else is in it is nobody's here.
-fn parse(listing: &str, folder: &str) -> Vec<Begun> {
+/// Extracts the uploads of blobs below `blob_prefix` from a listing, and ignores all others.
+fn parse(listing: &str, blob_prefix: &str) -> Vec<PendingUpload> {
     let within = |text: &str, tag: &str| {
         let (_, rest) = text.split_once(&format!("<{tag}>"))?;
         let (inner, _) = rest.split_once(&format!("</{tag}>"))?;
@@ -96,10 +98,10 @@ fn parse(listing: &str, folder: &str) -> Vec<Begun> {
     let mut found = Vec::new();
     for upload in listing.split("<Upload>").skip(1) {
         let (Some(key), Some(upload)) = (within(upload, "Key"), within(upload, "UploadId")) else { continue };
-        // The folder may have characters that are written in another way here; the name has none.
+        // The listing may encode the prefix differently, but a blob's name is plain hex.
         match key.rsplit('/').next() {
             Some(name) if is_blob(name) && !upload.is_empty() => {
-                found.push(Begun { key: format!("{folder}{name}"), upload });
+                found.push(PendingUpload { key: format!("{blob_prefix}{name}"), upload });
             }
             _ => {}
         }
@@ -135,12 +137,12 @@ mod tests {
         }
     }
 
-    /// A server that answers each request with a listing, and tells the first line and whether it was signed.
+    /// The server answers each request with a listing, and reports its request line and whether it was signed.
     #[test]
-    fn requests_are_as_s3_takes_them() {
+    fn requests_follow_the_s3_api() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", server.local_addr().unwrap());
-        let (asked, requests) = mpsc::channel();
+        let (sent, requests) = mpsc::channel();
         let answers = std::thread::spawn(move || {
             for _ in 0..2 {
                 let (mut stream, _) = server.accept().unwrap();
@@ -153,7 +155,7 @@ mod tests {
                 stream.write_all(head.as_bytes()).unwrap();
                 stream.write_all(LISTING.as_bytes()).unwrap();
                 let signed = text.to_ascii_lowercase().contains("authorization: aws4-hmac-sha256");
-                asked.send((text.lines().next().unwrap_or_default().to_owned(), signed)).unwrap();
+                sent.send((text.lines().next().unwrap_or_default().to_owned(), signed)).unwrap();
             }
         });
         let keys = tempfile::NamedTempFile::new().unwrap();
@@ -163,15 +165,15 @@ mod tests {
         let options = CloudOptions { endpoint: Some(endpoint), region, credentials, ..CloudOptions::default() };
         let url: StoreUrl = "s3://b/p".parse().unwrap();
         let (store, region) = connect_parts(&url, &options, &std::sync::Arc::default()).unwrap().s3.unwrap();
-        let unfinished = Unfinished::new(store, region, &url, &options).unwrap();
+        let multipart_cleanup = MultipartCleanup::new(store, region, &url, &options).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let found = runtime.block_on(unfinished.list()).unwrap();
+        let found = runtime.block_on(multipart_cleanup.list()).unwrap();
         assert_eq!(found.len(), 2);
-        runtime.block_on(unfinished.abort(&found[0])).unwrap();
+        runtime.block_on(multipart_cleanup.abort(&found[0])).unwrap();
         answers.join().unwrap();
-        let asked: Vec<_> = requests.iter().collect();
+        let sent: Vec<_> = requests.iter().collect();
         let list = "GET /b?uploads=&prefix=p%2Fblobs%2F&max-uploads=1000 HTTP/1.1";
         let abort = "DELETE /b/p/blobs/00000abc00000001?uploadId=one.two_3-4 HTTP/1.1";
-        assert_eq!(asked, [(list.to_owned(), true), (abort.to_owned(), true)]);
+        assert_eq!(sent, [(list.to_owned(), true), (abort.to_owned(), true)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Uploads to a store that tells what it was asked for, and fails when told to.
+//! Tests of uploads against a fake that records calls and injects failures.
 
 use std::future::{poll_fn, ready};
 use std::sync::atomic::AtomicUsize;
@@ -20,7 +20,7 @@ const PARTS: usize = (TRANSFER_BYTES - TRANSFER_BYTES / 4) as usize / PART;
 #[derive(Debug, Default)]
 struct Log {
     events: Mutex<Vec<String>>,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     most: AtomicUsize,
 }
 
@@ -36,16 +36,16 @@ struct Fake {
     parts: usize,
     fails_at: Option<usize>,
     completes: bool,
-    /// A part ends only once two were under way at the same time.
+    /// Parts finish only after two have been in flight together.
     meets: bool,
 }
 
 fn failure() -> object_store::Error {
-    object_store::Error::Generic { store: "fake", source: "told to".into() }
+    object_store::Error::Generic { store: "fake", source: "injected".into() }
 }
 
-/// Lets others run for a while.
-async fn dawdle(rounds: usize) {
+/// Yields to other tasks `rounds` times.
+async fn yield_times(rounds: usize) {
     let mut left = rounds;
     poll_fn(|context| {
         if left == 0 {
@@ -62,17 +62,17 @@ impl MultipartUpload for Fake {
     fn put_part(&mut self, _: PutPayload) -> UploadPart {
         let (log, part, fails) = (self.log.clone(), self.parts, self.fails_at == Some(self.parts));
         self.parts += 1;
-        let now = log.under_way.fetch_add(1, Ordering::SeqCst) + 1;
+        let now = log.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
         log.most.fetch_max(now, Ordering::SeqCst);
         let meets = self.meets;
         Box::pin(async move {
-            // Whoever sends may be kept from it for longer than any number of rounds.
+            // The sending thread may be descheduled for longer than any fixed number of rounds.
             while meets && log.most.load(Ordering::SeqCst) < 2 {
-                dawdle(1).await;
+                yield_times(1).await;
             }
-            dawdle(if fails { 1 } else { 2_000 }).await;
+            yield_times(if fails { 1 } else { 2_000 }).await;
             log.note(format!("part {part}"));
-            log.under_way.fetch_sub(1, Ordering::SeqCst);
+            log.in_flight.fetch_sub(1, Ordering::SeqCst);
             if fails { Err(failure()) } else { Ok(()) }
         })
     }
@@ -92,7 +92,7 @@ impl MultipartUpload for Fake {
         'a: 'f,
         Self: 'f,
     {
-        self.log.note(format!("abort with {} under way", self.log.under_way.load(Ordering::SeqCst)));
+        self.log.note(format!("abort with {} in flight", self.log.in_flight.load(Ordering::SeqCst)));
         Box::pin(ready(Ok(())))
     }
 }
@@ -110,12 +110,12 @@ fn put_by(store: &CloudStore, parts: usize, upload: Fake) -> Result<()> {
 }
 
 #[test]
-fn a_part_that_fails_aborts_once_the_late_ones_have_come() {
+fn a_failed_part_aborts_the_upload_after_the_others_finish() {
     for fails_at in [1, PARTS + 1] {
         let log = Arc::new(Log::default());
         assert!(put(&store(), &log, PARTS + 2, Some(fails_at), true).is_err());
         let events = log.events.lock();
-        assert_eq!(events.last().unwrap(), "abort with 0 under way", "{events:?}");
+        assert_eq!(events.last().unwrap(), "abort with 0 in flight", "{events:?}");
         assert!(events.iter().all(|event| event != "complete"), "{events:?}");
     }
 }
@@ -125,11 +125,11 @@ fn a_completion_that_fails_aborts() {
     let log = Arc::new(Log::default());
     assert!(put(&store(), &log, 2, None, false).is_err());
     let events = log.events.lock();
-    assert_eq!(events[events.len() - 2..], ["complete", "abort with 0 under way"]);
+    assert_eq!(events[events.len() - 2..], ["complete", "abort with 0 in flight"]);
 }
 
 #[test]
-fn all_uploads_to_a_store_share_the_room_for_parts() {
+fn all_uploads_to_a_store_share_one_memory_limit() {
     let (store, log) = (store(), Arc::new(Log::default()));
     std::thread::scope(|scope| {
         for _ in 0..3 {
@@ -145,7 +145,7 @@ fn all_uploads_to_a_store_share_the_room_for_parts() {
 }
 
 #[test]
-fn an_upload_that_is_not_wanted_is_taken_back() {
+fn an_upload_of_an_existing_blob_is_aborted() {
     let store = store();
     let remote = store.remote.clone();
     block_on(store.spawn(async move {
@@ -157,12 +157,12 @@ fn an_upload_that_is_not_wanted_is_taken_back() {
     assert_eq!(begun.err(), Some(Error::Exists));
 }
 
-/// A server that takes no body without a signature, or only such, and tells what it got.
-fn picky(unsigned: bool, requests: usize) -> (String, std::thread::JoinHandle<Vec<String>>) {
+/// A server that accepts only unsigned or only signed bodies, and reports what it received.
+fn strict_server(unsigned: bool, requests: usize) -> (String, std::thread::JoinHandle<Vec<String>>) {
     use std::io::{Read, Write};
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", server.local_addr().unwrap());
-    let told = std::thread::spawn(move || {
+    let received = std::thread::spawn(move || {
         let answer_one = |_| {
             let (mut stream, _) = server.accept().unwrap();
             let (mut text, mut part) = (String::new(), [0; 4096]);
@@ -180,17 +180,19 @@ fn picky(unsigned: bool, requests: usize) -> (String, std::thread::JoinHandle<Ve
         };
         (0..requests).map(answer_one).collect()
     });
-    (endpoint, told)
+    (endpoint, received)
 }
 
 #[test]
-fn bodies_go_with_a_checksum_and_are_signed_where_that_is_refused() {
+fn unsigned_bodies_fall_back_to_signed_when_refused() {
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(keys.path(), "[default]\naws_access_key_id = a\naws_secret_access_key = b\n").unwrap();
     let credentials = Some(crate::object_store::CredentialsFile { file: keys.path().to_owned(), profile: None });
-    let (light, signed) = ("unsigned true summed true", "unsigned false summed false");
-    for (unsigned, expected) in [(true, vec![light, light]), (false, vec![light, signed, signed])] {
-        let (endpoint, told) = picky(unsigned, expected.len());
+    let (unsigned_client, signed) = ("unsigned true summed true", "unsigned false summed false");
+    for (unsigned, expected) in
+        [(true, vec![unsigned_client, unsigned_client]), (false, vec![unsigned_client, signed, signed])]
+    {
+        let (endpoint, received) = strict_server(unsigned, expected.len());
         let options = super::super::CloudOptions {
             endpoint: Some(endpoint),
             region: Some("eu-west-1".to_owned()),
@@ -206,6 +208,6 @@ fn bodies_go_with_a_checksum_and_are_signed_where_that_is_refused() {
             });
             block_on(put).unwrap();
         }
-        assert_eq!(told.join().unwrap(), expected);
+        assert_eq!(received.join().unwrap(), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Coded blobs over a store in memory that can be looked into and changed.
+//! Tests of compression and encryption over an in-memory store whose objects can be inspected and modified.
 
 mod table_cache;
 
@@ -15,19 +15,19 @@ fn ring(names: &[u8]) -> KeyRing {
 
 struct Rig {
     inner: Arc<MemoryStore>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Rig {
     fn new() -> Rig {
-        Rig { inner: Arc::new(MemoryStore::new()), folder: tempfile::tempdir().unwrap() }
+        Rig { inner: Arc::new(MemoryStore::new()), dir: tempfile::tempdir().unwrap() }
     }
 
-    fn open(&self, compression: Compression, keys: Option<KeyRing>) -> CodedStore {
-        CodedStore::new(self.inner.clone(), compression, keys, self.folder.path()).unwrap()
+    fn open(&self, compression: Compression, keys: Option<KeyRing>) -> TransformStore {
+        TransformStore::new(self.inner.clone(), compression, keys, self.dir.path()).unwrap()
     }
 
-    /// The one object below.
+    /// The only object in the inner store.
     fn object(&self) -> (BlobId, Vec<u8>) {
         let listed = block_on(self.inner.list(BlobId::NONE, 10)).unwrap();
         assert_eq!(listed.len(), 1);
@@ -52,26 +52,21 @@ fn codings() -> Vec<(Compression, Option<KeyRing>)> {
 
 /// Bytes some of which compress well.
 fn content(len: usize, seed: u64) -> Vec<u8> {
-    let mut state = seed | 1;
-    (0..len)
-        .map(|i| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            if (i >> 16) % 2 == 0 { (i / 100) as u8 } else { (state >> 56) as u8 }
-        })
-        .collect()
+    let mut random = fastrand::Rng::with_seed(seed);
+    (0..len).map(|i| if (i >> 16) % 2 == 0 { (i / 100) as u8 } else { random.u8(..) }).collect()
 }
 
 #[test]
-fn every_coding_is_a_store_like_any_other() {
+fn every_codec_conforms() {
     for (compression, keys) in codings() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let open = || {
             let inner = Arc::new(MemoryStore::new());
-            CodedStore::new(inner, compression, keys.clone(), folder.path()).unwrap()
+            TransformStore::new(inner, compression, keys.clone(), dir.path()).unwrap()
         };
-        run(&open(), folder.path());
-        // A source's own file stays where it is: what is stored is another.
-        let path = folder.path().join("source");
+        run(&open(), dir.path());
+        // The source's file is not moved, because the stored bytes differ from it.
+        let path = dir.path().join("source");
         std::fs::write(&path, content(100_000, 1)).unwrap();
         block_on(open().put(BlobId::new(1, 1), &mut LocalFile::new(&path))).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), content(100_000, 1));
@@ -79,18 +74,17 @@ fn every_coding_is_a_store_like_any_other() {
 }
 
 #[test]
-fn every_range_comes_back_also_to_another_process() {
+fn every_range_is_readable_after_reopening() {
     for (compression, keys) in codings() {
         let rig = Rig::new();
         let bytes = content(300_000, 3);
         let id = BlobId::new(5, 9);
         block_on(rig.open(compression, keys.clone()).put(id, &mut Memory::new(bytes.clone()))).unwrap();
         let store = rig.open(compression, keys.clone());
-        let mut state = 11u64;
+        let mut random = fastrand::Rng::with_seed(11);
         for _ in 0..200 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let start = (state >> 33) as usize % bytes.len();
-            let end = (start + (state >> 20) as usize % 150_000).min(bytes.len());
+            let start = random.usize(..bytes.len());
+            let end = (start + random.usize(..150_000)).min(bytes.len());
             let read = block_on(store.get(id, start as u64..end as u64)).unwrap();
             assert!(read == bytes[start..end], "{compression:?}, {start}..{end}");
         }
@@ -98,14 +92,14 @@ fn every_range_comes_back_also_to_another_process() {
         if compression != Compression::None {
             assert!(rig.object().1.len() < 250_000, "{compression:?} did not compress");
         }
-        // It is read whatever new objects are stored with.
+        // It is readable whatever the compression for new objects is.
         let other = rig.open(Compression::None, keys.clone());
         assert!(block_on(other.get(id, 0..300_000)).unwrap() == bytes);
     }
 }
 
 #[test]
-fn nothing_changed_is_taken_for_genuine() {
+fn tampering_is_detected() {
     for (compression, keys) in codings() {
         let encrypted = keys.is_some();
         let rig = Rig::new();
@@ -120,7 +114,7 @@ fn nothing_changed_is_taken_for_genuine() {
             let read = block_on(rig.open(compression, keys.clone()).get(id, 0..500));
             match read {
                 Err(Error::Corrupt(_)) => {}
-                // What is not encrypted is held against checksums above this.
+                // Without encryption, frames are verified by checksums in a higher layer.
                 _ if !encrypted && at < object.len() - FOOTER => {}
                 other => panic!("{compression:?}, byte {at} of {}: {other:?}", object.len()),
             }
@@ -136,7 +130,7 @@ fn nothing_changed_is_taken_for_genuine() {
 }
 
 #[test]
-fn frames_and_objects_can_not_stand_in_for_others() {
+fn frames_and_objects_cannot_be_swapped() {
     let rig = Rig::new();
     let store = rig.open(Compression::None, Some(ring(&[7])));
     let id = BlobId::new(5, 9);
@@ -146,14 +140,14 @@ fn frames_and_objects_can_not_stand_in_for_others() {
     let swapped = [&object[frame..2 * frame], &object[..frame], &object[2 * frame..]].concat();
     rig.replace(name, swapped);
     assert!(matches!(block_on(store.get(id, 0..10)), Err(Error::Corrupt(_))));
-    // Under another blob's name, it is not that blob.
+    // An object is rejected under another blob's name.
     let other = BlobId::new(5, 10);
     block_on(rig.inner.put(store.inner_id(other), &mut Memory::new(object))).unwrap();
     assert!(matches!(block_on(store.get(other, 0..10)), Err(Error::Corrupt(_))));
 }
 
 #[test]
-fn keys_can_be_rotated_and_wrong_ones_are_told() {
+fn keys_can_be_rotated_and_a_missing_key_is_reported() {
     let rig = Rig::new();
     let (first, second) = (BlobId::new(5, 1), BlobId::new(5, 2));
     let put = |keys: &[u8], id| {
@@ -167,9 +161,9 @@ fn keys_can_be_rotated_and_wrong_ones_are_told() {
     }
     let listed: Vec<BlobId> = block_on(store.list(BlobId::NONE, 10)).unwrap().iter().map(|line| line.id).collect();
     assert_eq!(listed, [first, second]);
-    // The older key alone does not read what the newer one encrypted, and says so.
+    // The older key alone cannot read what the newer one encrypted, and the error says so.
     match block_on(rig.open(Compression::Lz4, Some(ring(&[1]))).get(second, 0..1000)) {
-        Err(Error::Corrupt(text)) => assert!(text.contains("not among those given"), "{text}"),
+        Err(Error::Corrupt(text)) => assert!(text.contains("not in the key ring"), "{text}"),
         other => panic!("{other:?}"),
     }
     assert_ne!(ring(&[2]).names_id(), ring(&[1]).names_id());
@@ -177,7 +171,7 @@ fn keys_can_be_rotated_and_wrong_ones_are_told() {
 }
 
 #[test]
-fn names_and_bytes_tell_nothing() {
+fn names_and_content_are_encrypted() {
     let rig = Rig::new();
     let id = BlobId::new(5, 1);
     let text = b"a sentence that must not be seen ".repeat(100);
@@ -185,7 +179,7 @@ fn names_and_bytes_tell_nothing() {
     let (name, object) = rig.object();
     assert_ne!(name, id);
     assert!(!object.windows(8).any(|window| window == b"sentence"));
-    // Without a key it is not read, and with one nothing is read that was stored without.
+    // An encrypted object is unreadable without a key, and a plain one is rejected with a key.
     assert!(block_on(rig.open(Compression::None, None).get(name, 0..10)).is_err());
     let plain = Rig::new();
     block_on(plain.open(Compression::None, None).put(id, &mut Memory::new(vec![1; 100]))).unwrap();

@@ -1,4 +1,4 @@
-//! What becomes of an object after its table was remembered, and what requests cost.
+//! Tests of the frame table cache: request counts, and objects that change after their table was cached.
 
 use std::sync::atomic::AtomicU64;
 
@@ -8,7 +8,7 @@ use nexus_kernel::conformance::object_store::{Memory, run};
 use super::*;
 use crate::object_store::{LocalDiskStore, MemoryStore};
 
-/// A store in memory that counts what it is asked for.
+/// An in-memory store that counts requests.
 #[derive(Default)]
 struct Counted {
     memory: MemoryStore,
@@ -47,21 +47,21 @@ impl ObjectStore for Counted {
 }
 
 #[test]
-fn a_store_on_a_disk_is_coded_as_well() {
+fn conforms_over_a_local_disk_store() {
     for (compression, keys) in codings() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(crate::disk::RealDisk::new());
-        let inner = Arc::new(LocalDiskStore::open(disk, &folder.path().join("blobs")).unwrap());
-        run(&CodedStore::new(inner, compression, keys, folder.path()).unwrap(), folder.path());
+        let inner = Arc::new(LocalDiskStore::open(disk, &dir.path().join("blobs")).unwrap());
+        run(&TransformStore::new(inner, compression, keys, dir.path()).unwrap(), dir.path());
     }
 }
 
 #[test]
-fn requests_are_as_few_as_can_be() {
+fn a_cached_table_saves_requests() {
     for (compression, keys) in codings() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let inner = Arc::new(Counted::default());
-        let open = || CodedStore::new(inner.clone(), compression, keys.clone(), folder.path()).unwrap();
+        let open = || TransformStore::new(inner.clone(), compression, keys.clone(), dir.path()).unwrap();
         let (id, bytes) = (BlobId::new(5, 9), content(1_000_000, 3));
         let store = open();
         block_on(store.put(id, &mut Memory::new(bytes.clone()))).unwrap();
@@ -70,16 +70,16 @@ fn requests_are_as_few_as_can_be() {
         assert_eq!(inner.take(), (0, 1), "{compression:?}: what this process stored needs no table");
         let store = open();
         assert_eq!(block_on(store.head(id)).unwrap().len, 1_000_000);
-        assert_eq!(inner.take(), (1, 1), "{compression:?}: a blob that is met anew");
+        assert_eq!(inner.take(), (1, 1), "{compression:?}: the table is not cached");
         assert_eq!(block_on(store.head(id)).unwrap().len, 1_000_000);
-        assert_eq!(inner.take(), (1, 0), "{compression:?}: a blob that is known");
+        assert_eq!(inner.take(), (1, 0), "{compression:?}: the table is cached");
         assert!(block_on(store.get(id, 10..900_000)).unwrap() == bytes[10..900_000]);
         assert_eq!(inner.take(), (0, 1), "{compression:?}");
     }
 }
 
 #[test]
-fn what_was_cut_short_is_damaged_also_if_its_table_is_remembered() {
+fn truncation_is_detected_with_a_cached_table() {
     for (compression, keys) in codings() {
         let rig = Rig::new();
         let (id, store) = (BlobId::new(5, 9), rig.open(compression, keys));
@@ -92,7 +92,7 @@ fn what_was_cut_short_is_damaged_also_if_its_table_is_remembered() {
 }
 
 #[test]
-fn an_original_is_read_past_its_remembered_table() {
+fn get_original_bypasses_the_cached_table() {
     for (compression, keys) in codings() {
         let rig = Rig::new();
         let (id, store) = (BlobId::new(5, 9), rig.open(compression, keys));
@@ -107,12 +107,12 @@ fn an_original_is_read_past_its_remembered_table() {
 }
 
 #[test]
-fn an_object_that_came_later_is_read_by_its_own_table() {
+fn a_replaced_object_is_read_with_its_own_table() {
     let (id, bytes) = (BlobId::new(5, 9), content(300_000, 3));
     let rig = Rig::new();
     let store = rig.open(Compression::Lz4, Some(ring(&[7])));
     block_on(store.put(id, &mut Memory::new(bytes.clone()))).unwrap();
-    // A try of the same upload that was given up, and arrived all the same.
+    // An abandoned attempt at the same upload arrives late.
     let other = Rig::new();
     block_on(other.open(Compression::Lz4, Some(ring(&[7]))).put(id, &mut Memory::new(bytes.clone()))).unwrap();
     let (name, late) = other.object();
@@ -126,18 +126,18 @@ fn tables_take_bounded_memory() {
     let store = rig.open(Compression::Lz4, None);
     let footer = Footer { compression: Compression::None, key: None, frames: 0, len: 0, salt: [0; SALT] };
     for n in 0..40 {
-        let object = Object::new(footer.clone(), vec![1; MOST_FRAMES / 8], None);
+        let object = Object::new(footer.clone(), vec![1; MAX_FRAMES / 8], None);
         store.tables.lock().insert(BlobId::new(1, n), Arc::new(object));
     }
     let tables = store.tables.lock();
     let frames: usize = tables.known.values().map(|(_, object)| object.table.len()).sum();
-    assert!(frames <= MOST_FRAMES, "{frames}");
+    assert!(frames <= MAX_FRAMES, "{frames}");
     assert_eq!(tables.frames, frames);
     assert!(tables.known.contains_key(&BlobId::new(1, 39)));
 }
 
 #[test]
-fn what_was_listed_is_not_kept() {
+fn the_listing_is_freed_after_the_last_page() {
     let rig = Rig::new();
     let store = rig.open(Compression::None, Some(ring(&[7])));
     let ids: Vec<BlobId> = (1..50).map(|n| BlobId::new(5, n)).collect();

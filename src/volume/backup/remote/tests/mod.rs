@@ -381,7 +381,7 @@ fn back_up_without(fixture: &Fixture) -> (Volume, PathBuf, PathBuf) {
 /// Runs GC, which frees what it can and fails on the offline store.
 fn collect_without(volume: &Volume) {
     let error = volume.reclaim().unwrap_err().to_string();
-    assert!(error.contains("no such folder"), "{error}");
+    assert!(error.contains("no such directory"), "{error}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use aws_smithy_runtime_api::client::result::ConnectorError;
 use aws_smithy_types::body::SdkBody;
 use aws_types::sdk_config::SharedTimeSource;
 
-use super::super::super::connect::CONNECT;
+use super::super::super::connect::CONNECT_TIMEOUT;
 use super::super::HttpSettings;
 use super::settings::Settings;
 
@@ -73,7 +73,8 @@ pub fn http_client(
     routes: Routes,
 ) -> Result<SharedHttpClient, String> {
     let builder = HttpSettings::at(endpoint).trusting(settings.ca_bundle().as_deref())?.client_builder();
-    let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT).timeout(ATTEMPT_TIMEOUT);
+    let builder =
+        builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT).timeout(ATTEMPT_TIMEOUT);
     let client = builder.build().map_err(|error| format!("cannot create an HTTP client: {error}"))?;
     let connector = SharedHttpConnector::new(Connector { client, routes });
     Ok(http_client_fn(move |_, _| connector.clone()))

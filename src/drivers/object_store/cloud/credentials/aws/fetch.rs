@@ -14,7 +14,7 @@ use aws_config::web_identity_token::{StaticConfiguration, WebIdentityTokenCreden
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::ProvideCredentials;
 use aws_smithy_types::error::ErrorMetadata;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use object_store::aws::{AmazonS3Builder, AwsCredential};
 use object_store::{BackoffConfig, RetryConfig};
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 
 use super::super::connect::CloudOptions;
-use super::refresh::Renewed;
+use super::refresh::RefreshingCredentials;
 use super::{Environment, HttpSettings};
 use settings::Settings;
 use source::Source;
@@ -50,7 +50,7 @@ pub fn s3(
     let http = settings.http()?;
     let builder = builder.with_bucket_name(bucket).with_region(settings.region()?);
     let (options, environment) = (options.clone(), environment.clone());
-    let keys = Renewed::new(move || {
+    let keys = RefreshingCredentials::new(move || {
         let settings = Settings::load(&options, &environment)?;
         fetch::keys(&Source::select(&settings)?, &settings)
     });

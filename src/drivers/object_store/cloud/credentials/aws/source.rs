@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use super::super::Environment;
 use super::super::refresh::{Keys, Validity};
