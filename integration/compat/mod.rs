@@ -1,6 +1,6 @@
 //! Compatibility with release de83ad5: its data directories open, and its output keeps every key.
 //!
-//! The files in `de83ad5/` were recorded from that release and are never edited. See docs/compatibility.md.
+//! The files in `de83ad5/` were recorded from that release and are never edited. See docs/reference/compatibility.md.
 
 mod fixtures;
 

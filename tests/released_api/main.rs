@@ -1,5 +1,5 @@
 //! A program written against the library API of release de83ad5. Never edit this directory to make a change compile:
-//! its users' programs would break in the same way. See docs/compatibility.md.
+//! its users' programs would break in the same way. See docs/reference/compatibility.md.
 #![allow(clippy::unwrap_used, deprecated, reason = "a test fails by panicking, and this one is never edited")]
 
 mod items;

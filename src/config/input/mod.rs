@@ -1,5 +1,5 @@
 //! Parsers for what people type: one for each kind of value, shared by flags, mount options, environment
-//! variables and the configuration file. docs/input.md lists the accepted forms.
+//! variables and the configuration file. docs/reference/input.md lists the accepted forms.
 //!
 //! Every parser ignores the whitespace and quotes that come with copy and paste, and refuses an ambiguous
 //! form with the reason.

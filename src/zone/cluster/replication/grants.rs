@@ -5,7 +5,7 @@
 //! grants. A segment written for a zone holds nothing else (see
 //! [`SecurityDomain`](nexus_kernel::ports::content::SecurityDomain)) and is granted whole.
 //!
-//! The file `zones/<index>/grants` is an append-only sequence of 32-byte records with big-endian integers:
+//! The file `zones/<index>/disclosed` is an append-only sequence of 32-byte records with big-endian integers:
 //!
 //! ```text
 //!  0  8  blob id; 0 grants all blobs whose numbers are in the range
