@@ -288,8 +288,8 @@ impl Cluster {
             mount.program().arg("umount").arg(&node.point).ok()?;
             mount.ended()?;
             mount.fsck()?;
-            let said = fs::read_to_string(&node.log)?;
-            let bad = said.lines().find(|line| line.contains("panicked") || line.contains("takes no more part"));
+            let output = fs::read_to_string(&node.log)?;
+            let bad = output.lines().find(|line| line.contains("panicked") || line.contains("takes no more part"));
             ensure!(bad.is_none(), "a daemon logged: {}", bad.unwrap_or_default());
         }
         Ok(())

@@ -251,10 +251,10 @@ impl Mount {
 
     /// Fails if the daemon has logged an error.
     pub fn check_log(&self) -> Check {
-        let said = fs::read(&self.log)?;
-        let said = String::from_utf8_lossy(&said);
+        let output = fs::read(&self.log)?;
+        let output = String::from_utf8_lossy(&output);
         let errors: Vec<&str> =
-            said.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked")).collect();
+            output.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked")).collect();
         ensure!(errors.is_empty(), "the daemon logged errors: {}", errors.join(" | "));
         Ok(())
     }
@@ -266,9 +266,9 @@ impl Mount {
 
     /// The last lines of the daemon's log.
     pub fn log_tail(&self) -> String {
-        let said = fs::read(&self.log).unwrap_or_default();
-        let said = String::from_utf8_lossy(&said);
-        let lines: Vec<&str> = said.lines().collect();
+        let output = fs::read(&self.log).unwrap_or_default();
+        let output = String::from_utf8_lossy(&output);
+        let lines: Vec<&str> = output.lines().collect();
         lines.iter().skip(lines.len().saturating_sub(8)).copied().collect::<Vec<_>>().join(" | ")
     }
 

@@ -49,9 +49,9 @@ impl Server {
         command.arg(self.port.to_string()).arg(&self.dir).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().during(format!("cannot start {}", self.program.display()))?;
         let mut line = String::new();
-        let said = process.stdout.take().map(|out| BufReader::new(out).read_line(&mut line));
+        let output = process.stdout.take().map(|out| BufReader::new(out).read_line(&mut line));
         self.process = Some(process);
-        ensure!(matches!(said, Some(Ok(1..))), "the S3 server exited during startup");
+        ensure!(matches!(output, Some(Ok(1..))), "the S3 server exited during startup");
         Ok(())
     }
 

@@ -156,8 +156,9 @@ impl Ended {
 
     /// The last lines of output.
     pub fn tail(&self) -> String {
-        let said: Vec<&str> = self.out.lines().chain(self.err.lines()).filter(|line| !line.trim().is_empty()).collect();
-        said.iter().skip(said.len().saturating_sub(12)).copied().collect::<Vec<_>>().join(" | ")
+        let output: Vec<&str> =
+            self.out.lines().chain(self.err.lines()).filter(|line| !line.trim().is_empty()).collect();
+        output.iter().skip(output.len().saturating_sub(12)).copied().collect::<Vec<_>>().join(" | ")
     }
 }
 

@@ -91,10 +91,10 @@ fn one_run(lab: &Lab, remount: bool) -> Check<Tally> {
         tool = tool.arg("erofs");
     }
     let ended = tool.run()?;
-    let mut said = ended.out.lines().peekable();
-    while let Some(line) = said.next() {
+    let mut output = ended.out.lines().peekable();
+    while let Some(line) = output.next() {
         if line.trim_end().ends_with("FAILED") {
-            let reason = said.peek().map_or("", |next| next.trim());
+            let reason = output.peek().map_or("", |next| next.trim());
             println!("FAILED  {}: {reason}", line.trim_end().trim_end_matches("FAILED").trim());
         } else if line.trim_end().ends_with(" skipped") && (remount || lab.soak) {
             println!("skipped {}", line.trim_end().trim_end_matches("skipped").trim());

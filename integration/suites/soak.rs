@@ -107,13 +107,13 @@ fn stress(lab: &Lab, name: &str) -> Check {
 fn dbench(lab: &Lab, clients: u32) -> Check {
     let target = lab.target("dbench")?;
     let seconds = lab.seconds.unwrap_or(120);
-    let said = Tool::new("dbench")
+    let output = Tool::new("dbench")
         .arg("-D")
         .arg(target.root())
         .args(["-t", &seconds.to_string(), &clients.to_string()])
         .timeout_s(seconds * 4 + 300)
         .ok()?;
-    ensure!(said.contains("Throughput"), "dbench printed no result");
+    ensure!(output.contains("Throughput"), "dbench printed no result");
     target.finish()
 }
 

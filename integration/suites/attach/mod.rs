@@ -145,8 +145,8 @@ fn limits(lab: &Lab) -> Check {
         }
     }
     let set = |limits: &[&str]| bench.mount.program().args(["store", "set"]).arg(bench.mounted("")).args(limits).run();
-    let said = set(&["--download-limit", "none", "--max-requests", "7"])?;
-    ensure!(said.code == 0 && said.out.contains("7 requests, 4 MiB/s up"), "{said:?}");
+    let output = set(&["--download-limit", "none", "--max-requests", "7"])?;
+    ensure!(output.code == 0 && output.out.contains("7 requests, 4 MiB/s up"), "{output:?}");
     let start_time = Instant::now();
     fs::write(bench.in_bucket("unlimited"), vec![7; 6 * RATE as usize])?;
     expect(&bench.mounted("unlimited"), &vec![7; 6 * RATE as usize])?;
@@ -186,8 +186,11 @@ fn credentials(lab: &Lab) -> Check {
     fs::write(bench.in_bucket("first"), "first")?;
     let region = ["--region", "us-east-1"];
     let refused = |more: &[&str], says: &str| -> Check {
-        let said = bench.attach("bucket/shared", more).args(region).run()?;
-        ensure!(said.code != 0 && said.err.contains(says) && said.err.lines().count() == 1, "{more:?}: {said:?}");
+        let output = bench.attach("bucket/shared", more).args(region).run()?;
+        ensure!(
+            output.code != 0 && output.err.contains(says) && output.err.lines().count() == 1,
+            "{more:?}: {output:?}"
+        );
         Ok(())
     };
     refused(&[], "")?;
@@ -328,8 +331,8 @@ fn refusals(lab: &Lab) -> Check {
     }
     // Commands that apply only to the volume's own files say so.
     for command in [&["flush"][..], &["du", "--cached"], &["place"], &["evict"], &["fsck"]] {
-        let said = bench.mount.program().args(command).arg(bench.mounted("")).run()?;
-        ensure!(said.code != 0 && said.err.contains("in the bucket that is attached"), "{command:?}: {said:?}");
+        let output = bench.mount.program().args(command).arg(bench.mounted("")).run()?;
+        ensure!(output.code != 0 && output.err.contains("in the bucket that is attached"), "{command:?}: {output:?}");
     }
     bench.finish()
 }
@@ -474,10 +477,10 @@ fn moved(lab: &Lab) -> Check {
     ensure!(fs::read_dir(&point)?.next().is_none(), "something is attached in another directory");
     bench.mount = bench.mount.with_options("ro,uid=7,gid=8");
     remount(&mut bench)?;
-    let said = Tool::shell("stat -c %u:%g first; rm first").within(&new).run()?;
+    let output = Tool::shell("stat -c %u:%g first; rm first").within(&new).run()?;
     ensure!(
-        said.out == "7:8\n" && said.err.contains("Read-only"),
-        "the mount's options do not apply to the attachment: {said:?}"
+        output.out == "7:8\n" && output.err.contains("Read-only"),
+        "the mount's options do not apply to the attachment: {output:?}"
     );
     bench.mount = bench.mount.with_options("subdir=/");
     remount(&mut bench)?;

@@ -31,8 +31,8 @@ fn kept(lab: &Lab) -> Check {
     expect(&bench.mounted("first"), b"first")?;
     bench.server.stop()?;
     // Write from a separate process: this one's children would block when they close the inherited file.
-    let said = Tool::shell("printf late | tee first").within(bench.mounted("")).run()?;
-    ensure!(said.err.contains("Input/output error"), "close did not report the failed upload: {said:?}");
+    let output = Tool::shell("printf late | tee first").within(bench.mounted("")).run()?;
+    ensure!(output.err.contains("Input/output error"), "close did not report the failed upload: {output:?}");
     bench.mount.kill()?;
     bench.mount.start()?;
     wait_until("it is attached again", TIMEOUT, || is_mount_point(&bench.mounted("")))?;
@@ -116,8 +116,8 @@ fn denied(lab: &Lab) -> Check {
     fs::write(bench.in_bucket("first"), "first")?;
     bench.attach("bucket/shared", &["--refresh", "0"]).ok()?;
     for line in ["rm first", "mkdir d", "mv first second", "echo x | tee first"] {
-        let said = Tool::shell(line).within(bench.mounted("")).run()?;
-        ensure!(said.err.contains("Permission denied"), "{line}: {said:?}");
+        let output = Tool::shell(line).within(bench.mounted("")).run()?;
+        ensure!(output.err.contains("Permission denied"), "{line}: {output:?}");
     }
     expect(&bench.in_bucket("first"), b"first")?;
     expect(&bench.mounted("first"), b"x\n")?;

@@ -10,19 +10,22 @@ use super::sandbox::{Ended, Sandbox, mounts, wait_for};
 #[test]
 fn a_volume_is_created_used_and_remounted() {
     let sandbox = Sandbox::new();
-    let said = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
+    let output = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
     let point = sandbox.at("a/new/m");
     for part in ["mounted at ", "Data: ", "(a new volume)", "nexus-fuse umount "] {
-        assert!(said.contains(part), "{said}");
+        assert!(output.contains(part), "{output}");
     }
-    assert!(said.contains(&*point.to_string_lossy()) && said.contains(&*sandbox.at("d").to_string_lossy()), "{said}");
+    assert!(
+        output.contains(&*point.to_string_lossy()) && output.contains(&*sandbox.at("d").to_string_lossy()),
+        "{output}"
+    );
     fs::create_dir(point.join("sub")).unwrap();
     fs::write(point.join("sub/file"), "content").unwrap();
     assert!(sandbox.ok(&["umount", "a/new/m"]).is_empty());
     assert!(!sandbox.is_mounted("a/new/m"));
     assert_eq!(sandbox.pid("d"), None, "umount waits for the daemon");
-    let said = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
-    assert!(!said.contains("new volume"), "{said}");
+    let output = sandbox.ok(&["mount", "a/new/m", "--data", "d"]);
+    assert!(!output.contains("new volume"), "{output}");
     assert_eq!(fs::read_to_string(point.join("sub/file")).unwrap(), "content");
     sandbox.ok(&["umount", "a/new/m"]);
 }
@@ -50,9 +53,9 @@ fn a_foreground_daemon_reports_its_mount_and_exits_on_a_signal() {
         let mut child = sandbox.start(&["mount", "-f", "m", "--data", "d"]);
         wait_for("the mount", || sandbox.is_mounted("m"));
         // The signal handlers are installed before this message is printed.
-        let mut said = vec![0; 10];
-        child.stdout.as_mut().unwrap().read_exact(&mut said).unwrap();
-        assert_eq!(said, b"mounted at");
+        let mut output = vec![0; 10];
+        child.stdout.as_mut().unwrap().read_exact(&mut output).unwrap();
+        assert_eq!(output, b"mounted at");
         fs::write(sandbox.at("m/file"), "x").unwrap();
         rustix::process::kill_process(Pid::from_child(&child), signal).unwrap();
         let ended = Ended::of(child.wait_with_output().unwrap());
@@ -92,8 +95,8 @@ fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
     assert!(!sandbox.is_mounted("m"), "a dead mount can be unmounted");
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.crash("d");
-    let said = sandbox.ok(&["mount", "m", "--data", "d"]);
-    assert!(said.contains("a dead daemon's mount was cleared away"), "{said}");
+    let output = sandbox.ok(&["mount", "m", "--data", "d"]);
+    assert!(output.contains("a dead daemon's mount was cleared away"), "{output}");
     let here = mounts().into_iter().filter(|(target, _, _)| *target == sandbox.at("m")).count();
     assert_eq!(here, 1);
     for number in 0..200 {

@@ -63,13 +63,13 @@ fn fsck_checks_mounted_and_unmounted_volumes() {
         fs::write(sandbox.at("m").join(number.to_string()), vec![number; 100_000]).unwrap();
     }
     for words in [vec!["fsck", "m"], vec!["fsck", "--deep", "m"], vec!["fsck", "./d"]] {
-        let said = sandbox.ok(&words);
-        assert!(said.contains("no damage") && said.contains("51 inodes"), "{words:?}: {said}");
+        let output = sandbox.ok(&words);
+        assert!(output.contains("no damage") && output.contains("51 inodes"), "{words:?}: {output}");
     }
     sandbox.ok(&["umount", "m"]);
     for words in [vec!["fsck", "./d"], vec!["fsck", "--deep", "./d"]] {
-        let said = sandbox.ok(&words);
-        assert!(said.contains("no damage") && said.contains("51 inodes"), "{words:?}: {said}");
+        let output = sandbox.ok(&words);
+        assert!(output.contains("no damage") && output.contains("51 inodes"), "{words:?}: {output}");
     }
     sandbox.run(&["fsck", "./nothing"]).failed(2, &["neither a Nexus mount point nor a volume"]);
     fs::create_dir(sandbox.at("other")).unwrap();
@@ -89,10 +89,10 @@ fn gc_frees_disk_space() {
     for number in 0..20u8 {
         fs::remove_file(sandbox.at("m").join(number.to_string())).unwrap();
     }
-    let said = sandbox.ok(&["gc", "m"]);
-    assert!(said.contains("freed "), "{said}");
+    let output = sandbox.ok(&["gc", "m"]);
+    assert!(output.contains("freed "), "{output}");
     let left = content_bytes(&sandbox);
-    assert!(left < 4 << 20, "{left} bytes are left; gc said {said}");
+    assert!(left < 4 << 20, "{left} bytes are left; gc said {output}");
     sandbox.ok(&["umount", "m"]);
     sandbox.run(&["gc", "./d"]).failed(1, &["not mounted"]);
 }

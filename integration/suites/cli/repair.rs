@@ -12,8 +12,8 @@ fn a_volume_whose_content_is_gone_is_repaired() {
     fs::write(sandbox.at("m/gone"), vec![1; 100_000]).unwrap();
     sandbox.run(&["fsck", "--repair", "m"]).failed(2, &["unmount it before repairing it"]);
     sandbox.ok(&["umount", "m"]);
-    let said = sandbox.ok(&["fsck", "--repair", "d"]);
-    assert!(said.contains("nothing needed a repair") && said.contains("no damage"), "{said}");
+    let output = sandbox.ok(&["fsck", "--repair", "d"]);
+    assert!(output.contains("nothing needed a repair") && output.contains("no damage"), "{output}");
 
     // Delete all of the file's content, wherever it is stored.
     let find = "find \"$BOX/d/segments\" \"$BOX/d/blobs\" -type f ! -name counter";
@@ -114,8 +114,8 @@ fn an_in_memory_volume_leaves_nothing_to_upload_or_check() {
         fs::write(sandbox.at("m/file"), "x").unwrap();
         let ended = sandbox.run(&["umount", "m"]);
         assert_eq!((ended.status, ended.err.as_str()), (0, ""), "{ended:?}");
-        let said = sandbox.ok(&["fsck", data]);
-        assert!(said.contains("no damage") && said.contains("nothing of it is left"), "{said}");
+        let output = sandbox.ok(&["fsck", data]);
+        assert!(output.contains("no damage") && output.contains("nothing of it is left"), "{output}");
         sandbox.run(&["fsck", "--repair", data]).failed(2, &["nothing of it is left"]);
     }
 }

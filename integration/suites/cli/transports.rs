@@ -16,7 +16,7 @@ fn transports() -> Vec<&'static str> {
 }
 
 /// The text of `status` for the mount `m`, and the mount's JSON.
-fn told(sandbox: &Sandbox) -> (String, serde_json::Value) {
+fn reported(sandbox: &Sandbox) -> (String, serde_json::Value) {
     let json: serde_json::Value = serde_json::from_str(&sandbox.ok(&["status", "--json", "m"])).unwrap();
     (sandbox.ok(&["status", "--verbose", "m"]), json[0]["running"]["mounts"][0].clone())
 }
@@ -28,7 +28,7 @@ fn status_reports_the_transport_chosen_by_flag_or_option() {
         for words in [["--transport", transport], ["-o", &option]] {
             let sandbox = Sandbox::new();
             sandbox.ok(&[&["mount", "m", "--data", "d"][..], &words].concat());
-            let (text, mount) = told(&sandbox);
+            let (text, mount) = reported(&sandbox);
             assert!(text.contains(&format!("Transport:   {transport}")), "{words:?}: {text}");
             assert_eq!(mount["transport"], transport);
             assert_eq!(mount["transport_note"].is_null(), transport == "io_uring", "{mount}");
@@ -106,7 +106,7 @@ fn a_remount_works_on_each_transport_and_cannot_change_it() {
         sandbox.run(&["mount", "m", "-o", &format!("remount,ro,transport={other}")]).failed(1, &parts);
         sandbox.run(&["mount", "m", "-o", "remount,ro", "--transport", other]).failed(1, &parts);
         fs::write(&file, "z").expect("a refused remount changes nothing");
-        assert_eq!(told(&sandbox).1["transport"], transport);
+        assert_eq!(reported(&sandbox).1["transport"], transport);
     }
 }
 

@@ -146,7 +146,7 @@ impl Emulator {
 
     /// The names and sizes of the objects under `prefix`, sorted.
     pub fn objects(&self, prefix: &str) -> Check<Vec<(String, u64)>> {
-        let said = match self.cloud {
+        let output = match self.cloud {
             Cloud::Gcs => {
                 let found =
                     Tool::shell("find . -type f -printf '%P %s\\n'").within(self.dir.join("buckets").join(BUCKET));
@@ -155,12 +155,12 @@ impl Emulator {
             Cloud::Azure => self.container("list", &[])?,
             Cloud::Minio => self.bucket("list", &[])?,
         };
-        let parsed = said.lines().filter_map(|line| line.rsplit_once(' '));
+        let parsed = output.lines().filter_map(|line| line.rsplit_once(' '));
         let mut found: Vec<(String, u64)> = parsed
             .filter(|(name, _)| name.starts_with(&format!("{prefix}/")))
             .map(|(name, len)| len.parse().map(|len| (name.to_owned(), len)))
             .collect::<Result<_, _>>()
-            .map_err(|error| Stop::Failed(format!("{said:?}: {error}")))?;
+            .map_err(|error| Stop::Failed(format!("{output:?}: {error}")))?;
         found.sort();
         Ok(found)
     }

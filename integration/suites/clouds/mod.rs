@@ -49,14 +49,18 @@ fn conforms(lab: &Lab, cloud: Cloud) -> Check {
     let server = Emulator::start(lab, cloud, &scratch)?;
     let program = lab.binary.with_file_name("examples").join("conform");
     ensure!(program.exists(), "{} is missing: cargo build --workspace --example conform", program.display());
-    let said = server.tool_with_credentials(Tool::new(program)).args([server.url("suite"), server.endpoint()]).ok()?;
-    ensure!(said.trim_end().ends_with("one daemon: passed"), "unexpected output: {said}");
+    let output =
+        server.tool_with_credentials(Tool::new(program)).args([server.url("suite"), server.endpoint()]).ok()?;
+    ensure!(output.trim_end().ends_with("one daemon: passed"), "unexpected output: {output}");
     let left: Vec<_> = server.objects("suite")?.into_iter().map(|(name, _)| name).collect();
     ensure!(left == ["suite/NEXUS"], "left behind: {left:?}");
     // `store test` runs the same checks.
     let test = server.tool_with_credentials(Tool::new(&lab.binary)).args(["store", "test", &server.url("probe")]);
-    let said = test.args(["--endpoint", &server.endpoint()]).ok()?;
-    ensure!(said.contains("store only what is not there") && said.contains("in parts"), "store test printed {said}");
+    let output = test.args(["--endpoint", &server.endpoint()]).ok()?;
+    ensure!(
+        output.contains("store only what is not there") && output.contains("in parts"),
+        "store test printed {output}"
+    );
     ensure!(server.objects("probe")?.is_empty(), "store test left objects behind");
     Ok(())
 }
@@ -113,10 +117,10 @@ fn refusals(lab: &Lab, cloud: Cloud) -> Check {
         for tool in [mount.args(["--store", url]), test.arg(url)] {
             let tool = tool.args(["--endpoint", &server.endpoint()]);
             let ended = variables.iter().fold(tool, |tool, (name, value)| tool.env(name, value)).run()?;
-            let said = format!("{}{}", ended.out, ended.err);
-            ensure!(ended.code != 0 && said.contains(says), "{url}: {} {said}, not {says:?}", ended.code);
+            let output = format!("{}{}", ended.out, ended.err);
+            ensure!(ended.code != 0 && output.contains(says), "{url}: {} {output}, not {says:?}", ended.code);
             let secrets = variables.iter().filter(|(name, _)| name.ends_with("KEY"));
-            ensure!(secrets.into_iter().all(|(_, value)| !said.contains(value)), "the output leaks a key: {said}");
+            ensure!(secrets.into_iter().all(|(_, value)| !output.contains(value)), "the output leaks a key: {output}");
         }
         ensure!(!data.exists(), "{url}: a data directory was created");
         Ok(())
@@ -165,8 +169,8 @@ fn emptied(lab: &Lab, cloud: Cloud) -> Check {
     for (name, _) in server.objects("volume")? {
         server.delete(&name)?;
     }
-    let said = mount.program().arg("fsck").arg("--deep").arg(mount.data()).run()?;
-    ensure!(said.code != 0, "fsck found nothing: {}", said.out);
+    let output = mount.program().arg("fsck").arg("--deep").arg(mount.data()).run()?;
+    ensure!(output.code != 0, "fsck found nothing: {}", output.out);
     match mount.start() {
         Ok(()) => fail!("it was mounted"),
         Err(stop) => ensure!(stop.reason().contains("or it was emptied"), "{stop:?}"),

@@ -111,9 +111,9 @@ pub fn written_at_random(lab: &Lab) -> Check {
     }
     let Some(mount) = target.mount() else { return target.finish() };
     let extents = || -> Check<usize> {
-        let said = mount.program().arg("fsck").arg(mount.data()).ok()?;
-        let before = said.split(" extents").next().and_then(|said| said.rsplit(' ').next()?.parse().ok());
-        before.ok_or(said).map_err(Stop::Failed)
+        let output = mount.program().arg("fsck").arg(mount.data()).ok()?;
+        let before = output.split(" extents").next().and_then(|output| output.rsplit(' ').next()?.parse().ok());
+        before.ok_or(output).map_err(Stop::Failed)
     };
     ensure!(extents()? > PAGES * 9 / 10, "the file has only {} extents before the first read", extents()?);
     let mut found = vec![0; expected.len()];

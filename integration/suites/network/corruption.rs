@@ -24,8 +24,8 @@ pub fn wrong_bytes(lab: &Lab) -> Check {
         Ok(bytes) => ensure!(false, "the read succeeded despite the corruption (content intact: {})", bytes == file),
         Err(error) => ensure!(error.raw_os_error() == Some(5), "a read failed with {error}, not EIO"),
     }
-    let said = fs::read_to_string(fixture.scratch.path().join("daemon.log"))?;
-    ensure!(said.contains("blob"), "the log names no blob: {said}");
+    let output = fs::read_to_string(fixture.scratch.path().join("daemon.log"))?;
+    ensure!(output.contains("blob"), "the log names no blob: {output}");
     fixture.proxy.set(Condition::Normal);
     wait_until("it can be read again", TIMEOUT, || {
         Ok(drop_pages(&fixture.path("file")).is_ok() && fs::read(fixture.path("file")).is_ok())

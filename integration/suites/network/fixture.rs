@@ -82,13 +82,13 @@ impl Fixture {
     pub fn finish(mut self, excused: &[&str]) -> Check {
         self.mount.stop()?;
         self.mount.fsck()?;
-        let said = fs::read_to_string(self.scratch.path().join("daemon.log"))?;
+        let output = fs::read_to_string(self.scratch.path().join("daemon.log"))?;
         let bad = |line: &&str| {
             (line.contains(" ERROR ") || line.contains("panicked")) && !excused.iter().any(|word| line.contains(word))
         };
-        let errors: Vec<&str> = said.lines().filter(bad).collect();
+        let errors: Vec<&str> = output.lines().filter(bad).collect();
         ensure!(errors.is_empty(), "the daemon logged errors: {}", errors.join(" | "));
-        ensure!(!said.contains("nexus-test"), "the log leaks credentials");
+        ensure!(!output.contains("nexus-test"), "the log leaks credentials");
         Ok(())
     }
 }

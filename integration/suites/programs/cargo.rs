@@ -36,10 +36,10 @@ pub fn run(lab: &Lab) -> Check {
     let tested = cargo(&["test"])?;
     tested.check()?;
     ensure!(tested.out.contains(&format!("{MODULES} passed")), "not all tests ran: {}", tested.tail());
-    let said = Tool::new(root.join("target/debug/sums")).ok()?;
+    let output = Tool::new(root.join("target/debug/sums")).ok()?;
     ensure!(
-        said.trim() == (0..MODULES).map(|module| 36 * module).sum::<u32>().to_string(),
-        "the program printed {said}"
+        output.trim() == (0..MODULES).map(|module| 36 * module).sum::<u32>().to_string(),
+        "the program printed {output}"
     );
 
     ensure!(cargo(&["build", "-v"])?.err.contains("Fresh sums"), "a second build is not fresh");

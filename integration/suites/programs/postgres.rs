@@ -115,8 +115,8 @@ impl Server {
         let log = self.sockets.path().join("log");
         let result = self.control(&["start", "-o", &options, "-l", &log.to_string_lossy()]);
         result.map_err(|stop| {
-            let said = fs::read_to_string(&log).unwrap_or_default();
-            let last: Vec<&str> = said.lines().rev().take(6).collect();
+            let output = fs::read_to_string(&log).unwrap_or_default();
+            let last: Vec<&str> = output.lines().rev().take(6).collect();
             stop.during(format!("its log, backwards: {}", last.join(" | ")))
         })
     }

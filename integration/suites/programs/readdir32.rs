@@ -27,8 +27,8 @@ pub fn run(lab: &Lab) -> Check {
     Tool::new(&lab.binary).arg("share").arg(&dir).ok()?;
     check_listing(&dir)?;
     // Commands name files by their inode numbers, which the daemon has to translate back.
-    let said = Tool::new(&lab.binary).args(["du", "--cached"]).arg(&dir).ok()?;
-    ensure!(said.contains("2.4 KiB"), "du does not find the zone's {FILES} bytes: {said}");
+    let output = Tool::new(&lab.binary).args(["du", "--cached"]).arg(&dir).ok()?;
+    ensure!(output.contains("2.4 KiB"), "du does not find the zone's {FILES} bytes: {output}");
     let Some(mount) = target.mount() else { return Ok(()) };
     mount.program().arg("umount").arg(mount.point()).ok()?;
     mount.ended()

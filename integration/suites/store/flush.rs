@@ -39,8 +39,8 @@ pub fn cases() -> Vec<Case> {
 /// The bytes of a file that are pending upload.
 fn pending_bytes(far: &RemoteVolume, name: &str) -> Check<u64> {
     let path = far.mount.point().join(name);
-    let said = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(path).ok()?;
-    Ok(said.trim().parse()?)
+    let output = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(path).ok()?;
+    Ok(output.trim().parse()?)
 }
 
 /// Whether a process has a handler for SIGINT.
@@ -117,9 +117,9 @@ fn interrupted(lab: &Lab) -> Check {
         wait_until("flush handles SIGINT", super::PROMPT, || takes_interrupts(flush.id()))?;
         signal(flush.id(), Signal::INT)?;
         let done = flush.wait_with_output()?;
-        let said = String::from_utf8_lossy(&done.stderr);
-        ensure!(done.status.code() == Some(130), "it ended with {}: {said}", done.status);
-        ensure!(said.contains("interrupted") && said.contains("keeps uploading"), "unexpected output: {said:?}");
+        let output = String::from_utf8_lossy(&done.stderr);
+        ensure!(done.status.code() == Some(130), "it ended with {}: {output}", done.status);
+        ensure!(output.contains("interrupted") && output.contains("keeps uploading"), "unexpected output: {output:?}");
     }
     far.server.signal(Signal::CONT)?;
     wait_until("the upload completes in the background", super::TIMEOUT, || Ok(far.counter("waiting_bytes")? == 0))?;

@@ -38,8 +38,8 @@ fn hold(what: &str, bytes: u64, took: Duration) -> Check {
 fn rates(lab: &Lab) -> Check {
     let flags = ["--store-upload-limit", "4M", "--store-max-requests", "3"];
     let mut far = RemoteVolume::with(lab, "store", &flags)?;
-    let said = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(far.mount.point()).ok()?;
-    ensure!(said.contains("3 requests, 4 MiB/s up"), "store ls printed {said:?}");
+    let output = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(far.mount.point()).ok()?;
+    ensure!(output.contains("3 requests, 4 MiB/s up"), "store ls printed {output:?}");
     let start_time = Instant::now();
     let content = far.file("file", BYTES as usize)?;
     far.flush(lab)?;
@@ -48,8 +48,8 @@ fn rates(lab: &Lab) -> Check {
     far.mount.remove_arguments(&flags);
     far.remount_empty()?;
     ensure!(far.counter("upload_limit")? == RATE, "the limit was not persisted");
-    let said = set(lab, &far, &["--download-limit", "4M/s", "--upload-limit", "none"])?;
-    ensure!(said.contains("3 requests, 4 MiB/s down"), "store set printed {said:?}");
+    let output = set(lab, &far, &["--download-limit", "4M/s", "--upload-limit", "none"])?;
+    ensure!(output.contains("3 requests, 4 MiB/s down"), "store set printed {output:?}");
     let before = far.counter("bytes_down")?;
     let start_time = Instant::now();
     far.expect("file", &content)?;

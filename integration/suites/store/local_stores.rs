@@ -94,8 +94,8 @@ fn added(lab: &Lab) -> Check {
     let mut beside = LocalVolume::new(lab, &[])?;
     let store = beside.disk().join("store");
     let url = format!("file://{}", store.display());
-    let said = beside.add(lab, "disk", &url)?;
-    ensure!(said.code == 0 && !said.out.contains("credentials"), "{said:?}");
+    let output = beside.add(lab, "disk", &url)?;
+    ensure!(output.code == 0 && !output.out.contains("credentials"), "{output:?}");
     fs::create_dir(beside.mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(beside.mount.point().join("dir")).arg("disk").ok()?;
     // One file is uploaded whole, and one in parts.
@@ -118,7 +118,10 @@ fn added(lab: &Lab) -> Check {
     beside.mount.stop()?;
     beside.mount.start()?;
     let words = beside.mount.log_tail();
-    ensure!(words.contains("Note:") && words.contains("continuing with the local content"), "the mount printed {words}");
+    ensure!(
+        words.contains("Note:") && words.contains("continuing with the local content"),
+        "the mount printed {words}"
+    );
     beside.expect("dir/small", &small)?;
     ensure!(!store.exists(), "the missing directory was recreated");
     fs::rename(&elsewhere, &store)?;
@@ -136,8 +139,8 @@ fn added(lab: &Lab) -> Check {
         beside.ask(lab, &["gc"])?;
         Ok(stored(&store)? == 0)
     })?;
-    let said = Tool::new(&lab.binary).args(["store", "rm", "disk", "--mount"]).arg(beside.mount.point()).ok()?;
-    ensure!(said.contains("free for another volume"), "store rm printed {said:?}");
+    let output = Tool::new(&lab.binary).args(["store", "rm", "disk", "--mount"]).arg(beside.mount.point()).ok()?;
+    ensure!(output.contains("free for another volume"), "store rm printed {output:?}");
     ensure!(fs::read_dir(&store)?.count() == 0, "something is left in the directory");
     beside.expect("here", &here)?;
     beside.mount.stop()?;
@@ -252,8 +255,8 @@ fn memory(lab: &Lab) -> Check {
     gone.mount.stop()?;
     // A memory store next to a durable one: only its own content is lost, and the loss is reported.
     let mut beside = LocalVolume::new(lab, &[])?;
-    let said = beside.add(lab, "mem", "memory://")?;
-    ensure!(said.code == 0 && said.out.contains("LOST when the daemon exits"), "{said:?}");
+    let output = beside.add(lab, "mem", "memory://")?;
+    ensure!(output.code == 0 && output.out.contains("LOST when the daemon exits"), "{output:?}");
     let listed = Tool::new(&lab.binary).args(["store", "ls", "--mount"]).arg(beside.mount.point()).ok()?;
     ensure!(listed.contains("memory:// (in memory: LOST"), "store ls printed {listed:?}");
     fs::create_dir(beside.mount.point().join("dir"))?;

@@ -150,21 +150,21 @@ fn freed(lab: &Lab) -> Check {
     let foreign = server.claim("shared").with_file_name("blobs").join("00000000000000aa");
     fs::create_dir_all(server.claim("shared").with_file_name("blobs"))?;
     fs::write(&foreign, "foreign")?;
-    let mut told = String::new();
+    let mut reported = String::new();
     wait_until("nothing is placed there", TIMEOUT, || {
         let ended = volume(&["store", "rm", "far"]).run()?;
-        told = ended.out;
+        reported = ended.out;
         Ok(ended.code == 0)
     })?;
-    ensure!(told.contains("still has objects that no file refers to"), "store rm printed {told:?}");
+    ensure!(reported.contains("still has objects that no file refers to"), "store rm printed {reported:?}");
     ensure!(server.claim("shared").exists(), "the claim was deleted although objects are left");
     fs::remove_file(&foreign)?;
     // Delete the claim by hand, as the message advises.
     fs::remove_file(server.claim("shared"))?;
-    let said = volume(&["store", "add", "new", &url, "--endpoint", &endpoint]).ok()?;
-    ensure!(said.contains("added store new"), "{said:?}");
-    let said = volume(&["store", "rm", "new"]).ok()?;
-    ensure!(said.contains("free for another volume"), "store rm printed {said:?}");
+    let output = volume(&["store", "add", "new", &url, "--endpoint", &endpoint]).ok()?;
+    ensure!(output.contains("added store new"), "{output:?}");
+    let output = volume(&["store", "rm", "new"]).ok()?;
+    ensure!(output.contains("free for another volume"), "store rm printed {output:?}");
     ensure!(!server.claim("shared").exists(), "the claim is left");
     // Another volume can now use the prefix.
     let second = Scratch::new(&lab.scratch, "store")?;

@@ -281,8 +281,8 @@ fn damaged(lab: &Lab) -> Check {
     ensure!(errno == Some(rustix::io::Errno::IO.raw_os_error()), "reading damaged content gave {errno:?}");
     ensure!(content.starts_with(&read), "wrong bytes were returned before the error");
     let name = blob.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let said = far.mount.log_tail();
-    ensure!(said.contains(&name), "the log does not name blob {name}: {said}");
+    let output = far.mount.log_tail();
+    ensure!(output.contains(&name), "the log does not name blob {name}: {output}");
     // Once the object is repaired, it is readable without a remount.
     object.write_all_at(&byte, 700_000)?;
     drop_caches()?;
@@ -383,12 +383,12 @@ fn refused_by_service(lab: &Lab, server: &Server) -> Check {
             let tool = variables.iter().fold(tool, |tool, (name, value)| tool.env(name, value));
             let ended = tool.run()?;
             // `store test` prints each step, and its conclusion last.
-            let told = format!("{}{}", ended.out, ended.err);
+            let reported = format!("{}{}", ended.out, ended.err);
             if ended.code == 0 && is_mount_point(&point)? {
                 Tool::new(&lab.binary).arg("umount").arg(&point).run()?;
             }
-            ensure!(ended.code != 0 && told.contains(says), "{key}, {url}: {ended:?}");
-            ensure!(ended.err.trim().lines().count() == 1 && !told.contains(key), "{key}, {url}: {told}");
+            ensure!(ended.code != 0 && reported.contains(says), "{key}, {url}: {ended:?}");
+            ensure!(ended.err.trim().lines().count() == 1 && !reported.contains(key), "{key}, {url}: {reported}");
             ensure!(!data.exists(), "{key}, {url}: a data directory was created");
         }
     }

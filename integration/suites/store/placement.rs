@@ -97,10 +97,10 @@ impl TieredVolume {
 
     /// The bytes of a file that are pending upload.
     fn pending(&self, name: &str) -> Check<u64> {
-        let said = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(self.path(name)).ok()?;
-        match said.trim().parse() {
+        let output = Tool::new("getfattr").args(["--only-values", "-n", "nexus.pending"]).arg(self.path(name)).ok()?;
+        match output.trim().parse() {
             Ok(bytes) => Ok(bytes),
-            Err(_) => fail!("nexus.pending of {name} is {said:?}"),
+            Err(_) => fail!("nexus.pending of {name} is {output:?}"),
         }
     }
 
@@ -130,10 +130,13 @@ fn add_and_remove(lab: &Lab) -> Check {
     fs::create_dir(near.path("here"))?;
     let before = near.file("dir/old/before", 3 << 20)?;
     Tool::new("cp").arg("--reflink=auto").args([near.path("dir/old/before"), near.path("dir/old/copy")]).ok()?;
-    let said = near.place(lab, "dir", "far")?;
-    ensure!(said.contains("4 of 4"), "place printed {said:?}");
-    let said = Tool::new(&lab.binary).arg("place").arg(near.path("dir/old/before")).ok()?;
-    ensure!(said.lines().nth(1).is_some_and(|row| row.starts_with("far    as the store  /")), "place printed {said:?}");
+    let output = near.place(lab, "dir", "far")?;
+    ensure!(output.contains("4 of 4"), "place printed {output:?}");
+    let output = Tool::new(&lab.binary).arg("place").arg(near.path("dir/old/before")).ok()?;
+    ensure!(
+        output.lines().nth(1).is_some_and(|row| row.starts_with("far    as the store  /")),
+        "place printed {output:?}"
+    );
     // An unknown store is rejected even if there is nothing to move.
     for (what, name) in [("place", "dir"), ("migrate", "here")] {
         let unknown = Tool::new(&lab.binary).arg(what).arg(near.path(name)).arg("nowhere").run()?;
@@ -188,8 +191,8 @@ fn add_and_remove(lab: &Lab) -> Check {
 fn taken(lab: &Lab) -> Check {
     let near = TieredVolume::new(lab)?;
     let refused = |prefix: &str, says: &str| -> Check {
-        let said = near.add_at(lab, "other", prefix)?.run()?;
-        ensure!(said.code != 0 && said.err.contains(says), "{prefix}: {said:?}");
+        let output = near.add_at(lab, "other", prefix)?.run()?;
+        ensure!(output.code != 0 && output.err.contains(says), "{prefix}: {output:?}");
         Ok(())
     };
     refused("far", "is store far already")?;
@@ -214,8 +217,8 @@ fn read_only(lab: &Lab) -> Check {
     remount("remount,ro")?;
     let (file, point) = (near.path("file"), near.mount.point().to_owned());
     let run = |words: &[&str], path: &Path| Tool::new(&lab.binary).args(words).arg(path).run();
-    let refused = |said: Ended| -> Check {
-        ensure!(said.code != 0 && said.err.contains("is mounted read-only"), "{said:?}");
+    let refused = |output: Ended| -> Check {
+        ensure!(output.code != 0 && output.err.contains("is mounted read-only"), "{output:?}");
         Ok(())
     };
     refused(Tool::new(&lab.binary).arg("migrate").arg(&file).arg("far").run()?)?;
@@ -225,8 +228,8 @@ fn read_only(lab: &Lab) -> Check {
     refused(run(&["store", "rm", "far", "--mount"], &point)?)?;
     // Commands that change no file still work.
     for words in [&["flush"][..], &["gc"], &["warmup"], &["evict"], &["place"], &["scrub"]] {
-        let said = run(words, if words == ["place"] { &file } else { &point })?;
-        ensure!(said.code == 0, "{words:?}: {said:?}");
+        let output = run(words, if words == ["place"] { &file } else { &point })?;
+        ensure!(output.code == 0, "{words:?}: {output:?}");
     }
     Tool::new(&lab.binary).args(["store", "set", "far", "--max-requests", "5", "--mount"]).arg(&point).ok()?;
     near.expect("file", &content)?;
@@ -389,15 +392,15 @@ fn resident(lab: &Lab) -> Check {
     let large = near.file("dir/large", 40 << 20)?;
     let run = |command: &[&str]| Tool::new(&lab.binary).args(command).arg(near.path("dir")).ok();
     // Most of the content is pending upload, and cannot be evicted.
-    let said = run(&["evict"])?;
-    ensure!(said.contains("MiB pending upload"), "{said:?}");
+    let output = run(&["evict"])?;
+    ensure!(output.contains("MiB pending upload"), "{output:?}");
     near.expect("dir/large", &large)?;
     near.flush(lab)?;
     near.remount_empty()?;
     let run = |command: &[&str]| Tool::new(&lab.binary).args(command).arg(near.path("dir")).ok();
     let here = || -> Check<Vec<String>> {
-        let said = run(&["du", "--cached"])?;
-        let line = said.lines().nth(1).unwrap_or_default();
+        let output = run(&["du", "--cached"])?;
+        let line = output.lines().nth(1).unwrap_or_default();
         Ok(line.split_whitespace().map(str::to_owned).collect())
     };
     let gets = || status::store_counter(&near.mount, "gets");
@@ -414,8 +417,8 @@ fn resident(lab: &Lab) -> Check {
     ensure!(gets()? == before, "{} requests for cached content", gets()? - before);
     run(&["warmup"])?;
     ensure!(gets()? == before, "it was fetched twice");
-    let said = run(&["evict"])?;
-    ensure!(said.starts_with("evicted ") && said.trim().ends_with("MiB"), "{said:?}");
+    let output = run(&["evict"])?;
+    ensure!(output.starts_with("evicted ") && output.trim().ends_with("MiB"), "{output:?}");
     let all = here()?;
     ensure!(all.starts_with(&["40.2", "MiB", "0", "B", "0", "B"].map(str::to_owned)), "{all:?}");
     drop_caches()?;

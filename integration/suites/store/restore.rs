@@ -60,8 +60,8 @@ fn restored(lab: &Lab) -> Check {
         let before = tree::read(&point)?;
         far.file("late", 1000)?;
         far.lose()?;
-        let said = far.restore(&more)?;
-        ensure!(said.contains("restored 307 files and directories"), "{said}");
+        let output = far.restore(&more)?;
+        ensure!(output.contains("restored 307 files and directories"), "{output}");
         far.mount.fsck()?;
         far.mount.start()?;
         let after = tree::read(&point)?;
@@ -104,8 +104,8 @@ fn lost_under_load(lab: &Lab) -> Check {
         });
         lost?;
         let Ok(end) = worked else { fail!("the writer panicked") };
-        let said = far.restore(&[])?;
-        ensure!(!said.contains("is not in the store"), "after loss {round}: {said}");
+        let output = far.restore(&[])?;
+        ensure!(!output.contains("is not in the store"), "after loss {round}: {output}");
         far.mount.fsck().during(format!("after loss {round}"))?;
         far.mount.start()?;
         next = sound(&far.mount, content).during(format!("after loss {round}, with {end} files written"))?;

@@ -53,8 +53,11 @@ fn mounting(lab: &Lab) -> Check {
         };
         wait_until("the mount reports the outage", PROMPT, || Ok(notes(&far.mount.log_tail()) > 0))?;
         let words = far.mount.log_tail();
-        let told = notes(&words);
-        ensure!(told == 1 && words.contains("continuing with the local content"), "the server {how}; output: {words}");
+        let reported = notes(&words);
+        ensure!(
+            reported == 1 && words.contains("continuing with the local content"),
+            "the server {how}; output: {words}"
+        );
         far.expect("file", &content)?;
         far.mount.stop()?;
         // A new volume cannot be created without its store.
@@ -134,8 +137,8 @@ fn credentials(lab: &Lab) -> Check {
     fs::write(&keys, "[work]\naws_access_key_id = nexus-test\naws_secret_access_key = nexus-test\n")?;
     let refused = add(&["--credentials-file", &file])?;
     ensure!(refused.code != 0 && refused.err.contains("under [default]"), "{refused:?}");
-    let said = add(&["--credentials-file", &file, "--profile", "work", "--region", "us-east-1"])?;
-    ensure!(said.code == 0 && said.out.contains("The daemon reads its credentials from"), "{said:?}");
+    let output = add(&["--credentials-file", &file, "--profile", "work", "--region", "us-east-1"])?;
+    ensure!(output.code == 0 && output.out.contains("The daemon reads its credentials from"), "{output:?}");
     fs::create_dir(mount.point().join("dir"))?;
     Tool::new(&lab.binary).arg("place").arg(mount.point().join("dir")).arg("far").ok()?;
     fs::write(mount.point().join("dir/file"), vec![7; 200_000])?;
@@ -144,8 +147,8 @@ fn credentials(lab: &Lab) -> Check {
     mount.start()?;
     Tool::new(&lab.binary).arg("flush").arg(mount.point()).ok()?;
     ensure!(!server.blobs("far")?.is_empty(), "nothing is in the bucket");
-    let told = Tool::new(&lab.binary).args(["status", "--json"]).arg(mount.point()).ok()?;
-    ensure!(!told.contains("nexus-test"), "status leaks a key");
+    let reported = Tool::new(&lab.binary).args(["status", "--json"]).arg(mount.point()).ok()?;
+    ensure!(!reported.contains("nexus-test"), "status leaks a key");
     mount.stop()?;
     let stores = fs::read_to_string(mount.data().join("stores"))?;
     ensure!(stores.contains(&file) && !stores.contains("nexus-test"), "the data directory leaks a key: {stores}");
@@ -197,10 +200,10 @@ fn unmounting(lab: &Lab) -> Check {
     signal(waiting.id(), Signal::INT)?;
     let ended = waiting.wait()?;
     begun?;
-    let mut said = String::new();
-    waiting.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
-    ensure!(ended.code() == Some(130), "Ctrl-C ended it with {ended:?}: {said}");
-    ensure!(said.contains(" sent") && said.contains("pending upload"), "unexpected output: {said:?}");
+    let mut output = String::new();
+    waiting.stderr.take().map(|mut err| err.read_to_string(&mut output)).transpose()?;
+    ensure!(ended.code() == Some(130), "Ctrl-C ended it with {ended:?}: {output}");
+    ensure!(output.contains(" sent") && output.contains("pending upload"), "unexpected output: {output:?}");
     ensure!(is_mount_point(far.mount.point())?, "it is not mounted any more");
     // It also stays mounted if the store is down.
     far.server.stop()?;
@@ -216,8 +219,8 @@ fn unmounting(lab: &Lab) -> Check {
     far.expect("file", &content)?;
     // Without --wait, umount reports the pending content.
     far.file("late", 3 << 20)?;
-    let told = Tool::new(&lab.binary).arg("umount").arg(far.mount.point()).run()?;
-    ensure!(told.code == 0 && told.err.contains("umount --wait"), "{told:?}");
+    let reported = Tool::new(&lab.binary).arg("umount").arg(far.mount.point()).run()?;
+    ensure!(reported.code == 0 && reported.err.contains("umount --wait"), "{reported:?}");
     far.mount.ended()?;
     far.mount.fsck()
 }

@@ -232,8 +232,8 @@ fn programs(lab: &Lab) -> Check {
     for round in 2..6 {
         let node = if round % 2 == 0 { b } else { a };
         let line = format!("cd repo && {git} status --porcelain && echo {round} >> f && {git} commit -qam {round}");
-        let said = Tool::shell(&line).within(&node.zone).ok()?;
-        ensure!(said.trim().is_empty(), "round {round}: the tree is not clean: {said}");
+        let output = Tool::shell(&line).within(&node.zone).ok()?;
+        ensure!(output.trim().is_empty(), "round {round}: the tree is not clean: {output}");
     }
     Tool::shell(&format!("cd repo && {git} fsck --strict && test $({git} rev-list --count HEAD) = 5"))
         .within(&b.zone)

@@ -73,11 +73,11 @@ pub fn closed(lab: &Lab) -> Check {
                 "{context}: a lookup did not fail with EIO"
             );
             ensure!(errno(fs::write(node.path("new"), "x")) == io(), "{context}: a create did not fail with EIO");
-            let said = node.mount.program().arg("status").arg(node.mount.point()).run()?;
-            ensure!(said.code == 1, "{context}: status reports no problem: {said:?}");
-            let said = said.out;
+            let output = node.mount.program().arg("status").arg(node.mount.point()).run()?;
+            ensure!(output.code == 1, "{context}: status reports no problem: {output:?}");
+            let output = output.out;
             for words in ["can't be opened", "no content is deleted"] {
-                ensure!(said.contains(words), "{context}: status does not say {words:?}: {said}");
+                ensure!(output.contains(words), "{context}: status does not say {words:?}: {output}");
             }
             let listed = node.zone(&["ls"]).ok()?;
             ensure!(listed.contains("FAILED TO OPEN"), "{context}: {listed}");
@@ -89,8 +89,8 @@ pub fn closed(lab: &Lab) -> Check {
     }
     node.mount.start()?;
     expect_intact(node, &large)?;
-    let said = node.mount.program().arg("status").arg(node.mount.point()).ok()?;
-    ensure!(said.contains("healthy"), "{said}");
+    let output = node.mount.program().arg("status").arg(node.mount.point()).ok()?;
+    ensure!(output.contains("healthy"), "{output}");
     nodes.finish()
 }
 

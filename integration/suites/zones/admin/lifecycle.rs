@@ -65,8 +65,8 @@ pub fn alone(lab: &Lab) -> Check {
     fs::create_dir(at(&node, "two").join("in/deeper"))?;
     refused(mount(&node, "mount", "notes", "two/in/deeper"), "within itself")?;
     ensure!(unmount(&node, "one/in")?.contains("in the trash"), "inner is not in the trash");
-    let said = unmount(&node, "two")?;
-    ensure!(said.contains("elsewhere"), "{said}");
+    let output = unmount(&node, "two")?;
+    ensure!(output.contains("elsewhere"), "{output}");
     refused(mount(&node, "mount", "nosuch", "three"), "zone ls")?;
     refused(node.mount.program().args(["zone", "unmount"]).arg(at(&node, "two")), "no zone is mounted at")?;
     fs::remove_dir(at(&node, "two")).during("removing the former mount point")?;
@@ -110,8 +110,8 @@ pub fn alone(lab: &Lab) -> Check {
 /// replica.
 pub fn destroyed(lab: &Lab) -> Check {
     let mut nodes = Nodes::new(lab, 3)?;
-    let said = unmount(nodes.at(2)?, "zone")?;
-    ensure!(said.contains("has left it"), "{said}");
+    let output = unmount(nodes.at(2)?, "zone")?;
+    ensure!(output.contains("has left it"), "{output}");
     let status = nodes.at(0)?.status()?;
     ensure!(status.members.len() == 2, "{status:?}");
     let invite = nodes.at(0)?.zone(&["invite", "zone"]).ok()?;
@@ -121,8 +121,8 @@ pub fn destroyed(lab: &Lab) -> Check {
     refused(c.zone(&["destroy", "zone", "--here", "--yes"]), "zone leave")?;
     nodes.at_mut(2)?.mount.kill()?;
     // A follower can destroy the zone too.
-    let said = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
-    ensure!(said.contains("unreachable members"), "{said}");
+    let output = nodes.at(1)?.zone(&["destroy", "zone", "--yes"]).ok()?;
+    ensure!(output.contains("unreachable members"), "{output}");
     for index in [0, 1] {
         let node = nodes.at(index)?;
         wait_until("it is gone everywhere", TIMEOUT, || Ok(node.zones()?.is_empty()))?;
@@ -137,13 +137,13 @@ pub fn destroyed(lab: &Lab) -> Check {
     let refused_for = errno(fs::write(c.path("new"), "x"));
     ensure!(refused_for.is_some(), "a write succeeded without a quorum");
     refused(c.zone(&["destroy", "zone", "--yes"]), "majority")?;
-    let mut said = String::new();
+    let mut output = String::new();
     wait_until("the node notices that it has no quorum", TIMEOUT, || {
         let done = c.zone(&["destroy", "zone", "--here", "--yes"]).run()?;
-        said = done.err;
+        output = done.err;
         Ok(done.code == 0)
     })
-    .during(said)?;
+    .during(output)?;
     ensure!(c.zones()?.is_empty(), "it is still listed");
     nodes.finish()
 }

@@ -113,8 +113,8 @@ pub fn within(lab: &Lab) -> Check {
         for number in 0..200 {
             expect(&inner.join("sub").join(format!("small {number}")), format!("of c {number}").as_bytes())?;
         }
-        let said = Tool::shell("getfattr -n user.x sub && stat -c %a sub").within(&inner).ok()?;
-        ensure!(said.contains("user.x=\"y\"") && said.contains("1770"), "{said}");
+        let output = Tool::shell("getfattr -n user.x sub && stat -c %a sub").within(&inner).ok()?;
+        ensure!(output.contains("user.x=\"y\"") && output.contains("1770"), "{output}");
         Ok(())
     };
     whole(a)?;

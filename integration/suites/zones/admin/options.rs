@@ -73,8 +73,8 @@ pub fn without_quorum(lab: &Lab) -> Check {
     // A zone that cannot be left is still unmounted, and kept in the trash.
     nodes.at_mut(1)?.mount.kill()?;
     let alone = nodes.at(0)?;
-    let said = alone.mount.program().args(["zone", "unmount"]).arg(&alone.zone).run()?;
-    ensure!(said.code != 0 && said.err.contains("in the trash"), "{said:?}");
+    let output = alone.mount.program().args(["zone", "unmount"]).arg(&alone.zone).run()?;
+    ensure!(output.code != 0 && output.err.contains("in the trash"), "{output:?}");
     ensure!(alone.has_in_trash("zone")?, "the zone is not in the trash");
     nodes.at_mut(1)?.mount.start()?;
     nodes.finish()

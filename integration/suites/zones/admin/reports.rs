@@ -28,8 +28,8 @@ pub fn paths(lab: &Lab) -> Check {
     );
     let inside = a.mount.program().args(["zone", "destroy", "--yes"]).arg(a.path("n0"));
     for unsafe_form in [a.zone(&["destroy", "--yes"]), inside] {
-        let said = unsafe_form.run()?;
-        ensure!(said.code != 0 && said.err.contains("give the zone's name"), "{said:?}");
+        let output = unsafe_form.run()?;
+        ensure!(output.code != 0 && output.err.contains("give the zone's name"), "{output:?}");
     }
     let from = entries(a)?.to_string();
     fs::set_permissions(a.path("before"), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
@@ -61,8 +61,8 @@ pub fn quorum_lost(lab: &Lab) -> Check {
         ensure!(metrics.lines().any(|line| line.starts_with(name) && line.ends_with(" 0")), "{name}: {metrics}");
     }
     let alone = nodes.at(0)?;
-    let said = alone.zone(&["invite"]).run()?;
-    ensure!(said.err.contains("zone recover zone") && !said.err.contains('{'), "{said:?}");
+    let output = alone.zone(&["invite"]).run()?;
+    ensure!(output.err.contains("zone recover zone") && !output.err.contains('{'), "{output:?}");
     // Only the first read waits for the leader, for three seconds.
     fs::read(alone.path("before"))?;
     std::thread::sleep(Duration::from_millis(1500));

@@ -58,8 +58,8 @@ fn git(lab: &Lab) -> Check {
     two.unwrap_or_else(|_| Ok(String::new()))?;
     for number in 0..2 {
         let line = format!("{GIT} fsck --strict --no-dangling && {GIT} rev-list --count main");
-        let said = Tool::shell(&line).within(zone.zone(number).join("origin.git")).ok()?;
-        ensure!(said.trim() == (2 * PUSHES).to_string(), "node {number} has {said} commits, not {}", 2 * PUSHES);
+        let output = Tool::shell(&line).within(zone.zone(number).join("origin.git")).ok()?;
+        ensure!(output.trim() == (2 * PUSHES).to_string(), "node {number} has {output} commits, not {}", 2 * PUSHES);
     }
     zone.agree(TIMEOUT)?;
     zone.finish()
@@ -105,8 +105,11 @@ fn build(lab: &Lab) -> Check {
     second.unwrap_or_else(|_| Ok(String::new()))?;
     for node in [1, 0] {
         make(node, "program")?;
-        let said = Tool::new("./program").within(zone.zone(node).join("tree")).ok()?;
-        ensure!(said.trim() == (SOURCES * (SOURCES - 1) / 2).to_string(), "the program of node {node} printed {said}");
+        let output = Tool::new("./program").within(zone.zone(node).join("tree")).ok()?;
+        ensure!(
+            output.trim() == (SOURCES * (SOURCES - 1) / 2).to_string(),
+            "the program of node {node} printed {output}"
+        );
     }
     let again = Tool::new("make").args(["-q", "program"]).within(zone.zone(0).join("tree")).run()?;
     ensure!(again.code == 0, "make considers the other node's output out of date");

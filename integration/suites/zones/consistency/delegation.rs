@@ -155,10 +155,10 @@ pub fn replaced(lab: &Lab) -> Check {
     let back = nodes.at(1)?.path("after");
     wait_until("the old holder has caught up", TIMEOUT, || Ok(back.exists()))?;
     // Either the write was replicated in time, or fsync reports an error.
-    let told = errno(open.sync_all());
+    let reported = errno(open.sync_all());
     let seen = fs::read(nodes.at(0)?.path("open"));
     let is_there = seen.as_ref().is_ok_and(|bytes| bytes == b"written");
-    ensure!(told.is_some() != is_there, "fsync returned {told:?}, and others read {seen:?}");
+    ensure!(reported.is_some() != is_there, "fsync returned {reported:?}, and others read {seen:?}");
     drop(open);
     nodes.agree()?;
     // Now kill a holder instead of suspending it.

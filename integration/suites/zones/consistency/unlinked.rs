@@ -64,12 +64,12 @@ fn expect_open(file: &File, at: u64, bytes: &[u8]) -> Check {
 
 /// The KiB of content in a node's data directory. Replicas are excluded, because they linger for some minutes.
 fn content_kib(node: &Node) -> Check<u64> {
-    let said = Tool::new("du")
+    let output = Tool::new("du")
         .args(["-sk", "--exclude=log", "--exclude=meta", "--exclude=mirror"])
         .arg(node.mount.data())
         .ok()?;
-    let number = said.split_whitespace().next().and_then(|number| number.parse().ok());
-    number.ok_or_else(|| nexus_harness::failure::Stop::Failed(format!("du said {said}")))
+    let number = output.split_whitespace().next().and_then(|number| number.parse().ok());
+    number.ok_or_else(|| nexus_harness::failure::Stop::Failed(format!("du said {output}")))
 }
 
 /// Files, a running executable, a directory and a FIFO are removed on one node while in use on another.
@@ -194,8 +194,8 @@ pub fn lost(lab: &Lab) -> Check {
     freed?;
     ensure!(took > LEASE / 2, "a suspended node's file was freed after only {took:?}");
     await_inodes(&nodes.0, 3, TIMEOUT)?;
-    let told = held.metadata().err().and_then(|error| error.raw_os_error());
-    ensure!(told == Some(rustix::io::Errno::STALE.raw_os_error()), "a file that was freed: {told:?}");
+    let reported = held.metadata().err().and_then(|error| error.raw_os_error());
+    ensure!(reported == Some(rustix::io::Errno::STALE.raw_os_error()), "a file that was freed: {reported:?}");
     drop(held);
 
     // A removed member holds no references.

@@ -25,13 +25,13 @@ impl Watcher {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let (Some(out), Some(said)) = (child.stdout.take(), child.stderr.take()) else { fail!("no pipes") };
+        let (Some(out), Some(output)) = (child.stdout.take(), child.stderr.take()) else { fail!("no pipes") };
         let (sender, lines) = channel();
         // Wait until it prints its starting index, or it could miss the first changes.
         let mut first = String::new();
         if !arguments.contains(&"--json") {
-            BufReader::new(said).read_line(&mut first)?;
-            ensure!(first.starts_with("from "), "{first}");
+            BufReader::new(output).read_line(&mut first)?;
+            ensure!(first.starts_with("watching from "), "{first}");
         }
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {

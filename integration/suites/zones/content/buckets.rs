@@ -202,10 +202,10 @@ pub fn warmed(lab: &Lab) -> Check {
     let (alice, bob) = (nodes.at(0)?, nodes.at(1)?);
     let run = |node: &Node, command: &[&str]| node.mount.program().args(command).arg(node.path("warm")).ok();
     let has = |node: &Node, expected: &str| -> Check {
-        let said = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = run(node, &["du", "--cached"])?.split_whitespace().collect::<Vec<_>>().join(" ");
         ensure!(
-            said.contains(&format!("PENDING PATH 2 MiB {expected} 0 B")),
-            "expected {expected} to be cached: {said}"
+            output.contains(&format!("PENDING PATH 2 MiB {expected} 0 B")),
+            "expected {expected} to be cached: {output}"
         );
         Ok(())
     };

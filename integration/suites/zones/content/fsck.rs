@@ -13,15 +13,15 @@ pub fn checks_zones(lab: &Lab) -> Check {
     fs::write(nodes.at(0)?.path("dir/of a"), &large)?;
     fs::write(nodes.at(1)?.path("dir/of b"), &large)?;
     for node in &nodes.0 {
-        let said = node.mount.program().args(["fsck", "--deep"]).arg(node.mount.point()).ok()?;
-        ensure!(said.contains("no damage") && said.contains("zone zone: 5 inodes"), "{said}");
+        let output = node.mount.program().args(["fsck", "--deep"]).arg(node.mount.point()).ok()?;
+        ensure!(output.contains("no damage") && output.contains("zone zone: 5 inodes"), "{output}");
     }
     // Log entries beyond the metastore's checkpoint count too.
     nodes.at_mut(1)?.mount.kill()?;
     let b = nodes.at(1)?;
     let fsck = || b.mount.program().args(["fsck", "--deep"]).arg(b.mount.data());
-    let said = fsck().ok()?;
-    ensure!(said.contains("no damage") && said.contains("zone zone: 5 inodes"), "{said}");
+    let output = fsck().ok()?;
+    ensure!(output.contains("no damage") && output.contains("zone zone: 5 inodes"), "{output}");
     // Missing local content is damage, even though other members have replicas.
     let mut segments: Vec<_> = fs::read_dir(b.mount.data().join("segments"))?.collect::<Result<_, _>>()?;
     segments.retain(|entry| entry.metadata().is_ok_and(|metadata| metadata.len() > 1_000_000));
@@ -32,21 +32,21 @@ pub fn checks_zones(lab: &Lab) -> Check {
         fs::copy(entry.path(), aside.join(entry.file_name()))?;
         fs::remove_file(entry.path())?;
     }
-    let said = fsck().run()?;
-    ensure!(said.code == 1 && said.out.contains("damage: zone zone: blob"), "{said:?}");
+    let output = fsck().run()?;
+    ensure!(output.code == 1 && output.out.contains("damage: zone zone: blob"), "{output:?}");
     for entry in &segments {
         fs::copy(aside.join(entry.file_name()), entry.path())?;
     }
     fs::remove_dir_all(&aside)?;
     // `--repair` works on a volume that contains zones.
-    let said = b.mount.program().args(["fsck", "--repair"]).arg(b.mount.data()).ok()?;
-    ensure!(said.contains("nothing needed a repair"), "{said}");
+    let output = b.mount.program().args(["fsck", "--repair"]).arg(b.mount.data()).ok()?;
+    ensure!(output.contains("nothing needed a repair"), "{output}");
     // A zone that fails to open is damage.
     let key = b.mount.data().join("zones/1/node.key");
     let whole = fs::read(&key)?;
     fs::remove_file(&key)?;
-    let said = fsck().run()?;
-    ensure!(said.code == 1 && said.out.contains("damage: zone zone can't be opened"), "{said:?}");
+    let output = fsck().run()?;
+    ensure!(output.code == 1 && output.out.contains("damage: zone zone can't be opened"), "{output:?}");
     fs::write(&key, whole)?;
     nodes.at_mut(1)?.mount.start()?;
     expect(&nodes.at(1)?.path("dir/of b"), &large)?;

@@ -67,8 +67,8 @@ pub fn restored(lab: &Lab) -> Check {
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     ensure!(errno(fs::read(lost.path("alone")).map(drop)) == eio, "reading a lost file did not give EIO");
     expect(&lost.path("of the other"), b"other")?;
-    let said = lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out;
-    ensure!(said.contains("content files of zones are missing"), "status does not say so: {said}");
+    let output = lost.mount.program().arg("status").arg(lost.mount.point()).run()?.out;
+    ensure!(output.contains("content files of zones are missing"), "status does not say so: {output}");
     // Deleting the file clears the condition.
     fs::remove_file(lost.path("alone"))?;
     wait_until("nothing is missing any more", TIMEOUT, || {
@@ -98,8 +98,8 @@ pub fn lost_with_power(lab: &Lab) -> Check {
         expect(&node.path(&format!("{number}")), &content(number))?;
     }
     wait_until("the content is restored", TIMEOUT, || {
-        let said = node.mount.log()?;
-        Ok(said.contains("are restored")
+        let output = node.mount.log()?;
+        Ok(output.contains("are restored")
             && node.mount.program().arg("status").arg(node.mount.point()).run()?.out.contains("healthy"))
     })?;
     // The restored content is readable without the other members.

@@ -49,8 +49,8 @@ pub fn wiped_and_copied(lab: &Lab) -> Check {
     let made = fs::write(&inside, "x");
     println!("    a write through the clone: {made:?}");
     ensure!(made.is_err(), "a write through the clone succeeded");
-    let said = copy.program().arg("status").arg(copy.point()).run()?;
-    ensure!(said.out.contains("copied"), "status does not say what is wrong: {}", said.out);
+    let output = copy.program().arg("status").arg(copy.point()).run()?;
+    ensure!(output.out.contains("copied"), "status does not say what is wrong: {}", output.out);
     for (index, node) in nodes.0.iter().enumerate() {
         fs::write(node.path(&format!("beside the copy {index}")), "x")?;
     }

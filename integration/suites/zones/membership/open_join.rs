@@ -33,9 +33,9 @@ pub fn by_path(lab: &Lab) -> Check {
     let remote = Some(rustix::io::Errno::REMOTE.raw_os_error());
     let listed = || errno(fs::read_dir(&inner).and_then(|mut entries| entries.next().transpose()).map(drop));
     wait_until("non-members get EREMOTE", TIMEOUT, || Ok(listed() == remote))?;
-    let said = b.mount.program().arg("status").arg(b.mount.point()).run()?.out;
+    let output = b.mount.program().arg("status").arg(b.mount.point()).run()?.out;
     let advice = format!("`nexus-fuse join {}`", inner.display());
-    ensure!(said.contains(&advice), "status does not say {advice}: {said}");
+    ensure!(output.contains(&advice), "status does not say {advice}: {output}");
     refused(join(b, &inner), "not open")?;
     refused(join(b, &b.path("plain")), "no zone is mounted there")?;
     refused(join(b, &b.path("nothing")), "give an invitation")?;

@@ -29,10 +29,13 @@ pub fn without_quorum(lab: &Lab) -> Check {
     }
     let a = nodes.at(0)?;
     wait_until("the node notices that it has no quorum", TIMEOUT, || Ok(a.zone(&["ls"]).ok()?.contains("NO QUORUM")))?;
-    let told = a.zone(&["recover", "zone"]).run()?;
-    ensure!(told.code != 0 && told.err.contains("removed permanently") && told.err.contains("--yes"), "{told:?}");
-    let said = a.zone(&["recover", "zone", "--yes"]).ok()?;
-    ensure!(said.contains("(remaining members: 1); no content was lost"), "{said}");
+    let reported = a.zone(&["recover", "zone"]).run()?;
+    ensure!(
+        reported.code != 0 && reported.err.contains("removed permanently") && reported.err.contains("--yes"),
+        "{reported:?}"
+    );
+    let output = a.zone(&["recover", "zone", "--yes"]).ok()?;
+    ensure!(output.contains("(remaining members: 1); no content was lost"), "{output}");
     let whole = |node: &Node| -> Check {
         expect(&node.path("before"), b"from before")?;
         expect(&node.path("of a"), b"a")?;

@@ -117,8 +117,8 @@ pub fn of_two(lab: &Lab) -> Check {
     expect(&nodes.at(0)?.path("of 1"), &content)?;
     let last = nodes.at(0)?;
     refused(last.zone(&["leave", "zone"]), "only witnesses")?;
-    let said = last.mount.program().args(["zone", "unmount"]).arg(&last.zone).ok()?;
-    ensure!(said.contains("in the trash"), "{said}");
+    let output = last.mount.program().args(["zone", "unmount"]).arg(&last.zone).ok()?;
+    ensure!(output.contains("in the trash"), "{output}");
     last.mount.program().args(["zone", "restore", "zone"]).arg(&last.zone).ok()?;
     expect(&last.path("of 1"), &content)?;
     witness.zone(&["leave", "zone"]).ok()?;
