@@ -1,5 +1,7 @@
 //! Deprecated aliases that keep the released names of this crate's public items compiling.
 
+pub(crate) mod attach;
+
 #[deprecated(note = "use `control::FailedZoneStatus`")]
 #[doc(hidden)]
 pub type ClosedView = crate::control::FailedZoneStatus;

@@ -45,6 +45,8 @@ pub use builder::VolumeBuilder;
 pub use compat::in_root::*;
 pub use config::{Config, Settings};
 pub use error::{Error, Result};
+#[cfg(feature = "cloud")]
+pub use nexus_bucketfs as bucketfs;
 pub use nexus_content::{DiskFullPolicy, WhenFull};
 pub use volume::{Volume, data_dir};
 

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 12] = [
+const ALLOWED_IMPORTS: [(&str, &[&str]); 13] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
     ("nexus-content", &["nexus-kernel"]),
     ("nexus-zone", &["nexus-kernel", "nexus-proto"]),
     ("nexus-services", &["nexus-kernel"]),
-    ("nexus", &["nexus-kernel", "nexus-drivers", "nexus-content", "nexus-zone", "nexus-services"]),
+    ("nexus-bucketfs", &["nexus-kernel", "nexus-drivers"]),
+    ("nexus", &["nexus-kernel", "nexus-drivers", "nexus-content", "nexus-zone", "nexus-services", "nexus-bucketfs"]),
     // The FUSE protocol and its transports know nothing of Nexus.
     ("nexus-fuse-transport", &[]),
     ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport"]),

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use nexus::Volume;
+use nexus::bucketfs::{BucketConfig, BucketFs};
 use nexus::cloud::{ObjectsRead, TransferMemory};
 use nexus::config::{CloudPlace, CredentialsFile, StoreUrl};
 use nexus::limits::{LimitsChange, StoreLimits};
@@ -18,9 +19,7 @@ use nexus_kernel::{Ino, NexusFs, NodeId, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use super::attached::{Attached, View};
-use super::files::Staged;
-use super::served::Served;
+use super::served::{self, Served};
 use crate::mount::table::mounts;
 use crate::mount::{self, MountOptions, Mounted, Unmount};
 
@@ -116,7 +115,7 @@ struct Active {
     keep_mtime: bool,
     mounted: Option<Mounted>,
     /// Outlives a mount that is taken away and comes back, as it may be storing files.
-    attached: Option<Arc<Attached>>,
+    attached: Option<Arc<BucketFs>>,
 }
 
 impl Active {
@@ -291,8 +290,8 @@ impl Attachments {
 
     /// Includes files whose record could not be written.
     fn waiting_files(&self, active: &Active) -> usize {
-        let in_memory = active.attached.as_ref().map_or(0, |attached| attached.kept.lock().len());
-        Staged::count_in(&self.folder(&active.spec)).max(in_memory)
+        let in_memory = active.attached.as_ref().map_or(0, |attached| attached.waiting_files());
+        BucketFs::waiting_files_in(&self.folder(&active.spec)).max(in_memory)
     }
 
     fn clear(&self, spec: &Spec) {
@@ -312,9 +311,9 @@ impl Attachments {
             return Err(format!("{} is no directory: make it (mkdir), then attach", printable(&target)));
         }
         let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
-        let handler = Arc::new(Served(active.attached.insert(attached).clone()));
+        let handler = Arc::new(Served::new(active.attached.insert(attached).clone()));
         let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
-        let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &Attached::settings());
+        let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &served::settings());
         active.mounted = Some(mounted.map_err(|error| match error {
             mount::MountError::NotEmpty(target) => {
                 format!("{} is not empty: choose an empty directory", target.display())
@@ -324,7 +323,7 @@ impl Attachments {
         Ok(())
     }
 
-    fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<Attached>, String> {
+    fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<BucketFs>, String> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = CloudPlace {
@@ -340,24 +339,16 @@ impl Attachments {
         let bucket = bucket.map_err(|error| error.to_string())?;
         let folder = self.folder(spec);
         fs::create_dir_all(&folder).map_err(|error| format!("{} can't be made: {error}", printable(&folder)))?;
-        let view = View {
+        let config = BucketConfig {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
             volume: Arc::downgrade(&self.fs),
             uid: self.options.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
             gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
-            folder,
+            keep_mtime,
+            staging_dir: folder,
         };
-        let mut attached = Attached::new(bucket, view, reads);
-        attached.keeps_mtime = keep_mtime;
-        let attached = Arc::new(attached);
-        let folder = printable(&attached.view.folder);
-        attached.take_up().map_err(|error| format!("what waits for it in {folder} can't be read: {error}"))?;
-        let weak = Arc::downgrade(&attached);
-        let storing =
-            std::thread::Builder::new().name("nexus-kept".into()).spawn(move || Attached::keep_storing(&weak));
-        storing.map_err(|error| format!("cannot start a thread: {error}"))?;
-        Ok(attached)
+        BucketFs::start(bucket, config, reads).map(Arc::new).map_err(|error| error.to_string())
     }
 
     fn reads(&self) -> nexus_kernel::Result<Arc<ObjectsRead>> {
@@ -450,7 +441,7 @@ impl Attachments {
         let limits = change.over(found.spec.limits.into());
         found.spec.limits = limits.into();
         if let Some(attached) = &found.attached {
-            attached.line.bucket.set_limits(limits);
+            attached.set_limits(limits);
         }
         self.save(&active)?;
         Ok(limits.into())
@@ -464,7 +455,7 @@ impl Attachments {
                 spec: active.spec.clone(),
                 is_served: active.mounted.as_ref().is_some_and(Mounted::is_served),
                 waiting_files: self.waiting_files(active),
-                traffic: active.attached.as_ref().map(|attached| attached.line.bucket.traffic()).unwrap_or_default(),
+                traffic: active.attached.as_ref().map(|attached| attached.stats()).unwrap_or_default(),
             })
         };
         self.active().iter().filter_map(told).collect()

@@ -1,26 +1,11 @@
-//! An existing bucket as files: its own objects as a directory tree, each a file, on a mount of
-//! its own over a directory of the volume. Nothing of a volume's metadata or content is here.
+//! Attached buckets: each is a [`BucketFs`](nexus::bucketfs::BucketFs) that covers a directory of the volume.
 //!
-//! [`Attached`] answers requests; [`Attachments`] are what a daemon has attached, remembered in
-//! its data folder.
+//! [`Attachments`] holds those of one daemon and records them in its data directory.
 
-mod attached;
-mod changes;
-mod closing;
-mod files;
-mod kept;
-mod known;
-mod line;
-mod listing;
 mod manager;
-mod opener;
 mod served;
-#[cfg(test)]
-mod tests;
-mod times;
-mod tree;
-mod turns;
-mod writes;
 
-pub use attached::{Attached, View};
 pub use manager::{Attachments, Listed, Spec, SpecLimits};
+
+#[allow(deprecated, reason = "these are the deprecated names")]
+pub use crate::compat::attach::{Attached, View};

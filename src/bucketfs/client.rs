@@ -1,108 +1,108 @@
-//! [`Line`]: the way to a bucket, and what of its objects is being read.
+//! [`Client`]: requests to a bucket, behind a circuit breaker, and readers of its objects.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nexus::cloud::{Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, Ranges};
+use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectRead, ObjectsRead, PAGE_KEYS, Page, Ranges};
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
-use super::known::Known;
+use crate::stat_cache::StatCache;
 
-/// For so long after a request failed, no other is tried.
-const PAUSE: Duration = Duration::from_secs(1);
+/// After a request has timed out, others fail fast for this long.
+const FAIL_FAST_PERIOD: Duration = Duration::from_secs(1);
 
-/// A bucket that may not answer.
-pub struct Line {
-    /// It.
+/// A bucket, with its circuit breaker and stat cache.
+pub struct Client {
+    /// The bucket.
     pub bucket: Bucket,
-    /// When it did not answer.
+    /// When the last request timed out, if it did.
     pub failed: Mutex<Option<Instant>>,
-    /// What was seen in it.
-    pub known: Mutex<Known>,
+    /// The results of recent listings.
+    pub cache: Mutex<StatCache>,
 }
 
-/// An object as it was at open(2), which is all that is read of it.
-pub struct Content {
-    state: Arc<State>,
+/// Reads one version of an object.
+pub struct ObjectReader {
+    state: Arc<ObjectVersion>,
     read: ObjectRead,
 }
 
-struct State {
-    line: Arc<Line>,
+struct ObjectVersion {
+    client: Arc<Client>,
     /// Changes when the object is renamed.
     key: Mutex<String>,
     etag: Option<String>,
 }
 
-impl Line {
-    /// To a bucket.
-    pub fn new(bucket: Bucket) -> Line {
-        Line { bucket, failed: Mutex::default(), known: Mutex::default() }
+impl Client {
+    /// Creates a client with an empty cache.
+    pub fn new(bucket: Bucket) -> Client {
+        Client { bucket, failed: Mutex::default(), cache: Mutex::default() }
     }
 
-    /// Asks the bucket, unless it did not answer a moment ago.
-    pub fn ask<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
-        if self.failed.lock().is_some_and(|when| when.elapsed() < PAUSE) {
-            return Err(Error::Unavailable("the bucket did not answer a moment ago".to_owned()));
+    /// Sends a request, or fails fast if one has just timed out.
+    pub fn request<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
+        if self.failed.lock().is_some_and(|when| when.elapsed() < FAIL_FAST_PERIOD) {
+            return Err(Error::Unavailable("a request to the bucket has just timed out".to_owned()));
         }
         let began = Instant::now();
-        let answer = request(&self.bucket);
+        let result = request(&self.bucket);
         // A prompt refusal, such as a full quota, must not block the reads and deletions that would succeed.
-        let is_silent = matches!(answer, Err(Error::Unavailable(_))) && began.elapsed() >= PAUSE;
-        *self.failed.lock() = is_silent.then(Instant::now);
-        answer
+        let timed_out = matches!(result, Err(Error::Unavailable(_))) && began.elapsed() >= FAIL_FAST_PERIOD;
+        *self.failed.lock() = timed_out.then(Instant::now);
+        result
     }
 
-    /// A page of the directory `dir`, or of the keys that begin so.
+    /// Fetches and caches one page of the keys that start with `prefix`. `dir` is the directory being listed, if any.
     pub fn page(&self, dir: &str, prefix: &str, token: Option<String>) -> Result<Page> {
-        let asked = Instant::now();
-        let page = self.ask(|bucket| bucket.page(prefix, true, token.clone(), PAGE_KEYS))?;
-        let mut known = self.known.lock();
-        known.note(dir, &page, asked);
+        let requested = Instant::now();
+        let page = self.request(|bucket| bucket.page(prefix, true, token.clone(), PAGE_KEYS))?;
+        let mut cache = self.cache.lock();
+        cache.note(dir, &page, requested);
         if prefix.is_empty() || prefix.ends_with('/') {
-            known.note_page(prefix, token, &page, asked);
+            cache.note_page(prefix, token, &page, requested);
         }
         Ok(page)
     }
 }
 
-impl Content {
-    /// That of `object`, which `line` leads to.
-    pub fn new(line: &Arc<Line>, object: &ObjectInfo, reads: &Arc<ObjectsRead>) -> Content {
+impl ObjectReader {
+    /// Creates a reader for this version of `object`.
+    pub fn new(client: &Arc<Client>, object: &ObjectInfo, prefetcher: &Arc<ObjectsRead>) -> ObjectReader {
         let (key, etag) = (Mutex::new(object.key.clone()), object.etag.clone());
-        let state = Arc::new(State { line: line.clone(), key, etag });
-        Content { read: reads.open(object.size, state.clone()), state }
+        let state = Arc::new(ObjectVersion { client: client.clone(), key, etag });
+        ObjectReader { read: prefetcher.open(object.size, state.clone()), state }
     }
 
-    /// Has all of it fetched, if there is memory for that.
-    pub fn want(&self) -> bool {
+    /// Starts to prefetch the whole object. Returns `false` if there is not enough memory.
+    pub fn prefetch_all(&self) -> bool {
         self.read.want()
     }
 
-    /// Fills `out` from `offset` on; the object's key is `key` now.
+    /// Fills `out` from `offset`. `key` is the object's current key.
     pub fn read(&self, key: &str, offset: u64, out: &mut [u8]) -> Result<()> {
         {
-            let mut known = self.state.key.lock();
-            if *known != key {
-                key.clone_into(&mut known);
+            let mut current = self.state.key.lock();
+            if *current != key {
+                key.clone_into(&mut current);
             }
         }
         self.read.read(offset, out)
     }
 }
 
-impl Ranges for State {
+impl Ranges for ObjectVersion {
     fn fetch(&self, range: Range<u64>, ahead: bool) -> Result<Bytes> {
-        let (key, etag, asked) = (self.key.lock().clone(), self.etag.clone(), Instant::now());
-        // Whoever waits for what could not be fetched ahead is told so at once, and does not wait once more.
-        let bytes = self.line.ask(|bucket| match ahead {
+        let (key, etag, requested) = (self.key.lock().clone(), self.etag.clone(), Instant::now());
+        // A failed prefetch trips the circuit breaker too, so a reader that waited for it does not wait a second time.
+        let bytes = self.client.request(|bucket| match ahead {
             true => bucket.read_ahead(&key, etag, range),
             false => bucket.read(&key, etag, range),
         })?;
-        self.line.known.lock().confirm(&key, &self.etag, asked);
+        self.client.cache.lock().confirm(&key, &self.etag, requested);
         Ok(bytes)
     }
 }

@@ -1,73 +1,74 @@
-//! The nodes that the kernel knows, by number and by key.
+//! [`InodeTable`]: the files and directories that are in use, by inode number and by key.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use nexus::cloud::ObjectInfo;
-use nexus_fuse_transport::Time;
+use nexus_drivers::object_store::ObjectInfo;
+use nexus_kernel::ports::clock::Timestamp;
 use parking_lot::Mutex;
 
-use super::files::Staged;
+use crate::staging::Staged;
 
-/// The root's number.
+/// The root's inode number.
 pub const ROOT: u64 = 1;
 /// The most inode numbers that are reserved in each of two generations.
 const MAX_RESERVED: usize = 200_000;
 
-/// What a key stands for.
+/// What a key refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found {
-    /// A directory: some key goes on below it.
+pub enum Target {
+    /// A directory: a prefix of other keys.
     Dir,
     /// An object.
     File(ObjectInfo),
 }
 
-/// A file or directory that the kernel knows.
+/// A file or directory that is referenced, open or waiting for its upload.
 #[derive(Clone)]
-pub struct Node {
+pub struct BucketInode {
     /// Its key below the attached prefix; empty for the root.
     pub key: String,
-    /// What it was when last seen.
-    pub found: Found,
-    /// When that was; `None` asks anew.
+    /// What the key referred to when it was last fetched.
+    pub found: Target,
+    /// When that was. `None` forces revalidation.
     pub seen: Option<Instant>,
-    /// Content that is not in the bucket yet, or may be changed.
+    /// Content that is being changed or is not uploaded yet.
     pub staged: Option<Arc<Mutex<Staged>>>,
     /// Held while its content is staged, changed or uploaded, so that an upload sends one version.
     pub staging: Arc<Mutex<()>>,
-    /// Open files.
+    /// The number of open handles.
     pub opens: u32,
-    /// Those of them that may write.
+    /// The number of handles that can write.
     pub writers: u32,
-    /// Those that might, and whose content is being seen to as they end.
+    /// The number of writable handles that are being closed and whose changes are not safe yet.
     pub closing: u32,
-    /// Its content waits for the bucket.
+    /// It is in the retry queue.
     pub is_kept: bool,
     /// An upload of its content has failed, so somebody else may have replaced the object since.
-    pub is_late: bool,
-    /// It was created through this mount.
+    pub upload_failed: bool,
+    /// It was created on this node.
     pub is_created: bool,
     /// The modification time in its metadata.
-    pub mtime: Option<Time>,
+    pub mtime: Option<Timestamp>,
     /// The version for which that time is known.
-    pub mtime_of: Option<Found>,
-    /// When it was last stored from here: what was asked for before may tell of what it replaced.
+    pub mtime_of: Option<Target>,
+    /// When this node last uploaded it. A response to an earlier request may describe the replaced version.
     pub stored: Option<Instant>,
-    /// The ETag of the state that the kernel has pages of, once it is certain that it has none of another one.
-    pub pages_of: Option<String>,
-    /// Its name was taken away.
-    pub gone: bool,
-    lookups: u64,
+    /// How often content was staged. Pages that were written then match no object, even if an earlier ETag returns.
+    pub stagings: u64,
+    /// It was unlinked or replaced.
+    pub is_unlinked: bool,
+    /// The number of references that callers hold.
+    pub lookups: u64,
 }
 
-/// All of them.
-pub struct Tree {
-    nodes: HashMap<u64, Node>,
+/// All inodes in use.
+pub struct InodeTable {
+    nodes: HashMap<u64, BucketInode>,
     by_key: BTreeMap<String, u64>,
     next: u64,
-    /// Inode numbers of keys that the kernel has no node for: the recent generation, then the older one.
+    /// Inode numbers of keys that have no inode: the recent generation, then the older one.
     reserved: [HashMap<String, u64>; 2],
 }
 
@@ -76,9 +77,9 @@ pub fn is_within(key: &str, dir: &str) -> bool {
     key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-impl Node {
-    fn new(key: &str, found: Found, seen: Option<Instant>) -> Node {
-        Node {
+impl BucketInode {
+    fn new(key: &str, found: Target, seen: Option<Instant>) -> BucketInode {
+        BucketInode {
             key: key.to_owned(),
             found,
             seen,
@@ -88,44 +89,46 @@ impl Node {
             writers: 0,
             closing: 0,
             is_kept: false,
-            is_late: false,
+            upload_failed: false,
             is_created: false,
             mtime: None,
             mtime_of: None,
             stored: None,
-            pages_of: None,
-            gone: false,
+            stagings: 0,
+            is_unlinked: false,
             lookups: 1,
         }
     }
 
-    /// Whether it is what is staged here, whatever the bucket says. Not so once only readers are left.
-    pub fn is_own(&self) -> bool {
+    /// Whether staged content takes precedence over the bucket. That ends once it is uploaded and only readers are
+    /// left.
+    pub fn is_local(&self) -> bool {
         self.staged.is_some() && (self.writers + self.closing > 0 || self.is_kept)
     }
 
     /// Whether it is a new file that has no object yet.
-    pub fn is_unstored(&self) -> bool {
-        self.is_created && self.stored.is_none() && matches!(&self.found, Found::File(base) if base.etag.is_none())
+    pub fn is_never_uploaded(&self) -> bool {
+        self.is_created && self.stored.is_none() && matches!(&self.found, Target::File(base) if base.etag.is_none())
     }
 
-    /// Has content take the place of the object `base`.
+    /// Replaces the object `base` with staged content.
     pub fn stage(&mut self, base: ObjectInfo, staged: Staged) -> Arc<Mutex<Staged>> {
-        (self.found, self.pages_of) = (Found::File(base), None);
+        self.found = Target::File(base);
+        self.stagings += 1;
         self.staged.insert(Arc::new(Mutex::new(staged))).clone()
     }
 
-    /// Takes in what the bucket had at that time; `false` if that has to be another node: it is of another kind, or
-    /// those who read this one would find its pages among theirs.
-    pub fn see(&mut self, found: &Found, seen: Instant) -> bool {
+    /// Applies what the bucket reported at the time `seen`. Returns `false` if that needs a new inode: the file type
+    /// has changed, or the new version's pages would mix with those of current readers.
+    pub fn update(&mut self, found: &Target, seen: Instant) -> bool {
         if self.is_newer_than(seen) {
             return true;
         }
-        if (self.found == Found::Dir) != (*found == Found::Dir) {
+        if (self.found == Target::Dir) != (*found == Target::Dir) {
             return false;
         }
-        let is_same = |now| if self.staged.is_some() { self.may_be(now) } else { self.is_as(now) };
-        if matches!(found, Found::File(now) if !is_same(now)) {
+        let is_same = |now| if self.staged.is_some() { self.may_be_version(now) } else { self.is_version(now) };
+        if matches!(found, Target::File(now) if !is_same(now)) {
             if self.opens > 0 && self.writers == 0 {
                 return false;
             }
@@ -135,20 +138,21 @@ impl Node {
         true
     }
 
-    /// Whether more is known of it here than the bucket told at that time.
+    /// Whether the local state is newer than what the bucket reported at the time `seen`.
     pub fn is_newer_than(&self, seen: Instant) -> bool {
-        self.is_own() || self.stored.is_some_and(|stored| stored > seen)
+        self.is_local() || self.stored.is_some_and(|stored| stored > seen)
     }
 
-    /// Whether an object may be the one that was staged or stored here, whose time only the service knows.
-    pub fn may_be(&self, object: &ObjectInfo) -> bool {
-        let Found::File(known) = &self.found else { return false };
-        known.size == object.size && (object.etag.is_none() || known.etag == object.etag)
+    /// Whether `object` may be the version that was staged or uploaded here. Ignores the time, which the service
+    /// assigns.
+    pub fn may_be_version(&self, object: &ObjectInfo) -> bool {
+        let Target::File(known) = &self.found else { return false };
+        known.size == object.size && (object.etag.is_none() || cache.etag == object.etag)
     }
 
-    /// Whether it is an object in the same state as this one.
-    pub fn is_as(&self, object: &ObjectInfo) -> bool {
-        let Found::File(now) = &self.found else { return false };
+    /// Whether `object` is the same version as this inode's.
+    pub fn is_version(&self, object: &ObjectInfo) -> bool {
+        let Target::File(now) = &self.found else { return false };
         match (&now.etag, &object.etag) {
             (Some(now), Some(then)) => now == then,
             _ => (now.size, now.modified) == (object.size, object.modified),
@@ -156,11 +160,11 @@ impl Node {
     }
 }
 
-impl Tree {
-    /// Only the root.
-    pub fn new() -> Tree {
-        let root = Node::new("", Found::Dir, None);
-        Tree {
+impl InodeTable {
+    /// Creates a table that holds only the root.
+    pub fn new() -> InodeTable {
+        let root = BucketInode::new("", Target::Dir, None);
+        InodeTable {
             nodes: HashMap::from([(ROOT, root)]),
             by_key: BTreeMap::from([(String::new(), ROOT)]),
             next: ROOT + 1,
@@ -168,34 +172,34 @@ impl Tree {
         }
     }
 
-    /// The node of this number.
-    pub fn get(&self, id: u64) -> Option<&Node> {
+    /// Returns an inode.
+    pub fn get(&self, id: u64) -> Option<&BucketInode> {
         self.nodes.get(&id)
     }
 
-    /// The same, to be changed.
-    pub fn get_mut(&mut self, id: u64) -> Option<&mut Node> {
+    /// Returns an inode for modification.
+    pub fn get_mut(&mut self, id: u64) -> Option<&mut BucketInode> {
         self.nodes.get_mut(&id)
     }
 
-    /// The number that `key` has, if the kernel knows it.
+    /// Returns the inode number of `key`, if it has an inode.
     pub fn id_of(&self, key: &str) -> Option<u64> {
         self.by_key.get(key).copied()
     }
 
-    /// Takes in what `key` stood for at that time, and counts a look-up of it. A file that became a
-    /// directory, or the other way round, is a new node.
-    pub fn enter(&mut self, key: &str, found: Found, seen: Instant) -> u64 {
+    /// Records what `key` referred to at the time `seen`, and takes a reference to its inode. A file that became a
+    /// directory, or the reverse, gets a new inode.
+    pub fn enter(&mut self, key: &str, found: Target, seen: Instant) -> u64 {
         let known = self.by_key.get(key).and_then(|id| Some((*id, self.nodes.get_mut(id)?)));
         if let Some((id, node)) = known
-            && node.see(&found, seen)
+            && node.update(&found, seen)
         {
             node.lookups += 1;
             return id;
         }
-        self.take_name(key);
+        self.unlink_key(key);
         let id = self.take_number(key);
-        self.nodes.insert(id, Node::new(key, found, Some(seen)));
+        self.nodes.insert(id, BucketInode::new(key, found, Some(seen)));
         self.by_key.insert(key.to_owned(), id);
         id
     }
@@ -224,18 +228,18 @@ impl Tree {
         recent.insert(key, id);
     }
 
-    /// Takes the name of whatever has `key`.
-    pub fn take_name(&mut self, key: &str) {
+    /// Marks the inode of `key` as unlinked.
+    pub fn unlink_key(&mut self, key: &str) {
         if let Some(id) = self.by_key.remove(key)
             && let Some(node) = self.nodes.get_mut(&id)
         {
-            node.gone = true;
+            node.is_unlinked = true;
         }
     }
 
-    /// Gives `from`, and all below it, the keys that begin with `to`.
+    /// Moves `from` and everything below it to `to`.
     pub fn rename(&mut self, from: &str, to: &str) {
-        self.take_name(to);
+        self.unlink_key(to);
         let moved: Vec<String> = self.below(from).map(|(key, _)| key.clone()).chain([from.to_owned()]).collect();
         for old in moved {
             let new = format!("{to}{}", old.strip_prefix(from).unwrap_or_default());
@@ -254,18 +258,19 @@ impl Tree {
         self.by_key.range(below.clone()..).take_while(move |(key, _)| key.starts_with(&below))
     }
 
-    /// The node of `key`, if it has content of its own.
-    pub fn own(&self, key: &str) -> Option<&Node> {
-        self.get(self.id_of(key)?).filter(|node| node.is_own())
+    /// Returns the inode of `key` if its staged content takes precedence over the bucket.
+    pub fn local(&self, key: &str) -> Option<&BucketInode> {
+        self.get(self.id_of(key)?).filter(|node| node.is_local())
     }
 
-    /// Such nodes below the directory `key`.
-    pub fn own_below(&self, key: &str) -> Vec<(u64, String)> {
-        let own = self.below(key).filter(|(_, id)| self.get(**id).is_some_and(Node::is_own));
+    /// Returns the inodes below the directory `key` whose staged content takes precedence over the bucket.
+    pub fn local_below(&self, key: &str) -> Vec<(u64, String)> {
+        let own = self.below(key).filter(|(_, id)| self.get(**id).is_some_and(BucketInode::is_local));
         own.map(|(key, id)| (*id, key.clone())).collect()
     }
 
-    /// Takes back look-ups; content that is neither open nor kept goes, and without any so does the node.
+    /// Returns references. Unless the file is open or kept, drops its staged content, and with the last reference the
+    /// inode.
     pub fn forget(&mut self, id: u64, lookups: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.lookups = node.lookups.saturating_sub(lookups);

@@ -1,90 +1,93 @@
-//! [`Turns`]: changes of the same key, or of keys of which one is below the other, are made in the order in which they
-//! come, so that an upload never brings back an old name or older content. All others go on side by side.
+//! [`KeyLocks`]: first-come, first-served locks on keys and everything below them.
+//!
+//! Changes to overlapping keys run in arrival order, so an upload never brings back an old name or older content. All
+//! others run concurrently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nexus_kernel::interrupt::is_given_up;
+use nexus_kernel::util::interrupt::is_cancelled;
 use nexus_kernel::{Error, Result};
 use parking_lot::{Condvar, Mutex};
 
-use super::tree::is_within;
+use crate::inodes::is_within;
 
-/// How often whoever waits looks whether its caller was killed.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often a waiter checks whether its request was cancelled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a turn is for.
+/// The purpose of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Work {
-    /// An object is stored.
+pub enum Purpose {
+    /// Uploading or creating an object.
     Store,
-    /// One is deleted.
+    /// Deleting an object.
     Delete,
-    /// Keys get other names.
+    /// Renaming keys.
     Rename,
 }
 
-type Line = BTreeMap<u64, (Work, Vec<String>)>;
+type Queue = BTreeMap<u64, (Purpose, Vec<String>)>;
 
-/// Who is at work or waits, by the order of coming.
+/// The holders and waiters, in arrival order.
 #[derive(Default)]
-pub struct Turns {
-    line: Mutex<Line>,
-    ended: Condvar,
+pub struct KeyLocks {
+    queue: Mutex<Queue>,
+    released: Condvar,
 }
 
-/// A place among them, until it is dropped.
-pub struct Turn<'a>(&'a Turns, u64);
+/// A place in the queue. Dropping it releases the lock.
+pub struct KeyGuard<'a>(&'a KeyLocks, u64);
 
-impl Turns {
-    /// Waits until it is the turn of the keys that `keys` tells, which a rename may change meanwhile.
-    pub fn take<const N: usize>(
+impl KeyLocks {
+    /// Locks the keys that `keys` returns. Starts again if a rename has changed them during the wait.
+    pub fn lock<const N: usize>(
         &self,
-        work: Work,
+        work: Purpose,
         keys: impl Fn() -> Result<[String; N]>,
-    ) -> Result<(Turn<'_>, [String; N])> {
+    ) -> Result<(KeyGuard<'_>, [String; N])> {
         loop {
             let wanted = keys()?;
-            let mut line = self.line.lock();
-            let turn = Turn(self, line.last_key_value().map_or(0, |(last, _)| last + 1));
-            line.insert(turn.1, (work, wanted.to_vec()));
-            drop(line);
-            let meets = |other: &String| wanted.iter().any(|key| is_within(key, other) || is_within(other, key));
-            self.wait_while(|line| line.range(..turn.1).any(|(_, (_, keys))| keys.iter().any(meets)))?;
+            let mut queue = self.queue.lock();
+            let guard = KeyGuard(self, queue.last_key_value().map_or(0, |(last, _)| last + 1));
+            queue.insert(guard.1, (work, wanted.to_vec()));
+            drop(queue);
+            let overlaps = |other: &String| wanted.iter().any(|key| is_within(key, other) || is_within(other, key));
+            self.wait_while(|queue| queue.range(..guard.1).any(|(_, (_, keys))| keys.iter().any(overlaps)))?;
             if keys()? == wanted {
-                return Ok((turn, wanted));
+                return Ok((guard, wanted));
             }
         }
     }
 
-    /// Waits while a key is being deleted or renamed; answers whether it was.
+    /// Waits while a key is being deleted or renamed. Returns whether it had to wait.
     pub fn wait_for_name(&self, key: &str) -> Result<bool> {
-        let changes =
-            |(work, keys): &(Work, Vec<String>)| *work != Work::Store && keys.iter().any(|other| is_within(key, other));
-        self.wait_while(|line| line.values().any(changes))
+        let changes = |(work, keys): &(Purpose, Vec<String>)| {
+            *work != Purpose::Store && keys.iter().any(|other| is_within(key, other))
+        };
+        self.wait_while(|queue| queue.values().any(changes))
     }
 
-    /// Whether somebody waits to delete a key.
-    pub fn is_to_go(&self, key: &str) -> bool {
-        self.line.lock().values().any(|(work, keys)| *work == Work::Delete && *keys == [key])
+    /// Whether a deletion of `key` is queued.
+    pub fn is_delete_queued(&self, key: &str) -> bool {
+        self.queue.lock().values().any(|(work, keys)| *work == Purpose::Delete && *keys == [key])
     }
 
-    fn wait_while(&self, is_blocked: impl Fn(&Line) -> bool) -> Result<bool> {
-        let (mut line, mut waited) = (self.line.lock(), false);
-        while is_blocked(&line) {
-            if waited && is_given_up() {
+    fn wait_while(&self, is_blocked: impl Fn(&Queue) -> bool) -> Result<bool> {
+        let (mut queue, mut waited) = (self.queue.lock(), false);
+        while is_blocked(&queue) {
+            if waited && is_cancelled() {
                 return Err(Error::Interrupted);
             }
-            self.ended.wait_for(&mut line, LOOK);
+            self.released.wait_for(&mut queue, POLL_INTERVAL);
             waited = true;
         }
         Ok(waited)
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for KeyGuard<'_> {
     fn drop(&mut self) {
-        self.0.line.lock().remove(&self.1);
-        self.0.ended.notify_all();
+        self.0.queue.lock().remove(&self.1);
+        self.0.released.notify_all();
     }
 }

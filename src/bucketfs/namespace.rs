@@ -1,189 +1,165 @@
-//! Changes of names: making, deleting, renaming.
+//! Changes to the namespace: create, mkdir, unlink, rmdir and rename.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nexus::cloud::{ObjectInfo, PAGE_KEYS, Properties};
-use nexus_kernel::text::printable;
+use nexus_drivers::object_store::{ObjectInfo, PAGE_KEYS, Properties};
+use nexus_kernel::command::RenameMode;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
-use super::attached::{Attached, time_of};
-use super::listing::{Listing, Row};
-use super::tree::{Found, is_within};
-use super::turns::Work;
+use crate::inodes::{Target, is_within};
+use crate::key_locks::Purpose;
+use crate::state::{State, parent_key, time_of};
 
-/// Objects that a directory may have to be renamed here; beyond, mv(1) copies by itself.
-const MOST_RENAMED: usize = 10_000;
-/// Directories without an object that are kept in mind.
-const MOST_HELD: usize = 10_000;
-/// How often a rename copies anew what others store meanwhile.
-const MOST_COPIES: usize = 5;
-/// Objects of a directory that are copied or deleted at a time.
-const AT_ONCE: usize = 32;
-/// `RENAME_NOREPLACE`.
-const NOREPLACE: u32 = 1;
+/// The most objects in a directory that is renamed. Beyond that, EXDEV makes mv(1) copy it.
+const MAX_RENAMED_OBJECTS: usize = 10_000;
+/// The most directories without an object that are remembered.
+const MAX_REMEMBERED_DIRS: usize = 10_000;
+/// How often a rename copies objects again that other clients keep replacing.
+const MAX_COPY_ROUNDS: usize = 5;
+/// The number of concurrent copies or deletions when a directory is renamed.
+const RENAME_CONCURRENCY: usize = 32;
 
-impl Attached {
-    /// Keeps a directory in mind that may have no object any more.
-    pub(super) fn hold(&self, key: &str) {
-        let mut held = self.held.lock();
-        if !key.is_empty() && held.len() < MOST_HELD {
-            held.insert(key.to_owned());
+impl State {
+    /// Remembers a directory, so that it stays visible after its last object is gone.
+    pub(crate) fn remember_dir(&self, key: &str) {
+        let mut remembered_dirs = self.remembered_dirs.lock();
+        if !key.is_empty() && remembered_dirs.len() < MAX_REMEMBERED_DIRS {
+            remembered_dirs.insert(key.to_owned());
         }
     }
 
-    fn hold_parent(&self, key: &str) {
-        self.hold(key.rsplit_once('/').map_or("", |(parent, _)| parent));
+    fn remember_parent(&self, key: &str) {
+        self.remember_dir(parent_key(key));
     }
 
-    /// OPENDIR; answers the handle.
-    pub fn opendir(&self, id: u64) -> Result<u64> {
-        let key = self.key_of(id)?;
-        let below = |other: &str| {
-            let name = if key.is_empty() { other } else { other.strip_prefix(&key)?.strip_prefix('/')? };
-            (!name.is_empty() && !name.contains('/')).then(|| name.to_owned())
-        };
-        let mut local: Vec<Row> = Vec::new();
-        let held: Vec<String> = self.held.lock().iter().filter_map(|key| below(key)).collect();
-        local.extend(held.into_iter().map(|name| Row { name, found: Found::Dir }));
-        {
-            let tree = self.tree.lock();
-            for (id, key) in tree.own_below(&key) {
-                if let (Some(name), Some(node)) = (below(&key), tree.get(id)) {
-                    local.push(Row { name, found: node.found.clone() });
-                }
-            }
-        }
-        let handle = self.number();
-        self.listings.lock().insert(handle, Arc::new(Mutex::new(Listing::new(key, local))));
-        Ok(handle)
-    }
-
-    /// MKNOD, and CREATE with O_EXCL, for which the kernel has just looked the name up. Answers the node, which counts
-    /// a look-up.
+    /// Creates a file as an empty object, with a conditional PUT that only one client can win. Does not check for a
+    /// directory of that name. Returns the inode, with one reference.
     pub fn create_new(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
-        let (_turn, [key]) = self.turns.take(Work::Store, || Ok([self.child(parent, name)?]))?;
-        if self.tree.lock().own(&key).is_some() {
+        let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.child(parent, name)?]))?;
+        if self.inodes.lock().local(&key).is_some() {
             return Err(Error::Exists);
         }
-        let etag = self.ask(|bucket| bucket.create(&key));
-        self.line.known.lock().changed(&key);
-        let id = self.tree.lock().enter(&key, Found::File(empty(&key, etag?)), Instant::now());
-        self.mark_created(id);
+        let etag = self.request(|bucket| bucket.create(&key));
+        self.client.cache.lock().changed(&key);
+        let id = self.inodes.lock().enter(&key, Target::File(empty(&key, etag?)), Instant::now());
+        if let Some(node) = self.inodes.lock().get_mut(id) {
+            node.is_created = true;
+        }
         Ok(id)
     }
 
-    fn mark_created(&self, id: u64) {
-        if let Some(node) = self.tree.lock().get_mut(id) {
-            node.is_created = true;
-        }
-    }
-
-    /// Any other CREATE; answers node and handle. The kernel takes the file for new, and `cuts` nothing itself of one
-    /// that was stored elsewhere just now.
-    pub fn create(&self, parent: u64, name: &[u8], cuts: bool) -> Result<(u64, u64)> {
+    /// Creates a file that exists only on this node until its first upload, and opens it for writing. Returns the
+    /// inode, with one reference, and the handle.
+    pub fn create(&self, parent: u64, name: &[u8]) -> Result<(u64, u64)> {
         self.writable()?;
-        self.turns.wait_for_name(&self.child(parent, name)?)?;
-        let (key, asked) = (self.child(parent, name)?, Instant::now());
-        let found = self.look(&key)?;
-        if found == Some(Found::Dir) {
-            return Err(Error::IsDirectory);
+        self.key_locks.wait_for_name(&self.child(parent, name)?)?;
+        let (key, requested) = (self.child(parent, name)?, Instant::now());
+        if self.resolve(&key)?.is_some() {
+            return Err(Error::Exists);
         }
-        let is_new = found.is_none();
-        let is_emptied = cuts || is_new;
-        let id = self.tree.lock().enter(&key, found.unwrap_or_else(|| Found::File(empty(&key, None))), asked);
-        if is_new {
-            self.mark_created(id);
-        }
-        let handle = self.enter_open(id, true)?;
-        if is_emptied && let Err(error) = self.cut(id, 0) {
+        let (id, handle) = {
+            let mut inodes = self.inodes.lock();
+            // Another thread may have created the file during the request.
+            let existing = inodes.id_of(&key).and_then(|id| inodes.get(id));
+            if existing
+                .is_some_and(|node| node.is_newer_than(requested) || node.is_never_uploaded() && node.writers > 0)
+            {
+                return Err(Error::Exists);
+            }
+            let id = inodes.enter(&key, Target::File(empty(&key, None)), requested);
+            inodes.get_mut(id).ok_or(Error::Stale)?.is_created = true;
+            (id, self.new_handle_in(&mut inodes, id, true)?)
+        };
+        if let Err(error) = self.truncate(id, 0) {
             self.release(id, handle);
-            self.tree.lock().forget(id, 1);
+            self.inodes.lock().forget(id, 1);
             return Err(error);
         }
         Ok((id, handle))
     }
 
-    /// MKDIR.
+    /// Creates a directory. Returns the inode, with one reference.
     pub fn mkdir(&self, parent: u64, name: &[u8]) -> Result<u64> {
         self.writable()?;
-        let (_turn, [key]) = self.turns.take(Work::Store, || Ok([self.child(parent, name)?]))?;
-        if self.look(&key)?.is_some() {
+        let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.child(parent, name)?]))?;
+        if self.resolve(&key)?.is_some() {
             return Err(Error::Exists);
         }
-        if !self.ask(|bucket| bucket.make_marker(&key))? {
-            // Nothing else tells of it, however many are held.
-            self.held.lock().insert(key.clone());
+        if !self.request(|bucket| bucket.make_marker(&key))? {
+            // Without a marker object this is the only record of the directory, so the limit does not apply.
+            self.remembered_dirs.lock().insert(key.clone());
         }
-        self.line.known.lock().changed(&key);
-        self.hold(&key);
-        Ok(self.tree.lock().enter(&key, Found::Dir, Instant::now()))
+        self.client.cache.lock().changed(&key);
+        self.remember_dir(&key);
+        Ok(self.inodes.lock().enter(&key, Target::Dir, Instant::now()))
     }
 
-    /// UNLINK.
+    /// Deletes a file.
     pub fn unlink(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
-        let (_turn, [key]) = self.turns.take(Work::Delete, || Ok([self.child(parent, name)?]))?;
-        if self.seen(&key)?.ok_or(Error::NotFound)?.0 == Found::Dir {
+        let (_guard, [key]) = self.key_locks.lock(Purpose::Delete, || Ok([self.child(parent, name)?]))?;
+        if self.resolve_cached(&key)?.ok_or(Error::NotFound)?.0 == Target::Dir {
             return Err(Error::IsDirectory);
         }
-        let deleted = self.ask(|bucket| bucket.delete(&key));
-        self.line.known.lock().changed(&key);
+        let deleted = self.request(|bucket| bucket.delete(&key));
+        self.client.cache.lock().changed(&key);
         deleted?;
-        self.tree.lock().take_name(&key);
-        self.hold_parent(&key);
-        self.review_within(&key)
+        self.inodes.lock().unlink_key(&key);
+        self.remember_parent(&key);
+        self.update_records_within(&key)
     }
 
-    /// RMDIR.
+    /// Deletes an empty directory.
     pub fn rmdir(&self, parent: u64, name: &[u8]) -> Result<()> {
         self.writable()?;
         let key = self.child(parent, name)?;
-        self.check_unused(&key)?;
-        let (_turn, [key]) = self.turns.take(Work::Delete, || Ok([self.child(parent, name)?]))?;
+        self.check_no_local_entries(&key)?;
+        let (_guard, [key]) = self.key_locks.lock(Purpose::Delete, || Ok([self.child(parent, name)?]))?;
         match self.find(&key)? {
             None => return Err(Error::NotFound),
-            Some(Found::File(_)) => return Err(Error::NotDirectory),
-            Some(Found::Dir) => {}
+            Some(Target::File(_)) => return Err(Error::NotDirectory),
+            Some(Target::Dir) => {}
         }
         self.check_empty(&key)?;
-        self.ask(|bucket| bucket.drop_marker(&key))?;
-        self.line.known.lock().changed(&key);
-        self.held.lock().remove(&key);
-        self.tree.lock().take_name(&key);
-        self.hold_parent(&key);
+        self.request(|bucket| bucket.drop_marker(&key))?;
+        self.client.cache.lock().changed(&key);
+        self.remembered_dirs.lock().remove(&key);
+        self.inodes.lock().unlink_key(&key);
+        self.remember_parent(&key);
         Ok(())
     }
 
     fn check_empty(&self, key: &str) -> Result<()> {
-        self.check_unused(key)?;
+        self.check_no_local_entries(key)?;
         if self.has_below(key, |object| object.key != key)? { Err(Error::NotEmpty) } else { Ok(()) }
     }
 
-    /// The same as far as this mount knows, which waits for no upload.
-    fn check_unused(&self, key: &str) -> Result<()> {
-        let is_held = self.held.lock().iter().any(|held| held != key && is_within(held, key));
-        if is_held || !self.tree.lock().own_below(key).is_empty() { Err(Error::NotEmpty) } else { Ok(()) }
+    /// Checks that a directory has no entries that exist only on this node. Does not wait for uploads.
+    fn check_no_local_entries(&self, key: &str) -> Result<()> {
+        let has_subdirs = self.remembered_dirs.lock().iter().any(|dir| dir != key && is_within(dir, key));
+        if has_subdirs || !self.inodes.lock().local_below(key).is_empty() { Err(Error::NotEmpty) } else { Ok(()) }
     }
 
-    /// RENAME and RENAME2.
-    pub fn rename(&self, parent: u64, name: &[u8], new_parent: u64, new_name: &[u8], flags: u32) -> Result<()> {
+    /// Renames a file or directory by copying and deleting its objects.
+    pub fn rename(&self, parent: u64, name: &[u8], new_parent: u64, new_name: &[u8], mode: RenameMode) -> Result<()> {
         self.writable()?;
-        if flags & !NOREPLACE != 0 {
+        if mode == RenameMode::Exchange {
             return Err(Error::Invalid);
         }
         let keys = || Ok([self.child(parent, name)?, self.child(new_parent, new_name)?]);
-        let (_turn, [from, to]) = self.turns.take(Work::Rename, keys)?;
+        let (_guard, [from, to]) = self.key_locks.lock(Purpose::Rename, keys)?;
         let (itself, below) = {
-            let tree = self.tree.lock();
-            (tree.id_of(&from), tree.own_below(&from))
+            let inodes = self.inodes.lock();
+            (inodes.id_of(&from), inodes.local_below(&from))
         };
         // A new file that is still being written has no object to move, and must not get a partial one.
         let is_unfinished = |id: &u64| {
-            self.node(*id).is_ok_and(|node| node.is_unstored() && !node.is_late) && self.is_being_written(*id)
+            self.node(*id).is_ok_and(|node| node.is_never_uploaded() && !node.upload_failed)
+                && self.is_being_written(*id)
         };
         let unfinished = itself.filter(is_unfinished);
         let below = below.into_iter().map(|(id, _)| id).filter(|id| !is_unfinished(id));
@@ -193,26 +169,27 @@ impl Attached {
             None => self.find(&from)?.ok_or(Error::NotFound)?,
         };
         let is_created = itself.is_some_and(|id| self.node(id).is_ok_and(|node| node.is_created));
-        let target = self.look(&to)?;
-        if flags & NOREPLACE != 0 && target.is_some() {
+        let target = self.resolve(&to)?;
+        if mode == RenameMode::NoReplace && target.is_some() {
             return Err(Error::Exists);
         }
         if from == to {
             return Ok(());
         }
         let renamed = match (source, target) {
-            (Found::File(_), Some(Found::Dir)) => Err(Error::IsDirectory),
-            (Found::Dir, Some(Found::File(_))) => Err(Error::NotDirectory),
-            (Found::File(_), target) if unfinished.is_some() => {
-                if let (Some(node), Some(target)) = (self.tree.lock().get_mut(unfinished.unwrap_or_default()), target) {
+            (Target::File(_), Some(Target::Dir)) => Err(Error::IsDirectory),
+            (Target::Dir, Some(Target::File(_))) => Err(Error::NotDirectory),
+            (Target::File(_), target) if unfinished.is_some() => {
+                if let (Some(node), Some(target)) = (self.inodes.lock().get_mut(unfinished.unwrap_or_default()), target)
+                {
                     node.found = target;
                 }
                 self.renamed(&from, &to)
             }
-            (Found::File(object), target) => {
+            (Target::File(object), target) => {
                 self.rename_file(&from, &to, object, is_created.then_some(target.is_some()))
             }
-            (Found::Dir, target) => {
+            (Target::Dir, target) => {
                 if is_within(&to, &from) {
                     return Err(Error::Invalid);
                 }
@@ -222,7 +199,7 @@ impl Attached {
                 self.rename_dir(&from, &to)
             }
         };
-        self.line.known.lock().clear();
+        self.client.cache.lock().clear();
         renamed
     }
 
@@ -233,29 +210,29 @@ impl Attached {
         if !replaces && (named == Properties::default() || named == Properties::for_key(from)) {
             return self.copy(from, to);
         }
-        let own = self.ask(|bucket| bucket.properties(from))?;
-        let target = match replaces.then(|| self.ask(|bucket| bucket.properties(to))) {
+        let own = self.request(|bucket| bucket.properties(from))?;
+        let target = match replaces.then(|| self.request(|bucket| bucket.properties(to))) {
             None | Some(Err(Error::NotFound | Error::AccessDenied)) => named,
             Some(target) => target?,
         };
-        self.ask(|bucket| bucket.copy_with(from, to, &own.saved_over(from, target)))?;
+        self.request(|bucket| bucket.copy_with(from, to, &own.saved_over(from, target)))?;
         self.after_copy();
         Ok(())
     }
 
     /// `created` is set for a file that was created here, and says whether it replaces another.
     fn rename_file(&self, from: &str, to: &str, mut object: ObjectInfo, created: Option<bool>) -> Result<()> {
-        for _ in 0..MOST_COPIES {
-            if !self.line.bucket.copies(object.size) {
+        for _ in 0..MAX_COPY_ROUNDS {
+            if !self.client.bucket.copies(object.size) {
                 return Err(Error::CrossZone);
             }
             created.map_or_else(|| self.copy(from, to), |replaces| self.copy_created(from, to, replaces))?;
             match self.find(from)? {
-                Some(Found::File(now)) if now != object => object = now,
+                Some(Target::File(now)) if now != object => object = now,
                 _ => {
                     self.renamed(from, to)?;
-                    let deleted = self.ask(|bucket| bucket.delete(from));
-                    // After a failure the kernel keeps the old name, so writes through it must still go there.
+                    let deleted = self.request(|bucket| bucket.delete(from));
+                    // After a failure Linux keeps the old name, so writes through it must still go there.
                     return deleted.or_else(|error| self.renamed(to, from).and(Err(error)));
                 }
             }
@@ -264,32 +241,32 @@ impl Attached {
     }
 
     fn renamed(&self, from: &str, to: &str) -> Result<()> {
-        self.tree.lock().rename(from, to);
-        self.line.known.lock().clear();
-        self.hold_parent(from);
-        self.review_within(to)
+        self.inodes.lock().rename(from, to);
+        self.client.cache.lock().clear();
+        self.remember_parent(from);
+        self.update_records_within(to)
     }
 
     fn copy(&self, from: &str, to: &str) -> Result<()> {
-        self.ask(|bucket| bucket.copy(from, to))?;
+        self.request(|bucket| bucket.copy(from, to))?;
         self.after_copy();
         Ok(())
     }
 
     fn after_copy(&self) {
         #[cfg(test)]
-        if let Some(meanwhile) = self.meanwhile.lock().take() {
-            meanwhile(&self.line.bucket);
+        if let Some(hook) = self.after_copy_hook.lock().take() {
+            hook(&self.client.bucket);
         }
     }
 
-    /// Copies all, then deletes all: what breaks off leaves some of it under both names, and
-    /// nothing under none. It is looked at once more in between, as others may have stored some anew.
+    /// Copies all objects, then deletes the originals, so an interrupted rename leaves duplicates but loses nothing.
+    /// The source is listed again in between, because other clients may have written to it.
     fn rename_dir(&self, from: &str, to: &str) -> Result<()> {
         let renamed = |key: &str| format!("{to}{}", key.strip_prefix(from).unwrap_or_default());
         let (mut copied, markers) = (HashMap::new(), Mutex::new(HashSet::new()));
         let mut is_settled = false;
-        for _ in 0..MOST_COPIES {
+        for _ in 0..MAX_COPY_ROUNDS {
             let objects = self.objects_below(from)?;
             let changed: Vec<_> =
                 objects.into_iter().filter(|object| copied.get(&object.key) != Some(object)).collect();
@@ -297,12 +274,12 @@ impl Attached {
             if is_settled {
                 break;
             }
-            side_by_side(&changed, |object| match self.copy(&object.key, &renamed(&object.key)) {
-                // Listings tell of the marker of an empty directory as of an empty object.
+            for_each_concurrently(&changed, |object| match self.copy(&object.key, &renamed(&object.key)) {
+                // A listing reports the marker of an empty directory as an empty object.
                 Err(Error::NotFound) if object.size == 0 => {
                     markers.lock().insert(object.key.clone());
-                    self.hold(&renamed(&object.key));
-                    self.ask(|bucket| bucket.make_marker(&renamed(&object.key))).map(drop)
+                    self.remember_dir(&renamed(&object.key));
+                    self.request(|bucket| bucket.make_marker(&renamed(&object.key))).map(drop)
                 }
                 copied => copied,
             })?;
@@ -311,36 +288,41 @@ impl Attached {
         if !is_settled {
             return Err(Error::Stale);
         }
-        self.ask(|bucket| bucket.make_marker(to))?;
+        self.request(|bucket| bucket.make_marker(to))?;
         self.renamed(from, to)?;
         {
-            let mut held = self.held.lock();
+            let mut remembered_dirs = self.remembered_dirs.lock();
             let below = format!("{from}/");
-            let moved: Vec<String> = held.iter().filter(|key| key.starts_with(&below)).cloned().collect();
+            let moved: Vec<String> = remembered_dirs.iter().filter(|key| key.starts_with(&below)).cloned().collect();
             let new: HashSet<String> = moved.iter().map(|key| renamed(key)).collect();
-            held.retain(|key| *key != from && !key.starts_with(&below));
-            held.extend(new);
+            remembered_dirs.retain(|key| *key != from && !key.starts_with(&below));
+            remembered_dirs.extend(new);
         }
-        self.hold(to);
+        self.remember_dir(to);
         let markers = markers.into_inner();
         let files: Vec<_> = copied.keys().filter(|key| !markers.contains(*key)).collect();
-        side_by_side(&files, |key| self.ask(|bucket| bucket.delete(key)))?;
-        side_by_side(&Vec::from_iter(markers), |key| self.ask(|bucket| bucket.drop_marker(key)).map(drop))?;
-        self.ask(|bucket| bucket.drop_marker(from)).map(drop)
+        for_each_concurrently(&files, |key| self.request(|bucket| bucket.delete(key)))?;
+        for_each_concurrently(&Vec::from_iter(markers), |key| {
+            self.request(|bucket| bucket.drop_marker(key)).map(drop)
+        })?;
+        self.request(|bucket| bucket.drop_marker(from)).map(drop)
     }
 
     fn objects_below(&self, key: &str) -> Result<Vec<ObjectInfo>> {
         let (below, mut token) = (format!("{key}/"), None);
         let mut objects = Vec::new();
         loop {
-            let page = self.ask(|bucket| bucket.page(&below, false, token.take(), PAGE_KEYS))?;
+            let page = self.request(|bucket| bucket.page(&below, false, token.take(), PAGE_KEYS))?;
             if let Some(odd) = page.odd.first() {
-                tracing::warn!("{} is not renamed: the object {odd:?} would stay behind", printable(key));
+                tracing::warn!(
+                    "cannot rename {}: the key {odd:?} is not a valid path and would be left behind",
+                    printable(key)
+                );
                 return Err(Error::NotPermitted);
             }
-            let is_too_large = page.objects.iter().any(|object| !self.line.bucket.copies(object.size));
+            let is_too_large = page.objects.iter().any(|object| !self.client.bucket.copies(object.size));
             objects.extend(page.objects.into_iter().filter(|object| object.key != *key));
-            if is_too_large || objects.len() > MOST_RENAMED {
+            if is_too_large || objects.len() > MAX_RENAMED_OBJECTS {
                 return Err(Error::CrossZone);
             }
             token = page.next;
@@ -356,21 +338,21 @@ fn empty(key: &str, etag: Option<String>) -> ObjectInfo {
     ObjectInfo { key: key.to_owned(), size: 0, modified: (now.sec, now.nsec), etag }
 }
 
-/// Does `work` for all items, several at a time; begins no more once one has failed.
-fn side_by_side<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+/// Runs `work` on all items concurrently. Starts no further item after a failure.
+fn for_each_concurrently<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let left = Mutex::new(Ok(items.iter()));
     let next = || left.lock().as_mut().ok()?.next();
-    let take_part = || {
+    let worker = || {
         if let Err(error) = std::iter::from_fn(next).try_for_each(&work) {
             *left.lock() = Err(error);
         }
     };
     std::thread::scope(|scope| {
-        for _ in 1..AT_ONCE.min(items.len()) {
-            // With fewer threads it only takes longer.
-            let _ = std::thread::Builder::new().name("nexus-rename".into()).spawn_scoped(scope, take_part);
+        for _ in 1..RENAME_CONCURRENCY.min(items.len()) {
+            // If the thread cannot start, the others do its share.
+            let _ = std::thread::Builder::new().name("nexus-rename".into()).spawn_scoped(scope, worker);
         }
-        take_part();
+        worker();
     });
     left.into_inner().map(drop)
 }

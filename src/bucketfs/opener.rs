@@ -1,10 +1,14 @@
-//! [`Opener`]: the process that opened a file. The kernel sends FLUSH for every descriptor that is closed, including
-//! duplicated and inherited ones, so `/proc` has to tell which close ends the writing.
+//! [`Opener`]: the process that opened a file.
+//!
+//! Linux sends FLUSH for every descriptor that is closed, including duplicated and inherited ones. Only `/proc` shows
+//! which close ends the writing.
 
 use std::fs;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
+
+use nexus_kernel::FileId;
 
 /// Programs that pass O_EXCL for each file they write, and do not use it as a lock.
 const COPY_TOOLS: [&str; 8] = ["cp", "mv", "install", "rsync", "tar", "bsdtar", "cpio", "sed"];
@@ -33,24 +37,25 @@ impl Opener {
     }
 }
 
-/// Whether `thread` still has a writable descriptor for the file with this name and inode number.
+/// Whether `thread` still has a writable descriptor for the file with this name and inode number. Ignores the high 16
+/// bits of `st_ino`, which the mount table sets.
 pub fn has_descriptor(thread: u32, name: String, ino: u64) -> bool {
     let is_match = move |entry: fs::DirEntry| {
         fs::read_link(entry.path()).ok().filter(|target| target.ends_with(&name))?;
         let info = fs::read_to_string(format!("/proc/{thread}/fdinfo/{}", entry.file_name().to_str()?)).ok()?;
         let flags = u32::from_str_radix(field(&info, "flags:")?, 8).ok()?;
-        Some(flags & 3 != 0 && field(&info, "ino:")?.parse() == Ok(ino))
+        Some(flags & 3 != 0 && FileId(field(&info, "ino:")?.parse().ok()?).ino().0 == ino)
     };
     let search = move || {
         let entries = fs::read_dir(format!("/proc/{thread}/fd")).into_iter().flatten().flatten();
         entries.filter_map(is_match).any(|found| found)
     };
-    // A process that closes files during exec(2) can hold a lock that the search needs, until the close is answered.
+    // A process that closes files during exec(2) can hold a lock that the search needs, until the close returns.
     let (sender, result) = mpsc::channel();
     let spawned = std::thread::Builder::new().name("nexus-opener".into()).spawn(move || sender.send(search()));
     spawned.is_ok() && result.recv_timeout(SEARCH_TIMEOUT).unwrap_or(false)
 }
 
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+    text.lines().find_map(|client| client.strip_prefix(name)).map(str::trim)
 }

@@ -1,5 +1,7 @@
-//! Content that is staged in a local file until it is stored as a whole. `<number>` has the bytes; `<number>.kept`
-//! beside it, in JSON, says whose they are if they have to outlive the daemon.
+//! [`Staged`]: a file's content on the local disk, until it is uploaded as a whole.
+//!
+//! The file `<number>` holds the bytes. If they must survive a restart, `<number>.kept` records in JSON which object
+//! they replace.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,28 +11,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
-use nexus::cloud::ObjectInfo;
+use nexus_drivers::object_store::ObjectInfo;
 use nexus_kernel::{Error, Result};
 use serde::{Deserialize, Serialize};
 
 const KEPT: &str = "kept";
 
-/// Content that is not in the bucket yet, or may be changed. It goes with this, unless it is kept.
+/// Content that is being changed or is not uploaded yet. Dropping it deletes the local file, unless it is kept.
 pub struct Staged {
-    /// Holds it.
+    /// The local file.
     pub file: Arc<File>,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// Whether it differs from what is in the bucket.
+    /// Whether it differs from the object in the bucket.
     pub dirty: bool,
-    /// Counts changes.
+    /// Incremented by every change.
     pub version: u64,
-    /// Last change.
+    /// The time of the last change.
     pub modified: SystemTime,
     path: PathBuf,
 }
 
-/// The object that kept content is to replace.
+/// The content of a `.kept` file: the object that the staged content replaces.
 #[derive(Serialize, Deserialize)]
 struct Record {
     key: String,
@@ -39,28 +41,28 @@ struct Record {
 }
 
 impl Staged {
-    /// Nothing, in a new file in `folder`.
-    pub fn new(folder: &Path) -> Result<Staged> {
+    /// Creates an empty staging file in `dir`.
+    pub fn new(dir: &Path) -> Result<Staged> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         loop {
-            let path = folder.join(NEXT.fetch_add(1, Ordering::Relaxed).to_string());
+            let path = dir.join(NEXT.fetch_add(1, Ordering::Relaxed).to_string());
             match File::options().read(true).write(true).create_new(true).mode(0o600).open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                made => {
-                    let file = Arc::new(made.map_err(not_staged)?);
+                created => {
+                    let file = Arc::new(created.map_err(staging_error)?);
                     return Ok(Staged { file, len: 0, dirty: false, version: 0, modified: SystemTime::now(), path });
                 }
             }
         }
     }
 
-    /// Notes a change, after which it has this length.
+    /// Records a change and the resulting length.
     pub fn changed(&mut self, len: u64) {
         (self.len, self.dirty, self.modified) = (len, true, SystemTime::now());
         self.version += 1;
     }
 
-    /// Makes it durable here, as what is to replace `base`, which is called `key` now.
+    /// Makes the content durable on this disk, as the replacement for `base`, whose key is now `key`.
     pub fn keep(&self, key: &str, base: &ObjectInfo) -> io::Result<()> {
         self.file.set_modified(self.modified)?;
         self.file.sync_all()?;
@@ -73,26 +75,27 @@ impl Staged {
         })?)?;
         file.sync_all()?;
         fs::rename(new, self.path.with_extension(KEPT))?;
-        self.sync_names()
+        self.sync_dirs()
     }
 
-    /// It need not be kept any more.
-    pub fn let_go(&self) -> io::Result<()> {
+    /// Removes the `.kept` record, if there is one.
+    pub fn remove_record(&self) -> io::Result<()> {
         match fs::remove_file(self.path.with_extension(KEPT)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| self.sync_names()),
+            removed => removed.and_then(|()| self.sync_dirs()),
         }
     }
 
-    /// The attachment's folder, and the one that has those of all.
-    fn sync_names(&self) -> io::Result<()> {
-        self.path.ancestors().skip(1).take(2).try_for_each(|folder| File::open(folder)?.sync_all())
+    /// Syncs the staging directory and its parent.
+    fn sync_dirs(&self) -> io::Result<()> {
+        self.path.ancestors().skip(1).take(2).try_for_each(|dir| File::open(dir)?.sync_all())
     }
 
-    /// What an earlier daemon has kept in `folder`, with the objects that it is to replace. All else there is removed.
-    pub fn left_in(folder: &Path) -> io::Result<Vec<(ObjectInfo, Staged)>> {
-        let mut left = Vec::new();
-        for entry in fs::read_dir(folder)? {
+    /// Loads the content that an earlier daemon kept in `dir`, with the objects that it replaces. Deletes all other
+    /// files there.
+    pub fn load_kept(dir: &Path) -> io::Result<Vec<(ObjectInfo, Staged)>> {
+        let mut kept = Vec::new();
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let record = path.with_extension(KEPT);
             if !record.try_exists()? {
@@ -100,18 +103,18 @@ impl Staged {
             } else if path.extension().is_none() {
                 let Record { key, size, etag } = serde_json::from_slice(&fs::read(record)?)?;
                 let file = Arc::new(File::options().read(true).write(true).open(&path)?);
-                let about = file.metadata()?;
+                let metadata = file.metadata()?;
                 let staged =
-                    Staged { file, len: about.len(), dirty: true, version: 0, modified: about.modified()?, path };
-                left.push((ObjectInfo { key, size, etag, modified: (0, 0) }, staged));
+                    Staged { file, len: metadata.len(), dirty: true, version: 0, modified: metadata.modified()?, path };
+                kept.push((ObjectInfo { key, size, etag, modified: (0, 0) }, staged));
             }
         }
-        Ok(left)
+        Ok(kept)
     }
 
-    /// Files that are kept in `folder`.
-    pub fn count_in(folder: &Path) -> usize {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    /// Counts the kept files in `dir`.
+    pub fn count_kept(dir: &Path) -> usize {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.filter(|entry| entry.path().extension().is_some_and(|kind| kind == KEPT)).count()
     }
 }
@@ -119,13 +122,13 @@ impl Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         if self.path.with_extension(KEPT).try_exists().is_ok_and(|is_kept| !is_kept) {
-            // What stays goes at the next mount.
+            // A leftover is deleted at the next mount.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// The error for one of this disk's.
-pub fn not_staged(error: io::Error) -> Error {
-    Error::from_io("cannot stage content in the data folder", &error)
+/// Converts an I/O error of the staging directory.
+pub fn staging_error(error: io::Error) -> Error {
+    Error::from_io("cannot stage content in the data directory", &error)
 }

@@ -1,145 +1,160 @@
-//! [`Attached`]: what looks at a bucket, and reads its objects as files.
+//! [`State`]: the state of an attached bucket, with lookups, attributes and reads.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use nexus::cloud::{Bucket, ObjectInfo, ObjectsRead};
-use nexus_fuse_transport::{Attr, Time};
-use nexus_kernel::interrupt::Requests;
-use nexus_kernel::{Error, NexusFs, Result};
+use nexus_drivers::object_store::{Bucket, ObjectInfo, ObjectsRead};
+use nexus_kernel::fs::Attr;
+use nexus_kernel::model::{FileKind, Inode, InodeFlags};
+use nexus_kernel::ports::clock::Timestamp;
+use nexus_kernel::{Error, FileId, Ino, NexusFs, Result};
 use parking_lot::Mutex;
 
-use super::closing::Writer;
-use super::known::Order;
-use super::line::{Content, Line};
-use super::listing::Listing;
-use super::tree::{Found, Node, ROOT, Tree};
-use super::turns::Turns;
+use crate::client::{Client, ObjectReader};
+use crate::close::Writer;
+use crate::inodes::{BucketInode, InodeTable, ROOT, Target};
+use crate::key_locks::KeyLocks;
+use crate::listing::Listing;
+use crate::prefetch::SequentialReads;
 
-/// How a bucket is shown.
+/// The settings of a [`BucketFs`](crate::BucketFs).
 #[derive(Clone, Debug)]
-pub struct View {
-    /// For so long, what was seen is believed.
+pub struct BucketConfig {
+    /// How long names and attributes are cached.
     pub refresh: Duration,
-    /// Changes are refused.
+    /// Rejects changes.
     pub read_only: bool,
-    /// The volume around it: they are also while that is read-only.
+    /// Stores modification times in object metadata, at the cost of one request per object.
+    pub keep_mtime: bool,
+    /// The volume that the bucket is attached to. Changes are also rejected while it is read-only.
     pub volume: Weak<NexusFs>,
-    /// Whose all files are.
+    /// The owner of all files.
     pub uid: u32,
-    /// Which group's.
+    /// The group of all files.
     pub gid: u32,
-    /// Where content is staged: a folder for this attachment alone.
-    pub folder: PathBuf,
+    /// An existing directory for staged content, used by no other attachment.
+    pub staging_dir: PathBuf,
+}
+
+impl BucketConfig {
+    /// A writable bucket that belongs to root and caches nothing.
+    pub fn new(staging_dir: impl Into<PathBuf>) -> BucketConfig {
+        BucketConfig {
+            refresh: Duration::ZERO,
+            read_only: false,
+            keep_mtime: false,
+            volume: Weak::new(),
+            uid: 0,
+            gid: 0,
+            staging_dir: staging_dir.into(),
+        }
+    }
 }
 
 /// An open file.
-pub(super) struct Open {
-    /// The object as it was at open(2): all that is read is of that state.
+pub(crate) struct OpenFile {
+    /// The version of the object at open(2). The handle reads no other.
     object: ObjectInfo,
-    pub(super) node: u64,
-    pub(super) writes: bool,
-    pub(super) writer: OnceLock<Writer>,
-    content: OnceLock<Content>,
+    pub(crate) node: u64,
+    pub(crate) writes: bool,
+    pub(crate) writer: OnceLock<Writer>,
+    content: OnceLock<ObjectReader>,
 }
 
-/// A bucket that is shown as files.
-pub struct Attached {
-    pub(super) line: Arc<Line>,
-    reads: Arc<ObjectsRead>,
-    order: Mutex<Order>,
-    pub(super) view: View,
-    pub(super) tree: Mutex<Tree>,
-    pub(super) opens: Mutex<HashMap<u64, Arc<Open>>>,
-    pub(super) listings: Mutex<HashMap<u64, Arc<Mutex<Listing>>>>,
-    /// Directories that this mount saw and that may have no object any more.
-    pub(super) held: Mutex<HashSet<String>>,
-    /// The nodes that are kept, so that nobody has to look for them.
-    pub(super) kept: Mutex<BTreeSet<u64>>,
-    /// RELEASE requests in progress.
-    pub(super) releasing: AtomicUsize,
-    /// Whether modification times are kept in object metadata.
-    pub(super) keeps_mtime: bool,
-    pub(super) turns: Turns,
-    pub(super) requests: Requests,
+/// Everything that a [`BucketFs`](crate::BucketFs) shares with its background threads. Inodes and handles are plain
+/// numbers here.
+pub struct State {
+    pub(crate) client: Arc<Client>,
+    prefetcher: Arc<ObjectsRead>,
+    sequential: Mutex<SequentialReads>,
+    pub(crate) config: BucketConfig,
+    pub(crate) inodes: Mutex<InodeTable>,
+    pub(crate) opens: Mutex<HashMap<u64, Arc<OpenFile>>>,
+    pub(crate) listings: Mutex<HashMap<u64, Arc<Mutex<Listing>>>>,
+    /// Directories that this node has seen and that may no longer have any object.
+    pub(crate) remembered_dirs: Mutex<HashSet<String>>,
+    /// The retry queue: inodes whose staged content is kept on disk until it is uploaded.
+    pub(crate) kept: Mutex<BTreeSet<u64>>,
+    /// The number of `release` calls in flight.
+    pub(crate) releasing: AtomicUsize,
+    pub(crate) key_locks: KeyLocks,
     next: AtomicU64,
     began: SystemTime,
-    /// What somebody else does once the next object was copied.
+    /// Simulates another client's change right after the next object is copied.
     #[cfg(test)]
-    pub(super) meanwhile: Mutex<Option<Meanwhile>>,
+    pub(crate) after_copy_hook: Mutex<Option<Hook>>,
 }
 
 #[cfg(test)]
-type Meanwhile = Box<dyn FnOnce(&Bucket) + Send>;
+type Hook = Box<dyn FnOnce(&Bucket) + Send>;
 
-impl Attached {
-    /// Shows `bucket` as `view` tells; its objects are read by `reads`, as those of others are.
-    pub fn new(bucket: Bucket, view: View, reads: Arc<ObjectsRead>) -> Attached {
-        Attached {
-            line: Arc::new(Line::new(bucket)),
-            reads,
-            order: Mutex::default(),
-            view,
-            tree: Mutex::new(Tree::new()),
+impl State {
+    /// Creates the state of `bucket`. The prefetcher may be shared with other buckets.
+    pub fn new(bucket: Bucket, config: BucketConfig, prefetcher: Arc<ObjectsRead>) -> State {
+        State {
+            client: Arc::new(Client::new(bucket)),
+            prefetcher,
+            sequential: Mutex::default(),
+            config,
+            inodes: Mutex::new(InodeTable::new()),
             opens: Mutex::default(),
             listings: Mutex::default(),
-            held: Mutex::default(),
+            remembered_dirs: Mutex::default(),
             kept: Mutex::default(),
             releasing: AtomicUsize::new(0),
-            keeps_mtime: false,
-            turns: Turns::default(),
-            requests: Requests::default(),
+            key_locks: KeyLocks::default(),
             next: AtomicU64::new(1),
             began: SystemTime::now(),
             #[cfg(test)]
-            meanwhile: Mutex::default(),
+            after_copy_hook: Mutex::default(),
         }
     }
 
-    pub(super) fn number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Asks the bucket, unless it did not answer a moment ago.
-    pub(super) fn ask<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
-        self.line.ask(request)
+    /// Sends a request through [`Client::request`].
+    pub(crate) fn request<T>(&self, request: impl FnOnce(&Bucket) -> Result<T>) -> Result<T> {
+        self.client.request(request)
     }
 
-    pub(super) fn writable(&self) -> Result<()> {
+    pub(crate) fn writable(&self) -> Result<()> {
         let is_read_only =
-            self.view.read_only || self.view.volume.upgrade().is_some_and(|volume| volume.is_read_only());
+            self.config.read_only || self.config.volume.upgrade().is_some_and(|volume| volume.is_read_only());
         if is_read_only { Err(Error::ReadOnly) } else { Ok(()) }
     }
 
-    /// What `key` stands for in the bucket.
-    pub(super) fn find(&self, key: &str) -> Result<Option<Found>> {
+    /// Asks the bucket what `key` refers to.
+    pub(crate) fn find(&self, key: &str) -> Result<Option<Target>> {
         if key.is_empty() {
-            return Ok(Some(Found::Dir));
+            return Ok(Some(Target::Dir));
         }
-        let page = self.line.page("", key, None)?;
-        // Keys like `key.1` come between the object and the directory, however many there are.
+        let page = self.client.page("", key, None)?;
+        // Any number of keys such as `key.1` can sort between the object and the directory.
         let end = format!("{key}/");
         let is_past = page.objects.iter().map(|object| &object.key).chain(&page.prefixes).any(|other| *other > end);
         let may_follow = page.next.is_some() && !is_past;
         if page.prefixes.iter().any(|prefix| prefix == key) || may_follow && self.has_below(key, |_| true)? {
-            return Ok(Some(Found::Dir));
+            return Ok(Some(Target::Dir));
         }
         let file = page.objects.into_iter().find(|object| object.key == key);
-        if file.is_none() && self.held.lock().contains(key) {
-            return Ok(Some(Found::Dir));
+        if file.is_none() && self.remembered_dirs.lock().contains(key) {
+            return Ok(Some(Target::Dir));
         }
-        Ok(file.map(Found::File))
+        Ok(file.map(Target::File))
     }
 
-    /// Whether there is an object below a directory that `counts`, or one that can't be shown.
-    pub(super) fn has_below(&self, dir: &str, counts: impl Fn(&ObjectInfo) -> bool) -> Result<bool> {
+    /// Whether a directory contains an object that `counts`, or one whose key is not a valid path.
+    pub(crate) fn has_below(&self, dir: &str, counts: impl Fn(&ObjectInfo) -> bool) -> Result<bool> {
         let (below, mut token) = (format!("{dir}/"), None);
         loop {
-            let page = self.ask(|bucket| bucket.page(&below, false, token, 2))?;
+            let page = self.request(|bucket| bucket.page(&below, false, token, 2))?;
             let has = !page.odd.is_empty() || page.objects.iter().any(&counts);
             token = page.next;
             if has || token.is_none() {
@@ -148,92 +163,113 @@ impl Attached {
         }
     }
 
-    pub(super) fn node(&self, id: u64) -> Result<Node> {
-        self.tree.lock().get(id).cloned().ok_or(Error::Stale)
+    pub(crate) fn node(&self, id: u64) -> Result<BucketInode> {
+        self.inodes.lock().get(id).cloned().ok_or(Error::Stale)
     }
 
-    pub(super) fn key_of(&self, node: u64) -> Result<String> {
-        self.tree.lock().get(node).filter(|node| !node.gone).map(|node| node.key.clone()).ok_or(Error::Stale)
+    pub(crate) fn key_of(&self, node: u64) -> Result<String> {
+        self.inodes.lock().get(node).filter(|node| !node.is_unlinked).map(|node| node.key.clone()).ok_or(Error::Stale)
     }
 
     /// The key of `name` in the directory `parent`.
-    pub(super) fn child(&self, parent: u64, name: &[u8]) -> Result<String> {
+    pub(crate) fn child(&self, parent: u64, name: &[u8]) -> Result<String> {
         if name.len() > 255 {
             return Err(Error::NameTooLong);
         }
         let name = std::str::from_utf8(name).map_err(|_| Error::Invalid)?;
-        if name.chars().any(|letter| letter.is_ascii_control()) {
+        if matches!(name, "" | "." | "..") || name.chars().any(|letter| letter == '/' || letter.is_ascii_control()) {
             return Err(Error::Invalid);
         }
-        Ok(join(&self.key_of(parent)?, name))
+        Ok(join(&self.dir_key(parent)?, name))
     }
 
-    /// A node with content of its own is what it is here; else the bucket tells.
-    pub(super) fn look(&self, key: &str) -> Result<Option<Found>> {
-        let local = self.tree.lock().own(key).map(|node| node.found.clone());
+    /// The key of an inode that must be a directory.
+    pub(crate) fn dir_key(&self, dir: u64) -> Result<String> {
+        if self.inodes.lock().get(dir).is_some_and(|node| node.found != Target::Dir) {
+            return Err(Error::NotDirectory);
+        }
+        self.key_of(dir)
+    }
+
+    /// Takes another reference to an inode, and returns its attributes.
+    pub(crate) fn lookup_self(&self, id: u64) -> Result<Attr> {
+        self.inodes.lock().get_mut(id).ok_or(Error::Stale)?.lookups += 1;
+        self.getattr(id).inspect_err(|_| self.inodes.lock().forget(id, 1))
+    }
+
+    /// Takes a reference to the parent of a directory, and returns its attributes.
+    pub(crate) fn lookup_parent(&self, dir: u64) -> Result<Attr> {
+        let key = self.dir_key(dir)?;
+        let id = self.inodes.lock().enter(parent_key(&key), Target::Dir, Instant::now());
+        self.load_mtime(id).and_then(|()| self.attr(id)).inspect_err(|_| self.inodes.lock().forget(id, 1))
+    }
+
+    /// Resolves `key` without the cache. Staged content takes precedence over the bucket.
+    pub(crate) fn resolve(&self, key: &str) -> Result<Option<Target>> {
+        let local = self.inodes.lock().local(key).map(|node| node.found.clone());
         match local {
             Some(found) => Ok(Some(found)),
             None => self.find(key),
         }
     }
 
-    /// The same as it was within the time that this is believed, and when.
-    pub(super) fn seen(&self, key: &str) -> Result<Option<(Found, Instant)>> {
-        if self.tree.lock().own(key).is_none()
-            && let Some(known) = self.listed(key)?
+    /// Resolves `key`, from the stat cache if possible. Also returns when the result was fetched.
+    pub(crate) fn resolve_cached(&self, key: &str) -> Result<Option<(Target, Instant)>> {
+        if self.inodes.lock().local(key).is_none()
+            && let Some(cache) = self.resolve_from_listing(key)?
         {
-            return Ok(Some(known));
+            return Ok(Some(cache));
         }
         let now = Instant::now();
-        Ok(self.look(key)?.map(|found| (found, now)))
+        Ok(self.resolve(key)?.map(|found| (found, now)))
     }
 
     /// What a recent listing says about a key. Going through a listed directory costs one request per page.
-    fn listed(&self, key: &str) -> Result<Option<(Found, Instant)>> {
-        let cached = || self.line.known.lock().get(key, self.view.refresh);
-        if let Some(known) = cached() {
-            return Ok(Some(known));
+    fn resolve_from_listing(&self, key: &str) -> Result<Option<(Target, Instant)>> {
+        let cached = || self.client.cache.lock().get(key, self.config.refresh);
+        if let Some(cache) = cached() {
+            return Ok(Some(cache));
         }
-        let page = self.line.known.lock().page_to_refetch(key, self.view.refresh);
+        let page = self.client.cache.lock().page_to_refetch(key, self.config.refresh);
         let Some((prefix, token)) = page else { return Ok(None) };
-        match self.line.page(prefix.trim_end_matches('/'), &prefix, token) {
+        match self.client.page(prefix.trim_end_matches('/'), &prefix, token) {
             Err(Error::Interrupted) => Err(Error::Interrupted),
             // The token may have expired; the caller then asks for the key alone.
             _ => Ok(cached()),
         }
     }
 
-    /// How long the kernel may believe what it is told of a node.
-    pub(super) fn ttl(&self, id: u64) -> Duration {
-        let tree = self.tree.lock();
-        let seen = tree.get(id).filter(|node| !node.is_own()).and_then(|node| node.seen);
-        self.view.refresh.saturating_sub(seen.map_or(Duration::ZERO, |seen| seen.elapsed()))
+    /// How much longer an inode's name and attributes may be cached.
+    pub(crate) fn ttl(&self, id: u64) -> Duration {
+        let inodes = self.inodes.lock();
+        let seen = inodes.get(id).filter(|node| !node.is_local()).and_then(|node| node.seen);
+        self.config.refresh.saturating_sub(seen.map_or(Duration::ZERO, |seen| seen.elapsed()))
     }
 
-    /// LOOKUP.
+    /// Resolves a name and takes a reference to its inode.
     pub fn lookup(&self, parent: u64, name: &[u8]) -> Result<Option<(u64, Attr)>> {
         let key = match self.child(parent, name) {
             Err(Error::Invalid) => return Ok(None),
             key => key?,
         };
-        let asked = Instant::now();
-        let seen = self.seen(&key)?;
-        let mut tree = self.tree.lock();
-        let newer = || tree.get(tree.id_of(&key)?).filter(|node| node.is_newer_than(asked));
-        let Some((found, seen)) = seen.or_else(|| Some((newer()?.found.clone(), asked))) else {
-            // What somebody has opened to write to it is stored under this name all the same.
-            if tree.id_of(&key).and_then(|id| tree.get(id)).is_some_and(|node| node.writers == 0) {
-                tree.take_name(&key);
+        let requested = Instant::now();
+        let seen = self.resolve_cached(&key)?;
+        let mut inodes = self.inodes.lock();
+        let newer = || inodes.get(inodes.id_of(&key)?).filter(|node| node.is_newer_than(requested));
+        let Some((found, seen)) = seen.or_else(|| Some((newer()?.found.clone(), requested))) else {
+            // A file that is open for writing keeps its name, because it will be uploaded under it.
+            if inodes.id_of(&key).and_then(|id| inodes.get(id)).is_some_and(|node| node.writers == 0) {
+                inodes.unlink_key(&key);
             }
             return Ok(None);
         };
-        let id = tree.enter(&key, found, seen);
-        drop(tree);
-        self.load_mtime(id).inspect_err(|_| self.tree.lock().forget(id, 1))?;
+        let id = inodes.enter(&key, found, seen);
+        drop(inodes);
+        self.load_mtime(id).inspect_err(|_| self.inodes.lock().forget(id, 1))?;
         Ok(Some((id, self.attr(id)?)))
     }
 
-    /// GETATTR: as seen within the time that this is believed.
+    /// Returns an inode's attributes, revalidating them if they have expired.
     pub fn getattr(&self, id: u64) -> Result<Attr> {
         self.refresh(id)?;
         self.load_mtime(id)?;
@@ -242,170 +278,177 @@ impl Attached {
 
     fn refresh(&self, id: u64) -> Result<()> {
         let node = self.node(id)?;
-        let is_fresh = node.seen.is_some_and(|seen| seen.elapsed() < self.view.refresh);
-        if id == ROOT || node.gone || node.is_own() || is_fresh {
+        let is_fresh = node.seen.is_some_and(|seen| seen.elapsed() < self.config.refresh);
+        if id == ROOT || node.is_unlinked || node.is_local() || is_fresh {
             return Ok(());
         }
-        let (found, seen) = self.seen(&node.key)?.ok_or(Error::NotFound)?;
-        let mut tree = self.tree.lock();
-        if tree.id_of(&node.key) != Some(id) || tree.get_mut(id).is_some_and(|node| node.see(&found, seen)) {
+        let (found, seen) = self.resolve_cached(&node.key)?.ok_or(Error::NotFound)?;
+        let mut inodes = self.inodes.lock();
+        if inodes.id_of(&node.key) != Some(id) || inodes.get_mut(id).is_some_and(|node| node.update(&found, seen)) {
             return Ok(());
         }
-        // Who has it open stays with it, as with a file that another was renamed over.
-        tree.take_name(&node.key);
+        // Open handles keep the old inode, as if another file had been renamed over it.
+        inodes.unlink_key(&node.key);
         if node.opens > 0 { Ok(()) } else { Err(Error::Stale) }
     }
 
-    /// Attributes as they are known here.
-    pub(super) fn attr(&self, id: u64) -> Result<Attr> {
+    /// Returns an inode's cached attributes.
+    pub(crate) fn attr(&self, id: u64) -> Result<Attr> {
         let node = self.node(id)?;
         let staged = node.staged.as_ref().map(|staged| staged.lock());
-        let (mode, size, time) = match (&node.found, staged) {
-            (Found::Dir, _) => (0o040_755, 0, time_of(self.began)),
-            (Found::File(_), Some(staged)) => (0o100_644, staged.len, time_of(staged.modified)),
-            (Found::File(info), _) => (0o100_644, info.size, Time { sec: info.modified.0, nsec: info.modified.1 }),
+        let (kind, mode, size, time) = match (&node.found, staged) {
+            (Target::Dir, _) => (FileKind::Directory, 0o755, 0, time_of(self.began)),
+            (Target::File(_), Some(staged)) => (FileKind::Regular, 0o644, staged.len, time_of(staged.modified)),
+            (Target::File(info), _) => {
+                (FileKind::Regular, 0o644, info.size, Timestamp { sec: info.modified.0, nsec: info.modified.1 })
+            }
         };
         let time = node.mtime.filter(|_| node.staged.is_none()).unwrap_or(time);
-        Ok(Attr {
-            ino: id,
+        let parent = if kind == FileKind::Directory { self.inodes.lock().number_of(parent_key(&node.key)) } else { 0 };
+        let inode = Inode {
+            kind,
+            mode,
+            uid: self.config.uid,
+            gid: self.config.gid,
+            // For a directory, 2 would tell find(1) that it has no subdirectories.
+            nlink: 1,
+            rdev: 0,
             size,
-            blocks: size.div_ceil(512),
+            allocated: size,
             atime: time,
             mtime: time,
             ctime: time,
             btime: time,
-            mode,
-            // Of a directory, 2 would tell programs that there are none in it.
-            nlink: 1,
-            uid: self.view.uid,
-            gid: self.view.gid,
-            rdev: 0,
-            blksize: 4096,
-        })
+            parent: Ino(parent),
+            flags: InodeFlags::default(),
+        };
+        Ok(Attr { node: FileId(id), inode })
     }
 
-    /// OPEN; answers the handle.
+    /// Revalidates a file and opens it. Returns the handle.
     pub fn open(&self, id: u64, writes: bool) -> Result<u64> {
         if writes {
             self.writable()?;
-            // A change of its name goes on without a caller who was killed. The kernel looks the path up anew then.
-            if self.turns.wait_for_name(&self.node(id)?.key)? {
+            // A rename or unlink continues after its caller was killed. `Stale` then makes Linux resolve the path
+            // again.
+            if self.key_locks.wait_for_name(&self.node(id)?.key)? {
                 self.key_of(id)?;
             }
         }
-        // The same for a file that is gone elsewhere, which the caller may want to have made.
+        // Also return `Stale` for a file that was deleted elsewhere: the caller may want to create it.
         self.refresh(id).map_err(|error| if error == Error::NotFound { Error::Stale } else { error })?;
-        self.enter_open(id, writes)
+        self.new_handle(id, writes)
     }
 
-    /// Counts an open file, of the state that is known.
-    pub(super) fn enter_open(&self, id: u64, writes: bool) -> Result<u64> {
-        let object = {
-            let mut tree = self.tree.lock();
-            let node = tree.get_mut(id).filter(|node| !node.gone || node.writers > 0).ok_or(Error::Stale)?;
-            let Found::File(object) = node.found.clone() else { return Err(Error::IsDirectory) };
-            node.opens += 1;
-            node.writers += u32::from(writes);
-            object
-        };
-        let handle = self.number();
+    /// Opens the cached version of a file. Returns the handle.
+    pub(crate) fn new_handle(&self, id: u64, writes: bool) -> Result<u64> {
+        self.new_handle_in(&mut self.inodes.lock(), id, writes)
+    }
+
+    /// Opens the cached version of a file, for a caller that has locked the inode table. Returns the handle.
+    pub(crate) fn new_handle_in(&self, inodes: &mut InodeTable, id: u64, writes: bool) -> Result<u64> {
+        let node = inodes.get_mut(id).filter(|node| !node.is_unlinked || node.writers > 0).ok_or(Error::Stale)?;
+        let Target::File(object) = node.found.clone() else { return Err(Error::IsDirectory) };
+        node.opens += 1;
+        node.writers += u32::from(writes);
+        let handle = self.next_number();
         self.opens.lock().insert(
             handle,
-            Arc::new(Open { object, node: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
+            Arc::new(OpenFile { object, node: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
         );
         Ok(handle)
     }
 
-    /// Whether what the kernel has of an open file's content is of the state that was opened.
-    pub fn has_pages(&self, id: u64, handle: u64) -> bool {
-        let open = self.opens.lock().get(&handle).cloned();
-        let etag = open.and_then(|open| open.object.etag.clone());
-        let tree = self.tree.lock();
-        etag.is_some() && tree.get(id).is_some_and(|node| node.staged.is_none() && node.pages_of == etag)
+    /// Identifies the content that a handle reads. `None` while content is staged, or if the object has no ETag.
+    pub fn version(&self, id: u64, handle: u64) -> Option<u64> {
+        let open = self.handle(handle)?;
+        let stagings = self.inodes.lock().get(id).filter(|node| node.staged.is_none())?.stagings;
+        Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((open.object.etag.as_ref()?, stagings)))
     }
 
-    /// READ.
+    /// Reads from the staged content if there is any, and otherwise from the version that was opened.
     pub fn read(&self, id: u64, handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let (key, staged) = {
-            let tree = self.tree.lock();
-            let node = tree.get(id).ok_or(Error::Stale)?;
-            if node.found == Found::Dir {
+            let inodes = self.inodes.lock();
+            let node = inodes.get(id).ok_or(Error::Stale)?;
+            if node.found == Target::Dir {
                 return Err(Error::IsDirectory);
             }
             (node.key.clone(), node.staged.clone())
         };
         if let Some(staged) = staged {
             let staged = staged.lock();
-            let most = (out.len() as u64).min(staged.len.saturating_sub(offset)) as usize;
-            let room = out.get_mut(..most).unwrap_or_default();
-            staged.file.read_exact_at(room, offset).map_err(|error| Error::from_io("staged content", &error))?;
-            return Ok(most);
+            let len = (out.len() as u64).min(staged.len.saturating_sub(offset)) as usize;
+            let target = out.get_mut(..len).unwrap_or_default();
+            staged.file.read_exact_at(target, offset).map_err(|error| Error::from_io("staged content", &error))?;
+            return Ok(len);
         }
         let open = self.opens.lock().get(&handle).cloned().ok_or(Error::Stale)?;
         let object = &open.object;
         {
-            let mut tree = self.tree.lock();
-            let node = tree.get_mut(id).ok_or(Error::Stale)?;
-            if !node.is_as(object) {
-                // What is left in memory of it would get among the pages of those who opened the newer one, and whoever
-                // waits for more of it would wait for ever.
+            let mut inodes = self.inodes.lock();
+            let node = inodes.get_mut(id).ok_or(Error::Stale)?;
+            if !node.is_version(object) {
+                // Prefetched data of the old version would end up in the page cache that readers of the new version
+                // use, and a reader waiting for more of it would wait for ever.
                 node.seen = None;
-                self.line.known.lock().changed(&node.key);
+                self.client.cache.lock().changed(&node.key);
                 return Err(Error::Stale);
             }
-            // The kernel has dropped all pages when this file was opened, unless they were of this state already.
-            if node.staged.is_none() {
-                node.pages_of.clone_from(&object.etag);
-            }
         }
-        let most = (out.len() as u64).min(object.size.saturating_sub(offset)) as usize;
+        let len = (out.len() as u64).min(object.size.saturating_sub(offset)) as usize;
         let content = open.content.get_or_init(|| self.content(object));
-        let read = content.read(&key, offset, out.get_mut(..most).unwrap_or_default());
-        read.map(|()| most).map_err(|error| self.changed(id, error))
+        let read = content.read(&key, offset, out.get_mut(..len).unwrap_or_default());
+        read.map(|()| len).map_err(|error| self.changed(id, error))
     }
 
-    /// What an object that was opened is read from. Who reads the files of a directory in their order has the next ones
-    /// fetched.
-    fn content(&self, object: &ObjectInfo) -> Content {
-        let (next, mine) = self.order.lock().read(object, &self.line.known.lock());
+    /// Returns the reader for an opened object. If the directory's files are being read in order, prefetches the next
+    /// ones.
+    fn content(&self, object: &ObjectInfo) -> ObjectReader {
+        let (next, prefetched) = self.sequential.lock().read(object, &self.client.cache.lock());
         for next in next {
-            let content = self.content_of(&next);
-            if !content.want() {
+            let content = self.reader_of(&next);
+            if !content.prefetch_all() {
                 break;
             }
-            // Bound, so that what is old goes without the lock.
-            let _old = self.order.lock().keep(next, content);
+            // The binding drops expired readers after the lock is released.
+            let _old = self.sequential.lock().keep(next, content);
         }
-        mine.unwrap_or_else(|| self.content_of(object))
+        prefetched.unwrap_or_else(|| self.reader_of(object))
     }
 
-    pub(super) fn content_of(&self, object: &ObjectInfo) -> Content {
-        Content::new(&self.line, object, &self.reads)
+    pub(crate) fn reader_of(&self, object: &ObjectInfo) -> ObjectReader {
+        ObjectReader::new(&self.client, object, &self.prefetcher)
     }
 
-    /// An object that is another one by now: the next open sees it.
-    pub(super) fn changed(&self, id: u64, error: Error) -> Error {
+    /// Turns an error that means the object has changed into `Stale`, and makes the next open revalidate it.
+    pub(crate) fn changed(&self, id: u64, error: Error) -> Error {
         if !matches!(error, Error::Conflict | Error::NotFound | Error::Exists) {
             return error;
         }
-        if let Some(node) = self.tree.lock().get_mut(id) {
+        if let Some(node) = self.inodes.lock().get_mut(id) {
             node.seen = None;
-            self.line.known.lock().changed(&node.key);
+            self.client.cache.lock().changed(&node.key);
         }
         Error::Stale
     }
 }
 
 /// The key of `name` in the directory `key`.
-pub(super) fn join(key: &str, name: &str) -> String {
+pub(crate) fn join(key: &str, name: &str) -> String {
     if key.is_empty() { name.to_owned() } else { format!("{key}/{name}") }
 }
 
-pub(super) fn time_of(time: SystemTime) -> Time {
+/// The key of the directory that contains `key`. The root is its own parent.
+pub(crate) fn parent_key(key: &str) -> &str {
+    key.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+pub(crate) fn time_of(time: SystemTime) -> Timestamp {
     const NANOS: i128 = 1_000_000_000;
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => after.as_nanos() as i128,
         Err(before) => -(before.duration().as_nanos() as i128),
     };
-    Time { sec: nanos.div_euclid(NANOS) as i64, nsec: nanos.rem_euclid(NANOS) as u32 }
+    Timestamp { sec: nanos.div_euclid(NANOS) as i64, nsec: nanos.rem_euclid(NANOS) as u32 }
 }
