@@ -147,7 +147,7 @@ impl BucketInode {
     /// assigns.
     pub fn may_be_version(&self, object: &ObjectInfo) -> bool {
         let Target::File(known) = &self.found else { return false };
-        known.size == object.size && (object.etag.is_none() || cache.etag == object.etag)
+        known.size == object.size && (object.etag.is_none() || known.etag == object.etag)
     }
 
     /// Whether `object` is the same version as this inode's.

@@ -10,10 +10,10 @@ use nexus_kernel::Error;
 use nexus_kernel::command::RenameMode;
 use nexus_kernel::vfs::{Position, SetAttr};
 
-use crate::bucket_state::{BucketConfig, State};
 use crate::inodes::ROOT;
 use crate::listing::Listing;
 use crate::staging::Staged;
+use crate::state::{BucketConfig, State};
 
 fn bucket_state(staging_dir: &std::path::Path) -> State {
     let config = BucketConfig {
