@@ -20,7 +20,7 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 13] = [
     ("nexus-fuse-transport", &[]),
     ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport"]),
     // These use the daemon only through its command line and its mounts.
-    ("nexus-integration", &[]),
+    ("nexus-integration", &["nexus-harness"]),
     ("nexus-s3-server", &[]),
     // The benchmark's no-op file system uses the same transports.
     ("nexus-bench", &["nexus-fuse-transport"]),

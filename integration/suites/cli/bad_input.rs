@@ -73,7 +73,7 @@ fn bad_mount_points_and_settings_are_rejected() {
         Case {
             name: "data folder cannot be made",
             words: &["mount", "m", "--data", "/proc/nexus"],
-            message: &["cannot make the data folder /proc/nexus"],
+            message: &["cannot create the data directory /proc/nexus"],
             ..DEFAULT
         },
         Case {
@@ -133,7 +133,7 @@ fn bad_mount_points_and_settings_are_rejected() {
         Case {
             name: "unknown metastore",
             env: &[("NEXUS_METASTORE", "sled")],
-            message: &["NEXUS_METASTORE", "\"sled\" is no metastore: use redb or memory"],
+            message: &["NEXUS_METASTORE", "unknown metastore \"sled\": use redb or memory"],
             ..DEFAULT
         },
         Case {

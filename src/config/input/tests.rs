@@ -159,7 +159,7 @@ fn data_paths_do_not_depend_on_the_current_directory() {
     };
     reads(resolve, &[("~/v", "/home/ann/v"), ("$HOME/v", "/home/ann/v"), ("v", "/etc/nexus/v"), ("/a/~", "/a/~")]);
     refuses(resolve, "there is no user", &["~nobody-at-all/v"]);
-    refuses(resolve, "no name", &["", " "]);
+    refuses(resolve, "is empty", &["", " "]);
     assert!(data_path(Path::new("~/v"), None, &Environment::default()).unwrap_err().contains("HOME is not set"));
 }
 

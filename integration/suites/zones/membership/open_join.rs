@@ -80,7 +80,7 @@ pub fn by_address(lab: &Lab) -> Check {
     };
     refused(by(c, address, "some/inner/deep"), "not open")?;
     a.zone(&["open", "inner"]).ok()?;
-    refused(by(c, address, "some/other"), "no zone stands at some/other")?;
+    refused(by(c, address, "some/other"), "no zone is mounted at some/other")?;
     refused(by(c, "127.0.0.1:1", "some/inner/deep"), "with a member at")?;
     refused(by(&stranger, address, "some/inner/deep"), "ask for an invitation")?;
     by(c, address, "some/inner/deep").ok()?;
