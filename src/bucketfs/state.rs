@@ -397,6 +397,9 @@ impl State {
             }
         }
         let len = (out.len() as u64).min(object.size.saturating_sub(offset)) as usize;
+        if len == 0 {
+            return Ok(0);
+        }
         let content = open.content.get_or_init(|| self.content(object));
         let read = content.read(&key, offset, out.get_mut(..len).unwrap_or_default());
         read.map(|()| len).map_err(|error| self.changed(id, error))
