@@ -17,6 +17,7 @@ mod credentials;
 mod helpers;
 mod lifecycle;
 mod ordinary_user;
+mod package;
 mod queries;
 mod repair;
 mod root_only;
