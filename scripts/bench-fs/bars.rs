@@ -1,32 +1,33 @@
-//! The bars: what a mount of Nexus is held to, a row of the table each. Limits are of times, as
-//! the table's ratios are; "at least 0.9 of the rate" is "at most 1 / 0.9 of the time".
+//! Performance targets, which the report calls bars: one per table row.
+//!
+//! Limits apply to times, like the table's ratios. "At least 0.9 of the rate" is "at most 1 / 0.9 of the time".
 
-/// What a time must not exceed.
+/// An upper bound on a measured time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Limit {
-    /// So many times the local file system's time.
+    /// At most this multiple of the local file system's time.
     Local(f64),
     /// Less than the local file system's time.
     BelowLocal,
-    /// So many times the floor's time.
+    /// At most this multiple of the time of the floor, the minimal FUSE file system.
     Floor(f64),
-    /// So many milliseconds.
+    /// At most this many milliseconds.
     Millis(f64),
-    /// That of one operation, of which there are to be so many in a second.
+    /// At least this many operations per second.
     Rate(f64),
 }
 
 /// The limits of one row.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bar {
-    /// The row.
+    /// The row's name.
     pub row: &'static str,
-    /// All of them are to be kept.
+    /// The limits, all of which must hold.
     pub limits: &'static [Limit],
 }
 
-/// Most memory that the daemon may have had at once in all of the workloads.
-pub const MOST_MEMORY_MIB: f64 = 256.0;
+/// The limit on the daemon's peak memory over all workloads.
+pub const MAX_MEMORY_MIB: f64 = 256.0;
 
 /// The bar of a row, if it has one.
 pub fn bar(row: &str) -> Option<&'static Bar> {
@@ -90,43 +91,42 @@ pub const BARS: &[Bar] = &[
 ];
 
 impl Limit {
-    /// As the table shows it.
+    /// Formats the limit for the table. `local` names the local file system.
     pub fn show(self, local: &str) -> String {
         match self {
-            Limit::Local(most) => format!("≤{most:.2} {local}"),
+            Limit::Local(max) => format!("≤{max:.2} {local}"),
             Limit::BelowLocal => format!("<1 {local}"),
-            Limit::Floor(most) => format!("≤{most:.2} floor"),
-            Limit::Millis(most) => format!("≤{most:.0} ms"),
-            Limit::Rate(least) => format!("≥{least:.0}/s"),
+            Limit::Floor(max) => format!("≤{max:.2} floor"),
+            Limit::Millis(max) => format!("≤{max:.0} ms"),
+            Limit::Rate(min) => format!("≥{min:.0}/s"),
         }
     }
 
-    /// Whether `own_s` keeps it; `None` if what it is held against was not measured.
-    pub fn kept(self, own_s: f64, local_s: Option<f64>, floor_s: Option<f64>) -> Option<bool> {
+    /// Whether `own_s` is within the limit, or `None` if its baseline was not measured.
+    pub fn holds(self, own_s: f64, local_s: Option<f64>, floor_s: Option<f64>) -> Option<bool> {
         match self {
-            Limit::Local(most) => local_s.map(|local| own_s <= local * most),
+            Limit::Local(max) => local_s.map(|local| own_s <= local * max),
             Limit::BelowLocal => local_s.map(|local| own_s < local),
-            Limit::Floor(most) => floor_s.map(|floor| own_s <= floor * most),
-            Limit::Millis(most) => Some(own_s * 1000.0 <= most),
-            Limit::Rate(least) => Some(own_s * least <= 1.0),
+            Limit::Floor(max) => floor_s.map(|floor| own_s <= floor * max),
+            Limit::Millis(max) => Some(own_s * 1000.0 <= max),
+            Limit::Rate(min) => Some(own_s * min <= 1.0),
         }
     }
 }
 
 impl Bar {
-    /// As the table shows it.
+    /// Formats the limits for the table. `local` names the local file system.
     pub fn show(&self, local: &str) -> String {
         self.limits.iter().map(|limit| limit.show(local)).collect::<Vec<_>>().join(", ")
     }
 
-    /// Whether all limits are kept. One that is broken decides; else one that can't be judged
-    /// leaves it open.
+    /// Whether all limits hold. Returns `None` if none is exceeded but one lacks its baseline.
     pub fn met(&self, own_s: f64, local_s: Option<f64>, floor_s: Option<f64>) -> Option<bool> {
-        let kept: Vec<_> = self.limits.iter().map(|limit| limit.kept(own_s, local_s, floor_s)).collect();
-        if kept.contains(&Some(false)) {
+        let holds: Vec<_> = self.limits.iter().map(|limit| limit.holds(own_s, local_s, floor_s)).collect();
+        if holds.contains(&Some(false)) {
             return Some(false);
         }
-        kept.iter().all(Option::is_some).then_some(true)
+        holds.iter().all(Option::is_some).then_some(true)
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_broken_limit_decides_and_one_unknown_leaves_it_open() {
+    fn an_exceeded_limit_fails_and_a_missing_baseline_is_undecided() {
         let bar = bar("create, 1 process").unwrap();
         assert_eq!(bar.show("ext4"), "≤1.80 ext4, ≤1.25 floor");
         assert_eq!(bar.met(1.8, Some(1.0), Some(1.5)), Some(true));
@@ -145,11 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn faster_means_faster() {
-        assert_eq!(Limit::BelowLocal.kept(1.0, Some(1.0), None), Some(false));
-        assert_eq!(Limit::BelowLocal.kept(0.99, Some(1.0), None), Some(true));
-        assert_eq!(Limit::Millis(50.0).kept(0.05, None, None), Some(true));
-        assert_eq!([0.001, 0.002].map(|each| Limit::Rate(800.0).kept(each, None, None)), [Some(true), Some(false)]);
+    fn limits_hold_at_their_boundaries() {
+        assert_eq!(Limit::BelowLocal.holds(1.0, Some(1.0), None), Some(false));
+        assert_eq!(Limit::BelowLocal.holds(0.99, Some(1.0), None), Some(true));
+        assert_eq!(Limit::Millis(50.0).holds(0.05, None, None), Some(true));
+        assert_eq!([0.001, 0.002].map(|each| Limit::Rate(800.0).holds(each, None, None)), [Some(true), Some(false)]);
     }
 
     #[test]

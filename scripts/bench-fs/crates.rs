@@ -1,5 +1,5 @@
-//! The crates that `cargo build` is measured with: a workspace without outside dependencies, of
-//! libraries that need one another and a program on top.
+//! Generates the workspace for the `cargo build` workload: interdependent libraries and one program, with no external
+//! dependencies.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,16 +9,16 @@ use std::path::Path;
 /// A workspace of generated crates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrateTree {
-    /// Libraries; each but the first needs the one at half its number.
+    /// The number of libraries. Library `i` depends on library `i / 2`, except the first.
     pub libraries: usize,
-    /// Modules of each.
+    /// Modules per library.
     pub modules: usize,
 }
 
 impl CrateTree {
-    /// What the program on top is called.
+    /// The program's name.
     pub const PROGRAM: &'static str = "app";
-    /// Types of a module, each with a function.
+    /// Types per module, each with one function.
     const TYPES: usize = 6;
 
     /// Writes the workspace to `root`.
@@ -31,13 +31,13 @@ impl CrateTree {
         let manifest = format!("[workspace]\nresolver = \"2\"\nmembers = [\"{program}\", {list}]\n");
         fs::write(root.join("Cargo.toml"), manifest)?;
         for i in libraries.clone() {
-            let needed = if i == 0 { vec![] } else { vec![i / 2] };
+            let dependencies = if i == 0 { vec![] } else { vec![i / 2] };
             let dir = root.join(format!("lib{i:02}"));
-            package(&dir, &format!("lib{i:02}"), &needed)?;
+            package(&dir, &format!("lib{i:02}"), &dependencies)?;
             let mut top = String::new();
             for module in 0..self.modules {
                 let _ = writeln!(top, "pub mod m{module};");
-                fs::write(dir.join(format!("src/m{module}.rs")), Self::module(needed.first().copied(), module))?;
+                fs::write(dir.join(format!("src/m{module}.rs")), Self::module(dependencies.first().copied(), module))?;
             }
             let sum: Vec<String> = (0..self.modules).map(|module| format!("m{module}::all(x)")).collect();
             let _ = writeln!(top, "pub fn all(x: u64) -> u64 {{\n    [{}].iter().sum()\n}}", sum.join(", "));
@@ -55,10 +55,10 @@ impl CrateTree {
         fs::write(dir.join("src/main.rs"), main)
     }
 
-    /// A module's source: types that derive what types derive, and functions on them.
-    fn module(needed: Option<usize>, module: usize) -> String {
+    /// Returns a module's source: structs with the usual derives, and functions that use them.
+    fn module(dependencies: Option<usize>, module: usize) -> String {
         let mut source = String::from("use std::collections::BTreeMap;\n\n");
-        let below = needed.map_or("x".to_owned(), |i| format!("lib{i:02}::m{module}::work0(x % 2)"));
+        let below = dependencies.map_or("x".to_owned(), |i| format!("lib{i:02}::m{module}::work0(x % 2)"));
         for kind in 0..Self::TYPES {
             let _ = write!(
                 source,
@@ -79,11 +79,11 @@ impl CrateTree {
     }
 }
 
-fn package(dir: &Path, name: &str, needed: &[usize]) -> io::Result<()> {
+fn package(dir: &Path, name: &str, dependencies: &[usize]) -> io::Result<()> {
     fs::create_dir_all(dir.join("src"))?;
     let mut manifest =
         format!("[package]\nname = \"{name}\"\nversion = \"0.1.0\"\nedition = \"2021\"\n\n[dependencies]\n");
-    for i in needed {
+    for i in dependencies {
         let _ = writeln!(manifest, "lib{i:02} = {{ path = \"../lib{i:02}\" }}");
     }
     fs::write(dir.join("Cargo.toml"), manifest)

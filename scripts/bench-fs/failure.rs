@@ -1,4 +1,4 @@
-//! The benchmark's one error: a sentence for the person who started it.
+//! The benchmark's error type: a message for the user.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use std::fmt;
 pub struct Failure(String);
 
 impl Failure {
-    /// A failure with its sentence.
-    pub fn new(sentence: impl Into<String>) -> Self {
-        Failure(sentence.into())
+    /// Creates a failure with this message.
+    pub fn new(message: impl Into<String>) -> Self {
+        Failure(message.into())
     }
 }
 
@@ -21,9 +21,9 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Says what was being done when an error came.
+/// Adds context to an error.
 pub trait Context<T> {
-    /// Names the step that failed; called on errors only.
+    /// Prefixes the error with the step that failed. `what` is called only on error.
     fn during(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
 }
 

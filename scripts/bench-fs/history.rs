@@ -1,30 +1,30 @@
-//! The repository that `git clone` is measured with: a tree of small files and a few hundred
-//! commits, as a stream for `git fast-import`.
+//! Generates the repository for the `git clone` workload, as a `git fast-import` stream.
 
 use std::io::{self, Write};
 
-use crate::Rng;
+use fastrand::Rng;
+
 use crate::tree::{Tree, text};
 
-/// A history; the same for the same seed and counts.
+/// A git history, determined by its seed and counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct History {
-    /// Seed of names and texts.
+    /// The seed for names and contents.
     pub seed: u64,
-    /// Files, all of them there from the first commit on.
+    /// The number of files. The first commit adds them all.
     pub files: usize,
-    /// Commits.
+    /// The number of commits.
     pub commits: u64,
 }
 
 impl History {
-    /// Files that a commit changes.
+    /// Files changed per commit.
     const CHANGED: u64 = 10;
 
     /// Writes the stream: the branch `main`, on fixed dates.
     pub fn write(self, out: &mut impl Write) -> io::Result<()> {
         let tree = Tree::plan(self.seed, self.files);
-        let mut rng = Rng::new(self.seed ^ 2);
+        let mut rng = Rng::with_seed(self.seed ^ 2);
         for commit in 0..self.commits {
             let message = format!("Change {commit}\n");
             let seconds = 1_700_000_000 + commit * 3600;
@@ -33,7 +33,7 @@ impl History {
             writeln!(out, "data {}\n{message}", message.len())?;
             let changed: Vec<u64> = match commit {
                 0 => (0..self.files as u64).collect(),
-                _ => (0..Self::CHANGED).map(|_| rng.below(self.files as u64)).collect(),
+                _ => (0..Self::CHANGED).map(|_| rng.u64(..self.files as u64)).collect(),
             };
             for file in changed.iter().filter_map(|i| tree.files().get(*i as usize)) {
                 let bytes = text(&mut rng, file.size_bytes, false);

@@ -1,4 +1,4 @@
-//! The results for programs: every sample, not only the medians that the tables show.
+//! The JSON report. It has every sample, whereas the tables show only medians.
 
 use serde_json::{Map, Value, json};
 
@@ -7,7 +7,7 @@ use crate::report::{Report, Role, Row, Unit};
 
 /// Facts and results as one JSON object.
 ///
-/// `rows` holds for each workload the seconds of every run by subject, and for each subject that is
+/// `rows` holds, for each workload, the seconds of every run by subject, and for each subject that is
 /// Nexus its ratio of medians to every other one: 2.0 takes twice as long. A workload's rate is
 /// `amount / median_s`, in what `unit` says.
 pub fn json(report: &Report, facts: &[(String, String)]) -> Value {
@@ -17,11 +17,11 @@ pub fn json(report: &Report, facts: &[(String, String)]) -> Value {
         .map(|subject| json!({ "name": subject.name, "role": role(subject.role), "transport": subject.transport }))
         .collect();
     let facts: Vec<Value> = facts.iter().map(|(what, fact)| json!({ "what": what, "fact": fact })).collect();
-    let rows: Vec<Value> = report.rows.iter().map(|row| one(report, row)).collect();
+    let rows: Vec<Value> = report.rows.iter().map(|row| row_json(report, row)).collect();
     json!({ "format": 1, "facts": facts, "subjects": subjects, "rows": rows })
 }
 
-fn one(report: &Report, row: &Row) -> Value {
+fn row_json(report: &Report, row: &Row) -> Value {
     let (mut results, mut ratios, mut met) = (Map::new(), Map::new(), Map::new());
     for (i, samples) in row.samples.iter().enumerate().filter(|(_, samples)| !samples.is_empty()) {
         let (median, spread) = (samples.median_s(), samples.spread());
@@ -66,20 +66,20 @@ mod tests {
     use crate::report::Subject;
 
     #[test]
-    fn every_sample_is_there_and_nothing_that_was_not_run() {
+    fn has_every_sample_and_omits_subjects_that_did_not_run() {
         let subject = |name: &str, role| Subject { name: name.to_owned(), role, transport: String::new() };
         let subjects = vec![subject("nexus", Role::Nexus), subject("ext4", Role::Local), subject("p", Role::Peer)];
         let mut report = Report::new(subjects);
         for (subject, ms) in [(0, 300), (0, 100), (1, 100)] {
             report.record("untar", Unit::Operations(7), subject, Duration::from_millis(ms));
         }
-        let told = json(&report, &[("kernel".to_owned(), "6".to_owned())]);
-        assert_eq!(told["facts"][0], json!({ "what": "kernel", "fact": "6" }));
-        let row = &told["rows"][0];
+        let output = json(&report, &[("kernel".to_owned(), "6".to_owned())]);
+        assert_eq!(output["facts"][0], json!({ "what": "kernel", "fact": "6" }));
+        let row = &output["rows"][0];
         assert_eq!(row["results"]["nexus"]["seconds"], json!([0.3, 0.1]));
         assert_eq!(row["results"].as_object().unwrap().len(), 2);
         assert_eq!(row["ratios"], json!({ "nexus/ext4": 2.0 }));
         assert_eq!((&row["amount"], &row["met"]), (&json!(7), &json!({ "nexus": true })));
-        assert_eq!(told["subjects"][2]["role"], "peer");
+        assert_eq!(output["subjects"][2]["role"], "peer");
     }
 }

@@ -1,17 +1,18 @@
-//! The tables: ratios first, bars, medians after, the same content for a terminal and as Markdown.
-//! One table holds Nexus against the local file system and the floor, another one against peers.
+//! The result tables, as text and as Markdown: ratios first, then bars, then medians.
+//!
+//! One table compares Nexus with the local file system and the floor. A second compares it with peers.
 
 use std::fmt::Write as _;
 
 use crate::Samples;
 use crate::bars::bar;
 
-/// What a workload's speed is told in.
+/// The unit in which a workload's result is shown.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Unit {
-    /// So many operations a run: shown as operations a second.
+    /// This many operations per run, shown as operations per second.
     Operations(u64),
-    /// So many bytes a run: shown as MiB a second.
+    /// This many bytes per run, shown as MiB per second.
     Bytes(u64),
     /// Shown as the time a run took.
     Seconds,
@@ -34,12 +35,12 @@ impl Unit {
     }
 }
 
-/// What a subject is in the comparison.
+/// A subject's role in the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// What is held to the bars.
+    /// Nexus, to which the bars apply.
     Nexus,
-    /// What FUSE costs.
+    /// The minimal file system that shows the cost of FUSE itself.
     Floor,
     /// The machine's own file system.
     Local,
@@ -47,14 +48,14 @@ pub enum Role {
     Peer,
 }
 
-/// A column.
+/// A file system under test: one column of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// What it is.
+    /// The role in the comparison.
     pub role: Role,
-    /// What carries its requests. Nexus is held against the floor on the same transport.
+    /// The FUSE transport. Nexus is compared with the floor on the same transport.
     pub transport: String,
 }
 
@@ -63,7 +64,7 @@ pub struct Subject {
 pub struct Row {
     /// The workload.
     pub name: String,
-    /// What its speed is told in.
+    /// The unit of its results.
     pub unit: Unit,
     /// Samples in the order of the report's subjects; empty where it was not run.
     pub samples: Vec<Samples>,
@@ -88,7 +89,7 @@ impl Row {
     }
 }
 
-/// All results of a bench.
+/// All results of a benchmark.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// What was compared, in column order.
@@ -97,7 +98,7 @@ pub struct Report {
     pub rows: Vec<Row>,
 }
 
-/// Lines of cells, the head first.
+/// Rows of cells, starting with the header.
 pub struct Table(Vec<Vec<String>>);
 
 impl Report {
@@ -136,8 +137,7 @@ impl Report {
         self.with_role(Role::Floor).find(|i| self.subjects.get(*i).is_some_and(|floor| floor.transport == *transport))
     }
 
-    /// Nexus and the floor against the local file system, Nexus against the floor, and whether
-    /// the bars are met.
+    /// The main table: Nexus and the floor against the local file system, Nexus against the floor, and the bars.
     pub fn main(&self) -> Table {
         let columns: Vec<usize> = (0..self.subjects.len())
             .filter(|i| self.subjects.get(*i).is_some_and(|subject| subject.role != Role::Peer))
@@ -152,23 +152,25 @@ impl Report {
                 pairs.extend(self.floor_of(i).map(|floor| (i, floor)));
             }
         }
-        let judged: Vec<usize> = self.with_role(Role::Nexus).collect();
-        let mut head = vec!["workload".to_owned()];
-        head.extend(pairs.iter().map(|&(a, b)| format!("{}/{}", self.name(a), self.name(b))));
-        if !judged.is_empty() {
-            head.push("bar".to_owned());
-            let one = judged.len() == 1;
-            head.extend(judged.iter().map(|&i| if one { "met".to_owned() } else { format!("{} met", self.name(i)) }));
+        let evaluated: Vec<usize> = self.with_role(Role::Nexus).collect();
+        let mut header = vec!["workload".to_owned()];
+        header.extend(pairs.iter().map(|&(a, b)| format!("{}/{}", self.name(a), self.name(b))));
+        if !evaluated.is_empty() {
+            header.push("bar".to_owned());
+            let one = evaluated.len() == 1;
+            header.extend(
+                evaluated.iter().map(|&i| if one { "met".to_owned() } else { format!("{} met", self.name(i)) }),
+            );
         }
-        head.extend(columns.iter().map(|&i| self.name(i).to_owned()));
-        let mut cells = vec![head];
+        header.extend(columns.iter().map(|&i| self.name(i).to_owned()));
+        let mut cells = vec![header];
         for row in &self.rows {
             let mut line = vec![row.name.clone()];
             line.extend(pairs.iter().map(|&(a, b)| row.ratio(a, b).map_or("-".to_owned(), ratio)));
-            if !judged.is_empty() {
+            if !evaluated.is_empty() {
                 let local = self.local().map_or("local", |local| self.name(local));
                 line.push(bar(&row.name).map_or(String::new(), |bar| bar.show(local)));
-                line.extend(judged.iter().map(|&i| match (bar(&row.name), self.met(row, i)) {
+                line.extend(evaluated.iter().map(|&i| match (bar(&row.name), self.met(row, i)) {
                     (None, _) => String::new(),
                     (Some(_), None) => "-".to_owned(),
                     (Some(_), Some(met)) => yes_or_no(met),
@@ -186,10 +188,10 @@ impl Report {
         bar(&row.name)?.met(median(Some(subject))?, median(self.local()), median(self.floor_of(subject)))
     }
 
-    /// How many of the bars that could be judged a subject meets.
+    /// Returns how many bars a subject meets, and how many could be evaluated.
     pub fn score(&self, subject: usize) -> (usize, usize) {
-        let judged: Vec<bool> = self.rows.iter().filter_map(|row| self.met(row, subject)).collect();
-        (judged.iter().filter(|met| **met).count(), judged.len())
+        let evaluated: Vec<bool> = self.rows.iter().filter_map(|row| self.met(row, subject)).collect();
+        (evaluated.iter().filter(|met| **met).count(), evaluated.len())
     }
 
     /// Nexus against peers, and peers against the local file system; `None` without peers.
@@ -200,16 +202,16 @@ impl Report {
             return None;
         }
         let against = |a: usize, others: &[usize]| others.iter().map(|&b| (a, b)).collect::<Vec<_>>();
-        let mut head = vec!["workload".to_owned()];
+        let mut header = vec!["workload".to_owned()];
         let title = |&(a, b): &(usize, usize)| format!("{}/{}", self.name(a), self.name(b));
         for &i in &own {
-            head.extend(against(i, &peers).iter().map(title));
-            head.push(if own.len() == 1 { "standing".to_owned() } else { format!("{} stands", self.name(i)) });
+            header.extend(against(i, &peers).iter().map(title));
+            header.push(if own.len() == 1 { "standing".to_owned() } else { format!("{} stands", self.name(i)) });
         }
         let to_local: Vec<_> = peers.iter().filter_map(|&peer| self.local().map(|local| (peer, local))).collect();
-        head.extend(to_local.iter().map(title));
-        head.extend(own.iter().chain(&peers).map(|&i| self.name(i).to_owned()));
-        let mut cells = vec![head];
+        header.extend(to_local.iter().map(title));
+        header.extend(own.iter().chain(&peers).map(|&i| self.name(i).to_owned()));
+        let mut cells = vec![header];
         for row in &self.rows {
             let show = |&(a, b): &(usize, usize)| row.ratio(a, b).map_or("-".to_owned(), ratio);
             let mut line = vec![row.name.clone()];
@@ -225,7 +227,7 @@ impl Report {
         Some(Table(cells))
     }
 
-    /// Whether Nexus is ahead of all peers that did the row, or behind which.
+    /// Says that Nexus is ahead of all peers that ran the row, or names those it is behind.
     fn verdict(&self, row: &Row, pairs: &[(usize, usize)]) -> String {
         let known: Vec<(usize, f64)> = pairs.iter().filter_map(|&(a, b)| Some((b, row.ratio(a, b)?))).collect();
         let faster: Vec<&str> = known.iter().filter(|(_, ratio)| *ratio >= 1.0).map(|&(b, _)| self.name(b)).collect();
@@ -238,7 +240,7 @@ impl Report {
 }
 
 impl Table {
-    /// Padded for a terminal.
+    /// Formats the table with aligned columns.
     pub fn text(&self) -> String {
         let columns = self.0.first().map_or(0, Vec::len);
         let widths: Vec<usize> = (0..columns)
@@ -263,7 +265,7 @@ impl Table {
         out
     }
 
-    /// As Markdown.
+    /// Formats the table as Markdown.
     pub fn markdown(&self) -> String {
         let mut out = String::new();
         for (i, row) in self.0.iter().enumerate() {
@@ -323,8 +325,8 @@ mod tests {
     #[test]
     fn ratios_come_first_and_divide_medians() {
         let rows = rows(&sample(false).main().markdown());
-        let head = ["workload", "nexus/ext4", "nexus/floor", "floor/ext4", "bar", "met", "nexus", "floor", "ext4"];
-        assert_eq!(rows[0], head);
+        let header = ["workload", "nexus/ext4", "nexus/floor", "floor/ext4", "bar", "met", "nexus", "floor", "ext4"];
+        assert_eq!(rows[0], header);
         assert_eq!(rows[2][1..4], ["2.82", "1.48", "1.91"]);
         assert_eq!(rows[2][4..7], ["≤1.80 ext4, ≤1.25 floor", "no", "64.5k/s ±3%"]);
         assert_eq!(rows[4][4..7], ["≤50 ms", "yes", "1.50 ms ±0%"]);
@@ -338,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_have_a_table_of_their_own() {
+    fn peers_have_a_separate_table() {
         assert!(sample(false).peers().is_none());
         let report = sample(true);
         assert_eq!(report.main().markdown(), sample(false).main().markdown());
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn each_transport_is_held_against_its_own_floor() {
+    fn each_transport_is_compared_with_its_own_floor() {
         let mut report = Report::new(vec![
             subject("nexus-device", Role::Nexus, "device"),
             subject("floor-device", Role::Floor, "device"),
@@ -375,8 +377,9 @@ mod tests {
             report.record("mkdir, 1 process", Unit::Operations(1), subject, Duration::from_millis(ms));
         }
         let rows = rows(&report.main().markdown());
-        let head = ["nexus-device/floor-device", "nexus-ring/floor-ring", "bar", "nexus-device met", "nexus-ring met"];
-        assert_eq!(rows[0][1..6], head);
+        let header =
+            ["nexus-device/floor-device", "nexus-ring/floor-ring", "bar", "nexus-device met", "nexus-ring met"];
+        assert_eq!(rows[0][1..6], header);
         assert_eq!(rows[2][1..6], ["1.10", "1.50", "≤1.25 floor", "yes", "no"]);
         assert_eq!((report.score(0), report.score(2)), ((1, 1), (0, 1)));
     }

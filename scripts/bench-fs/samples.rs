@@ -1,4 +1,4 @@
-//! The times that one workload took on one subject, over the runs.
+//! Statistics over the runs of one workload on one subject.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ impl Samples {
         self.0.push(time);
     }
 
-    /// The runs' times in seconds, in the order that they were made.
+    /// The times in seconds, in run order.
     pub fn seconds(&self) -> Vec<f64> {
         self.0.iter().map(Duration::as_secs_f64).collect()
     }
 
-    /// How many runs.
+    /// The number of runs.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// No run yet.
+    /// Whether there are no runs.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -40,7 +40,7 @@ impl Samples {
         Some((lower + upper) / 2.0)
     }
 
-    /// Half the distance from the fastest run to the slowest, as a part of the median.
+    /// Half the range from the fastest run to the slowest, as a fraction of the median.
     pub fn spread(&self) -> Option<f64> {
         let median = self.median_s().filter(|m| *m > 0.0)?;
         let fastest = self.0.iter().min()?.as_secs_f64();

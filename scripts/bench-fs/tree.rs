@@ -1,22 +1,21 @@
-//! The tree of small files that the program workloads (tar, cp, grep, find, rm) run on: text, with
-//! sizes and depths like those of a source repository.
+//! Generates the tree for the tar, cp, grep, find and rm workloads: small text files, like a source repository's.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::Rng;
+use fastrand::Rng;
 
 /// One file to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeFile {
-    /// Where, below the tree's root.
+    /// The path relative to the tree's root.
     pub path: PathBuf,
-    /// How long, in bytes.
+    /// The file's size.
     pub size_bytes: usize,
 }
 
-/// What the tree consists of; the same for the same seed and count.
+/// The plan of a tree, determined by its seed and file count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tree {
     seed: u64,
@@ -26,22 +25,22 @@ pub struct Tree {
 impl Tree {
     /// Files in one directory, on average.
     const FILES_PER_DIR: u64 = 20;
-    /// The word that grep looks for; one line in each hundredth file has it.
+    /// The word that grep searches for. Every hundredth file has it on one line.
     pub const NEEDLE: &'static str = "needle_in_the_hay";
 
     /// Plans a tree of `count` files: two levels of directories, sizes from 0.5 KiB to 16 KiB
     /// with small ones most frequent.
     pub fn plan(seed: u64, count: usize) -> Self {
-        let mut rng = Rng::new(seed);
+        let mut rng = Rng::with_seed(seed);
         let dirs = (count as u64 / Self::FILES_PER_DIR).max(1);
         let tops = (dirs as f64).sqrt().ceil() as u64;
         let files = (0..count)
             .map(|i| {
-                let dir = rng.below(dirs);
+                let dir = rng.u64(..dirs);
                 let path = format!("d{:03}/e{:03}/file_{i:06}.txt", dir % tops, dir / tops);
-                // A power of two, then a uniform part of it: small sizes dominate.
-                let ceiling = 1024_u64 << rng.below(5);
-                let size_bytes = (ceiling / 2 + rng.below(ceiling / 2)) as usize;
+                // Pick a power of two, then a uniform size in its upper half, so that small sizes dominate.
+                let ceiling = 1024_u64 << rng.u64(..5);
+                let size_bytes = (ceiling / 2 + rng.u64(..ceiling / 2)) as usize;
                 TreeFile { path: PathBuf::from(path), size_bytes }
             })
             .collect();
@@ -53,14 +52,14 @@ impl Tree {
         &self.files
     }
 
-    /// Bytes of all files.
+    /// The total size of the files.
     pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|f| f.size_bytes as u64).sum()
     }
 
     /// Writes the tree below `root`.
     pub fn write(&self, root: &Path) -> io::Result<()> {
-        let mut rng = Rng::new(self.seed ^ 1);
+        let mut rng = Rng::with_seed(self.seed ^ 1);
         for (i, file) in self.files.iter().enumerate() {
             let path = root.join(&file.path);
             if let Some(dir) = path.parent() {
@@ -72,7 +71,7 @@ impl Tree {
     }
 }
 
-/// Lines of seeded words, cut at `size` bytes.
+/// Returns `size` bytes of lines of random words.
 pub(crate) fn text(rng: &mut Rng, size: usize, with_needle: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(size + 64);
     if with_needle {
@@ -81,7 +80,7 @@ pub(crate) fn text(rng: &mut Rng, size: usize, with_needle: bool) -> Vec<u8> {
     }
     while out.len() < size {
         for _ in 0..8 {
-            out.extend_from_slice(format!("{:x} ", rng.below(1 << 24)).as_bytes());
+            out.extend_from_slice(format!("{:x} ", rng.u64(..(1 << 24))).as_bytes());
         }
         out.push(b'\n');
     }

@@ -1,5 +1,6 @@
-//! The floor itself: a tree of nodes in memory, nothing made durable. Only what the workloads use
-//! is here: no xattrs beyond "none", no locks of its own, no fallocate. The protocol is not here.
+//! The floor's file system: an in-memory inode tree with no durability, independent of the FUSE protocol.
+//!
+//! It has only what the workloads use: no xattrs, locks or fallocate.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,64 +11,64 @@ use nexus_fuse_transport::abi::ROOT_ID;
 use nexus_fuse_transport::{Attr, CopyRange, Errno, Forget, SetAttr, SetTime, Time};
 use parking_lot::RwLock;
 
-use crate::node::{Body, Content, DIRECTORY, Entries, KIND, Node, REGULAR, now};
+use crate::node::{Body, Content, DIRECTORY, Entries, KIND, Inode, REGULAR, now};
 
 const SHARDS: usize = 64;
 
-/// Error numbers that the transport has no names for.
+/// Error numbers that the transport crate does not define.
 const EEXIST: Errno = Errno::new(17);
 const ENOTDIR: Errno = Errno::new(20);
 const EISDIR: Errno = Errno::new(21);
 const ENOTEMPTY: Errno = Errno::new(39);
 const ENXIO: Errno = Errno::new(6);
 
-/// `RENAME_NOREPLACE` of renameat2(2); the kernel has looked already.
+/// `RENAME_NOREPLACE` of renameat2(2). Linux has already checked that the target does not exist.
 const RENAME_NOREPLACE: u32 = 1;
 /// `SEEK_DATA` of lseek(2).
 const SEEK_DATA: u32 = 3;
 
-/// What is asked for may be refused.
+/// The result of an operation.
 pub type Result<T> = std::result::Result<T, Errno>;
 
-/// What a new node is to be, and whose.
+/// The attributes of a new inode.
 #[derive(Clone, Copy, Debug)]
-pub struct New {
-    /// Kind and permissions, without what the umask takes.
+pub struct NewInode {
+    /// The file type and permissions, with the umask applied.
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
     pub rdev: u32,
 }
 
-/// The floor.
+/// The in-memory file system.
 #[derive(Debug)]
 pub struct FloorFs {
-    nodes: [RwLock<HashMap<u64, Arc<Node>>>; SHARDS],
+    nodes: [RwLock<HashMap<u64, Arc<Inode>>>; SHARDS],
     next_ino: AtomicU64,
 }
 
 impl FloorFs {
-    /// An empty one.
+    /// Creates an empty file system.
     pub fn new() -> Self {
         let fs = FloorFs { nodes: std::array::from_fn(|_| RwLock::default()), next_ino: AtomicU64::new(ROOT_ID + 1) };
         let body = Body::Dir(RwLock::new(Entries::new(ROOT_ID)));
-        let node = Arc::new(Node::new(ROOT_ID, DIRECTORY | 0o755, 0, 0, 0, body));
+        let node = Arc::new(Inode::new(ROOT_ID, DIRECTORY | 0o755, 0, 0, 0, body));
         fs.shard(ROOT_ID).write().insert(ROOT_ID, node);
         fs
     }
 
-    fn shard(&self, ino: u64) -> &RwLock<HashMap<u64, Arc<Node>>> {
+    fn shard(&self, ino: u64) -> &RwLock<HashMap<u64, Arc<Inode>>> {
         let [first, ..] = &self.nodes;
         self.nodes.get(ino as usize % SHARDS).unwrap_or(first)
     }
 
-    /// The node of a number.
-    pub fn node(&self, ino: u64) -> Result<Arc<Node>> {
+    /// Returns the inode with this number.
+    pub fn node(&self, ino: u64) -> Result<Arc<Inode>> {
         self.shard(ino).read().get(&ino).cloned().ok_or(Errno::ENOENT)
     }
 
-    /// The node of a name, which the kernel now knows once more.
-    pub fn lookup(&self, parent: u64, name: &[u8]) -> Result<Option<Arc<Node>>> {
+    /// Looks up a name, and increments its inode's lookup count.
+    pub fn lookup(&self, parent: u64, name: &[u8]) -> Result<Option<Arc<Inode>>> {
         let dir = self.node(parent)?;
         let entries = dir.dir().ok_or(ENOTDIR)?.read();
         let node = entries.get(name).cloned();
@@ -77,8 +78,8 @@ impl FloorFs {
         Ok(node)
     }
 
-    /// Makes a node and its name. Links have their target, other nodes none.
-    pub fn make(&self, parent: u64, name: &[u8], new: New, target: Option<&[u8]>) -> Result<Arc<Node>> {
+    /// Creates an inode and its directory entry. Only symbolic links have a `target`.
+    pub fn create(&self, parent: u64, name: &[u8], new: NewInode, target: Option<&[u8]>) -> Result<Arc<Inode>> {
         let body = match (new.mode & KIND, target) {
             (_, Some(target)) => Body::Link(Bytes::copy_from_slice(target)),
             (DIRECTORY, None) => Body::Dir(RwLock::new(Entries::new(parent))),
@@ -87,7 +88,7 @@ impl FloorFs {
         };
         let dir = self.node(parent)?;
         let ino = self.next_ino.fetch_add(1, Ordering::Relaxed);
-        let node = Arc::new(Node::new(ino, new.mode, new.uid, new.gid, new.rdev, body));
+        let node = Arc::new(Inode::new(ino, new.mode, new.uid, new.gid, new.rdev, body));
         let mut entries = dir.dir().ok_or(ENOTDIR)?.write();
         if entries.get(name).is_some() {
             return Err(EEXIST);
@@ -103,8 +104,8 @@ impl FloorFs {
         Ok(node)
     }
 
-    /// Gives a file a further name.
-    pub fn link(&self, ino: u64, parent: u64, name: &[u8]) -> Result<Arc<Node>> {
+    /// Creates a hard link.
+    pub fn link(&self, ino: u64, parent: u64, name: &[u8]) -> Result<Arc<Inode>> {
         let (node, dir) = (self.node(ino)?, self.node(parent)?);
         dir.dir().ok_or(ENOTDIR)?.write().insert(name, node.clone());
         dir.meta.lock().touch();
@@ -116,7 +117,7 @@ impl FloorFs {
         Ok(node)
     }
 
-    /// Takes a name away: of a directory, or of anything else.
+    /// Removes a directory entry: rmdir if `directory` is set, otherwise unlink.
     pub fn remove(&self, parent: u64, name: &[u8], directory: bool) -> Result<()> {
         let dir = self.node(parent)?;
         let mut entries = dir.dir().ok_or(ENOTDIR)?.write();
@@ -140,8 +141,8 @@ impl FloorFs {
         Ok(())
     }
 
-    /// Takes a link away from a node that has just lost a name.
-    fn unlinked(&self, node: &Node) {
+    /// Decrements the link count of an inode whose entry was removed, and frees it if it is unreferenced.
+    fn unlinked(&self, node: &Inode) {
         let mut meta = node.meta.lock();
         meta.nlink = if node.kind == DIRECTORY { 0 } else { meta.nlink.saturating_sub(1) };
         meta.ctime = now();
@@ -152,7 +153,7 @@ impl FloorFs {
         }
     }
 
-    /// Moves an entry, over another if there is one.
+    /// Moves an entry, replacing any at the target.
     pub fn rename(&self, from: (u64, &[u8]), to: (u64, &[u8]), flags: u32) -> Result<()> {
         if flags & !RENAME_NOREPLACE != 0 {
             return Err(Errno::EINVAL);
@@ -162,7 +163,7 @@ impl FloorFs {
             let mut entries = source_dir.dir().ok_or(ENOTDIR)?.write();
             entries.remove(from.1).ok_or(Errno::ENOENT)?
         };
-        // The kernel holds both directories' locks, so nothing is seen between the two steps.
+        // Linux holds both directories' locks, so the intermediate state is not visible.
         let replaced = {
             let mut entries = target_dir.dir().ok_or(ENOTDIR)?.write();
             let replaced = entries.remove(to.1);
@@ -190,7 +191,7 @@ impl FloorFs {
         Ok(())
     }
 
-    /// The kernel let go of a node so many times.
+    /// Decrements an inode's lookup count, and frees it if it is unreferenced.
     pub fn forget(&self, forgotten: &Forget) {
         let Ok(node) = self.node(forgotten.node) else { return };
         let times = forgotten.lookups as i64;
@@ -200,7 +201,7 @@ impl FloorFs {
         }
     }
 
-    /// Sets what is given.
+    /// Sets the attributes that are present in `set`.
     pub fn setattr(&self, ino: u64, set: &SetAttr) -> Result<Attr> {
         let node = self.node(ino)?;
         let mut content = set.size.and_then(|_| node.file()).map(RwLock::write);
@@ -221,12 +222,12 @@ impl FloorFs {
         Ok(node.attr())
     }
 
-    /// Cuts a file, as opening it may.
+    /// Truncates a file to zero length, for `O_TRUNC`.
     pub fn truncate(&self, ino: u64) -> Result<()> {
         self.setattr(ino, &SetAttr { size: Some(0), ..SetAttr::default() }).map(drop)
     }
 
-    /// Where a link leads.
+    /// Returns a symbolic link's target.
     pub fn readlink(&self, ino: u64) -> Result<Bytes> {
         match &self.node(ino)?.body {
             Body::Link(target) => Ok(target.clone()),
@@ -234,7 +235,7 @@ impl FloorFs {
         }
     }
 
-    /// Fills `out` from `offset` on; answers how far the file goes.
+    /// Reads into `out` from `offset`, and returns the number of bytes read.
     pub fn read(&self, ino: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let node = self.node(ino)?;
         let content = node.file().ok_or(EISDIR)?.read();
@@ -251,7 +252,7 @@ impl FloorFs {
         Ok(data.len() as u32)
     }
 
-    fn store(node: &Node, content: &RwLock<Content>, offset: u64, data: &[u8]) {
+    fn store(node: &Inode, content: &RwLock<Content>, offset: u64, data: &[u8]) {
         let mut content = content.write();
         content.write(offset, data);
         let mut meta = node.meta.lock();
@@ -259,18 +260,18 @@ impl FloorFs {
         meta.touch();
     }
 
-    /// Copies at most `most` bytes from one file to another.
-    pub fn copy(&self, ino: u64, copy: &CopyRange, most: u64) -> Result<u64> {
+    /// Copies at most `max_bytes` bytes from one file to another.
+    pub fn copy(&self, ino: u64, copy: &CopyRange, max_bytes: u64) -> Result<u64> {
         let (source, target) = (self.node(ino)?, self.node(copy.node_out)?);
         let (Some(from), Some(to)) = (source.file(), target.file()) else { return Err(Errno::EINVAL) };
         let left = source.meta.lock().size.saturating_sub(copy.offset_in);
-        let mut bytes = vec![0; left.min(copy.len).min(most) as usize];
+        let mut bytes = vec![0; left.min(copy.len).min(max_bytes) as usize];
         from.read().read(copy.offset_in, &mut bytes);
         Self::store(&target, to, copy.offset_out, &bytes);
         Ok(bytes.len() as u64)
     }
 
-    /// Where the next data or hole is: files have one hole, after their end.
+    /// Returns the offset of the next data or hole. A file's only hole is at its end.
     pub fn seek(&self, ino: u64, offset: u64, whence: u32) -> Result<u64> {
         let size = self.node(ino)?.meta.lock().size;
         match offset {
@@ -280,9 +281,9 @@ impl FloorFs {
         }
     }
 
-    /// Entries after a cookie, the dots first; the node of `..` is that of the directory itself.
-    /// `sink` answers whether it took the entry.
-    pub fn list(&self, ino: u64, cookie: u64, mut sink: impl FnMut(&[u8], u64, u64, &Node) -> bool) -> Result<()> {
+    /// Passes the entries after `cookie` to `sink`, starting with `.` and `..`, until it returns false. For `..` it
+    /// passes the parent's number but the directory's own inode.
+    pub fn list(&self, ino: u64, cookie: u64, mut sink: impl FnMut(&[u8], u64, u64, &Inode) -> bool) -> Result<()> {
         let node = self.node(ino)?;
         let entries = node.dir().ok_or(ENOTDIR)?.read();
         let dots = [(1, ino, &b"."[..]), (2, entries.parent, b"..")];
@@ -311,13 +312,13 @@ fn time(value: SetTime) -> Time {
 mod tests {
     use super::*;
 
-    const FILE: New = New { mode: REGULAR | 0o644, uid: 0, gid: 0, rdev: 0 };
-    const FOLDER: New = New { mode: DIRECTORY | 0o755, ..FILE };
+    const FILE: NewInode = NewInode { mode: REGULAR | 0o644, uid: 0, gid: 0, rdev: 0 };
+    const DIR: NewInode = NewInode { mode: DIRECTORY | 0o755, ..FILE };
 
     #[test]
-    fn an_unlinked_node_stays_until_the_kernel_forgets_it() {
+    fn an_unlinked_inode_lives_until_linux_forgets_it() {
         let fs = FloorFs::new();
-        let ino = fs.make(ROOT_ID, b"a", FILE, None).unwrap().ino;
+        let ino = fs.create(ROOT_ID, b"a", FILE, None).unwrap().ino;
         fs.lookup(ROOT_ID, b"a").unwrap();
         fs.remove(ROOT_ID, b"a", false).unwrap();
         fs.forget(&Forget { node: ino, lookups: 1 });
@@ -327,21 +328,21 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_goes_on_where_it_stopped() {
+    fn a_listing_resumes_at_its_cookie() {
         let fs = FloorFs::new();
         for name in [b"a", b"b", b"c"] {
-            fs.make(ROOT_ID, name, FILE, None).unwrap();
+            fs.create(ROOT_ID, name, FILE, None).unwrap();
         }
         let mut seen: Vec<(Vec<u8>, u64)> = Vec::new();
         loop {
             let before = seen.len();
             let cookie = seen.last().map_or(0, |(_, at)| *at);
-            let two = |name: &[u8], _: u64, at: u64, _: &Node| {
-                let room = seen.len() < before + 2;
-                if room {
+            let two = |name: &[u8], _: u64, at: u64, _: &Inode| {
+                let fits = seen.len() < before + 2;
+                if fits {
                     seen.push((name.to_owned(), at));
                 }
-                room
+                fits
             };
             fs.list(ROOT_ID, cookie, two).unwrap();
             if seen.len() == before {
@@ -355,10 +356,10 @@ mod tests {
     #[test]
     fn links_of_directories_are_counted() {
         let fs = FloorFs::new();
-        let one = fs.make(ROOT_ID, b"one", FOLDER, None).unwrap();
-        let two = fs.make(ROOT_ID, b"two", FOLDER, None).unwrap();
-        fs.make(one.ino, b"inner", FOLDER, None).unwrap();
-        let links = |node: &Node| node.attr().nlink;
+        let one = fs.create(ROOT_ID, b"one", DIR, None).unwrap();
+        let two = fs.create(ROOT_ID, b"two", DIR, None).unwrap();
+        fs.create(one.ino, b"inner", DIR, None).unwrap();
+        let links = |node: &Inode| node.attr().nlink;
         assert_eq!((links(&one), links(&two)), (3, 2));
         fs.rename((one.ino, b"inner"), (two.ino, b"inner"), 0).unwrap();
         assert_eq!((links(&one), links(&two)), (2, 3));

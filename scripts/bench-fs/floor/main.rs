@@ -1,9 +1,8 @@
-//! `floor-fs`: mounts a minimal in-memory file system, to show what FUSE itself costs. Nothing in
-//! it outlives the process.
+//! `floor-fs`: mounts a minimal in-memory file system, the floor, to measure the cost of FUSE itself.
 
 mod fs;
 mod node;
-mod served;
+mod handler;
 
 use std::ffi::CString;
 use std::io;
@@ -21,45 +20,45 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::served::{Profile, Served};
+use crate::handler::{Profile, FloorHandler};
 
-/// Threads that may block in requests from the device at once, as with Nexus.
-const MOST_THREADS: usize = 64;
+/// The maximum number of threads that may block in /dev/fuse requests, the same as in Nexus.
+const MAX_THREADS: usize = 64;
 
-/// A minimal file system in memory, the floor under what FUSE can do. Stays in front until
-/// unmounted or told to end. Needs root.
+/// Mount a minimal in-memory file system, to measure the cost of FUSE itself. Stays in the foreground until it is
+/// unmounted or signalled. Needs root.
 #[derive(Parser)]
 struct Options {
     /// Where to mount.
     target: PathBuf,
-    /// What carries the requests: auto, device, io_uring or fuser.
+    /// The FUSE transport: auto, device, io_uring or fuser.
     #[arg(long, default_value_t = Choice::Auto)]
     transport: Choice,
-    /// Session threads, where the device carries the requests [default: one a processor, 2 to 4].
+    /// Threads for the device transport [default: one per processor, 2 to 4].
     #[arg(long)]
     threads: Option<usize>,
-    /// Let the kernel gather writes instead of sending each at once.
+    /// Enable Linux's writeback cache instead of receiving each write immediately.
     #[arg(long)]
     writeback: bool,
-    /// Answer OPEN, CREATE and RELEASE of files instead of refusing them once.
+    /// Handle OPEN, CREATE and RELEASE instead of disabling them with ENOSYS.
     #[arg(long)]
     open: bool,
-    /// Answer FLUSH at each close instead of refusing it once.
+    /// Handle FLUSH instead of disabling it with ENOSYS.
     #[arg(long)]
     flush: bool,
-    /// Answer OPENDIR each time instead of refusing it once.
+    /// Handle OPENDIR instead of disabling it with ENOSYS.
     #[arg(long)]
     opendir: bool,
-    /// Let nobody but root in, and the kernel check no permissions.
+    /// Allow only root, and skip Linux's permission checks.
     #[arg(long)]
     root_only: bool,
-    /// How far the kernel reads ahead, in KiB.
+    /// The read-ahead size, in KiB.
     #[arg(long, default_value_t = 1024)]
     read_ahead_kib: u32,
-    /// How long the kernel may cache entries and attributes, in seconds.
+    /// How long Linux may cache entries and attributes, in seconds.
     #[arg(long, default_value_t = 3600)]
     ttl_s: u64,
-    /// Background requests that the kernel may have under way.
+    /// The maximum number of background requests in flight.
     #[arg(long, default_value_t = 64)]
     max_background: u16,
 }
@@ -75,9 +74,9 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> io::Result<()> {
-    // A benchmark that was killed leaves no mount behind.
+    // Unmount if the benchmark is killed.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
-    let served = Served::new(Profile {
+    let handler = FloorHandler::new(Profile {
         writeback: options.writeback,
         ttl: Duration::from_secs(options.ttl_s),
         open: options.open,
@@ -87,30 +86,30 @@ fn run(options: &Options) -> io::Result<()> {
         root_only: options.root_only,
     });
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
-    let settings = served.settings();
+    let settings = handler.settings();
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = options.threads.unwrap_or(processors.clamp(2, 4));
     let device = mount_at(&options.target, options.root_only)?;
-    let session = Session::start(device, Arc::new(served), &settings, options.transport, threads, MOST_THREADS)
+    let session = Session::start(device, Arc::new(handler), &settings, options.transport, threads, MAX_THREADS)
         .map_err(|error| {
             let _ = unmount(&options.target, UnmountFlags::DETACH);
             io::Error::other(error)
         })?;
-    eprintln!("floor-fs: requests come over {}", session.transport());
+    eprintln!("floor-fs: the transport is {}", session.transport());
     let target = options.target.clone();
     std::thread::spawn(move || {
         for _ in signals.forever() {
-            // Unmounted by somebody else meanwhile is fine; used ones go with their last user.
+            // It may be unmounted already. A busy mount goes away when its last user does.
             let _ = unmount(&target, UnmountFlags::DETACH);
         }
     });
     if let Err(error) = widen_read_ahead(&options.target, options.read_ahead_kib) {
-        eprintln!("floor-fs: read-ahead stays as it is: {error}");
+        eprintln!("floor-fs: cannot set the read-ahead size: {error}");
     }
     session.wait().map_err(io::Error::other)
 }
 
-/// Mounts a new connection, as Nexus does for root; answers its device.
+/// Mounts a new FUSE connection the way Nexus does for root, and returns its device.
 fn mount_at(target: &Path, root_only: bool) -> io::Result<OwnedFd> {
     let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let fd = device.as_raw_fd();

@@ -1,4 +1,4 @@
-//! What the floor keeps in memory: inodes, their content and directory entries.
+//! The floor's in-memory data: inodes, file content and directory entries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use nexus_fuse_transport::{Attr, Time};
 use parking_lot::{Mutex, RwLock};
 
-/// The bits of `st_mode` that tell kinds apart, and those of directories and links.
+/// The file type mask of `st_mode`, followed by the types.
 pub const KIND: u32 = 0o170_000;
 pub const DIRECTORY: u32 = 0o040_000;
 pub const LINK: u32 = 0o120_000;
@@ -21,7 +21,7 @@ pub fn now() -> Time {
     Time { sec: since.as_secs() as i64, nsec: since.subsec_nanos() }
 }
 
-/// The part of an inode that `stat` shows and changes.
+/// An inode's mutable attributes.
 #[derive(Clone, Copy, Debug)]
 pub struct Meta {
     pub mode: u32,
@@ -36,7 +36,7 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// The content changed, or the entries.
+    /// Updates mtime and ctime, after a change to the content or the entries.
     pub fn touch(&mut self) {
         let now = now();
         self.mtime = now;
@@ -55,18 +55,18 @@ pub enum Body {
 
 /// An inode.
 #[derive(Debug)]
-pub struct Node {
+pub struct Inode {
     pub ino: u64,
     /// The kind of file, as in `st_mode`.
     pub kind: u32,
     pub btime: Time,
     pub meta: Mutex<Meta>,
     pub body: Body,
-    /// References that the kernel holds and has not forgotten.
+    /// Linux's lookup count.
     pub lookups: AtomicI64,
 }
 
-impl Node {
+impl Inode {
     pub fn new(ino: u64, mode: u32, uid: u32, gid: u32, rdev: u32, body: Body) -> Self {
         let now = now();
         let kind = mode & KIND;
@@ -76,7 +76,7 @@ impl Node {
             _ => 0,
         };
         let meta = Meta { mode, uid, gid, nlink, rdev, size, atime: now, mtime: now, ctime: now };
-        Node { ino, kind, btime: now, meta: Mutex::new(meta), body, lookups: AtomicI64::new(0) }
+        Inode { ino, kind, btime: now, meta: Mutex::new(meta), body, lookups: AtomicI64::new(0) }
     }
 
     pub fn attr(&self) -> Attr {
@@ -112,18 +112,18 @@ impl Node {
         }
     }
 
-    /// The kernel got hold of this node once more.
+    /// Increments the lookup count.
     pub fn looked_up(&self) {
         self.lookups.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// A directory's entries, with cookies that stay.
+/// A directory's entries, with stable readdir cookies.
 #[derive(Debug)]
 pub struct Entries {
     pub parent: u64,
     by_name: HashMap<Arc<[u8]>, u64>,
-    by_cookie: BTreeMap<u64, (Arc<[u8]>, Arc<Node>)>,
+    by_cookie: BTreeMap<u64, (Arc<[u8]>, Arc<Inode>)>,
     next_cookie: u64,
 }
 
@@ -135,12 +135,12 @@ impl Entries {
         Entries { parent, by_name: HashMap::new(), by_cookie: BTreeMap::new(), next_cookie: Self::FIRST_COOKIE }
     }
 
-    pub fn get(&self, name: &[u8]) -> Option<&Arc<Node>> {
+    pub fn get(&self, name: &[u8]) -> Option<&Arc<Inode>> {
         let cookie = self.by_name.get(name)?;
         self.by_cookie.get(cookie).map(|(_, node)| node)
     }
 
-    pub fn insert(&mut self, name: &[u8], node: Arc<Node>) {
+    pub fn insert(&mut self, name: &[u8], node: Arc<Inode>) {
         let cookie = self.next_cookie;
         self.next_cookie += 1;
         let name: Arc<[u8]> = name.into();
@@ -148,7 +148,7 @@ impl Entries {
         self.by_cookie.insert(cookie, (name, node));
     }
 
-    pub fn remove(&mut self, name: &[u8]) -> Option<Arc<Node>> {
+    pub fn remove(&mut self, name: &[u8]) -> Option<Arc<Inode>> {
         let cookie = self.by_name.remove(name)?;
         self.by_cookie.remove(&cookie).map(|(_, node)| node)
     }
@@ -158,7 +158,7 @@ impl Entries {
     }
 
     /// Entries after a cookie, in order.
-    pub fn after(&self, cookie: u64) -> impl Iterator<Item = (u64, &[u8], &Arc<Node>)> {
+    pub fn after(&self, cookie: u64) -> impl Iterator<Item = (u64, &[u8], &Arc<Inode>)> {
         self.by_cookie.range(cookie.saturating_add(1)..).map(|(cookie, (name, node))| (*cookie, name.as_ref(), node))
     }
 }
@@ -236,8 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn cookies_stay_while_entries_come_and_go() {
-        let node = |ino| Arc::new(Node::new(ino, REGULAR | 0o644, 0, 0, 0, Body::Special));
+    fn cookies_are_stable_across_inserts_and_removals() {
+        let node = |ino| Arc::new(Inode::new(ino, REGULAR | 0o644, 0, 0, 0, Body::Special));
         let mut entries = Entries::new(1);
         for (name, ino) in [(b"a", 10), (b"b", 11), (b"c", 12)] {
             entries.insert(name, node(ino));

@@ -1,56 +1,55 @@
-//! The floor as a session serves it: requests unpacked, replies packed, with the settings of
-//! Nexus's own adapter, so that only what is behind it differs.
+//! The floor's FUSE handler. It negotiates the same settings as Nexus's adapter, so that only the file system differs.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use nexus_fuse_transport::abi::{fopen, init};
 use nexus_fuse_transport::{
-    Answer, Bulk, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Opened, Operation, Settings,
+    Reply, Bulk, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Opened, Operation, Settings,
 };
 use std::sync::atomic::Ordering;
 
-use crate::fs::{FloorFs, New, Result};
-use crate::node::{DIRECTORY, LINK, Node, REGULAR};
+use crate::fs::{FloorFs, NewInode, Result};
+use crate::node::{DIRECTORY, LINK, Inode, REGULAR};
 
-/// Most bytes of one copy.
-const MOST_COPIED: u64 = 1 << 20;
+/// The maximum size of one `copy_file_range` request, in bytes.
+const MAX_COPY_BYTES: u64 = 1 << 20;
 const ENODATA: Errno = Errno::new(61);
 const O_TRUNC: u32 = rustix::fs::OFlags::TRUNC.bits();
 
-/// What differs from Nexus's settings only when it is asked for.
+/// The tunable FUSE behaviour. The command line's defaults match Nexus.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
-    /// Let the kernel gather writes.
+    /// Enable Linux's writeback cache.
     pub writeback: bool,
-    /// How long the kernel may keep entries and attributes, and the absence of a name.
+    /// How long Linux may cache entries, negative entries and attributes.
     pub ttl: Duration,
-    /// Be asked at each opening and creation of a file, and told of its release.
+    /// Handle OPEN, CREATE and RELEASE.
     pub open: bool,
-    /// Be asked at each close.
+    /// Handle FLUSH.
     pub flush: bool,
-    /// Be asked at each opening of a directory; without it the kernel keeps listings.
+    /// Handle OPENDIR. Without it, Linux caches listings.
     pub opendir: bool,
-    /// Requests that the kernel may have under way in the background.
+    /// The maximum number of background requests in flight.
     pub max_background: u16,
-    /// Nobody but root comes here, and the kernel checks no permissions.
+    /// Allow only root, and skip Linux's permission checks.
     pub root_only: bool,
 }
 
-/// A [`FloorFs`] behind a session.
+/// Serves a [`FloorFs`] over FUSE.
 #[derive(Debug)]
-pub struct Served {
+pub struct FloorHandler {
     fs: FloorFs,
     profile: Profile,
 }
 
-impl Served {
-    /// An empty floor.
-    pub fn new(profile: Profile) -> Served {
-        Served { fs: FloorFs::new(), profile }
+impl FloorHandler {
+    /// Creates a handler with an empty file system.
+    pub fn new(profile: Profile) -> FloorHandler {
+        FloorHandler { fs: FloorFs::new(), profile }
     }
 
-    /// What to ask of the kernel: what the adapter of Nexus asks for.
+    /// The settings to negotiate, the same as those of Nexus's adapter.
     pub fn settings(&self) -> Settings {
         let wanted = init::ASYNC_READ
             | init::EXPORT_SUPPORT
@@ -65,7 +64,7 @@ impl Served {
             | init::CREATE_SUPP_GROUP
             | init::HAS_EXPIRE_ONLY;
         let writeback = if self.profile.writeback { init::WRITEBACK_CACHE } else { 0 };
-        // With it, the kernel checks permissions whatever the mount says.
+        // `POSIX_ACL` makes Linux check permissions regardless of the mount options.
         let checked = if self.profile.root_only { 0 } else { init::POSIX_ACL };
         Settings {
             wanted: wanted | writeback | checked,
@@ -74,7 +73,7 @@ impl Served {
         }
     }
 
-    fn entry(&self, node: &Node) -> Entry {
+    fn entry(&self, node: &Inode) -> Entry {
         Entry { node: node.ino, attr: node.attr(), ttl: self.profile.ttl }
     }
 
@@ -82,67 +81,67 @@ impl Served {
         Opened { handle: 0, flags: fopen::KEEP_CACHE }
     }
 
-    fn answer(&self, header: &Header, operation: Operation<'_>) -> Result<Answer> {
+    fn handle(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
         let (fs, node, ttl) = (&self.fs, header.node, self.profile.ttl);
-        let new = |mode, rdev| New { mode, uid: header.uid, gid: header.gid, rdev };
+        let new = |mode, rdev| NewInode { mode, uid: header.uid, gid: header.gid, rdev };
         match operation {
-            Operation::Lookup { name } => Ok(Answer::Entry(match fs.lookup(node, name)? {
+            Operation::Lookup { name } => Ok(Reply::Entry(match fs.lookup(node, name)? {
                 Some(node) => self.entry(&node),
-                // The kernel keeps the absence of a name, too.
+                // A negative entry, which Linux also caches.
                 None => Entry { ttl, ..Entry::default() },
             })),
-            Operation::Getattr { .. } => Ok(Answer::Attr(fs.node(node)?.attr(), ttl)),
-            Operation::Statx { .. } => Ok(Answer::Statx(fs.node(node)?.attr(), ttl)),
-            Operation::Setattr(set) => Ok(Answer::Attr(fs.setattr(node, &set)?, ttl)),
-            Operation::Readlink => Ok(Answer::Data(fs.readlink(node)?)),
+            Operation::Getattr { .. } => Ok(Reply::Attr(fs.node(node)?.attr(), ttl)),
+            Operation::Statx { .. } => Ok(Reply::Statx(fs.node(node)?.attr(), ttl)),
+            Operation::Setattr(set) => Ok(Reply::Attr(fs.setattr(node, &set)?, ttl)),
+            Operation::Readlink => Ok(Reply::Data(fs.readlink(node)?)),
             Operation::Symlink { name, target, .. } => {
-                let made = fs.make(node, name, new(LINK | 0o777, 0), Some(target))?;
-                Ok(Answer::Entry(self.entry(&made)))
+                let created = fs.create(node, name, new(LINK | 0o777, 0), Some(target))?;
+                Ok(Reply::Entry(self.entry(&created)))
             }
             Operation::Mknod { name, mode, rdev, umask, .. } => {
-                let made = fs.make(node, name, new(mode & !umask, rdev), None)?;
-                Ok(Answer::Entry(self.entry(&made)))
+                let created = fs.create(node, name, new(mode & !umask, rdev), None)?;
+                Ok(Reply::Entry(self.entry(&created)))
             }
             Operation::Mkdir { name, mode, umask, .. } => {
-                let made = fs.make(node, name, new(DIRECTORY | mode & 0o7777 & !umask, 0), None)?;
-                Ok(Answer::Entry(self.entry(&made)))
+                let created = fs.create(node, name, new(DIRECTORY | mode & 0o7777 & !umask, 0), None)?;
+                Ok(Reply::Entry(self.entry(&created)))
             }
-            // The kernel makes the file with MKNOD then, and opens it by itself.
+            // Linux then falls back to MKNOD, and opens files without a request.
             Operation::Create { .. } | Operation::Open { .. } if !self.profile.open => Err(Errno::ENOSYS),
             Operation::Create { name, mode, umask, .. } => {
-                let made = fs.make(node, name, new(REGULAR | mode & 0o7777 & !umask, 0), None)?;
-                Ok(Answer::Created(self.entry(&made), self.opened()))
+                let created = fs.create(node, name, new(REGULAR | mode & 0o7777 & !umask, 0), None)?;
+                Ok(Reply::Created(self.entry(&created), self.opened()))
             }
-            Operation::Unlink { name } => fs.remove(node, name, false).map(|()| Answer::Done),
-            Operation::Rmdir { name } => fs.remove(node, name, true).map(|()| Answer::Done),
+            Operation::Unlink { name } => fs.remove(node, name, false).map(|()| Reply::Done),
+            Operation::Rmdir { name } => fs.remove(node, name, true).map(|()| Reply::Done),
             Operation::Rename { name, new_parent, new_name, flags } => {
-                fs.rename((node, name), (new_parent, new_name), flags).map(|()| Answer::Done)
+                fs.rename((node, name), (new_parent, new_name), flags).map(|()| Reply::Done)
             }
-            Operation::Link { node: file, name } => Ok(Answer::Entry(self.entry(&*fs.link(file, node, name)?))),
+            Operation::Link { node: file, name } => Ok(Reply::Entry(self.entry(&*fs.link(file, node, name)?))),
             Operation::Open { flags, .. } => {
                 if flags & O_TRUNC != 0 {
                     fs.truncate(node)?;
                 }
-                Ok(Answer::Opened(self.opened()))
+                Ok(Reply::Opened(self.opened()))
             }
-            Operation::Write { offset, data, .. } => fs.write(node, offset, data).map(Answer::Written),
-            Operation::Flush { .. } if self.profile.flush => Ok(Answer::Done),
-            Operation::Opendir { .. } if self.profile.opendir => Ok(Answer::Opened(Opened::default())),
+            Operation::Write { offset, data, .. } => fs.write(node, offset, data).map(Reply::Written),
+            Operation::Flush { .. } if self.profile.flush => Ok(Reply::Done),
+            Operation::Opendir { .. } if self.profile.opendir => Ok(Reply::Opened(Opened::default())),
             Operation::Release { .. }
             | Operation::Releasedir { .. }
             | Operation::Fsync { .. }
             | Operation::Fsyncdir { .. }
             | Operation::Syncfs
-            | Operation::Destroy => Ok(Answer::Done),
-            Operation::Statfs => Ok(Answer::Statfs(SPACE)),
-            // None is set, but they are supported: the kernel asks as it would ask any file system.
+            | Operation::Destroy => Ok(Reply::Done),
+            Operation::Statfs => Ok(Reply::Statfs(SPACE)),
+            // Xattrs are supported but never set, so that Linux sends the requests that a real file system gets.
             Operation::Getxattr { .. } => Err(ENODATA),
-            Operation::Listxattr { size: 0 } => Ok(Answer::XattrSize(0)),
-            Operation::Listxattr { .. } => Ok(Answer::Data(Bytes::new())),
-            Operation::Lseek { offset, whence, .. } => fs.seek(node, offset, whence).map(Answer::Offset),
+            Operation::Listxattr { size: 0 } => Ok(Reply::XattrSize(0)),
+            Operation::Listxattr { .. } => Ok(Reply::Data(Bytes::new())),
+            Operation::Lseek { offset, whence, .. } => fs.seek(node, offset, whence).map(Reply::Offset),
             Operation::CopyFileRange(copy) => {
-                let copied = fs.copy(node, &copy, MOST_COPIED)?;
-                Ok(if copy.wide { Answer::Copied(copied) } else { Answer::Written(copied as u32) })
+                let copied = fs.copy(node, &copy, MAX_COPY_BYTES)?;
+                Ok(if copy.wide { Reply::Copied(copied) } else { Reply::Written(copied as u32) })
             }
             Operation::Ioctl { .. } => Err(Errno::ENOTTY),
             Operation::Flush { .. }
@@ -167,10 +166,10 @@ impl Served {
             if !with_attr {
                 return listing.add(&line);
             }
-            // The kernel takes no reference for the dots.
+            // Linux does not count a lookup for `.` and `..`.
             let counts = !matches!(name, b"." | b"..");
             let entry = if counts { self.entry(node) } else { Entry::unknown(ino, node.kind) };
-            // Before it is told: its FORGET could not come earlier, but a look at the count could.
+            // Count the lookup first: FORGET cannot arrive before the reply, but an unlink may read the count.
             if counts {
                 node.looked_up();
             }
@@ -194,9 +193,9 @@ const SPACE: FsStat = FsStat {
     namelen: 255,
 };
 
-impl Handler for Served {
-    fn call(&self, header: &Header, operation: Operation<'_>) -> Answer {
-        self.answer(header, operation).unwrap_or_else(Answer::Error)
+impl Handler for FloorHandler {
+    fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
+        self.handle(header, operation).unwrap_or_else(Reply::Error)
     }
 
     fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize> {

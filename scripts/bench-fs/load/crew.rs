@@ -1,4 +1,4 @@
-//! Starting, timing and ending the programs that do the work, one or several at once.
+//! Starts, times and stops worker processes and other programs.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -11,18 +11,18 @@ use nexus_bench::{Context, Failure};
 use crate::interrupt::{Interrupt, Watched};
 use crate::work::Task;
 
-struct Member {
+struct Worker {
     child: Child,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
     _watched: Watched,
 }
 
-impl Member {
-    /// A line that the worker says; none if it has failed.
-    fn listen(&mut self, interrupt: &Interrupt) -> Result<String, Failure> {
+impl Worker {
+    /// Reads a line from the worker. Fails if the worker has exited.
+    fn read_line(&mut self, interrupt: &Interrupt) -> Result<String, Failure> {
         let mut line = String::new();
-        self.stdout.read_line(&mut line).during(|| "listening to a worker".to_owned())?;
+        self.stdout.read_line(&mut line).during(|| "reading from a worker".to_owned())?;
         if line.ends_with('\n') {
             return Ok(line.trim_end().to_owned());
         }
@@ -30,32 +30,31 @@ impl Member {
         Err(Failure::new("a worker failed: its message is above"))
     }
 
-    fn hear(&mut self, word: &str, interrupt: &Interrupt) -> Result<(), Failure> {
-        match self.listen(interrupt)? {
-            heard if heard == word => Ok(()),
-            heard => Err(Failure::new(format!("a worker said {heard}, not {word}"))),
+    fn expect_line(&mut self, word: &str, interrupt: &Interrupt) -> Result<(), Failure> {
+        match self.read_line(interrupt)? {
+            line if line == word => Ok(()),
+            line => Err(Failure::new(format!("expected {word:?} from a worker, but got {line:?}"))),
         }
     }
 }
 
-impl Drop for Member {
+impl Drop for Worker {
     fn drop(&mut self) {
-        // After `done` it is ending by itself; before, there is nothing to save.
+        // After `done` the worker is exiting anyway, and before it there is nothing to save.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 /// Worker processes that are ready to start together.
-pub struct Crew {
-    members: Vec<Member>,
+pub struct WorkerGroup {
+    workers: Vec<Worker>,
     interrupt: Interrupt,
 }
 
-impl Crew {
-    /// Starts a worker in each of `dirs`, each doing `count` of `task`, and waits until all are
-    /// ready.
-    pub fn assemble(
+impl WorkerGroup {
+    /// Starts a worker for `task` in each of `dirs`, and waits until all are ready.
+    pub fn spawn(
         interrupt: &Interrupt,
         dirs: &[impl AsRef<Path>],
         task: Task,
@@ -63,21 +62,21 @@ impl Crew {
         seed: u64,
     ) -> Result<Self, Failure> {
         let places = dirs.iter().map(|dir| (dir.as_ref(), None));
-        Crew::call(interrupt, places, task, count, seed)
+        WorkerGroup::spawn_all(interrupt, places, task, count, seed)
     }
 
-    /// Starts one worker in `dir` that also looks into the same folder on another node.
-    pub fn looking_at(
+    /// Starts one worker in `dir` that also observes `other`, the same directory on another node.
+    pub fn spawn_observer(
         interrupt: &Interrupt,
         dir: &Path,
         other: &Path,
         task: Task,
         count: u64,
     ) -> Result<Self, Failure> {
-        Crew::call(interrupt, std::iter::once((dir, Some(other))), task, count, 0)
+        WorkerGroup::spawn_all(interrupt, std::iter::once((dir, Some(other))), task, count, 0)
     }
 
-    fn call<'a>(
+    fn spawn_all<'a>(
         interrupt: &Interrupt,
         places: impl Iterator<Item = (&'a Path, Option<&'a Path>)>,
         task: Task,
@@ -86,7 +85,7 @@ impl Crew {
     ) -> Result<Self, Failure> {
         let program = std::env::current_exe().during(|| "finding bench-load".to_owned())?;
         let task = task.to_possible_value().map_or_else(String::new, |v| v.get_name().to_owned());
-        let mut crew = Crew { members: Vec::new(), interrupt: interrupt.clone() };
+        let mut group = WorkerGroup { workers: Vec::new(), interrupt: interrupt.clone() };
         for (i, (dir, other)) in places.enumerate() {
             let mut command = Command::new(&program);
             command.args(["work", &task, &count.to_string(), &(seed + i as u64).to_string()]);
@@ -104,54 +103,54 @@ impl Crew {
                 _ => return Err(Failure::new("a worker has no pipes")),
             };
             let watched = interrupt.watch(&child)?;
-            crew.members.push(Member { child, stdin, stdout, _watched: watched });
+            group.workers.push(Worker { child, stdin, stdout, _watched: watched });
         }
-        for member in &mut crew.members {
-            member.hear("ready", interrupt)?;
+        for worker in &mut group.workers {
+            worker.expect_line("ready", interrupt)?;
         }
-        Ok(crew)
+        Ok(group)
     }
 
-    /// Lets all go at once.
+    /// Releases all workers at once.
     pub fn start(&mut self) -> Result<(), Failure> {
-        for member in &mut self.members {
-            member.stdin.write_all(b"!").during(|| "starting a worker".to_owned())?;
+        for worker in &mut self.workers {
+            worker.stdin.write_all(b"!").during(|| "starting a worker".to_owned())?;
         }
         Ok(())
     }
 
-    /// Lets all go at once; the time until the last is done.
+    /// Releases all workers, and returns the time until the last is done.
     pub fn time(mut self) -> Result<Duration, Failure> {
         let start = Instant::now();
         self.start()?;
-        for member in &mut self.members {
-            member.hear("done", &self.interrupt)?;
+        for worker in &mut self.workers {
+            worker.expect_line("done", &self.interrupt)?;
         }
         Ok(start.elapsed())
     }
 
-    /// Lets all go at once; the times that the first reports.
+    /// Releases all workers, and returns the times that the first one reports.
     pub fn reported_times(mut self) -> Result<Vec<Duration>, Failure> {
         self.start()?;
-        self.reports()?.into_iter().next().ok_or_else(|| Failure::new("a crew of nobody"))
+        self.reports()?.into_iter().next().ok_or_else(|| Failure::new("no workers were started"))
     }
 
-    /// Waits until all that were let go have reported; the times of each.
+    /// Waits for the released workers' reports, and returns each one's times.
     pub fn reports(mut self) -> Result<Vec<Vec<Duration>>, Failure> {
         let mut all = Vec::new();
-        for member in &mut self.members {
-            let line = member.listen(&self.interrupt)?;
+        for worker in &mut self.workers {
+            let line = worker.read_line(&self.interrupt)?;
             let times: Result<Vec<Duration>, _> =
                 line.split(' ').map(|word| word.parse().map(Duration::from_nanos)).collect();
-            all.push(times.during(|| format!("a worker's report, {line}"))?);
+            all.push(times.during(|| format!("parsing a worker's report {line:?}"))?);
         }
         Ok(all)
     }
 
-    /// Fails if somebody has ended.
-    pub fn still_works(&mut self) -> Result<(), Failure> {
-        for member in &mut self.members {
-            if !matches!(member.child.try_wait(), Ok(None)) {
+    /// Fails if a worker has exited.
+    pub fn check_running(&mut self) -> Result<(), Failure> {
+        for worker in &mut self.workers {
+            if !matches!(worker.child.try_wait(), Ok(None)) {
                 return Err(Failure::new("a worker failed: its message is above"));
             }
         }
@@ -159,7 +158,7 @@ impl Crew {
     }
 }
 
-/// Runs a program to its end; its time and what it printed. Fails if the program does.
+/// Runs a program to completion, and returns its time and output. Fails if the program does.
 pub fn time_program(interrupt: &Interrupt, command: &mut Command) -> Result<(Duration, Output), Failure> {
     interrupt.check()?;
     let start = Instant::now();
@@ -174,8 +173,8 @@ pub fn time_program(interrupt: &Interrupt, command: &mut Command) -> Result<(Dur
     drop(watched);
     interrupt.check()?;
     if !output.status.success() {
-        let words = String::from_utf8_lossy(&output.stderr);
-        return Err(Failure::new(format!("{command:?}: {}: {words}", output.status)));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(Failure::new(format!("{command:?}: {}: {stderr}", output.status)));
     }
     Ok((time, output))
 }

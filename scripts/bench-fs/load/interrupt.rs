@@ -1,5 +1,5 @@
-//! Ctrl-C and SIGTERM: the programs under way are ended, and every wait reports the interruption,
-//! so that mounts and folders are taken down on the way out.
+//! Handles Ctrl-C, SIGTERM and SIGHUP: kills running programs and makes every wait fail, so that destructors remove the
+//! mounts and directories.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -17,18 +17,18 @@ use signal_hook::iterator::Signals;
 struct State {
     stop: AtomicBool,
     next: AtomicU64,
-    under_way: Mutex<HashMap<u64, OwnedFd>>,
+    in_flight: Mutex<HashMap<u64, OwnedFd>>,
 }
 
-/// Knows whether the user wants to stop, and what to end then.
+/// Records whether the user has interrupted the benchmark, and which processes to kill then.
 #[derive(Clone, Default)]
 pub struct Interrupt(Arc<State>);
 
-/// A program that is ended on interruption while this lives.
+/// A guard. While it lives, an interruption kills its process.
 pub struct Watched(u64, Interrupt);
 
 impl Interrupt {
-    /// Starts listening.
+    /// Installs the signal handlers.
     pub fn listen() -> Result<Self, Failure> {
         let interrupt = Interrupt::default();
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).during(|| "listening for signals".to_owned())?;
@@ -36,8 +36,8 @@ impl Interrupt {
         std::thread::spawn(move || {
             for _ in signals.forever() {
                 state.stop.store(true, Ordering::SeqCst);
-                for pidfd in state.under_way.lock().values() {
-                    // One that has just ended needs no signal.
+                for pidfd in state.in_flight.lock().values() {
+                    // The process may have exited already.
                     let _ = pidfd_send_signal(pidfd, Signal::KILL);
                 }
             }
@@ -53,18 +53,18 @@ impl Interrupt {
         Ok(())
     }
 
-    /// Ends `child` on interruption, until the answer is dropped.
+    /// Kills `child` on interruption, until the returned guard is dropped.
     pub fn watch(&self, child: &Child) -> Result<Watched, Failure> {
         let pid = Pid::from_child(child);
-        let pidfd = pidfd_open(pid, PidfdFlags::empty()).during(|| format!("holding on to process {}", child.id()))?;
+        let pidfd = pidfd_open(pid, PidfdFlags::empty()).during(|| format!("opening a pidfd for process {}", child.id()))?;
         let key = self.0.next.fetch_add(1, Ordering::Relaxed);
-        self.0.under_way.lock().insert(key, pidfd);
+        self.0.in_flight.lock().insert(key, pidfd);
         Ok(Watched(key, self.clone()))
     }
 }
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        self.1.0.under_way.lock().remove(&self.0);
+        self.1.0.in_flight.lock().remove(&self.0);
     }
 }

@@ -1,10 +1,10 @@
-//! Facts about the machine, without which numbers mean little.
+//! Describes the machine for the report.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// The facts, a line each.
+/// Returns the facts as pairs of label and value.
 pub fn facts(data: &Path, nexus: Option<&Path>) -> Vec<(&'static str, String)> {
     let uname = rustix::system::uname();
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
@@ -29,7 +29,7 @@ pub fn facts(data: &Path, nexus: Option<&Path>) -> Vec<(&'static str, String)> {
     facts
 }
 
-/// How busy the machine was in the last minute, in runnable processes.
+/// The one-minute load average.
 pub fn load_average() -> Option<f64> {
     fs::read_to_string("/proc/loadavg").ok()?.split(' ').next()?.parse().ok()
 }
@@ -39,14 +39,14 @@ fn version(program: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Type, device and options of the file system that a folder is on.
+/// The type, device and options of the file system that holds `path`.
 fn file_system(path: &Path) -> Option<String> {
     let path = fs::canonicalize(path).ok()?;
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    // The last mount with the longest mount point above the folder is the one that is seen.
+    // The visible mount is the last one with the longest matching mount point.
     let line = mounts
         .lines()
-        .filter(|line| line.split(' ').nth(4).is_some_and(|point| path.starts_with(point)))
+        .filter(|line| line.split(' ').nth(4).is_some_and(|mount_point| path.starts_with(mount_point)))
         .max_by_key(|line| line.split(' ').nth(4).map_or(0, str::len))?;
     let (_, after) = line.split_once(" - ")?;
     let mut after = after.split(' ');
@@ -54,7 +54,7 @@ fn file_system(path: &Path) -> Option<String> {
     Some(format!("{kind} on {device} ({options})"))
 }
 
-/// The type of the file system that a folder is on, to name its column.
+/// The type of the file system that holds `path`.
 pub fn file_system_type(path: &Path) -> Option<String> {
     Some(file_system(path)?.split(' ').next()?.to_owned())
 }

@@ -1,4 +1,4 @@
-//! `bench-load`: runs the benchmark and prints its table (`run`), and is its own worker (`work`).
+//! `bench-load`: the benchmark's driver (`run`) and its worker processes (`work`).
 
 mod cloud;
 mod cluster;
@@ -23,11 +23,11 @@ use std::time::Instant;
 use clap::{Args, Parser, Subcommand};
 use nexus_bench::{Context, Failure, Report, Role};
 
-use crate::cloud::{Amounts, Part, Store};
+use crate::cloud::{Sizes, Part, Store};
 use crate::interrupt::Interrupt;
-use crate::programs::Materials;
+use crate::programs::Inputs;
 use crate::ring::{Switch, Wanted};
-use crate::subject::settle;
+use crate::subject::wait_until_idle;
 use crate::work::Work;
 use crate::workloads::{Bench, Group, Sizes};
 
@@ -35,11 +35,11 @@ use crate::workloads::{Bench, Group, Sizes};
 #[derive(Parser)]
 struct Options {
     #[command(subcommand)]
-    command: What,
+    command: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Action {
     /// Run the benchmark and print a table.
     #[command(after_help = HELP)]
     Run(Box<Run>),
@@ -50,26 +50,26 @@ enum What {
 
 const HELP: &str = "\
 Examples:
-  scripts/bench                                  nexus, the floor and ext4; half an hour
-  scripts/bench --quick --groups files,sync      does it work? Its numbers mean nothing
-  scripts/bench --peers                          bindfs and JuiceFS too, in turn with the others
-  scripts/bench --store s3 --peers               content in S3: JuiceFS, s3fs and rclone beside it
-  scripts/bench --cluster --peers                three daemons: GlusterFS and MooseFS beside it
+  scripts/bench                                  nexus, the floor (a minimal FUSE file system) and ext4; 30 minutes
+  scripts/bench --quick --groups files,sync      a smoke test; its numbers are meaningless
+  scripts/bench --peers                          also bindfs and JuiceFS
+  scripts/bench --store s3 --peers               content in S3, against JuiceFS, s3fs and rclone
+  scripts/bench --cluster --peers                three daemons, against GlusterFS and MooseFS
   scripts/bench --cluster --runs 5 --json results.json --markdown results.md
-  scripts/bench --no-build --only floor,ext4     what is built, and only these two
+  scripts/bench --no-build --only floor,ext4     skip the build, and measure only these two
 
-Run it as root, on a machine that does nothing else. With --peers, the programs of other
-file systems that are missing are installed first (apt, and JuiceFS by pip into the target
-folder); one that can't be had is told and left out. No service of theirs is left running,
-and all that is made is removed again.
-Ratios are of times: below 1 Nexus is ahead.";
+Run it as root on an idle machine. With --peers, missing file systems are installed first
+(with apt, and JuiceFS with pip into the target directory); one that is unavailable is
+reported and skipped. None of their services is left running, and all temporary files
+are removed.
+Ratios compare times: below 1, Nexus is faster.";
 
 #[derive(Args)]
 struct Run {
     /// What to compare: nexus, floor, ext4 (the file system under --dir), bindfs, juicefs.
     #[arg(long, value_delimiter = ',', default_value = "nexus,floor,ext4")]
     only: Vec<String>,
-    /// Which workloads.
+    /// The workload groups to run.
     #[arg(
         long,
         value_enum,
@@ -77,34 +77,31 @@ struct Run {
         default_value = "files,names,tree,programs,big,sync,sqlite,latency"
     )]
     groups: Vec<Group>,
-    /// What carries the requests of nexus and of the floor. The kernel's switch for io_uring is
-    /// turned on for the run, and off again after it if it was off.
+    /// The FUSE transport of nexus and the floor. If FUSE over io_uring is disabled in Linux, it is enabled for the
+    /// duration of the run.
     #[arg(long, value_enum, default_value = "auto")]
     transport: Wanted,
-    /// Mount nexus and the floor for root alone (`-o root_only`), so that the kernel checks no
-    /// permissions.
+    /// Mount nexus and the floor with `-o root_only`, so that Linux skips permission checks.
     #[arg(long)]
     root_only: bool,
-    /// Measure other file systems too, in turn with the others, and print a table of Nexus against
-    /// them: bindfs and JuiceFS; with --store JuiceFS, s3fs and rclone; with --cluster GlusterFS
-    /// and MooseFS.
+    /// Also measure other file systems, and print a table of Nexus against them: bindfs and JuiceFS; with --store,
+    /// JuiceFS, s3fs and rclone; with --cluster, GlusterFS and MooseFS.
     #[arg(long)]
     peers: bool,
-    /// Seconds of each run of the group latency [default: 60, or 3 with --quick].
+    /// Seconds per run of the latency group [default: 60, or 3 with --quick].
     #[arg(long)]
     latency_s: Option<u64>,
-    /// Measure a volume whose content is in such a store instead, against a plain client of the
-    /// same server; --only and --groups do not count then.
+    /// Measure a volume whose content is in this kind of store, against a plain client of the same server. Ignores
+    /// --only and --groups.
     #[arg(long, value_enum)]
     store: Option<Store>,
-    /// What of it to measure.
+    /// The parts of the store benchmark to run.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "large,tree,bill", requires = "store")]
     parts: Vec<Part>,
-    /// Have the store's server wait so long before each request, as one that is far away.
+    /// Delay each request in the store's server by this long, to simulate distance.
     #[arg(long, default_value_t = 0, requires = "store")]
     delay_ms: u64,
-    /// Measure a zone of three daemons on this machine instead, against a volume of one; --only and
-    /// --groups do not count then.
+    /// Measure a zone of three daemons on this machine, against a single daemon. Ignores --only and --groups.
     #[arg(long, conflicts_with = "store")]
     cluster: bool,
     /// MiB of the large file with --store or --cluster [default: 512, or 64 with --quick].
@@ -113,40 +110,40 @@ struct Run {
     /// Runs of each workload; the table gives medians [default: 5, or 3 with --store or --cluster].
     #[arg(long)]
     runs: Option<usize>,
-    /// One run of small sizes, to see that everything works. Its numbers mean nothing.
+    /// Do one run with small sizes, as a smoke test. Its numbers are meaningless.
     #[arg(long)]
     quick: bool,
-    /// Where the data of all subjects lies. A folder is made in it and removed again.
+    /// Where to create the temporary directory for all subjects' data.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// The nexus-fuse program [default: beside this one].
+    /// The nexus-fuse program [default: the one next to this program].
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// A further argument for `nexus-fuse mount`; may be repeated.
+    /// An extra argument for `nexus-fuse mount`; may be repeated.
     #[arg(long, allow_hyphen_values = true)]
     nexus_arg: Vec<String>,
-    /// A further argument for the floor; may be repeated.
+    /// An extra argument for the floor; may be repeated.
     #[arg(long, allow_hyphen_values = true)]
     floor_arg: Vec<String>,
-    /// A further file system, NAME=COMMAND. The shell command mounts $TARGET, keeps its data
-    /// in $DATA and stays in front until unmounted; may be repeated.
+    /// An extra file system, as NAME=COMMAND. The shell command must mount $TARGET, keep its data in $DATA and stay in
+    /// the foreground until unmounted. May be repeated.
     #[arg(long)]
     peer: Vec<String>,
-    /// Write the table as Markdown to this file too.
+    /// Also write the table to this file as Markdown.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
-    /// Write facts and every run's time as JSON to this file too.
+    /// Also write the facts and every run's time to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Seed of the tree, orders and offsets.
+    /// The seed for the tree, access orders and offsets.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
 fn main() -> ExitCode {
     let result = match Options::parse().command {
-        What::Run(run) => run.run(),
-        What::Work(work) => work.run(),
+        Action::Run(run) => run.run(),
+        Action::Work(work) => work.run(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -163,43 +160,43 @@ impl Run {
             return Err(Failure::new("mounting and dropping caches needs root"));
         }
         let interrupt = Interrupt::listen()?;
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix("nexus-bench-")
             .tempdir_in(&self.dir)
-            .during(|| format!("making a folder in {}", self.dir.display()))?;
+            .during(|| format!("creating a directory in {}", self.dir.display()))?;
         let load = machine::load_average();
         let mut sizes = if self.quick { Sizes::QUICK } else { Sizes::FULL };
         sizes.latency_s = self.latency_s.unwrap_or(sizes.latency_s);
-        let usual = if self.store.is_some() || self.cluster { 3 } else { 5 };
-        let runs = if self.quick { 1 } else { self.runs.unwrap_or(usual).max(1) };
-        eprintln!("working in {}, seed {}", folder.path().display(), self.seed);
+        let default = if self.store.is_some() || self.cluster { 3 } else { 5 };
+        let runs = if self.quick { 1 } else { self.runs.unwrap_or(default).max(1) };
+        eprintln!("working in {}, seed {}", directory.path().display(), self.seed);
         if self.store.is_some() {
-            return self.run_on_store(folder.path(), runs, load, &interrupt);
+            return self.run_on_store(directory.path(), runs, load, &interrupt);
         }
         if self.cluster {
-            return self.run_on_cluster(folder.path(), runs, load, &interrupt);
+            return self.run_on_cluster(directory.path(), runs, load, &interrupt);
         }
 
-        let materials = Materials::make(folder.path(), sizes, self.seed, &interrupt)?;
-        let bench = Bench { sizes, materials, interrupt: interrupt.clone(), seed: self.seed };
+        let inputs = Inputs::make(directory.path(), sizes, self.seed, &interrupt)?;
+        let bench = Bench { sizes, inputs, interrupt: interrupt.clone(), seed: self.seed };
         let switch = Switch::turn_on_for(self.transport)?;
         let transports = switch.transports(self.transport)?;
-        // Dropped before the switch and the folder: unmounted first, removed then.
+        // The subjects drop first, so they are unmounted before the switch is restored and the directory removed.
         let mut failed = Vec::new();
-        let subjects = self.subjects(folder.path(), &transports, &interrupt, &mut failed)?;
+        let subjects = self.subjects(directory.path(), &transports, &interrupt, &mut failed)?;
         let mut report = Report::new(subjects.iter().map(|subject| subject.column.clone()).collect());
         for run in 0..runs {
             for &group in &self.groups {
-                // Another one goes first in each run.
+                // Rotate which subject goes first.
                 let order = (0..subjects.len()).map(|i| (i + run) % subjects.len());
                 for (i, subject) in order.filter_map(|i| subjects.get(i).map(|s| (i, s))) {
-                    settle(&subjects);
+                    wait_until_idle(&subjects);
                     let name = &subject.column.name;
                     let start = Instant::now();
                     let mut record = |name: &str, unit, time| report.record(name, unit, i, time);
                     let done = bench.run(group, &subject.root, &mut record).during(|| format!("{group:?} on {name}"));
                     match done {
-                        // What a peer can't do is told, and no reason to stop.
+                        // A peer's failure is reported, and the benchmark continues.
                         Err(failure) if subject.column.role == Role::Peer => {
                             interrupt.check()?;
                             eprintln!("{failure}");
@@ -212,45 +209,45 @@ impl Run {
                 }
             }
         }
-        let facts = self.facts(&report, &subjects, folder.path(), runs, load, failed);
+        let facts = self.facts(&report, &subjects, directory.path(), runs, load, failed);
         self.publish(&report, &facts)
     }
 
     fn run_on_store(
         &self,
-        folder: &Path,
+        directory: &Path,
         runs: usize,
         load: Option<f64>,
         interrupt: &Interrupt,
     ) -> Result<(), Failure> {
         let program = self.nexus_program()?;
-        let usual = if self.quick { 64 } else { 512 };
-        let large_bytes = self.large_mib.unwrap_or(usual).max(1) << 20;
+        let default = if self.quick { 64 } else { 512 };
+        let large_bytes = self.large_mib.unwrap_or(default).max(1) << 20;
         let (tree_files, bill_files) = if self.quick { (500, 500) } else { (5000, 10_000) };
-        let amounts = Amounts { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
+        let sizes = Sizes { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
         let (arguments, seed) = (self.nexus_arg.as_slice(), self.seed);
         let (parts, peers) = (self.parts.as_slice(), self.peers);
-        let bench = cloud::Bench { program: &program, folder, arguments, interrupt, amounts, seed, parts, peers };
+        let bench = cloud::Bench { program: &program, directory, arguments, interrupt, sizes, seed, parts, peers };
         let outcome = bench.run(runs)?;
-        let mut facts = self.facts(&outcome.report, &[], folder, runs, load, outcome.failed);
+        let mut facts = self.facts(&outcome.report, &[], directory, runs, load, outcome.failed);
         facts.extend(outcome.facts);
         self.publish(&outcome.report, &facts)
     }
 
     fn run_on_cluster(
         &self,
-        folder: &Path,
+        directory: &Path,
         runs: usize,
         load: Option<f64>,
         interrupt: &Interrupt,
     ) -> Result<(), Failure> {
         let program = self.nexus_program()?;
-        let mut amounts = if self.quick { cluster::Amounts::QUICK } else { cluster::Amounts::FULL };
-        amounts.large_mib = self.large_mib.unwrap_or(amounts.large_mib).max(1);
+        let mut sizes = if self.quick { cluster::Sizes::QUICK } else { cluster::Sizes::FULL };
+        sizes.large_mib = self.large_mib.unwrap_or(sizes.large_mib).max(1);
         let (arguments, seed, peers) = (self.nexus_arg.as_slice(), self.seed, self.peers);
-        let bench = cluster::Bench { program: &program, folder, arguments, interrupt, amounts, seed, peers };
+        let bench = cluster::Bench { program: &program, directory, arguments, interrupt, sizes, seed, peers };
         let outcome = bench.run(runs)?;
-        let facts = self.facts(&outcome.report, &[], folder, runs, load, outcome.failed);
+        let facts = self.facts(&outcome.report, &[], directory, runs, load, outcome.failed);
         self.publish(&outcome.report, &facts)
     }
 }

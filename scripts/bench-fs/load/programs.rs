@@ -10,19 +10,19 @@ use crate::crew::time_program;
 use crate::interrupt::Interrupt;
 use crate::workloads::{Bench, Cache, Record, Sizes};
 
-/// What programs work on: made once, outside the subjects.
-pub struct Materials {
-    /// The tree, packed, so that each subject unpacks the same.
+/// The programs' inputs, generated once outside the subjects.
+pub struct Inputs {
+    /// The tree as a tar archive, so that every subject unpacks the same files.
     archive: PathBuf,
     /// A bare repository.
     repository: Option<PathBuf>,
     /// Where scripts are written.
-    folder: PathBuf,
+    directory: PathBuf,
     has_cargo: bool,
 }
 
-/// Environment that would lead git or cargo elsewhere.
-const MISLEADING: [&str; 11] = [
+/// Variables that would redirect git or cargo, or change their work.
+const IGNORED_VARIABLES: [&str; 11] = [
     "GIT_DIR",
     "GIT_WORK_TREE",
     "GIT_INDEX_FILE",
@@ -38,41 +38,41 @@ const MISLEADING: [&str; 11] = [
 
 fn program(name: &str) -> Command {
     let mut command = Command::new(name);
-    for variable in MISLEADING {
+    for variable in IGNORED_VARIABLES {
         command.env_remove(variable);
     }
-    // What a user has set up is no part of the workload.
+    // Keep the user's git configuration out of the workload.
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
     command
 }
 
-fn is_here(name: &str) -> bool {
+fn is_installed(name: &str) -> bool {
     let here = program(name).arg("--version").output().is_ok_and(|output| output.status.success());
     if !here {
-        eprintln!("{name} is not here: its row is left out");
+        eprintln!("{name} is not installed: skipping its row");
     }
     here
 }
 
-impl Materials {
-    /// Makes them in `folder`.
-    pub fn make(folder: &Path, sizes: Sizes, seed: u64, interrupt: &Interrupt) -> Result<Self, Failure> {
-        let source = folder.join("source");
+impl Inputs {
+    /// Generates the inputs in `directory`.
+    pub fn make(directory: &Path, sizes: Sizes, seed: u64, interrupt: &Interrupt) -> Result<Self, Failure> {
+        let source = directory.join("source");
         Tree::plan(seed, sizes.tree_files)
             .write(&source.join("tree"))
             .during(|| format!("writing the tree to {}", source.display()))?;
-        let archive = folder.join("tree.tar");
+        let archive = directory.join("tree.tar");
         let mut command = program("tar");
         command.arg("-cf").arg(&archive).arg("-C").arg(&source).arg("tree");
         time_program(interrupt, &mut command)?;
         fs::remove_dir_all(&source).during(|| format!("removing {}", source.display()))?;
-        let repository = if is_here("git") { Some(repository(folder, sizes, seed, interrupt)?) } else { None };
-        Ok(Materials { archive, repository, folder: folder.to_owned(), has_cargo: is_here("cargo") })
+        let repository = if is_installed("git") { Some(repository(directory, sizes, seed, interrupt)?) } else { None };
+        Ok(Inputs { archive, repository, directory: directory.to_owned(), has_cargo: is_installed("cargo") })
     }
 }
 
-fn repository(folder: &Path, sizes: Sizes, seed: u64, interrupt: &Interrupt) -> Result<PathBuf, Failure> {
-    let (stream, path) = (folder.join("history"), folder.join("repository.git"));
+fn repository(directory: &Path, sizes: Sizes, seed: u64, interrupt: &Interrupt) -> Result<PathBuf, Failure> {
+    let (stream, path) = (directory.join("history"), directory.join("repository.git"));
     let history = History { seed, files: sizes.clone_files, commits: sizes.clone_commits };
     let written = File::create(&stream).and_then(|file| {
         let mut file = std::io::BufWriter::new(file);
@@ -96,9 +96,9 @@ fn repository(folder: &Path, sizes: Sizes, seed: u64, interrupt: &Interrupt) -> 
 impl Bench {
     /// tar, cp, grep, find and rm.
     pub fn tree(&self, dir: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
-        let archive = self.materials.archive.display().to_string();
+        let archive = self.inputs.archive.display().to_string();
         let needles = self.sizes.tree_files.div_ceil(100);
-        // A cold cache is cold for the program's own file too: `--version` loads it again.
+        // Dropping caches also evicts the program itself. `--version` reloads it before the timed run.
         let mut step = |name: &str, cache: Cache, words: &[&str]| -> Result<Vec<u8>, Failure> {
             let (first, arguments) = words.split_first().ok_or_else(|| Failure::new("no program"))?;
             cache.prepare()?;
@@ -128,7 +128,7 @@ impl Bench {
 
     /// git clone and cargo build.
     pub fn development(&self, dir: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
-        if let Some(repository) = &self.materials.repository {
+        if let Some(repository) = &self.inputs.repository {
             let url = format!("file://{}", repository.display());
             Cache::AsIs.prepare()?;
             let mut clone = program("git");
@@ -139,11 +139,11 @@ impl Bench {
             let (_, output) = time_program(&self.interrupt, &mut status)?;
             if !output.stdout.is_empty() {
                 let words = String::from_utf8_lossy(&output.stdout).into_owned();
-                return Err(Failure::new(format!("git finds its clone changed: {words}")));
+                return Err(Failure::new(format!("git reports changes in a fresh clone: {words}")));
             }
             record("git clone", Unit::Seconds, time);
         }
-        if self.materials.has_cargo {
+        if self.inputs.has_cargo {
             let root = dir.join("crates");
             self.sizes.crates.write(&root).during(|| format!("writing crates to {}", root.display()))?;
             Cache::AsIs.prepare()?;
@@ -156,9 +156,9 @@ impl Bench {
         Ok(())
     }
 
-    /// One insert a transaction, in one of SQLite's journal modes.
+    /// Times one insert per transaction, in the given SQLite journal mode.
     pub fn sqlite(&self, dir: &Path, mode: &str, record: &mut Record<'_>) -> Result<(), Failure> {
-        let script = self.materials.folder.join(format!("{mode}.sql"));
+        let script = self.inputs.directory.join(format!("{mode}.sql"));
         fs::write(&script, sql(mode, self.sizes.transactions)).during(|| format!("writing {}", script.display()))?;
         let database = dir.join(mode);
         let input = File::open(&script).during(|| format!("opening {}", script.display()))?;
@@ -173,7 +173,7 @@ impl Bench {
     }
 }
 
-/// A statement a line, each insert a transaction of its own.
+/// Returns a script with one statement per line. Each insert is its own transaction.
 fn sql(mode: &str, transactions: u64) -> String {
     let mut script = format!(
         "PRAGMA journal_mode={mode};\nPRAGMA synchronous=FULL;\n\

@@ -1,10 +1,10 @@
-//! What is printed and written at the end: facts about the run, tables, JSON.
+//! Prints and writes the results: facts about the run, tables and JSON.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use nexus_bench::{Context, Failure, MOST_MEMORY_MIB, Report, Role};
+use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Report, Role};
 
 use crate::Run;
 use crate::machine;
@@ -17,14 +17,14 @@ impl Run {
         &self,
         report: &Report,
         subjects: &[Subject],
-        folder: &Path,
+        directory: &Path,
         runs: usize,
         load: Option<f64>,
         failed: Vec<String>,
     ) -> Vec<(String, String)> {
         let has_nexus = report.subjects.iter().any(|subject| subject.role == Role::Nexus);
         let program = self.nexus_program().ok().filter(|_| has_nexus);
-        let mut facts: Vec<(String, String)> = machine::facts(folder, program.as_deref())
+        let mut facts: Vec<(String, String)> = machine::facts(directory, program.as_deref())
             .into_iter()
             .map(|(what, fact)| (what.to_owned(), fact))
             .collect();
@@ -33,7 +33,7 @@ impl Run {
         let seed = self.seed;
         facts.push(("runs".to_owned(), format!("{runs}, medians ± half the range, seed {seed}")));
         if let Some(load) = load {
-            // Other people's programs are the first thing to suspect.
+            // Background load is the most likely cause of odd results.
             facts.push(("load before".to_owned(), format!("{load:.2}")));
         }
         let columns = report.subjects.iter().map(|column| column.name.as_str());
@@ -49,9 +49,9 @@ impl Run {
                 }
                 facts.push((format!("daemon of {}", column.name), fact));
                 if column.role == Role::Nexus {
-                    let met = if peak <= MOST_MEMORY_MIB { "met" } else { "not met" };
+                    let met = if peak <= MAX_MEMORY_MIB { "met" } else { "not met" };
                     let (good, judged) = report.score(i);
-                    let fact = format!("{good} of {judged} met; memory ≤{MOST_MEMORY_MIB:.0} MiB {met}");
+                    let fact = format!("{good} of {judged} met; memory ≤{MAX_MEMORY_MIB:.0} MiB {met}");
                     facts.push((format!("bars of {}", column.name), fact));
                 }
             }
@@ -60,13 +60,13 @@ impl Run {
         facts
     }
 
-    /// Prints facts and tables, and writes them where the options say.
+    /// Prints the facts and tables, and writes the files that the options name.
     pub fn publish(&self, report: &Report, facts: &[(String, String)]) -> Result<(), Failure> {
         let (main, peers) = (report.main(), report.peers());
         for (what, fact) in facts {
             println!("{what}: {fact}");
         }
-        println!("\nRatios are of times: 2.00 takes twice as long.\n\n{}", main.text());
+        println!("\nRatios compare times: 2.00 takes twice as long.\n\n{}", main.text());
         if let Some(peers) = &peers {
             println!("Against peers:\n\n{}", peers.text());
         }
@@ -82,8 +82,8 @@ impl Run {
             fs::write(path, out).during(|| format!("writing {}", path.display()))?;
         }
         if let Some(path) = &self.json {
-            let told = format!("{:#}\n", nexus_bench::json(report, facts));
-            fs::write(path, told).during(|| format!("writing {}", path.display()))?;
+            let text = format!("{:#}\n", nexus_bench::json(report, facts));
+            fs::write(path, text).during(|| format!("writing {}", path.display()))?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Which transports the bench compares, and the kernel's switch for FUSE over io_uring.
+//! Selects the FUSE transports to measure, and enables FUSE over io_uring in Linux for the run.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,26 +6,26 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use nexus_bench::{Context, Failure};
 
-/// Where the kernel keeps it.
+/// The module parameter that enables FUSE over io_uring.
 const SWITCH: &str = "/sys/module/fuse/parameters/enable_uring";
-/// 2 forbids io_uring to everybody.
+/// The value 2 disables io_uring for all users.
 const FORBIDDEN: &str = "/proc/sys/kernel/io_uring_disabled";
 
-/// What carries the requests of Nexus and of the floor.
+/// The FUSE transport of Nexus and the floor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Wanted {
     /// io_uring if the kernel has it.
     Auto,
     /// read and write on /dev/fuse.
     Device,
-    /// io_uring, a queue for each processor.
+    /// io_uring, with one queue per processor.
     #[value(name = "io_uring")]
     Ring,
-    /// Each in turn, as subjects of their own.
+    /// Both, as separate subjects.
     Both,
 }
 
-/// The switch, turned on for as long as this lives if it was off.
+/// A guard that keeps FUSE over io_uring enabled, and restores the setting on drop.
 pub struct Switch {
     path: PathBuf,
     on: bool,
@@ -33,7 +33,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Turns it on where it can be, if `wanted` has use for it, and says so.
+    /// Enables FUSE over io_uring if Linux supports it and `wanted` needs it.
     pub fn turn_on_for(wanted: Wanted) -> Result<Self, Failure> {
         let mut switch = Switch::at(SWITCH.into(), wanted)?;
         let forbidden = fs::read_to_string(FORBIDDEN).is_ok_and(|value| value.trim() == "2");
@@ -42,18 +42,18 @@ impl Switch {
     }
 
     fn at(path: PathBuf, wanted: Wanted) -> Result<Self, Failure> {
-        // No such file: the kernel is older than 6.14, or the module is not loaded.
+        // The file is missing if Linux is older than 6.14 or the module is not loaded.
         let state = fs::read_to_string(&path).ok();
         let is_on = state.as_deref().map(|state| state.trim() == "Y");
         let restore = wanted != Wanted::Device && is_on == Some(false);
         if restore {
-            eprintln!("switching {} on for this run; it goes off again after it", path.display());
-            fs::write(&path, "Y").during(|| format!("switching {} on", path.display()))?;
+            eprintln!("enabling {} for the duration of this run", path.display());
+            fs::write(&path, "Y").during(|| format!("enabling {}", path.display()))?;
         }
         Ok(Switch { path, on: restore || is_on == Some(true), restore })
     }
 
-    /// The transports to measure, as the programs' options name them.
+    /// The transports to measure, by their command-line names.
     pub fn transports(&self, wanted: Wanted) -> Result<Vec<&'static str>, Failure> {
         const DEVICE: &str = "device";
         const RING: &str = "io_uring";
@@ -75,8 +75,8 @@ impl Drop for Switch {
             return;
         }
         match fs::write(&self.path, "N") {
-            Ok(()) => eprintln!("{} is off again", self.path.display()),
-            Err(error) => eprintln!("{} stays on: {error}", self.path.display()),
+            Ok(()) => eprintln!("{} is disabled again", self.path.display()),
+            Err(error) => eprintln!("cannot disable {}: {error}", self.path.display()),
         }
     }
 }
@@ -103,11 +103,11 @@ mod tests {
         assert_eq!(state(), "N");
         fs::write(&path, "Y\n").unwrap();
         drop(Switch::at(path.clone(), Wanted::Ring).unwrap());
-        assert_eq!(state(), "Y\n", "what was on stays on");
+        assert_eq!(state(), "Y\n", "an enabled switch stays enabled");
     }
 
     #[test]
-    fn without_the_switch_the_device_is_left() {
+    fn without_the_switch_only_the_device_is_available() {
         let dir = tempfile::tempdir().unwrap();
         let none = Switch::at(dir.path().join("none"), Wanted::Auto).unwrap();
         assert_eq!(none.transports(Wanted::Auto).unwrap(), ["device"]);

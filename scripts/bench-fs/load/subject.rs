@@ -1,4 +1,4 @@
-//! What is measured: a folder, and the daemon that serves it if there is one.
+//! A file system under test: its directory, and the daemon that serves it, if any.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -14,39 +14,39 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::interrupt::{Interrupt, Watched};
 
-/// How long a daemon may take to answer first, or to end.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How often something is looked at that cannot be waited for.
-const GLANCE: Duration = Duration::from_millis(20);
+/// How long a daemon may take to start or to exit.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to check a condition that has no notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One column of the table.
+/// A running file system under test.
 pub struct Subject {
-    /// The column.
+    /// Its column in the table.
     pub column: nexus_bench::Subject,
-    /// Where its files are made.
+    /// The directory in which workloads run.
     pub root: PathBuf,
     mount: Option<Mount>,
-    /// A peer that hangs must not keep the bench from ending.
+    /// Kills a peer on interruption, so that a hung one cannot block the exit.
     _watched: Option<Watched>,
 }
 
-/// What a daemon used.
+/// A daemon's resource usage.
 pub struct Usage {
-    /// Most memory it had at once, in KiB.
+    /// Peak resident memory.
     pub peak_rss_kib: u64,
-    /// Processor time it took, its own and the kernel's for it.
+    /// User and system CPU time.
     pub cpu: Duration,
 }
 
 impl Subject {
-    /// A folder of the machine's own file system.
-    pub fn folder(name: &str, root: PathBuf) -> Result<Self, Failure> {
-        fs::create_dir_all(&root).during(|| format!("making {}", root.display()))?;
+    /// Uses a directory of the local file system.
+    pub fn directory(name: &str, root: PathBuf) -> Result<Self, Failure> {
+        fs::create_dir_all(&root).during(|| format!("creating {}", root.display()))?;
         let column = nexus_bench::Subject { name: name.to_owned(), role: Role::Local, transport: String::new() };
         Ok(Subject { column, root, mount: None, _watched: None })
     }
 
-    /// A file system that `command` serves at `target`, staying in front.
+    /// Starts `command`, which must mount `target` and stay in the foreground.
     pub fn mounted(
         column: nexus_bench::Subject,
         target: PathBuf,
@@ -54,7 +54,7 @@ impl Subject {
         command: &mut Command,
         interrupt: &Interrupt,
     ) -> Result<Self, Failure> {
-        fs::create_dir_all(&target).during(|| format!("making {}", target.display()))?;
+        fs::create_dir_all(&target).during(|| format!("creating {}", target.display()))?;
         let mount =
             Mount::start(target.clone(), log, command, interrupt).during(|| format!("mounting {}", column.name))?;
         let peer = column.role == Role::Peer;
@@ -62,7 +62,7 @@ impl Subject {
         Ok(Subject { column, root: target, mount: Some(mount), _watched: watched })
     }
 
-    /// What its daemon used so far, with the processes that it started.
+    /// The usage so far of the daemon and its children.
     pub fn usage(&self) -> Option<Usage> {
         let pids = self.processes();
         let peak = |pid: &u32| {
@@ -78,12 +78,12 @@ impl Subject {
         self.processes().into_iter().filter_map(cpu_time).sum()
     }
 
-    /// Kills its daemon, which leaves its mount behind until this is dropped.
+    /// Kills the daemon. Its stale mount remains until the subject is dropped.
     pub fn kill(&self) -> Result<(), Failure> {
         self.mount.as_ref().map_or(Ok(()), |mount| kill(mount.daemon.id()))
     }
 
-    /// The daemon and its children: some have one that watches and one that works.
+    /// The daemon and its children. Some peers have a supervisor and a worker process.
     pub fn processes(&self) -> Vec<u32> {
         let Some(mount) = &self.mount else { return Vec::new() };
         let mut all = vec![mount.daemon.id()];
@@ -96,19 +96,18 @@ impl Subject {
     }
 }
 
-/// Waits until no daemon works on what it was left with, so that it does not slow the next one
-/// down; half a minute at most.
-pub fn settle(subjects: &[Subject]) {
-    settle_on(|| subjects.iter().map(Subject::cpu).collect());
+/// Waits up to 30 seconds for all daemons to finish background work, so that it does not slow the next subject.
+pub fn wait_until_idle(subjects: &[Subject]) {
+    wait_for_idle_cpu(|| subjects.iter().map(Subject::cpu).collect());
 }
 
-/// The same for whatever the processor times are of.
-pub fn settle_on(cpu: impl Fn() -> Vec<Duration>) {
+/// Syncs, then waits up to 30 seconds for the CPU times that `cpu` returns to stop growing.
+pub fn wait_for_idle_cpu(cpu: impl Fn() -> Vec<Duration>) {
     const QUIET: Duration = Duration::from_millis(200);
     rustix::fs::sync();
     let started = Instant::now();
     let mut before = cpu();
-    while started.elapsed() < PATIENCE / 2 {
+    while started.elapsed() < TIMEOUT / 2 {
         sleep(QUIET);
         let now = cpu();
         let busy = now.iter().zip(&before).any(|(now, before)| now.saturating_sub(*before) > Duration::from_millis(10));
@@ -119,26 +118,26 @@ pub fn settle_on(cpu: impl Fn() -> Vec<Duration>) {
     }
 }
 
-/// Ends a process by force.
+/// Sends SIGKILL to a process.
 pub fn kill(pid: u32) -> Result<(), Failure> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(|| Failure::new("no such process"))?;
     kill_process(pid, Signal::KILL).during(|| "killing a daemon".to_owned())
 }
 
-/// How long the threads of some processes were on a processor, to the nanosecond.
-pub fn time_run(processes: &[u32]) -> Duration {
+/// The CPU time of the processes' live threads, with nanosecond resolution.
+pub fn thread_cpu_time(processes: &[u32]) -> Duration {
     let threads = processes.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten());
     let run = threads.flatten().filter_map(|thread| {
-        let told = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        told.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+        let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        text.split(' ').next()?.parse().ok().map(Duration::from_nanos)
     });
     run.sum()
 }
 
-/// Processor time of a process, from `/proc/PID/stat`, whose unit is 10 ms on Linux.
+/// The CPU time of a process, from `/proc/PID/stat`, which counts in units of 10 ms.
 pub fn cpu_time(pid: u32) -> Option<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before the last parenthesis may hold spaces.
+    // The parenthesised command name may contain spaces.
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(11).map(str::parse::<u64>);
     let ticks = fields.next()?.ok()? + fields.next()?.ok()?;
@@ -152,11 +151,11 @@ struct Mount {
 
 impl Mount {
     fn start(target: PathBuf, log: &Path, command: &mut Command, interrupt: &Interrupt) -> Result<Self, Failure> {
-        let output = File::create(log).during(|| format!("making {}", log.display()))?;
-        let errors = output.try_clone().during(|| "sharing the log".to_owned())?;
-        // A group of its own: Ctrl-C is for us, who then unmount in order.
+        let output = File::create(log).during(|| format!("creating {}", log.display()))?;
+        let errors = output.try_clone().during(|| "duplicating the log's descriptor".to_owned())?;
+        // A separate process group keeps Ctrl-C from the daemon, so that it is unmounted cleanly.
         let daemon = command
-            // As `nexus-fuse mount` starts its daemon; a peer's is started so, too.
+            // `nexus-fuse mount` sets this for its daemon. Peers get it too, for fairness.
             .env("GLIBC_TUNABLES", "glibc.pthread.rseq=0")
             .stdin(Stdio::null())
             .stdout(output)
@@ -166,29 +165,29 @@ impl Mount {
             .during(|| format!("starting {:?}", command.get_program()))?;
         let mut mount = Mount { target, daemon };
         let started = Instant::now();
-        while !mount.answers() {
+        while !mount.is_mounted() {
             interrupt.check()?;
-            let ended = mount.daemon.try_wait().during(|| "looking at the daemon".to_owned())?;
-            if ended.is_some() || started.elapsed() > PATIENCE {
+            let ended = mount.daemon.try_wait().during(|| "checking the daemon".to_owned())?;
+            if ended.is_some() || started.elapsed() > TIMEOUT {
                 let words = fs::read_to_string(log).unwrap_or_default();
-                let fate = ended.map_or("no answer in time".to_owned(), |s| s.to_string());
+                let reason = ended.map_or("timed out".to_owned(), |s| s.to_string());
                 let line = [command.get_program()].into_iter().chain(command.get_args());
                 let line: Vec<_> = line.map(|word| word.to_string_lossy()).collect();
-                return Err(Failure::new(format!("{}: {fate}\n{words}", line.join(" "))));
+                return Err(Failure::new(format!("{}: {reason}\n{words}", line.join(" "))));
             }
-            sleep(GLANCE);
+            sleep(POLL_INTERVAL);
         }
         Ok(mount)
     }
 
-    /// The target lies on another device than the folder that holds it.
-    fn answers(&self) -> bool {
+    /// Whether the target is mounted: its device differs from its parent's.
+    fn is_mounted(&self) -> bool {
         let device = |path: &Path| fs::metadata(path).map(|m| m.dev()).ok();
         let inside = device(&self.target);
         inside.is_some() && inside != self.target.parent().and_then(device)
     }
 
-    fn ended_within(&mut self, time: Duration) -> bool {
+    fn exited_within(&mut self, time: Duration) -> bool {
         let started = Instant::now();
         loop {
             if !matches!(self.daemon.try_wait(), Ok(None)) {
@@ -197,7 +196,7 @@ impl Mount {
             if started.elapsed() > time {
                 return false;
             }
-            sleep(GLANCE);
+            sleep(POLL_INTERVAL);
         }
     }
 }
@@ -206,20 +205,20 @@ impl Drop for Mount {
     fn drop(&mut self) {
         let unmounted =
             unmount(&self.target, UnmountFlags::empty()).or_else(|_| unmount(&self.target, UnmountFlags::DETACH));
-        if (unmounted.is_ok() || !self.answers()) && self.ended_within(PATIENCE) {
+        if (unmounted.is_ok() || !self.is_mounted()) && self.exited_within(TIMEOUT) {
             return;
         }
         let pid = Pid::from_child(&self.daemon);
         for signal in [Signal::TERM, Signal::KILL] {
-            if self.ended_within(Duration::ZERO) {
+            if self.exited_within(Duration::ZERO) {
                 break;
             }
             let _ = kill_process(pid, signal);
-            if self.ended_within(PATIENCE / 6) {
+            if self.exited_within(TIMEOUT / 6) {
                 break;
             }
         }
-        // A daemon that died by force leaves its mount behind.
+        // A killed daemon leaves a stale mount.
         let _ = unmount(&self.target, UnmountFlags::DETACH);
     }
 }

@@ -1,54 +1,56 @@
-//! What one worker process does: plain system calls in a loop, in the folder that it was started
-//! in. It says `ready`, waits for a byte, works, says `done`: the crew's clock runs in between.
+//! A worker process: runs plain system calls in a loop, in its working directory.
+//!
+//! It prints `ready`, waits for a byte on standard input, works, and prints `done`. The driver times the work.
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use nexus_bench::{Context, Failure, Rng};
+use fastrand::Rng;
+use nexus_bench::{Context, Failure};
 use rustix::fs::{
     AtFlags, CWD, Dir, Mode, OFlags, Timespec, Timestamps, chmodat, fsync, linkat, mkdirat, openat, renameat, statat,
     symlinkat, unlinkat, utimensat,
 };
 use rustix::io::{Errno, pread, pwrite, read, write};
 
-use crate::nodes::{elsewhere, steady};
+use crate::nodes::{time_visibility, steady};
 
 /// One kind of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Task {
-    /// Make `count` empty files.
+    /// Create `count` empty files.
     Create,
-    /// `stat` each, in random order.
+    /// `stat` each file, in random order.
     Stat,
-    /// List the folder and `stat` each entry, as `ls -l` does.
+    /// List the directory and `stat` each entry, as `ls -l` does.
     List,
-    /// Give each another name in the same folder.
+    /// Rename each file within the directory.
     Rename,
-    /// Unlink each, under its second name.
+    /// Unlink each renamed file.
     Unlink,
-    /// Make `count` folders.
+    /// Create `count` directories.
     Mkdir,
-    /// Give each file of `create` a further name.
+    /// Add a hard link to each file of `create`.
     Link,
-    /// Make `count` symbolic links.
+    /// Create `count` symbolic links.
     Symlink,
     /// Set mode and times of each file of `create`.
     Setattr,
-    /// Make `count` files of 4 KiB, each synced before it is closed.
+    /// Create `count` files of 4 KiB, each synced before it is closed.
     SyncFiles,
     /// Write one file of `count` MiB, then sync it.
     WriteBig,
-    /// Read it from start to end.
+    /// Read the big file sequentially.
     ReadBig,
-    /// Read `count` random blocks of 4 KiB of it.
+    /// Read `count` random 4 KiB blocks of the big file.
     ReadRandom,
-    /// Write `count` random blocks of 4 KiB of it, then sync it.
+    /// Write `count` random 4 KiB blocks of the big file, then sync it.
     WriteRandom,
-    /// Write a file of `count` MiB, again and again, until it is ended by force.
+    /// Rewrite a file of `count` MiB until killed.
     Flood,
-    /// Time each of many small changes and look-ups for `count` seconds, and say how long they took.
+    /// Time small metadata operations for `count` seconds, and report their latencies.
     Latency,
     /// Open and close each file of `create`, in random order.
     Open,
@@ -56,11 +58,11 @@ pub enum Task {
     WriteSmall,
     /// Write `count` blocks of 4 KiB to one file, and sync it after each.
     SyncBlocks,
-    /// Make `count` files, and time each from there until `--other` has it.
+    /// Create `count` files, and time how long each takes to appear in `--other`.
     Appear,
-    /// Unlink them, and time each from there until `--other` has it no more.
+    /// Unlink the files of `appear`, and time how long each takes to disappear from `--other`.
     Vanish,
-    /// Make files of 4 KiB for `count` seconds, and say how long they took.
+    /// Create 4 KiB files for `count` seconds, and report their latencies.
     Steady,
 }
 
@@ -70,11 +72,11 @@ pub struct Work {
     /// What to do.
     #[arg(value_enum)]
     pub task: Task,
-    /// How often, or how much.
+    /// The task's count, size or duration.
     pub count: u64,
-    /// Seed of orders and offsets.
+    /// The seed for access orders and offsets.
     pub seed: u64,
-    /// The same folder on another node.
+    /// The same directory on another node.
     #[arg(long)]
     pub other: Option<PathBuf>,
 }
@@ -84,20 +86,20 @@ const MIB: usize = 1 << 20;
 const BIG: &str = "big";
 
 impl Work {
-    /// Does the work when told to.
+    /// Prepares, waits for the start signal, and runs the task.
     pub fn run(self) -> Result<(), Failure> {
-        // Nobody is left behind by a bench that was killed.
+        // Exit if the driver is killed.
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-            .during(|| "asking to end with the bench".to_owned())?;
+            .during(|| "setting the parent-death signal".to_owned())?;
         let mut order: Vec<u64> = (0..self.count).collect();
         if matches!(self.task, Task::Stat | Task::Open) {
-            Rng::new(self.seed).shuffle(&mut order);
+            Rng::with_seed(self.seed).shuffle(&mut order);
         }
-        say("ready")?;
+        send_line("ready")?;
         let mut go = [0];
         std::io::stdin().read_exact(&mut go).during(|| "waiting for the start".to_owned())?;
         self.perform(&order)?;
-        say("done")
+        send_line("done")
     }
 
     fn perform(&self, order: &[u64]) -> Result<(), Failure> {
@@ -135,12 +137,12 @@ impl Work {
             Task::SyncBlocks => blocks_to(order, true).map(drop),
             Task::Appear | Task::Vanish => {
                 let other = self.other.as_deref().ok_or_else(|| Failure::new("--other is missing"))?;
-                elsewhere(self.task, order, other)
+                time_visibility(self.task, order, other)
             }
             Task::Steady => steady(Duration::from_secs(self.count)),
             Task::SyncFiles => {
                 let mut data = [0; BLOCK];
-                Rng::new(self.seed).fill(&mut data);
+                Rng::with_seed(self.seed).fill(&mut data);
                 each(order, |i| {
                     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
                     let file = openat(CWD, name('s', i), flags, Mode::from_raw_mode(0o644))?;
@@ -167,27 +169,27 @@ impl Work {
             Task::ReadRandom => {
                 let file = open_big(OFlags::RDONLY)?;
                 let blocks = blocks(&file)?;
-                let mut rng = Rng::new(self.seed);
+                let mut rng = Rng::with_seed(self.seed);
                 let mut buf = [0; BLOCK];
-                each(order, |_| pread(&file, &mut buf, rng.below(blocks) * BLOCK as u64).map(drop))
+                each(order, |_| pread(&file, &mut buf, rng.u64(..blocks) * BLOCK as u64).map(drop))
             }
             Task::WriteRandom => {
                 let file = open_big(OFlags::WRONLY)?;
                 let blocks = blocks(&file)?;
-                let mut rng = Rng::new(self.seed);
+                let mut rng = Rng::with_seed(self.seed);
                 let mut data = [0; BLOCK];
                 rng.fill(&mut data);
-                each(order, |_| pwrite(&file, &data, rng.below(blocks) * BLOCK as u64).map(drop))?;
+                each(order, |_| pwrite(&file, &data, rng.u64(..blocks) * BLOCK as u64).map(drop))?;
                 fsync(&file).during(|| "fsync".to_owned())
             }
         }
     }
 }
 
-/// Answers the crew.
-pub fn say(word: &str) -> Result<(), Failure> {
+/// Sends a line to the driver.
+pub fn send_line(word: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{word}").and_then(|()| out.flush()).during(|| "answering".to_owned())
+    writeln!(out, "{word}").and_then(|()| out.flush()).during(|| "writing to the driver".to_owned())
 }
 
 /// The name of a file.
@@ -209,12 +211,12 @@ fn expect(what: &str, got: u64, wanted: u64) -> Result<(), Failure> {
     Err(Failure::new(format!("{what}: {got}, expected {wanted}")))
 }
 
-/// Writes the big file from its start, a MiB for each of `order`.
+/// Rewrites the big file with one MiB per element of `order`.
 fn write_big(order: &[u64]) -> Result<rustix::fd::OwnedFd, Failure> {
     let mut data = vec![0; MIB];
-    Rng::new(order.len() as u64).fill(&mut data);
+    Rng::with_seed(order.len() as u64).fill(&mut data);
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
-    let file = openat(CWD, BIG, flags, Mode::from_raw_mode(0o644)).during(|| "making the big file".to_owned())?;
+    let file = openat(CWD, BIG, flags, Mode::from_raw_mode(0o644)).during(|| "creating the big file".to_owned())?;
     each(order, |_| {
         let mut left = data.as_slice();
         while !left.is_empty() {
@@ -226,12 +228,12 @@ fn write_big(order: &[u64]) -> Result<rustix::fd::OwnedFd, Failure> {
     Ok(file)
 }
 
-/// Writes a block for each of `order` to a file that is made.
+/// Creates a file and writes one block per element of `order`.
 fn blocks_to(order: &[u64], sync_each: bool) -> Result<rustix::fd::OwnedFd, Failure> {
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
-    let file = openat(CWD, "blocks", flags, Mode::from_raw_mode(0o644)).during(|| "making a file".to_owned())?;
+    let file = openat(CWD, "blocks", flags, Mode::from_raw_mode(0o644)).during(|| "creating a file".to_owned())?;
     let mut data = [0; BLOCK];
-    Rng::new(order.len() as u64).fill(&mut data);
+    Rng::with_seed(order.len() as u64).fill(&mut data);
     each(order, |_| {
         write(&file, &data)?;
         if sync_each { fsync(&file) } else { Ok(()) }
@@ -239,25 +241,24 @@ fn blocks_to(order: &[u64], sync_each: bool) -> Result<rustix::fd::OwnedFd, Fail
     Ok(file)
 }
 
-/// Says the median, the 99.99th percentile and the longest of some times, in nanoseconds.
+/// Reports the median, the 99.99th percentile and the maximum of `times`, in nanoseconds.
 pub fn report(mut times: Vec<u64>) -> Result<(), Failure> {
     times.sort_unstable();
     let at = |per_ten_thousand: usize| {
         times.get((times.len() * per_ten_thousand / 10_000).min(times.len().saturating_sub(1)))
     };
     match (at(5_000), at(9_999), times.last()) {
-        (Some(median), Some(rare), Some(longest)) => say(&format!("{median} {rare} {longest}")),
+        (Some(median), Some(p9999), Some(longest)) => send_line(&format!("{median} {p9999} {longest}")),
         _ => Err(Failure::new("nothing was timed")),
     }
 }
 
-/// Nanoseconds since then.
+/// Nanoseconds since `start`.
 pub fn nanos(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Times each of seven kinds of operations in turn, none of which the kernel's caches answer, and
-/// says the median, the 99.99th percentile and the longest, in nanoseconds.
+/// Cycles through seven operations that Linux's caches cannot serve, and reports their latencies.
 fn latency(span: Duration) -> Result<(), Failure> {
     let mode = Mode::from_raw_mode(0o755);
     let mut times: Vec<u64> = Vec::new();
@@ -270,20 +271,20 @@ fn latency(span: Duration) -> Result<(), Failure> {
     let start = Instant::now();
     let mut round = 0;
     while start.elapsed() < span {
-        let (file, moved, folder, absent) = (name('f', round), name('g', round), name('d', round), name('n', round));
+        let (file, moved, directory, absent) = (name('f', round), name('g', round), name('d', round), name('n', round));
         timed("create", &|| {
             let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
             openat(CWD, &file, flags, mode).map(drop)
         })?;
-        timed("stat of a name that is not there", &|| match statat(CWD, &absent, AtFlags::SYMLINK_NOFOLLOW) {
+        timed("stat of a missing name", &|| match statat(CWD, &absent, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => Ok(()),
             other => other.map(drop),
         })?;
         timed("chmod", &|| chmodat(CWD, &file, Mode::from_raw_mode(0o600), AtFlags::empty()))?;
         timed("rename", &|| renameat(CWD, &file, CWD, &moved))?;
-        timed("mkdir", &|| mkdirat(CWD, &folder, mode))?;
+        timed("mkdir", &|| mkdirat(CWD, &directory, mode))?;
         timed("unlink", &|| unlinkat(CWD, &moved, AtFlags::empty()))?;
-        timed("rmdir", &|| unlinkat(CWD, &folder, AtFlags::REMOVEDIR))?;
+        timed("rmdir", &|| unlinkat(CWD, &directory, AtFlags::REMOVEDIR))?;
         round += 1;
     }
     report(times)
@@ -300,14 +301,14 @@ fn blocks(file: &rustix::fd::OwnedFd) -> Result<u64, Failure> {
 
 fn list(count: u64) -> Result<(), Failure> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let folder = openat(CWD, ".", flags, Mode::empty()).during(|| "opening the folder".to_owned())?;
+    let directory = openat(CWD, ".", flags, Mode::empty()).during(|| "opening the directory".to_owned())?;
     let mut seen = 0;
-    for entry in Dir::read_from(&folder).during(|| "reading the folder".to_owned())? {
-        let entry = entry.during(|| "reading the folder".to_owned())?;
+    for entry in Dir::read_from(&directory).during(|| "reading the directory".to_owned())? {
+        let entry = entry.during(|| "reading the directory".to_owned())?;
         if matches!(entry.file_name().to_bytes(), b"." | b"..") {
             continue;
         }
-        statat(&folder, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+        statat(&directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
             .during(|| format!("stat of {:?}", entry.file_name()))?;
         seen += 1;
     }

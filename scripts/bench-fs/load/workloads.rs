@@ -1,4 +1,4 @@
-//! The workloads: groups of steps that build on one another, each step timed on one subject.
+//! The workloads: groups of steps that build on one another. Each step is timed on one subject.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,17 +7,17 @@ use std::time::Duration;
 use clap::ValueEnum;
 use nexus_bench::{Context, CrateTree, Failure, Unit};
 
-use crate::crew::Crew;
+use crate::workers::WorkerGroup;
 use crate::interrupt::Interrupt;
-use crate::programs::Materials;
+use crate::programs::Inputs;
 use crate::work::Task;
 
-/// How much of each.
+/// The size of each workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Files that are made, listed, renamed and unlinked.
+    /// Files to create, list, rename and unlink.
     pub files: u64,
-    /// Folders and links that are made, files whose mode and times are set.
+    /// Directories and links to create, and files whose mode and times are set.
     pub names: u64,
     /// Files of the tree.
     pub tree_files: usize,
@@ -35,16 +35,16 @@ pub struct Sizes {
     pub transactions: u64,
     /// Files of the repository that is cloned.
     pub clone_files: usize,
-    /// Its commits.
+    /// Commits of the repository that is cloned.
     pub clone_commits: u64,
     /// The crates that are built.
     pub crates: CrateTree,
-    /// How long small operations are timed beside a writer, in seconds.
+    /// How long small operations are timed while another process writes, in seconds.
     pub latency_s: u64,
 }
 
 impl Sizes {
-    /// What the published table is made with.
+    /// The sizes of the published table.
     pub const FULL: Sizes = Sizes {
         files: 20_000,
         names: 10_000,
@@ -60,7 +60,7 @@ impl Sizes {
         crates: CrateTree { libraries: 10, modules: 3 },
         latency_s: 60,
     };
-    /// Enough to see that everything works.
+    /// The sizes of a smoke test.
     pub const QUICK: Sizes = Sizes {
         files: 800,
         names: 400,
@@ -89,7 +89,7 @@ pub enum Group {
     Tree,
     /// git clone and cargo build.
     Programs,
-    /// One big file, in order and at random.
+    /// Sequential and random access to one big file.
     Big,
     /// Small files, each synced.
     Sync,
@@ -99,15 +99,15 @@ pub enum Group {
     Latency,
 }
 
-/// What the steps work with.
+/// What all steps share.
 pub struct Bench {
-    /// How much of each.
+    /// The size of each workload.
     pub sizes: Sizes,
-    /// What programs work on.
-    pub materials: Materials,
-    /// Whom to ask whether to go on.
+    /// The programs' inputs.
+    pub inputs: Inputs,
+    /// Signals that the user wants to stop.
     pub interrupt: Interrupt,
-    /// Seed of orders and offsets.
+    /// The seed for access orders and offsets.
     pub seed: u64,
 }
 
@@ -121,7 +121,7 @@ const FILES: [(&str, Task, Cache); 7] = [
     ("rename", Task::Rename, Cache::AsIs),
     ("unlink", Task::Unlink, Cache::AsIs),
 ];
-/// Other changes of names and attributes, each in a folder of its own; whether it needs files.
+/// Other name and attribute changes, each in its own directory. The flag says whether the step needs existing files.
 const NAMES: [(&str, Task, bool); 4] = [
     ("mkdir", Task::Mkdir, false),
     ("link", Task::Link, true),
@@ -131,14 +131,14 @@ const NAMES: [(&str, Task, bool); 4] = [
 /// What a latency worker reports, in order.
 const LATENCY: [&str; 3] = ["p50", "p99.99", "longest"];
 
-/// Takes a step's time.
+/// Records a step's time.
 pub type Record<'a> = dyn FnMut(&str, Unit, Duration) + 'a;
 
 impl Bench {
     /// Runs a group below `root`, which is left as it was found.
     pub fn run(&self, group: Group, root: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
         let dir = root.join("bench");
-        fs::create_dir(&dir).during(|| format!("making {}", dir.display()))?;
+        fs::create_dir(&dir).during(|| format!("creating {}", dir.display()))?;
         let result = match group {
             Group::Files => [1, 4].iter().try_for_each(|&n| self.files(&dir, n, record)),
             Group::Names => self.names(&dir, record),
@@ -154,11 +154,11 @@ impl Bench {
     }
 
     fn files(&self, dir: &Path, processes: u64, record: &mut Record<'_>) -> Result<(), Failure> {
-        let dirs = folders(dir, processes)?;
+        let dirs = directories(dir, processes)?;
         let each = self.sizes.files / processes;
         let unit = Unit::Operations(each * processes);
         for (name, task, cache) in FILES {
-            let time = self.crew(&dirs, task, each, cache)?;
+            let time = self.workers(&dirs, task, each, cache)?;
             record(&format!("{name}, {}", number(processes)), unit, time);
         }
         Ok(())
@@ -168,12 +168,12 @@ impl Bench {
         let count = self.sizes.names;
         for (name, task, with_files) in NAMES {
             let place = dir.join(name);
-            fs::create_dir(&place).during(|| format!("making {}", place.display()))?;
+            fs::create_dir(&place).during(|| format!("creating {}", place.display()))?;
             let dirs = [place];
             if with_files {
-                self.crew(&dirs, Task::Create, count, Cache::AsIs)?;
+                self.workers(&dirs, Task::Create, count, Cache::AsIs)?;
             }
-            let time = self.crew(&dirs, task, count, Cache::AsIs)?;
+            let time = self.workers(&dirs, task, count, Cache::AsIs)?;
             record(&format!("{name}, {}", number(1)), Unit::Operations(count), time);
         }
         Ok(())
@@ -182,14 +182,14 @@ impl Bench {
     fn latency(&self, dir: &Path, record: &mut Record<'_>) -> Result<(), Failure> {
         let (flooded, timed) = (dir.join("flooded"), dir.join("timed"));
         for path in [&flooded, &timed] {
-            fs::create_dir(path).during(|| format!("making {}", path.display()))?;
+            fs::create_dir(path).during(|| format!("creating {}", path.display()))?;
         }
         Cache::AsIs.prepare()?;
-        let mut flood = Crew::assemble(&self.interrupt, &[flooded], Task::Flood, self.sizes.big_mib, self.seed)?;
-        let clock = Crew::assemble(&self.interrupt, &[timed], Task::Latency, self.sizes.latency_s, self.seed)?;
+        let mut flood = WorkerGroup::spawn(&self.interrupt, &[flooded], Task::Flood, self.sizes.big_mib, self.seed)?;
+        let clock = WorkerGroup::spawn(&self.interrupt, &[timed], Task::Latency, self.sizes.latency_s, self.seed)?;
         flood.start()?;
         let times = clock.reported_times()?;
-        flood.still_works()?;
+        flood.check_running()?;
         for (name, time) in LATENCY.into_iter().zip(times) {
             record(&format!("metadata beside a writer, {name}"), Unit::Latency, time);
         }
@@ -197,11 +197,11 @@ impl Bench {
     }
 
     fn sync(&self, dir: &Path, processes: u64, record: &mut Record<'_>) -> Result<(), Failure> {
-        let dirs = folders(dir, processes)?;
+        let dirs = directories(dir, processes)?;
         let total = self.sizes.sync_files;
-        // Together they make the total, as nearly as it divides.
+        // Divide the total among the processes, rounding down.
         let each = total / processes;
-        let time = self.crew(&dirs, Task::SyncFiles, each, Cache::AsIs)?;
+        let time = self.workers(&dirs, Task::SyncFiles, each, Cache::AsIs)?;
         let name = format!("write+fsync+close 4 KiB, {}", number(processes));
         record(&name, Unit::Operations(each * processes), time);
         Ok(())
@@ -240,7 +240,7 @@ impl Bench {
             ),
         ];
         for (name, task, count, cache, unit) in steps {
-            let time = self.crew(&[dir.to_owned()], task, count, cache)?;
+            let time = self.workers(&[dir.to_owned()], task, count, cache)?;
             if let Some(unit) = unit {
                 record(name, unit, time);
             }
@@ -248,27 +248,27 @@ impl Bench {
         Ok(())
     }
 
-    fn crew(&self, dirs: &[PathBuf], task: Task, count: u64, cache: Cache) -> Result<Duration, Failure> {
+    fn workers(&self, dirs: &[PathBuf], task: Task, count: u64, cache: Cache) -> Result<Duration, Failure> {
         self.interrupt.check()?;
-        let crew = Crew::assemble(&self.interrupt, dirs, task, count, self.seed)?;
+        let workers = WorkerGroup::spawn(&self.interrupt, dirs, task, count, self.seed)?;
         cache.prepare()?;
-        crew.time()
+        workers.time()
     }
 }
 
-/// What is to be forgotten before a step. What was written before is on disk in any case.
+/// The cache state in which a step starts. Dirty data is always synced first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cache {
-    /// Nothing.
+    /// Nothing is dropped.
     AsIs,
-    /// Entries and attributes (`drop_caches` 2); the disk's blocks stay in memory.
+    /// Dentries and inodes are dropped (`drop_caches` 2). Disk blocks stay cached.
     NoInodes,
-    /// Those, and everything read or written (`drop_caches` 3).
+    /// Dentries, inodes and the page cache are dropped (`drop_caches` 3).
     Nothing,
 }
 
 impl Cache {
-    /// Forgets.
+    /// Syncs, and drops the caches that this state excludes.
     pub fn prepare(self) -> Result<(), Failure> {
         rustix::fs::sync();
         let what = match self {
@@ -284,12 +284,12 @@ fn number(processes: u64) -> String {
     if processes == 1 { "1 process".to_owned() } else { format!("{processes} processes") }
 }
 
-/// A folder for each process.
-fn folders(dir: &Path, processes: u64) -> Result<Vec<PathBuf>, Failure> {
+/// Creates one directory per process.
+fn directories(dir: &Path, processes: u64) -> Result<Vec<PathBuf>, Failure> {
     (0..processes)
         .map(|i| {
             let path = dir.join(format!("{processes}-{i}"));
-            fs::create_dir(&path).during(|| format!("making {}", path.display()))?;
+            fs::create_dir(&path).during(|| format!("creating {}", path.display()))?;
             Ok(path)
         })
         .collect()

@@ -1,4 +1,4 @@
-//! The rows that other file systems do on the same server.
+//! Runs the S3 workloads on peer file systems.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -15,20 +15,20 @@ use super::{median, read_all, timed, write_all};
 use crate::crew::time_program;
 use crate::small::{self, SMALL};
 
-/// What is done by all before the next is begun.
+/// A part of the S3 benchmark. All subjects finish one part before the next starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Part {
     /// The large file.
     Large,
     /// The small files.
     Tree,
-    /// What small files cost in requests, which no peer does.
+    /// The request cost of small files. Peers do not run it.
     Bill,
 }
 
 impl Bench<'_> {
-    /// Has one peer do one part. What it fails at is told, and no reason to stop.
-    pub(super) fn beside(
+    /// Runs one part on one peer. A failure is reported, and the benchmark continues.
+    pub(super) fn peer_rows(
         &self,
         part: Part,
         run: usize,
@@ -40,11 +40,11 @@ impl Bench<'_> {
         let started = Instant::now();
         let name = format!("peer-{}-{part:?}-{run}", kind.name().replace(' ', "-")).to_lowercase();
         let done =
-            Mounted::make(kind, &self.folder.join(&name), server, &name, self.interrupt).and_then(|mut mounted| {
+            Mounted::make(kind, &self.directory.join(&name), server, &name, self.interrupt).and_then(|mut mounted| {
                 rustix::fs::sync();
                 match part {
-                    Part::Large => self.large_beside(run, column, &mut mounted, outcome)?,
-                    Part::Tree => self.tree_beside(column, &mut mounted, archive, outcome)?,
+                    Part::Large => self.peer_large(run, column, &mut mounted, outcome)?,
+                    Part::Tree => self.peer_tree(column, &mut mounted, archive, outcome)?,
                     Part::Bill => {}
                 }
                 mounted.remove()
@@ -60,17 +60,17 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn large_beside(
+    fn peer_large(
         &self,
         run: usize,
         column: usize,
         mounted: &mut Mounted,
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
-        let (parts, len) = (self.content(run), self.amounts.large_bytes);
-        let path = mounted.point().join("large");
+        let (parts, len) = (self.content(run), self.sizes.large_bytes);
+        let path = mounted.mount_point().join("large");
         let time = timed(|| {
-            // Closing tells no failures.
+            // Dropping a file ignores errors, so sync it.
             write_all(&path, &parts)?.sync_all().during(|| "syncing the large file".to_owned())?;
             mounted.stored(std::iter::once(("large".to_owned(), len)))
         })?;
@@ -89,29 +89,29 @@ impl Bench<'_> {
             times.push(timed(|| file.read_exact_at(&mut read, offset).during(|| "reading at random".to_owned()))?);
             let (part, at) = (offset as usize / PART, offset as usize % PART);
             if parts.get(part).and_then(|part| part.get(at..at + SMALL)) != Some(read.as_slice()) {
-                return Err(Failure::new(format!("at {offset} it has other bytes than were written")));
+                return Err(Failure::new(format!("wrong data at offset {offset}")));
             }
         }
         outcome.report.record(READ_AT, Unit::Latency, column, median(times));
         Ok(())
     }
 
-    fn tree_beside(
+    fn peer_tree(
         &self,
         column: usize,
         mounted: &mut Mounted,
         archive: &Path,
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
-        let files = self.amounts.tree_files;
+        let files = self.sizes.tree_files;
         let started = Instant::now();
-        let (unpacked, _) = time_program(self.interrupt, &mut small::unpack(archive, &mounted.point()))?;
+        let (unpacked, _) = time_program(self.interrupt, &mut small::unpack(archive, &mounted.mount_point()))?;
         mounted.stored((0..files).map(|i| (i.to_string(), SMALL as u64)))?;
         let stored = started.elapsed();
         outcome.report.record(UNTAR, Unit::Seconds, column, unpacked);
         outcome.report.record(UNTAR_STORED, Unit::Seconds, column, stored);
         mounted.remount_empty()?;
-        let read = timed(|| small::read_files(&mounted.point(), files, self.seed))?;
+        let read = timed(|| small::read_files(&mounted.mount_point(), files, self.seed))?;
         outcome.report.record(READ_SMALL, Unit::Operations(files as u64), column, read);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A plain client of the bucket: what the server and HTTP cost without a file system.
+//! A plain S3 client: the baseline cost of the server and HTTP without a file system.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,22 +13,21 @@ use tokio::task::JoinSet;
 
 use super::server::{BUCKET, KEY, REGION, Server};
 
-/// Requests under way at once.
+/// Requests in flight.
 const PARALLEL: usize = 8;
-/// Threads that wait for the network, as many as the daemon has.
+/// I/O threads, as many as the daemon has.
 const THREADS: usize = 2;
 
-/// A client that keeps its connections.
+/// A client that reuses its connections.
 pub struct Client {
     objects: Arc<AmazonS3>,
     runtime: Runtime,
 }
 
 impl Client {
-    /// A client of a server, which sends bodies as the daemon does to a service on its own machine: with a
-    /// checksum, and without a hash in the signature.
+    /// Creates a client that sends bodies the way the daemon does to a local service: with a checksum, and unsigned.
     pub fn of(server: &Server) -> Result<Self, Failure> {
-        // Fails where there is one already, which is as good.
+        // This fails if a provider is already installed, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let objects = AmazonS3Builder::new()
             .with_bucket_name(BUCKET)
@@ -40,7 +39,7 @@ impl Client {
             .with_checksum_algorithm(Checksum::CRC64NVME)
             .with_client_options(ClientOptions::new().with_allow_http(true))
             .build()
-            .during(|| "making a plain client".to_owned())?;
+            .during(|| "creating a plain client".to_owned())?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
             .enable_all()
@@ -49,70 +48,70 @@ impl Client {
         Ok(Client { objects: Arc::new(objects), runtime })
     }
 
-    /// Uploads an object in its parts, several at once.
+    /// Uploads an object with a parallel multipart upload.
     pub fn upload(&self, name: &str, parts: &[Bytes]) -> Result<(), Failure> {
         self.runtime
             .block_on(async {
                 let mut upload =
-                    self.objects.put_multipart(&Key::from(name)).await.during(|| "beginning".to_owned())?;
-                let mut under_way = JoinSet::new();
+                    self.objects.put_multipart(&Key::from(name)).await.during(|| "starting".to_owned())?;
+                let mut in_flight = JoinSet::new();
                 for part in parts {
-                    if under_way.len() == PARALLEL {
-                        arrived(under_way.join_next().await)?;
+                    if in_flight.len() == PARALLEL {
+                        task_result(in_flight.join_next().await)?;
                     }
-                    under_way.spawn(upload.put_part(PutPayload::from(part.clone())));
+                    in_flight.spawn(upload.put_part(PutPayload::from(part.clone())));
                 }
-                while let Some(ended) = under_way.join_next().await {
-                    arrived(Some(ended))?;
+                while let Some(ended) = in_flight.join_next().await {
+                    task_result(Some(ended))?;
                 }
                 upload.complete().await.map(drop).during(|| "completing".to_owned())
             })
             .during(|| format!("uploading {name}"))
     }
 
-    /// Uploads parts as objects of their own below `name`, several at once.
-    pub fn upload_apart(&self, name: &str, parts: &[Bytes]) -> Result<(), Failure> {
+    /// Uploads the parts in parallel, as separate objects under `name`.
+    pub fn upload_separately(&self, name: &str, parts: &[Bytes]) -> Result<(), Failure> {
         self.runtime
             .block_on(async {
-                let mut under_way = JoinSet::new();
+                let mut in_flight = JoinSet::new();
                 for (number, part) in parts.iter().enumerate() {
-                    if under_way.len() == PARALLEL {
-                        arrived(under_way.join_next().await)?;
+                    if in_flight.len() == PARALLEL {
+                        task_result(in_flight.join_next().await)?;
                     }
                     let (objects, key) = (self.objects.clone(), Key::from(format!("{name}/{number:08}")));
                     let part = PutPayload::from(part.clone());
-                    under_way.spawn(async move { objects.put(&key, part).await });
+                    in_flight.spawn(async move { objects.put(&key, part).await });
                 }
-                while let Some(ended) = under_way.join_next().await {
-                    arrived(Some(ended))?;
+                while let Some(ended) = in_flight.join_next().await {
+                    task_result(Some(ended))?;
                 }
                 Ok::<_, Failure>(())
             })
             .during(|| format!("uploading {name} in parts"))
     }
 
-    /// Reads the first `len` bytes of an object in ranges of `step`, several at once.
+    /// Reads the first `len` bytes of an object, in parallel ranges of `step` bytes.
     pub fn download(&self, name: &str, len: u64, step: u64) -> Result<(), Failure> {
         self.runtime
             .block_on(async {
-                let (mut under_way, mut start, mut came) = (JoinSet::new(), 0, 0);
+                let (mut in_flight, mut start, mut received) = (JoinSet::new(), 0, 0);
                 loop {
-                    while under_way.len() < PARALLEL && start < len {
+                    while in_flight.len() < PARALLEL && start < len {
                         let (objects, key, end) = (self.objects.clone(), Key::from(name), len.min(start + step));
-                        under_way.spawn(async move { objects.get_range(&key, start..end).await });
+                        in_flight.spawn(async move { objects.get_range(&key, start..end).await });
                         start = end;
                     }
-                    match under_way.join_next().await {
-                        Some(ended) => came += arrived(Some(ended))?.map_or(0, |bytes| bytes.len() as u64),
-                        None if came == len => return Ok(()),
-                        None => return Err(Failure::new(format!("{came} bytes of {len} came"))),
+                    match in_flight.join_next().await {
+                        Some(ended) => received += task_result(Some(ended))?.map_or(0, |bytes| bytes.len() as u64),
+                        None if received == len => return Ok(()),
+                        None => return Err(Failure::new(format!("received {received} of {len} bytes"))),
                     }
                 }
             })
             .during(|| format!("downloading {name}"))
     }
 
-    /// One range of an object.
+    /// Reads one range of an object.
     pub fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, Failure> {
         self.runtime
             .block_on(self.objects.get_range(&Key::from(name), range))
@@ -120,11 +119,11 @@ impl Client {
     }
 }
 
-type Ended<T> = Option<Result<object_store::Result<T>, tokio::task::JoinError>>;
+type Joined<T> = Option<Result<object_store::Result<T>, tokio::task::JoinError>>;
 
-fn arrived<T>(ended: Ended<T>) -> Result<Option<T>, Failure> {
+fn task_result<T>(ended: Joined<T>) -> Result<Option<T>, Failure> {
     match ended {
         None => Ok(None),
-        Some(task) => task.during(|| "a request was cut short".to_owned())?.during(|| "a request".to_owned()).map(Some),
+        Some(task) => task.during(|| "a request was aborted".to_owned())?.during(|| "a request".to_owned()).map(Some),
     }
 }

@@ -1,7 +1,6 @@
-//! Content in S3: a volume whose content is in a bucket against a plain client of the same server
-//! in the same run, against a volume on this disk, and against other file systems on the same server.
+//! The S3 benchmark: a volume with its content in a bucket, compared with a plain client, a local volume and peers.
 
-mod beside;
+mod peer_rows;
 mod client;
 mod peer;
 mod server;
@@ -15,33 +14,34 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use nexus_bench::{Context, Failure, Report, Rng, Role, Unit};
+use fastrand::Rng;
+use nexus_bench::{Context, Failure, Report, Role, Unit};
 
 use crate::crew::time_program;
 use crate::interrupt::Interrupt;
 use crate::small::{self, SMALL};
-pub use beside::Part;
+pub use peer_rows::Part;
 use client::Client;
 use peer::Kind;
 use server::Server;
 use volume::{Requests, Volume};
 
-/// Bytes of a part and of a range of the plain client.
+/// The plain client's part and range size, in bytes.
 const PART: usize = 8 << 20;
-/// Reads at random whose median is a sample.
+/// Random reads per sample. The sample is their median.
 const READS: u64 = 200;
-/// So many of them do where the server has each wait, as all take about as long then.
-const FAR_READS: usize = 15;
-/// Most PUTs that the small files of the bill may cost together.
-const MOST_PUTS: u64 = 20;
-/// Most GETs that reading them in order may cost.
-const MOST_GETS: u64 = 40;
+/// Random reads per sample if the server adds a delay, which makes their times nearly equal.
+const DELAYED_READS: usize = 15;
+/// The target for the PUTs that writing the bill's small files takes.
+const MAX_PUTS: u64 = 20;
+/// The target for the GETs that reading those files in order takes.
+const MAX_GETS: u64 = 40;
 /// Columns.
 const NEXUS: usize = 0;
 const REFERENCE: usize = 1;
-/// The first of the peers'.
+/// The column of the first peer.
 const FIRST_PEER: usize = 2;
-/// Rows that peers do too.
+/// Rows that peers also run.
 const WRITE: &str = "S3 sequential write";
 const READ: &str = "S3 sequential read cold";
 const READ_AT: &str = "S3 random read 4 KiB cold";
@@ -52,64 +52,64 @@ const READ_SMALL: &str = "S3 small files read cold";
 /// A kind of store.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Store {
-    /// A server that speaks S3, started for the run.
+    /// An S3 server that is started for the run.
     S3,
 }
 
-/// How much is done.
+/// The size of each workload.
 #[derive(Clone, Copy)]
-pub struct Amounts {
+pub struct Sizes {
     /// Bytes of the large file.
     pub large_bytes: u64,
     /// Files that are unpacked.
     pub tree_files: usize,
-    /// Files of the bill.
+    /// Files whose request cost is counted.
     pub bill_files: usize,
-    /// How long the server has each request wait.
+    /// The server's delay per request.
     pub delay_ms: u64,
 }
 
-/// What stays the same in all runs.
+/// What all runs share.
 pub struct Bench<'a> {
-    /// The daemon's program.
+    /// The path of `nexus-fuse`.
     pub program: &'a Path,
-    /// Where everything lies.
-    pub folder: &'a Path,
-    /// Further arguments of the daemon.
+    /// The working directory.
+    pub directory: &'a Path,
+    /// Extra arguments for the daemon.
     pub arguments: &'a [String],
-    /// Whether to stop.
+    /// Signals that the user wants to stop.
     pub interrupt: &'a Interrupt,
-    /// How much is done.
-    pub amounts: Amounts,
-    /// Seed of contents and offsets.
+    /// The size of each workload.
+    pub sizes: Sizes,
+    /// The seed for contents and offsets.
     pub seed: u64,
-    /// What is done.
+    /// The parts to run.
     pub parts: &'a [Part],
     /// Whether other file systems are measured too.
     pub peers: bool,
 }
 
-/// The table and the lines above it.
+/// The benchmark's results.
 pub struct Outcome {
     /// The table.
     pub report: Report,
-    /// What was counted.
+    /// Request counts and CPU times.
     pub facts: Vec<(String, String)>,
-    /// What peers lacked or failed at.
+    /// Messages about peers that were missing or failed.
     pub failed: Vec<String>,
 }
 
 impl Bench<'_> {
-    /// Does all of it `runs` times.
+    /// Runs all parts `runs` times.
     pub fn run(&self, runs: usize) -> Result<Outcome, Failure> {
         let column = |name: &str, role| nexus_bench::Subject { name: name.to_owned(), role, transport: String::new() };
-        let (peers, failed) = if self.peers { Kind::here() } else { (Vec::new(), Vec::new()) };
+        let (peers, failed) = if self.peers { Kind::installed() } else { (Vec::new(), Vec::new()) };
         let mut columns = vec![column("nexus", Role::Nexus), column("reference", Role::Local)];
         columns.extend(peers.iter().map(|kind| column(kind.name(), Role::Peer)));
         let mut outcome = Outcome { report: Report::new(columns), facts: Vec::new(), failed };
-        let server = Server::start(self.folder, self.amounts.delay_ms)?;
+        let server = Server::start(self.directory, self.sizes.delay_ms)?;
         let client = Client::of(&server)?;
-        let archive = small::archive(self.folder, self.amounts.tree_files, self.seed, self.interrupt)?;
+        let archive = small::archive(self.directory, self.sizes.tree_files, self.seed, self.interrupt)?;
         for run in 0..runs {
             outcome.facts.clear();
             let started = Instant::now();
@@ -118,12 +118,12 @@ impl Bench<'_> {
                     self.bill(run, &server, &mut outcome)?;
                     continue;
                 }
-                // Another one goes first in each run.
+                // Rotate which subject goes first.
                 let count = peers.len() + 1;
                 for place in (0..count).map(|i| (i + run) % count) {
                     match place.checked_sub(1).and_then(|i| peers.get(i).map(|kind| (i, *kind))) {
                         Some((i, kind)) => {
-                            self.beside(part, run, (kind, FIRST_PEER + i), &server, &archive, &mut outcome)?
+                            self.peer_rows(part, run, (kind, FIRST_PEER + i), &server, &archive, &mut outcome)?
                         }
                         None if part == Part::Large => self.large(run, &server, &client, &mut outcome)?,
                         None => self.untar(run, &server, &archive, &mut outcome)?,
@@ -137,24 +137,24 @@ impl Bench<'_> {
 
     fn volume<'a>(&'a self, name: &str, server: Option<&'a Server>) -> Result<Volume<'a>, Failure> {
         let store = server.map(|server| (server, name));
-        Volume::make(self.program, &self.folder.join(name), store, self.arguments, self.interrupt)
+        Volume::make(self.program, &self.directory.join(name), store, self.arguments, self.interrupt)
     }
 
-    /// Ends a volume and removes what it kept, so that the next one finds the disk as this one did.
+    /// Unmounts a volume and removes its data, so that the next one starts with the same free space.
     fn remove(&self, name: &str, volume: Volume, server: &Server) -> Result<(), Failure> {
         drop(volume);
-        let folder = self.folder.join(name);
-        fs::remove_dir_all(&folder).during(|| format!("removing {}", folder.display()))?;
+        let directory = self.directory.join(name);
+        fs::remove_dir_all(&directory).during(|| format!("removing {}", directory.display()))?;
         server.remove(name)
     }
 
-    /// The large file: written, read in order, read at random.
+    /// Writes the large file, then reads it sequentially and at random.
     fn large(&self, run: usize, server: &Server, client: &Client, outcome: &mut Outcome) -> Result<(), Failure> {
         let parts = self.content(run);
-        let len = self.amounts.large_bytes;
+        let len = self.sizes.large_bytes;
         let (name, object) = (format!("large-{run}"), format!("plain-{run}"));
         let mut volume = self.volume(&name, Some(server))?;
-        let path = volume.point().join("large");
+        let path = volume.mount_point().join("large");
 
         let write = |volume: &Volume| {
             drop(write_all(&path, &parts)?);
@@ -166,20 +166,20 @@ impl Bench<'_> {
             outcome.spent("sequential write", before, (volume.cpu(), server.cpu()));
             Ok(took)
         };
-        // What serves a plain client best is another way of sending with each server.
+        // The fastest upload method depends on the server, so try both.
         let plain = || -> Result<_, Failure> {
             let before = server.cpu();
-            let apart = timed(|| client.upload_apart(&object, &parts))?;
+            let separate = timed(|| client.upload_separately(&object, &parts))?;
             let spent = server.cpu().saturating_sub(before);
             server.remove(&object)?;
             rustix::fs::sync();
-            Ok((apart, spent, timed(|| client.upload(&object, &parts))?))
+            Ok((separate, spent, timed(|| client.upload(&object, &parts))?))
         };
-        let (own, (apart, spent, multipart)) = self.both(run, own, plain)?;
-        outcome.record(WRITE, Unit::Bytes(len), own, apart.min(multipart));
+        let (own, (separate, spent, multipart)) = self.both(run, own, plain)?;
+        outcome.record(WRITE, Unit::Bytes(len), own, separate.min(multipart));
         let seconds = format!(
             "{:.2} s as objects of 8 MiB (of the server {:.2} s), {:.2} s as one in parts",
-            apart.as_secs_f64(),
+            separate.as_secs_f64(),
             spent.as_secs_f64(),
             multipart.as_secs_f64()
         );
@@ -207,7 +207,7 @@ impl Bench<'_> {
         volume.remount_empty()?;
         let file = File::open(&path).during(|| "opening the large file".to_owned())?;
         let (mut own, mut raw, mut raw_frame) = (Vec::new(), Vec::new(), Vec::new());
-        let reads = if self.amounts.delay_ms > 0 { FAR_READS } else { READS as usize };
+        let reads = if self.sizes.delay_ms > 0 { DELAYED_READS } else { READS as usize };
         for offset in self.offsets(run).into_iter().take(reads) {
             self.interrupt.check()?;
             let mut read = [0; SMALL];
@@ -215,7 +215,7 @@ impl Bench<'_> {
             let mut bytes = Bytes::new();
             raw.push(timed(|| client.get(&object, offset..offset + SMALL as u64).map(|got| bytes = got))?);
             if bytes != read.as_slice() {
-                return Err(Failure::new(format!("at {offset} the mount has other bytes than were written")));
+                return Err(Failure::new(format!("the mount returned wrong data at offset {offset}")));
             }
             let frame = offset / FRAME * FRAME;
             raw_frame.push(timed(|| client.get(&object, frame..len.min(frame + FRAME)).map(drop))?);
@@ -229,7 +229,7 @@ impl Bench<'_> {
         self.remove(&name, volume, server)
     }
 
-    /// Both in turn; another one goes first in each run.
+    /// Runs `own` and `reference`, alternating between runs which goes first.
     fn both<A, B>(
         &self,
         run: usize,
@@ -249,10 +249,10 @@ impl Bench<'_> {
         }
     }
 
-    /// Bytes that do not compress, other ones in each run.
+    /// Returns incompressible content, different in each run.
     fn content(&self, run: usize) -> Vec<Bytes> {
-        let mut rng = Rng::new(self.seed.wrapping_add(run as u64));
-        let mut left = self.amounts.large_bytes;
+        let mut rng = Rng::with_seed(self.seed.wrapping_add(run as u64));
+        let mut left = self.sizes.large_bytes;
         let mut parts = Vec::new();
         while left > 0 {
             let mut part = vec![0; left.min(PART as u64) as usize];
@@ -263,61 +263,61 @@ impl Bench<'_> {
         parts
     }
 
-    /// Offsets far apart, in random order: one in each of so many equal pieces of the file.
+    /// Returns widely spaced offsets in random order: one in each of [`READS`] equal slices of the file.
     fn offsets(&self, run: usize) -> Vec<u64> {
-        let mut rng = Rng::new(!self.seed.wrapping_add(run as u64));
-        let piece = self.amounts.large_bytes / READS;
+        let mut rng = Rng::with_seed(!self.seed.wrapping_add(run as u64));
+        let piece = self.sizes.large_bytes / READS;
         let pages = (piece / SMALL as u64).saturating_sub(1);
         let mut offsets: Vec<u64> =
-            (0..READS).map(|i| (i * piece).next_multiple_of(SMALL as u64) + rng.below(pages) * SMALL as u64).collect();
+            (0..READS).map(|i| (i * piece).next_multiple_of(SMALL as u64) + rng.u64(..pages.max(1)) * SMALL as u64).collect();
         rng.shuffle(&mut offsets);
         offsets
     }
 
-    /// Small files unpacked, against a volume on this disk, and read.
+    /// Unpacks small files, compared with a local volume, then reads them.
     fn untar(&self, run: usize, server: &Server, archive: &Path, outcome: &mut Outcome) -> Result<(), Failure> {
-        let (far_name, near_name) = (format!("far-{run}"), format!("near-{run}"));
-        let (mut far, near) = (self.volume(&far_name, Some(server))?, self.volume(&near_name, None)?);
-        let unpack = |volume: &Volume| time_program(self.interrupt, &mut small::unpack(archive, &volume.point()));
+        let (remote_name, local_name) = (format!("far-{run}"), format!("near-{run}"));
+        let (mut remote, local) = (self.volume(&remote_name, Some(server))?, self.volume(&local_name, None)?);
+        let unpack = |volume: &Volume| time_program(self.interrupt, &mut small::unpack(archive, &volume.mount_point()));
         let own = || -> Result<_, Failure> {
-            let (unpacked, _) = unpack(&far)?;
-            Ok((unpacked, unpacked + timed(|| far.flush())?))
+            let (unpacked, _) = unpack(&remote)?;
+            Ok((unpacked, unpacked + timed(|| remote.flush())?))
         };
-        let ((own, stored), reference) = self.both(run, own, || unpack(&near).map(|(time, _)| time))?;
+        let ((own, stored), reference) = self.both(run, own, || unpack(&local).map(|(time, _)| time))?;
         outcome.record(UNTAR, Unit::Seconds, own, reference);
         outcome.report.record(UNTAR_STORED, Unit::Seconds, NEXUS, stored);
-        outcome.count(&format!("untar of {} files", self.amounts.tree_files), far.requests()?);
-        far.remount_empty()?;
-        let files = self.amounts.tree_files;
-        let read = timed(|| small::read_files(&far.point(), files, self.seed))?;
+        outcome.count(&format!("untar of {} files", self.sizes.tree_files), remote.requests()?);
+        remote.remount_empty()?;
+        let files = self.sizes.tree_files;
+        let read = timed(|| small::read_files(&remote.mount_point(), files, self.seed))?;
         outcome.report.record(READ_SMALL, Unit::Operations(files as u64), NEXUS, read);
-        self.remove(&near_name, near, server)?;
-        self.remove(&far_name, far, server)
+        self.remove(&local_name, local, server)?;
+        self.remove(&remote_name, remote, server)
     }
 
-    /// What small files cost in requests.
+    /// Counts the requests that writing and reading small files takes.
     fn bill(&self, run: usize, server: &Server, outcome: &mut Outcome) -> Result<(), Failure> {
-        let (name, files) = (format!("bill-{run}"), self.amounts.bill_files);
+        let (name, files) = (format!("bill-{run}"), self.sizes.bill_files);
         let mut volume = self.volume(&name, Some(server))?;
-        let folder = volume.point().join("files");
-        small::write_files(&folder, files, self.seed)?;
+        let directory = volume.mount_point().join("files");
+        small::write_files(&directory, files, self.seed)?;
         rustix::fs::sync();
         volume.flush()?;
         let puts = volume.requests()?.puts;
         volume.remount_empty()?;
         let before = volume.requests()?.gets;
-        small::read_files(&folder, files, self.seed)?;
+        small::read_files(&directory, files, self.seed)?;
         let gets = volume.requests()?.gets - before;
         let judged =
             |count: u64, most: u64| format!("{count} (≤{most}: {})", if count <= most { "met" } else { "not met" });
         let fact =
-            format!("{files} files of 4 KiB: PUTs {}, GETs {}", judged(puts, MOST_PUTS), judged(gets, MOST_GETS));
+            format!("{files} files of 4 KiB: PUTs {}, GETs {}", judged(puts, MAX_PUTS), judged(gets, MAX_GETS));
         outcome.facts.push(("bill".to_owned(), fact));
         self.remove(&name, volume, server)
     }
 }
 
-/// Bytes that the daemon reads of an object at least.
+/// The daemon's smallest read from an object, in bytes.
 const FRAME: u64 = 64 << 10;
 
 impl Outcome {
@@ -326,14 +326,14 @@ impl Outcome {
         self.report.record(row, unit, REFERENCE, reference);
     }
 
-    /// Processor time of the daemon and of the server.
+    /// Records the CPU time of the daemon and the server.
     fn spent(&mut self, what: &str, before: (Duration, Duration), after: (Duration, Duration)) {
         let seconds = |before: Duration, after: Duration| after.saturating_sub(before).as_secs_f64();
         let (daemon, server) = (seconds(before.0, after.0), seconds(before.1, after.1));
         self.facts.push((format!("processor time, {what}"), format!("daemon {daemon:.2} s, server {server:.2} s")));
     }
 
-    /// Of the last run: the earlier ones are cleared.
+    /// Records request counts. Only the last run's facts are kept.
     fn count(&mut self, what: &str, requests: Requests) {
         self.facts.push((format!("requests, {what}"), format!("{} PUTs, {} GETs", requests.puts, requests.gets)));
     }
@@ -351,19 +351,19 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 fn write_all(path: &Path, parts: &[Bytes]) -> Result<File, Failure> {
-    let mut file = File::create(path).during(|| "making the large file".to_owned())?;
+    let mut file = File::create(path).during(|| "creating the large file".to_owned())?;
     parts.iter().try_for_each(|part| file.write_all(part)).during(|| "writing the large file".to_owned())?;
     Ok(file)
 }
 
 fn read_all(path: &Path, len: u64) -> Result<(), Failure> {
     let mut file = File::open(path).during(|| "opening the large file".to_owned())?;
-    let (mut buffer, mut came) = (vec![0; 1 << 20], 0);
+    let (mut buffer, mut received) = (vec![0; 1 << 20], 0);
     loop {
         match file.read(&mut buffer).during(|| "reading the large file".to_owned())? {
-            0 if came == len => return Ok(()),
-            0 => return Err(Failure::new(format!("the large file has {came} bytes, not {len}"))),
-            read => came += read as u64,
+            0 if received == len => return Ok(()),
+            0 => return Err(Failure::new(format!("the large file has {received} bytes, not {len}"))),
+            read => received += read as u64,
         }
     }
 }

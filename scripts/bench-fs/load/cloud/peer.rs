@@ -1,4 +1,4 @@
-//! Other file systems whose content is on the same server, each in a bucket of its own.
+//! Mounts peer file systems on the S3 server, each with its own bucket.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -15,43 +15,43 @@ use crate::interrupt::Interrupt;
 use crate::peers::{self, Peer};
 use crate::subject::Subject;
 
-/// How long a peer may take to send what it has.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// How often the bucket is looked into meanwhile.
-const GLANCE: Duration = Duration::from_millis(5);
+/// How long a peer may take to finish its uploads.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// How often to check the bucket for uploads.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A file system and how it is used.
+/// A peer and its cache mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// JuiceFS with badger for its metadata.
     JuiceFs,
     /// s3fs.
     S3Fs,
-    /// rclone, with files that are being written in its cache.
+    /// rclone, caching writes.
     RcloneWrites,
-    /// rclone, with files that are read there, too.
+    /// rclone, caching reads and writes.
     RcloneFull,
 }
 
 impl Kind {
     const ALL: [Kind; 4] = [Kind::JuiceFs, Kind::S3Fs, Kind::RcloneWrites, Kind::RcloneFull];
 
-    /// Those whose programs are here, and what is said of the others, which is printed too.
-    pub fn here() -> (Vec<Kind>, Vec<String>) {
-        let (mut here, mut failed) = (Vec::new(), Vec::new());
+    /// Returns the installed peers and a message for each missing one. Also prints the messages.
+    pub fn installed() -> (Vec<Kind>, Vec<String>) {
+        let (mut installed, mut failed) = (Vec::new(), Vec::new());
         for kind in Kind::ALL {
             match kind.peer().check() {
-                Ok(()) => here.push(kind),
+                Ok(()) => installed.push(kind),
                 Err(failure) => {
                     eprintln!("{failure}");
                     failed.push(failure.to_string());
                 }
             }
         }
-        (here, failed)
+        (installed, failed)
     }
 
-    /// What its column is called.
+    /// The column's name.
     pub fn name(self) -> &'static str {
         match self {
             Kind::JuiceFs => "juicefs",
@@ -70,10 +70,10 @@ impl Kind {
     }
 }
 
-/// One of them, mounted on a bucket of its own; unmounted when dropped.
+/// A peer mounted on its own bucket. It is unmounted on drop.
 pub struct Mounted<'a> {
     kind: Kind,
-    folder: PathBuf,
+    directory: PathBuf,
     server: &'a Server,
     bucket: String,
     interrupt: &'a Interrupt,
@@ -81,70 +81,70 @@ pub struct Mounted<'a> {
 }
 
 impl<'a> Mounted<'a> {
-    /// A new one, with all that it keeps in `folder`.
+    /// Creates and mounts a peer, with its local state in `directory`.
     pub fn make(
         kind: Kind,
-        folder: &Path,
+        directory: &Path,
         server: &'a Server,
         bucket: &str,
         interrupt: &'a Interrupt,
     ) -> Result<Self, Failure> {
         server.make_bucket(bucket)?;
-        fs::create_dir_all(folder.join("cache")).during(|| format!("making {}", folder.display()))?;
-        let (folder, bucket) = (folder.to_owned(), bucket.to_owned());
-        let mut mounted = Mounted { kind, folder, server, bucket, interrupt, subject: None };
+        fs::create_dir_all(directory.join("cache")).during(|| format!("creating {}", directory.display()))?;
+        let (directory, bucket) = (directory.to_owned(), bucket.to_owned());
+        let mut mounted = Mounted { kind, directory, server, bucket, interrupt, subject: None };
         if kind == Kind::JuiceFs {
             let at = format!("{}/{}", server.endpoint(), mounted.bucket);
             let storage = ["--storage", "s3", "--bucket", &at, "--access-key", KEY, "--secret-key", KEY];
-            peers::juicefs(&mounted.folder, &storage, &mounted.point(), interrupt)?;
+            peers::juicefs(&mounted.directory, &storage, &mounted.mount_point(), interrupt)?;
         }
         mounted.mount()?;
         Ok(mounted)
     }
 
-    /// Where its files are.
-    pub fn point(&self) -> PathBuf {
-        self.folder.join("mnt")
+    /// The mount point.
+    pub fn mount_point(&self) -> PathBuf {
+        self.directory.join("mnt")
     }
 
     fn mount(&mut self) -> Result<(), Failure> {
-        let (point, cache) = (self.point(), self.folder.join("cache"));
+        let (mount_point, cache) = (self.mount_point(), self.directory.join("cache"));
         let mut command = match self.kind {
-            Kind::JuiceFs => peers::mount_juicefs(&self.folder, &point),
-            Kind::S3Fs => self.s3fs(&point, &cache)?,
-            Kind::RcloneWrites => self.rclone("writes", &point, &cache),
-            Kind::RcloneFull => self.rclone("full", &point, &cache),
+            Kind::JuiceFs => peers::mount_juicefs(&self.directory, &mount_point),
+            Kind::S3Fs => self.s3fs(&mount_point, &cache)?,
+            Kind::RcloneWrites => self.rclone("writes", &mount_point, &cache),
+            Kind::RcloneFull => self.rclone("full", &mount_point, &cache),
         };
         let name = self.kind.name().to_owned();
         let column = nexus_bench::Subject { name, role: Role::Peer, transport: String::new() };
-        let log = self.folder.join("log");
-        self.subject = Some(Subject::mounted(column, point, &log, &mut command, self.interrupt)?);
+        let log = self.directory.join("log");
+        self.subject = Some(Subject::mounted(column, mount_point, &log, &mut command, self.interrupt)?);
         Ok(())
     }
 
-    fn s3fs(&self, point: &Path, cache: &Path) -> Result<Command, Failure> {
-        // It takes keys from files that others can't read only.
-        let keys = self.folder.join("keys");
+    fn s3fs(&self, mount_point: &Path, cache: &Path) -> Result<Command, Failure> {
+        // s3fs rejects a key file that others can read.
+        let keys = self.directory.join("keys");
         let mut file = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
             .open(&keys)
-            .during(|| format!("making {}", keys.display()))?;
+            .during(|| format!("creating {}", keys.display()))?;
         writeln!(file, "{KEY}:{KEY}").during(|| format!("writing {}", keys.display()))?;
         let mut command = peers::command("s3fs");
-        command.arg(&self.bucket).arg(point).args(["-f", "-o", "use_path_request_style", "-o"]);
+        command.arg(&self.bucket).arg(mount_point).args(["-f", "-o", "use_path_request_style", "-o"]);
         command.arg(format!("url={}", self.server.endpoint())).args(["-o", &format!("endpoint={REGION}"), "-o"]);
         command.arg(format!("passwd_file={}", keys.display())).arg("-o").arg(format!("tmpdir={}", cache.display()));
         Ok(command)
     }
 
-    fn rclone(&self, mode: &str, point: &Path, cache: &Path) -> Command {
+    fn rclone(&self, mode: &str, mount_point: &Path, cache: &Path) -> Command {
         let mut command = peers::command("rclone");
-        command.arg("mount").arg(format!(":s3:{}", self.bucket)).arg(point);
-        command.arg("--config").arg(self.folder.join("rclone.conf")).arg("--cache-dir").arg(cache);
-        // Files are sent as they are closed, rather than five seconds later.
+        command.arg("mount").arg(format!(":s3:{}", self.bucket)).arg(mount_point);
+        command.arg("--config").arg(self.directory.join("rclone.conf")).arg("--cache-dir").arg(cache);
+        // Upload on close, rather than five seconds later.
         command.args(["--vfs-cache-mode", mode, "--vfs-write-back", "0s"]);
         command.env("RCLONE_S3_PROVIDER", "Other").env("RCLONE_S3_ENDPOINT", self.server.endpoint());
         command.env("RCLONE_S3_ACCESS_KEY_ID", KEY).env("RCLONE_S3_SECRET_ACCESS_KEY", KEY);
@@ -152,8 +152,8 @@ impl<'a> Mounted<'a> {
         command
     }
 
-    /// Waits until so many bytes of each of some objects are in the bucket. JuiceFS, which
-    /// keeps other objects, has sent a file once it is closed.
+    /// Waits until the bucket has an object of each given name and size. JuiceFS has its own object layout, and
+    /// finishes uploading before close returns.
     pub fn stored(&self, files: impl Iterator<Item = (String, u64)>) -> Result<(), Failure> {
         if self.kind == Kind::JuiceFs {
             return Ok(());
@@ -162,28 +162,28 @@ impl<'a> Mounted<'a> {
         for (name, bytes) in files {
             while !self.server.has(&self.bucket, &name, bytes) {
                 self.interrupt.check()?;
-                if started.elapsed() > PATIENCE {
-                    return Err(Failure::new(format!("{name} did not come into the bucket")));
+                if started.elapsed() > TIMEOUT {
+                    return Err(Failure::new(format!("{name} was not uploaded in time")));
                 }
-                sleep(GLANCE);
+                sleep(POLL_INTERVAL);
             }
         }
         Ok(())
     }
 
-    /// Unmounts, forgets what is cached of the bucket, mounts again.
+    /// Remounts with an empty cache.
     pub fn remount_empty(&mut self) -> Result<(), Failure> {
         self.subject = None;
-        let cache = self.folder.join("cache");
+        let cache = self.directory.join("cache");
         let again = fs::remove_dir_all(&cache).and_then(|()| fs::create_dir(&cache));
-        again.during(|| format!("forgetting {}", cache.display()))?;
+        again.during(|| format!("emptying {}", cache.display()))?;
         self.mount()
     }
 
-    /// Unmounts, and removes all that it kept here and on the server.
+    /// Unmounts, and removes the local state and the bucket.
     pub fn remove(mut self) -> Result<(), Failure> {
         self.subject = None;
-        fs::remove_dir_all(&self.folder).during(|| format!("removing {}", self.folder.display()))?;
+        fs::remove_dir_all(&self.directory).during(|| format!("removing {}", self.directory.display()))?;
         self.server.remove_bucket(&self.bucket)
     }
 }

@@ -1,4 +1,4 @@
-//! A mounted volume of Nexus, with its content in the bucket or on this disk.
+//! A mounted Nexus volume, with its content in the bucket or on the local disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,24 +6,25 @@ use std::process::Command;
 use std::time::Duration;
 
 use nexus_bench::{Context, Failure, Role};
+use serde_json::Value;
 
 use super::server::{BUCKET, KEY, REGION, Server};
 use crate::interrupt::Interrupt;
 use crate::subject::Subject;
 
-/// Requests that a daemon made since it started.
+/// The store requests that a daemon has made since it started.
 #[derive(Clone, Copy, Default)]
 pub struct Requests {
-    /// Requests that store.
+    /// PUT requests.
     pub puts: u64,
-    /// Requests that read.
+    /// GET requests.
     pub gets: u64,
 }
 
-/// A volume; unmounted, and its daemon ended, when dropped.
+/// A mounted volume. Dropping it unmounts it and stops its daemon.
 pub struct Volume<'a> {
     program: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     store: Option<(&'a Server, String)>,
     arguments: &'a [String],
     interrupt: &'a Interrupt,
@@ -31,79 +32,77 @@ pub struct Volume<'a> {
 }
 
 impl<'a> Volume<'a> {
-    /// A new volume in `folder`, mounted; its content goes to `prefix` of a server if one is given.
+    /// Creates and mounts a volume in `directory`. With `store`, its content goes to that server and prefix.
     pub fn make(
         program: &Path,
-        folder: &Path,
+        directory: &Path,
         store: Option<(&'a Server, &str)>,
         arguments: &'a [String],
         interrupt: &'a Interrupt,
     ) -> Result<Self, Failure> {
-        fs::create_dir_all(folder).during(|| format!("making {}", folder.display()))?;
+        fs::create_dir_all(directory).during(|| format!("creating {}", directory.display()))?;
         let store = store.map(|(server, prefix)| (server, prefix.to_owned()));
-        let (program, folder) = (program.to_owned(), folder.to_owned());
-        let mut volume = Volume { program, folder, store, arguments, interrupt, mounted: None };
+        let (program, directory) = (program.to_owned(), directory.to_owned());
+        let mut volume = Volume { program, directory, store, arguments, interrupt, mounted: None };
         volume.mount()?;
         Ok(volume)
     }
 
     fn mount(&mut self) -> Result<(), Failure> {
-        let point = self.point();
+        let mount_point = self.mount_point();
         let mut command = Command::new(&self.program);
-        command.arg("mount").arg(&point).arg("--data").arg(self.data()).arg("-f").args(self.arguments);
+        command.arg("mount").arg(&mount_point).arg("--data").arg(self.data()).arg("-f").args(self.arguments);
         if let Some((server, prefix)) = &self.store {
             command.args(["--store", &format!("s3://{BUCKET}/{prefix}"), "--endpoint", &server.endpoint()]);
             command.env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", KEY).env("AWS_REGION", REGION);
         }
         let column = nexus_bench::Subject { name: "nexus".to_owned(), role: Role::Nexus, transport: String::new() };
-        let log = self.folder.join("log");
-        self.mounted = Some(Subject::mounted(column, point, &log, &mut command, self.interrupt)?);
+        let log = self.directory.join("log");
+        self.mounted = Some(Subject::mounted(column, mount_point, &log, &mut command, self.interrupt)?);
         Ok(())
     }
 
-    /// Where it is mounted.
-    pub fn point(&self) -> PathBuf {
-        self.folder.join("mnt")
+    /// The mount point.
+    pub fn mount_point(&self) -> PathBuf {
+        self.directory.join("mnt")
     }
 
-    /// Processor time that its daemon took since it was mounted last.
+    /// The daemon's CPU time since the last mount.
     pub fn cpu(&self) -> Duration {
         self.mounted.as_ref().and_then(Subject::usage).map_or(Duration::ZERO, |usage| usage.cpu)
     }
 
     fn data(&self) -> PathBuf {
-        self.folder.join("data")
+        self.directory.join("data")
     }
 
-    /// Sends all that is only on this disk.
+    /// Waits for all pending uploads.
     pub fn flush(&self) -> Result<(), Failure> {
-        self.ask(&["flush"]).map(drop)
+        self.run_command(&["flush"]).map(drop)
     }
 
-    /// Unmounts, forgets what is cached of the bucket, mounts again.
+    /// Remounts with an empty store cache.
     pub fn remount_empty(&mut self) -> Result<(), Failure> {
         self.mounted = None;
         let cache = self.data().join("cache");
-        fs::remove_dir_all(&cache).during(|| format!("forgetting {}", cache.display()))?;
+        fs::remove_dir_all(&cache).during(|| format!("removing {}", cache.display()))?;
         self.mount()
     }
 
-    /// What it asked of the server since it was mounted last.
+    /// The store requests since the last mount.
     pub fn requests(&self) -> Result<Requests, Failure> {
-        let said = self.ask(&["status", "--json"])?;
+        let output = self.run_command(&["status", "--json"])?;
+        let status: Value = serde_json::from_str(&output).during(|| "parsing `status --json`".to_owned())?;
         let counter = |name: &str| {
-            let found = said.split_once(&format!("\"{name}\": ")).map(|(_, rest)| rest);
-            let number = found.and_then(|rest| rest.split([',', '\n', '}']).next());
-            number
-                .and_then(|number| number.trim().parse().ok())
-                .ok_or_else(|| Failure::new(format!("status does not tell {name}")))
+            let value = status.pointer(&format!("/0/running/store/{name}")).and_then(Value::as_u64);
+            value.ok_or_else(|| Failure::new(format!("`status --json` has no store counter {name:?}")))
         };
         Ok(Requests { puts: counter("puts")?, gets: counter("gets")? })
     }
 
-    fn ask(&self, arguments: &[&str]) -> Result<String, Failure> {
+    fn run_command(&self, arguments: &[&str]) -> Result<String, Failure> {
         let mut command = Command::new(&self.program);
-        let output = command.args(arguments).arg(self.point()).output().during(|| format!("{arguments:?}"))?;
+        let output = command.args(arguments).arg(self.mount_point()).output().during(|| format!("{arguments:?}"))?;
         if !output.status.success() {
             let words = String::from_utf8_lossy(&output.stderr).into_owned();
             return Err(Failure::new(format!("nexus-fuse {}: {words}", arguments.join(" "))));

@@ -1,9 +1,9 @@
-//! A directory that three nodes have: three daemons of Nexus on this machine with one zone, against a
-//! volume of one daemon, and against other file systems that keep three copies.
+//! The cluster benchmark: a zone of three daemons on this machine, compared with one daemon and with peers that keep
+//! three replicas.
 
 mod gluster;
 mod moose;
-mod room;
+mod namespaces;
 mod rows;
 mod zone;
 
@@ -16,34 +16,34 @@ use crate::interrupt::Interrupt;
 use crate::peers;
 use crate::small;
 
-/// How much is done.
+/// The size of each workload.
 #[derive(Clone, Copy)]
-pub struct Amounts {
-    /// Files that are read, and made by one process.
+pub struct Sizes {
+    /// Files that one process creates, and whose metadata is read.
     pub files: u64,
-    /// Files that sixteen processes make together.
-    pub crowd_files: u64,
-    /// Files that are looked for on another node.
+    /// Files that sixteen processes create together.
+    pub concurrent_files: u64,
+    /// Files whose visibility on another node is timed.
     pub seen_files: u64,
     /// The large file, in MiB.
     pub large_mib: u64,
     /// Blocks of 4 KiB that are written in order.
     pub small_writes: u64,
-    /// Blocks of 4 KiB of which each is synced.
+    /// Blocks of 4 KiB that are synced one by one.
     pub synced_writes: u64,
     /// Files that are unpacked.
     pub tree_files: usize,
-    /// Seconds of files being made, in which a node is killed.
+    /// Seconds of file creation, during which a node is killed.
     pub failover_s: u64,
-    /// Seconds of idling.
+    /// Seconds for which idle CPU use is measured.
     pub idle_s: u64,
 }
 
-impl Amounts {
-    /// What is published.
-    pub const FULL: Amounts = Amounts {
+impl Sizes {
+    /// The sizes of the published table.
+    pub const FULL: Sizes = Sizes {
         files: 5_000,
-        crowd_files: 8_000,
+        concurrent_files: 8_000,
         seen_files: 100,
         large_mib: 256,
         small_writes: 2_000,
@@ -52,10 +52,10 @@ impl Amounts {
         failover_s: 15,
         idle_s: 30,
     };
-    /// Enough to see that everything works.
-    pub const QUICK: Amounts = Amounts {
+    /// The sizes of a smoke test.
+    pub const QUICK: Sizes = Sizes {
         files: 200,
-        crowd_files: 320,
+        concurrent_files: 320,
         seen_files: 10,
         large_mib: 16,
         small_writes: 100,
@@ -66,50 +66,48 @@ impl Amounts {
     };
 }
 
-/// What stays the same in all runs.
+/// What all runs share.
 pub struct Bench<'a> {
-    /// The daemon's program.
+    /// The path of `nexus-fuse`.
     pub program: &'a Path,
-    /// Where everything lies.
-    pub folder: &'a Path,
-    /// Further arguments of the daemons.
+    /// The working directory.
+    pub directory: &'a Path,
+    /// Extra arguments for the daemons.
     pub arguments: &'a [String],
-    /// Whether to stop.
+    /// Signals that the user wants to stop.
     pub interrupt: &'a Interrupt,
-    /// How much is done.
-    pub amounts: Amounts,
-    /// Seed of contents and orders.
+    /// The size of each workload.
+    pub sizes: Sizes,
+    /// The seed for contents and access orders.
     pub seed: u64,
     /// Whether other file systems are measured too.
     pub peers: bool,
 }
 
-/// The table and the lines above it.
+/// The benchmark's results.
 pub struct Outcome {
     /// The table.
     pub report: Report,
-    /// What peers lacked or failed at.
+    /// Messages about peers that were missing or failed.
     pub failed: Vec<String>,
 }
 
-/// A file system that is up, with the same files in a folder of each of its nodes.
+/// A running file system whose nodes each mount the same directory.
 pub trait Cluster {
-    /// The folder on each node. The first is where work is done, the second is another node, and
-    /// neither leads if one of them does.
-    fn points(&self) -> Vec<PathBuf>;
+    /// The directory on each node. Work runs on the first and is observed on the second. Neither is the leader.
+    fn mount_points(&self) -> Vec<PathBuf>;
 
     /// All of its processes.
     fn processes(&self) -> Vec<u32>;
 
-    /// The node that is missed most when it is killed, by its place among the points; `None` where
-    /// there is only one.
+    /// The index of the node whose failure hurts most, or `None` if there is only one node.
     fn victim(&self) -> Result<Option<usize>, Failure>;
 
-    /// Kills it.
+    /// Kills the node with this index.
     fn kill(&mut self, victim: usize) -> Result<(), Failure>;
 }
 
-/// Whom the columns are about.
+/// The subjects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Zone,
@@ -131,7 +129,7 @@ impl Kind {
 }
 
 impl Bench<'_> {
-    /// Does all of it `runs` times.
+    /// Runs all rows `runs` times.
     pub fn run(&self, runs: usize) -> Result<Outcome, Failure> {
         let mut failed = Vec::new();
         let mut kinds = vec![Kind::Zone, Kind::Single];
@@ -146,17 +144,17 @@ impl Bench<'_> {
             }
         }
         let mut outcome = Outcome { report: Report::new(kinds.iter().map(|kind| kind.column()).collect()), failed };
-        let archive = small::archive(self.folder, self.amounts.tree_files, self.seed, self.interrupt)?;
+        let archive = small::archive(self.directory, self.sizes.tree_files, self.seed, self.interrupt)?;
         for run in 0..runs {
             self.reads_side_by_side(&mut outcome.report)?;
-            // Another one goes first in each run; nothing of the others is up meanwhile.
+            // Rotate which subject goes first. Only one runs at a time.
             for (i, kind) in (0..kinds.len()).map(|i| (i + run) % kinds.len()).filter_map(|i| Some((i, *kinds.get(i)?)))
             {
                 let started = Instant::now();
                 let mut record =
-                    |row: &str, time: Duration| rows::record(&mut outcome.report, &self.amounts, row, i, time);
-                let folder = self.folder.join(format!("{kind:?}-{run}").to_lowercase());
-                let done = self.one(kind, &folder, &archive, &mut record);
+                    |row: &str, time: Duration| rows::record(&mut outcome.report, &self.sizes, row, i, time);
+                let directory = self.directory.join(format!("{kind:?}-{run}").to_lowercase());
+                let done = self.one(kind, &directory, &archive, &mut record);
                 match done.during(|| format!("run {} of {}", run + 1, kind.column().name)) {
                     Err(failure) if kind.column().role == Role::Peer => {
                         self.interrupt.check()?;
@@ -172,23 +170,23 @@ impl Bench<'_> {
         Ok(outcome)
     }
 
-    /// The rows in which a zone is held to one daemon, with both of them up.
+    /// Runs the rows that compare a zone with one daemon, with both running.
     fn reads_side_by_side(&self, report: &mut Report) -> Result<(), Failure> {
-        let folder = || tempfile::tempdir_in(self.folder).during(|| "making a folder".to_owned());
-        let folders = (folder()?, folder()?);
-        let (zone, single) = (self.start(Kind::Zone, folders.0.path())?, self.start(Kind::Single, folders.1.path())?);
-        self.reads(&[&*zone, &*single], &mut |column, row, time| rows::record(report, &self.amounts, row, column, time))
+        let directory = || tempfile::tempdir_in(self.directory).during(|| "creating a directory".to_owned());
+        let directories = (directory()?, directory()?);
+        let (zone, single) = (self.start(Kind::Zone, directories.0.path())?, self.start(Kind::Single, directories.1.path())?);
+        self.reads(&[&*zone, &*single], &mut |column, row, time| rows::record(report, &self.sizes, row, column, time))
     }
 
     fn one(
         &self,
         kind: Kind,
-        folder: &Path,
+        directory: &Path,
         archive: &Path,
         record: &mut dyn FnMut(&str, Duration),
     ) -> Result<(), Failure> {
-        std::fs::create_dir(folder).during(|| format!("making {}", folder.display()))?;
-        let done = self.start(kind, folder).and_then(|mut cluster| {
+        std::fs::create_dir(directory).during(|| format!("creating {}", directory.display()))?;
+        let done = self.start(kind, directory).and_then(|mut cluster| {
             if kind.column().role == Role::Peer {
                 self.reads(&[&*cluster], &mut |_, row, time| record(row, time))?;
             }
@@ -196,16 +194,16 @@ impl Bench<'_> {
             drop(cluster);
             done
         });
-        let removed = std::fs::remove_dir_all(folder).during(|| format!("removing {}", folder.display()));
+        let removed = std::fs::remove_dir_all(directory).during(|| format!("removing {}", directory.display()));
         done.and(removed)
     }
 
-    fn start(&self, kind: Kind, folder: &Path) -> Result<Box<dyn Cluster>, Failure> {
+    fn start(&self, kind: Kind, directory: &Path) -> Result<Box<dyn Cluster>, Failure> {
         Ok(match kind {
-            Kind::Zone => Box::new(zone::Zone::start(self, folder, 3)?),
-            Kind::Single => Box::new(zone::Zone::start(self, folder, 1)?),
-            Kind::Gluster => Box::new(gluster::Gluster::start(folder, self.interrupt)?),
-            Kind::Moose => Box::new(moose::Moose::start(folder, self.interrupt)?),
+            Kind::Zone => Box::new(zone::Zone::start(self, directory, 3)?),
+            Kind::Single => Box::new(zone::Zone::start(self, directory, 1)?),
+            Kind::Gluster => Box::new(gluster::Gluster::start(directory, self.interrupt)?),
+            Kind::Moose => Box::new(moose::Moose::start(directory, self.interrupt)?),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! MooseFS: one master, three chunkservers with a copy of everything each, and three mounts.
+//! Runs MooseFS with one master, three fully replicated chunkservers and three mounts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,32 +6,32 @@ use std::path::{Path, PathBuf};
 use nexus_bench::{Context, Failure, Role};
 
 use super::Cluster;
-use super::room::{ADDRESS, Room, wait};
+use super::namespaces::{ADDRESS, Namespaces, wait};
 use crate::crew::time_program;
 use crate::interrupt::Interrupt;
 use crate::peers::{MOOSEFS, program};
 use crate::subject::{Subject, kill};
 
 const NODES: usize = 3;
-/// Where the master answers mounts.
+/// The master's client port.
 const MASTER_PORT: u16 = 9421;
 /// The first chunkserver's port.
 const PORT: usize = 9425;
-/// What a master without files has as its metadata.
+/// The metadata file of an empty master.
 const EMPTY: &str = "MFSM NEW";
 
-/// The daemons and mounts. Mounts go first when dropped.
+/// The daemons and mounts. The mounts are dropped first.
 pub struct Moose {
     mounts: Vec<Subject>,
-    folder: PathBuf,
-    room: Room,
+    directory: PathBuf,
+    namespaces: Namespaces,
 }
 
 impl Moose {
-    /// Starts all, with everything in `folder`.
-    pub fn start(folder: &Path, interrupt: &Interrupt) -> Result<Self, Failure> {
-        let mut moose = Moose { mounts: Vec::new(), folder: folder.to_owned(), room: Room::open(&[])? };
-        let path = |name: &str| folder.join(name).display().to_string();
+    /// Starts the cluster, with its state in `directory`.
+    pub fn start(directory: &Path, interrupt: &Interrupt) -> Result<Self, Failure> {
+        let mut moose = Moose { mounts: Vec::new(), directory: directory.to_owned(), namespaces: Namespaces::open(&[])? };
+        let path = |name: &str| directory.join(name).display().to_string();
         moose.write("exports.cfg", "* / rw,alldirs,admin,maproot=0:0\n")?;
         moose.write("topology.cfg", "")?;
         moose.make("master")?;
@@ -45,7 +45,7 @@ impl Moose {
         );
         moose.write("master.cfg", &master)?;
         moose.daemon("mfsmaster", "master")?;
-        wait("the master", interrupt, || moose.room.listens(MASTER_PORT))?;
+        wait("the master", interrupt, || moose.namespaces.listens(MASTER_PORT))?;
         for i in 0..NODES {
             let (name, chunks, list) = (format!("server{i}"), format!("chunks{i}"), format!("disks{i}.cfg"));
             moose.make(&name)?;
@@ -61,32 +61,32 @@ impl Moose {
             moose.daemon("mfschunkserver", &name)?;
         }
         for i in 0..NODES {
-            let target = folder.join(format!("m{i}"));
-            let mut client = moose.room.with_network(&found("mfsmount")?);
+            let target = directory.join(format!("m{i}"));
+            let mut client = moose.namespaces.with_network(&require_program("mfsmount")?);
             client.args(["-f", "-H", ADDRESS]).arg(&target);
             let name = MOOSEFS.name.to_owned();
             let column = nexus_bench::Subject { name, role: Role::Peer, transport: String::new() };
-            let log = folder.join(format!("m{i}.log"));
+            let log = directory.join(format!("m{i}.log"));
             moose.mounts.push(Subject::mounted(column, target, &log, &mut client, interrupt)?);
         }
         moose.copies(interrupt)?;
         Ok(moose)
     }
 
-    /// Has each file kept three times, and waits until one is.
+    /// Sets the goal to three replicas, and waits until a probe file has them.
     fn copies(&self, interrupt: &Interrupt) -> Result<(), Failure> {
         let Some(root) = self.mounts.first().map(|mount| &mount.root) else { return Ok(()) };
-        let mut goal = self.room.with_network(&found("mfssetgoal")?);
+        let mut goal = self.namespaces.with_network(&require_program("mfssetgoal")?);
         time_program(interrupt, goal.args(["-r", &NODES.to_string()]).arg(root))?;
         let probe = root.join("probe");
         wait("the chunkservers", interrupt, || {
-            let mut told = self.room.with_network(Path::new("mfsfileinfo"));
-            let told = fs::write(&probe, "probe").is_ok().then(|| time_program(interrupt, told.arg(&probe)));
-            let copies = told
+            let mut info = self.namespaces.with_network(Path::new("mfsfileinfo"));
+            let info = fs::write(&probe, "probe").is_ok().then(|| time_program(interrupt, info.arg(&probe)));
+            let copies = info
                 .and_then(Result::ok)
                 .map_or(0, |(_, output)| String::from_utf8_lossy(&output.stdout).matches("status:VALID").count());
             if copies < NODES {
-                // The next one is made when more of them are there.
+                // Try again with a new file, when more chunkservers have registered.
                 let _ = fs::remove_file(&probe);
             }
             copies == NODES
@@ -95,31 +95,31 @@ impl Moose {
     }
 
     fn daemon(&self, program: &str, name: &str) -> Result<(), Failure> {
-        let mut command = self.room.inside(&found(program)?);
-        command.arg("-c").arg(self.folder.join(format!("{name}.cfg"))).args(["-f", "start"]);
-        self.room.keep(&mut command, &self.folder.join(format!("{name}.log")))
+        let mut command = self.namespaces.inside(&require_program(program)?);
+        command.arg("-c").arg(self.directory.join(format!("{name}.cfg"))).args(["-f", "start"]);
+        self.namespaces.spawn_daemon(&mut command, &self.directory.join(format!("{name}.log")))
     }
 
     fn make(&self, name: &str) -> Result<(), Failure> {
-        fs::create_dir(self.folder.join(name)).during(|| format!("making {name}"))
+        fs::create_dir(self.directory.join(name)).during(|| format!("creating {name}"))
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), Failure> {
-        fs::write(self.folder.join(name), text).during(|| format!("writing {name}"))
+        fs::write(self.directory.join(name), text).during(|| format!("writing {name}"))
     }
 }
 
-fn found(name: &str) -> Result<PathBuf, Failure> {
-    program(name).ok_or_else(|| Failure::new(format!("no program {name}")))
+fn require_program(name: &str) -> Result<PathBuf, Failure> {
+    program(name).ok_or_else(|| Failure::new(format!("cannot find {name}")))
 }
 
 impl Cluster for Moose {
-    fn points(&self) -> Vec<PathBuf> {
+    fn mount_points(&self) -> Vec<PathBuf> {
         self.mounts.iter().map(|mount| mount.root.clone()).collect()
     }
 
     fn processes(&self) -> Vec<u32> {
-        self.room.processes().into_iter().chain(self.mounts.iter().flat_map(Subject::processes)).collect()
+        self.namespaces.processes().into_iter().chain(self.mounts.iter().flat_map(Subject::processes)).collect()
     }
 
     fn victim(&self) -> Result<Option<usize>, Failure> {
@@ -127,8 +127,8 @@ impl Cluster for Moose {
     }
 
     fn kill(&mut self, victim: usize) -> Result<(), Failure> {
-        let settings = self.folder.join(format!("server{victim}.cfg"));
-        let process = self.room.process_with(&settings.to_string_lossy());
+        let settings = self.directory.join(format!("server{victim}.cfg"));
+        let process = self.namespaces.process_with(&settings.to_string_lossy());
         kill(process.ok_or_else(|| Failure::new("no such chunkserver"))?)
     }
 }

@@ -1,4 +1,4 @@
-//! What is done on each, in order.
+//! The cluster workloads, in the order in which they run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use nexus_bench::{Context, Failure, Report, Unit};
 
-use super::{Amounts, Bench, Cluster};
-use crate::crew::{Crew, time_program};
+use super::{Sizes, Bench, Cluster};
+use crate::workers::{WorkerGroup, time_program};
 use crate::small;
-use crate::subject::{cpu_time, settle_on, time_run};
+use crate::subject::{cpu_time, wait_for_idle_cpu, thread_cpu_time};
 use crate::work::Task;
 use crate::workloads::Cache;
 
-/// Processes that work at once.
-const CROWD: u64 = 16;
-/// How often each reads, where several do in turn.
+/// The number of concurrent processes.
+const PROCESSES: u64 = 16;
+/// Rounds of reads per cluster, when several alternate.
 const TURNS: usize = 7;
-/// From the start of the load until the node is killed.
+/// The time from the start of the load until the node is killed.
 const BEFORE_KILL: Duration = Duration::from_secs(2);
 
 const STAT_COLD: &str = "zone: stat cold on a member";
@@ -26,8 +26,8 @@ const STAT: &str = "zone: stat on a member";
 const OPEN: &str = "zone: open and close on a member";
 const LIST: &str = "zone: readdir and stat on a member";
 const CREATE: &str = "zone: create by 1 process";
-const CREATE_CROWD: &str = "zone: create by 16 processes on all members";
-const CREATE_HERE: &str = "zone: create by 16 processes on a member";
+const CREATE_ALL_MEMBERS: &str = "zone: create by 16 processes on all members";
+const CREATE_ONE_MEMBER: &str = "zone: create by 16 processes on a member";
 const APPEAR: &str = "zone: from create to stat on another member";
 const VANISH: &str = "zone: from unlink to ENOENT on another member";
 const WRITE: &str = "zone: sequential write and fsync";
@@ -39,118 +39,118 @@ const READ_SMALL: &str = "zone: small files read on another member";
 const IDLE: &str = "zone: processor time of an idle node in a minute";
 const FAILOVER: &str = "zone: slowest file while a member is killed";
 
-fn unit(row: &str, amounts: &Amounts) -> Unit {
+fn unit(row: &str, sizes: &Sizes) -> Unit {
     let operations = Unit::Operations;
     match row {
-        STAT_COLD | STAT | OPEN | LIST | CREATE => operations(amounts.files),
-        CREATE_CROWD | CREATE_HERE => operations(amounts.crowd_files / CROWD * CROWD),
+        STAT_COLD | STAT | OPEN | LIST | CREATE => operations(sizes.files),
+        CREATE_ALL_MEMBERS | CREATE_ONE_MEMBER => operations(sizes.concurrent_files / PROCESSES * PROCESSES),
         APPEAR | VANISH | IDLE | FAILOVER => Unit::Latency,
-        WRITE | READ => Unit::Bytes(amounts.large_mib << 20),
-        WRITE_SMALL => operations(amounts.small_writes),
-        WRITE_SYNCED => operations(amounts.synced_writes),
-        READ_SMALL => operations(amounts.tree_files as u64),
+        WRITE | READ => Unit::Bytes(sizes.large_mib << 20),
+        WRITE_SMALL => operations(sizes.small_writes),
+        WRITE_SYNCED => operations(sizes.synced_writes),
+        READ_SMALL => operations(sizes.tree_files as u64),
         _ => Unit::Seconds,
     }
 }
 
 /// Adds a time to a row.
-pub fn record(report: &mut Report, amounts: &Amounts, row: &str, column: usize, time: Duration) {
-    report.record(row, unit(row, amounts), column, time);
+pub fn record(report: &mut Report, sizes: &Sizes, row: &str, column: usize, time: Duration) {
+    report.record(row, unit(row, sizes), column, time);
 }
 
 impl Bench<'_> {
-    /// Does all other rows on one. The last one is that a node is killed.
+    /// Runs all rows except the metadata reads on one cluster. The last row kills a node.
     pub(super) fn rows(
         &self,
         cluster: &mut dyn Cluster,
         archive: &Path,
         record: &mut dyn FnMut(&str, Duration),
     ) -> Result<(), Failure> {
-        let points = cluster.points();
-        let (Some(here), Some(there)) = (points.first(), points.get(1).or(points.first())) else {
+        let mount_points = cluster.mount_points();
+        let (Some(here), Some(other_node)) = (mount_points.first(), mount_points.get(1).or(mount_points.first())) else {
             return Err(Failure::new("no nodes"));
         };
-        let several = points.len() > 1;
-        let amounts = self.amounts;
-        record(CREATE, self.crew(&[make(here, "one")?], Task::Create, amounts.files, Cache::AsIs)?);
-        self.creates(&points, record)?;
+        let several = mount_points.len() > 1;
+        let sizes = self.sizes;
+        record(CREATE, self.workers(&[make(here, "one")?], Task::Create, sizes.files, Cache::AsIs)?);
+        self.creates(&mount_points, record)?;
         if several {
-            let folder = make(here, "seen")?;
-            let other = there.join("seen");
+            let directory = make(here, "seen")?;
+            let other = other_node.join("seen");
             for (row, task) in [(APPEAR, Task::Appear), (VANISH, Task::Vanish)] {
-                let crew = Crew::looking_at(self.interrupt, &folder, &other, task, amounts.seen_files)?;
-                let times = crew.reported_times()?;
+                let workers = WorkerGroup::spawn_observer(self.interrupt, &directory, &other, task, sizes.seen_files)?;
+                let times = workers.reported_times()?;
                 record(row, times.first().copied().unwrap_or_default());
             }
         }
 
-        let folder = make(here, "large")?;
-        record(WRITE, self.crew(&[folder], Task::WriteBig, amounts.large_mib, Cache::AsIs)?);
-        record(READ, self.crew(&[there.join("large")], Task::ReadBig, amounts.large_mib, Cache::Nothing)?);
-        let folder = make(here, "blocks")?;
-        record(WRITE_SMALL, self.crew(&[&folder], Task::WriteSmall, amounts.small_writes, Cache::AsIs)?);
-        record(WRITE_SYNCED, self.crew(&[&folder], Task::SyncBlocks, amounts.synced_writes, Cache::AsIs)?);
+        let directory = make(here, "large")?;
+        record(WRITE, self.workers(&[directory], Task::WriteBig, sizes.large_mib, Cache::AsIs)?);
+        record(READ, self.workers(&[other_node.join("large")], Task::ReadBig, sizes.large_mib, Cache::Nothing)?);
+        let directory = make(here, "blocks")?;
+        record(WRITE_SMALL, self.workers(&[&directory], Task::WriteSmall, sizes.small_writes, Cache::AsIs)?);
+        record(WRITE_SYNCED, self.workers(&[&directory], Task::SyncBlocks, sizes.synced_writes, Cache::AsIs)?);
 
-        let folder = make(here, "small")?;
+        let directory = make(here, "small")?;
         Cache::AsIs.prepare()?;
-        record(UNTAR, time_program(self.interrupt, &mut small::unpack(archive, &folder))?.0);
+        record(UNTAR, time_program(self.interrupt, &mut small::unpack(archive, &directory))?.0);
         Cache::Nothing.prepare()?;
         let started = Instant::now();
-        small::read_files(&there.join("small"), amounts.tree_files, self.seed)?;
+        small::read_files(&other_node.join("small"), sizes.tree_files, self.seed)?;
         record(READ_SMALL, started.elapsed());
 
-        settle_on(|| vec![time_run(&cluster.processes())]);
-        record(IDLE, self.idle(cluster, points.len())?);
+        wait_for_idle_cpu(|| vec![thread_cpu_time(&cluster.processes())]);
+        record(IDLE, self.idle(cluster, mount_points.len())?);
         if let Some(victim) = cluster.victim()? {
-            record(FAILOVER, self.failover(cluster, &points, victim)?);
+            record(FAILOVER, self.failover(cluster, &mount_points, victim)?);
         }
         Ok(())
     }
 
-    /// Reads metadata on each of these in turn, several times: a turn is over in milliseconds, and the machine's speed is
-    /// another one a minute later. `record` is told the place of each among them.
+    /// Times metadata reads, alternating between the clusters: a round takes milliseconds, and the machine's speed
+    /// drifts within a minute. `record` receives the cluster's index.
     pub(super) fn reads(
         &self,
         clusters: &[&dyn Cluster],
         record: &mut dyn FnMut(usize, &str, Duration),
     ) -> Result<(), Failure> {
-        let files = self.amounts.files;
-        let points = clusters.iter().flat_map(|cluster| cluster.points().into_iter().next());
-        let folders: Vec<PathBuf> = points.map(|point| make(&point, "read")).collect::<Result<_, _>>()?;
-        self.crew(&folders, Task::Create, files, Cache::AsIs)?;
+        let files = self.sizes.files;
+        let mount_points = clusters.iter().flat_map(|cluster| cluster.mount_points().into_iter().next());
+        let directories: Vec<PathBuf> = mount_points.map(|mount_point| make(&mount_point, "read")).collect::<Result<_, _>>()?;
+        self.workers(&directories, Task::Create, files, Cache::AsIs)?;
         let turns = if clusters.len() > 1 { TURNS * clusters.len() } else { 1 };
-        for (place, folder) in folders.iter().enumerate().cycle().take(turns) {
+        for (index, directory) in directories.iter().enumerate().cycle().take(turns) {
             for (row, task, cache) in [
                 (STAT_COLD, Task::Stat, Cache::NoInodes),
                 (STAT, Task::Stat, Cache::AsIs),
                 (OPEN, Task::Open, Cache::AsIs),
                 (LIST, Task::List, Cache::AsIs),
             ] {
-                record(place, row, self.crew(&[folder], task, files, cache)?);
+                record(index, row, self.workers(&[directory], task, files, cache)?);
             }
         }
         Ok(())
     }
 
-    fn creates(&self, points: &[PathBuf], record: &mut dyn FnMut(&str, Duration)) -> Result<(), Failure> {
-        for (row, name, points) in
-            [(CREATE_CROWD, "crowd", points), (CREATE_HERE, "here", points.get(..1).unwrap_or(points))]
+    fn creates(&self, mount_points: &[PathBuf], record: &mut dyn FnMut(&str, Duration)) -> Result<(), Failure> {
+        for (row, name, mount_points) in
+            [(CREATE_ALL_MEMBERS, "crowd", mount_points), (CREATE_ONE_MEMBER, "here", mount_points.get(..1).unwrap_or(mount_points))]
         {
-            let places = points.iter().cycle().zip(0..CROWD);
-            let folders: Vec<PathBuf> =
-                places.map(|(point, i)| make(point, &format!("{name}{i}"))).collect::<Result<_, _>>()?;
-            record(row, self.crew(&folders, Task::Create, self.amounts.crowd_files / CROWD, Cache::AsIs)?);
+            let places = mount_points.iter().cycle().zip(0..PROCESSES);
+            let directories: Vec<PathBuf> =
+                places.map(|(mount_point, i)| make(mount_point, &format!("{name}{i}"))).collect::<Result<_, _>>()?;
+            record(row, self.workers(&directories, Task::Create, self.sizes.concurrent_files / PROCESSES, Cache::AsIs)?);
         }
         Ok(())
     }
 
-    /// Processor time of one node in a minute in which nothing is asked of it.
+    /// Returns one idle node's CPU time per minute.
     fn idle(&self, cluster: &dyn Cluster, nodes: usize) -> Result<Duration, Failure> {
         let (processes, started) = (cluster.processes(), Instant::now());
-        // Of whole processes: threads that were needed for the rows before end meanwhile.
+        // Count whole processes, because threads left over from earlier rows exit during the measurement.
         let spent = || processes.iter().filter_map(|pid| cpu_time(*pid)).sum::<Duration>();
         let before = spent();
-        while started.elapsed() < Duration::from_secs(self.amounts.idle_s) {
+        while started.elapsed() < Duration::from_secs(self.sizes.idle_s) {
             self.interrupt.check()?;
             sleep(Duration::from_millis(100));
         }
@@ -158,33 +158,33 @@ impl Bench<'_> {
         Ok(used.mul_f64(60.0 / started.elapsed().as_secs_f64() / nodes as f64))
     }
 
-    /// The longest that a file took on any of the nodes that are left.
-    fn failover(&self, cluster: &mut dyn Cluster, points: &[PathBuf], victim: usize) -> Result<Duration, Failure> {
-        let left = points.iter().enumerate().filter(|(place, _)| *place != victim);
-        let folders: Vec<PathBuf> =
-            left.map(|(place, point)| make(point, &format!("left{place}"))).collect::<Result<_, _>>()?;
-        let mut crew = Crew::assemble(self.interrupt, &folders, Task::Steady, self.amounts.failover_s, self.seed)?;
-        crew.start()?;
+    /// Kills a node under load, and returns the worst file latency on the surviving nodes.
+    fn failover(&self, cluster: &mut dyn Cluster, mount_points: &[PathBuf], victim: usize) -> Result<Duration, Failure> {
+        let left = mount_points.iter().enumerate().filter(|(index, _)| *index != victim);
+        let directories: Vec<PathBuf> =
+            left.map(|(index, mount_point)| make(mount_point, &format!("left{index}"))).collect::<Result<_, _>>()?;
+        let mut workers = WorkerGroup::spawn(self.interrupt, &directories, Task::Steady, self.sizes.failover_s, self.seed)?;
+        workers.start()?;
         let started = Instant::now();
         while started.elapsed() < BEFORE_KILL {
             self.interrupt.check()?;
             sleep(Duration::from_millis(20));
         }
         cluster.kill(victim)?;
-        let reports = crew.reports()?;
+        let reports = workers.reports()?;
         reports.iter().filter_map(|times| times.get(2)).max().copied().ok_or_else(|| Failure::new("nothing was timed"))
     }
 
-    fn crew(&self, folders: &[impl AsRef<Path>], task: Task, count: u64, cache: Cache) -> Result<Duration, Failure> {
+    fn workers(&self, directories: &[impl AsRef<Path>], task: Task, count: u64, cache: Cache) -> Result<Duration, Failure> {
         self.interrupt.check()?;
-        let crew = Crew::assemble(self.interrupt, folders, task, count, self.seed)?;
+        let workers = WorkerGroup::spawn(self.interrupt, directories, task, count, self.seed)?;
         cache.prepare()?;
-        crew.time()
+        workers.time()
     }
 }
 
-fn make(point: &Path, name: &str) -> Result<PathBuf, Failure> {
-    let folder = point.join(name);
-    fs::create_dir(&folder).during(|| format!("making {}", folder.display()))?;
-    Ok(folder)
+fn make(mount_point: &Path, name: &str) -> Result<PathBuf, Failure> {
+    let directory = mount_point.join(name);
+    fs::create_dir(&directory).during(|| format!("creating {}", directory.display()))?;
+    Ok(directory)
 }

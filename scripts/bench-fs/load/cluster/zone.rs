@@ -1,5 +1,5 @@
-//! Daemons of Nexus, each with a data folder, a mount and a port of its own: three with one zone, or
-//! one with none.
+//! Runs Nexus daemons, each with its own data directory, mount and port: three that share a zone, or one without a
+//! zone.
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,24 +9,25 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nexus_bench::{Context, Failure, Role};
+use serde_json::Value;
 
 use super::{Bench, Cluster};
 use crate::crew::time_program;
 use crate::interrupt::Interrupt;
 use crate::subject::Subject;
 
-/// How long the members may take until all follow one leader.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How often they are looked at meanwhile.
-const GLANCE: Duration = Duration::from_millis(50);
-/// What the zone is called.
+/// How long the members may take to agree on a leader.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to check the members' roles.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The zone's name.
 const NAME: &str = "zone";
 
 struct Node {
     program: PathBuf,
-    /// The zone's directory, or just a directory where there is no zone.
+    /// The zone's directory, or a plain directory if there is no zone.
     zone: PathBuf,
-    point: PathBuf,
+    mount_point: PathBuf,
     subject: Option<Subject>,
 }
 
@@ -37,29 +38,31 @@ pub struct Zone {
 }
 
 impl Node {
-    fn start(bench: &Bench, folder: &Path) -> Result<Self, Failure> {
-        let point = folder.join("mnt");
-        fs::create_dir(folder).during(|| format!("making {}", folder.display()))?;
+    fn start(bench: &Bench, directory: &Path) -> Result<Self, Failure> {
+        let mount_point = directory.join("mnt");
+        fs::create_dir(directory).during(|| format!("creating {}", directory.display()))?;
         let listener = TcpListener::bind(("127.0.0.1", 0)).during(|| "finding a port".to_owned())?;
         let address = listener.local_addr().during(|| "finding a port".to_owned())?;
         drop(listener);
         let mut command = Command::new(bench.program);
-        command.arg("mount").arg(&point).arg("--data").arg(folder.join("data")).arg("-f");
+        command.arg("mount").arg(&mount_point).arg("--data").arg(directory.join("data")).arg("-f");
         command.args(["--listen", &address.to_string()]).args(bench.arguments);
         let column = nexus_bench::Subject { name: "nexus".to_owned(), role: Role::Nexus, transport: String::new() };
-        let subject = Subject::mounted(column, point.clone(), &folder.join("log"), &mut command, bench.interrupt)?;
-        let (program, zone) = (bench.program.to_owned(), point.join(NAME));
-        Ok(Node { program, zone, point, subject: Some(subject) })
+        let subject = Subject::mounted(column, mount_point.clone(), &directory.join("log"), &mut command, bench.interrupt)?;
+        let (program, zone) = (bench.program.to_owned(), mount_point.join(NAME));
+        Ok(Node { program, zone, mount_point, subject: Some(subject) })
     }
 
-    fn ask(&self, interrupt: &Interrupt, arguments: &[&str], place: &Path) -> Result<String, Failure> {
-        let (_, output) = time_program(interrupt, Command::new(&self.program).args(arguments).arg(place))?;
+    fn run_command(&self, interrupt: &Interrupt, arguments: &[&str], path: &Path) -> Result<String, Failure> {
+        let (_, output) = time_program(interrupt, Command::new(&self.program).args(arguments).arg(path))?;
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    /// Its line of `zone ls`.
+    /// The node's role in the zone, such as `leader` or `follower`. It is empty until the node has joined.
     fn role(&self, interrupt: &Interrupt) -> Result<String, Failure> {
-        self.ask(interrupt, &["zone", "ls", "--mount"], &self.point)
+        let output = self.run_command(interrupt, &["zone", "ls", "--json", "--mount"], &self.mount_point)?;
+        let list: Value = serde_json::from_str(&output).during(|| "parsing `zone ls --json`".to_owned())?;
+        Ok(list.pointer("/zones/0/role").and_then(Value::as_str).unwrap_or_default().to_owned())
     }
 }
 
@@ -67,49 +70,49 @@ impl Drop for Node {
     fn drop(&mut self) {
         let is_up = self.subject.as_ref().is_some_and(|subject| !subject.processes().is_empty());
         if is_up {
-            // A zone is a mount in the mount; what fails here is done by force with the subject.
-            let _ = Command::new(&self.program).arg("umount").arg(&self.point).output();
+            // The zone is a nested mount. If this fails, dropping the subject forces the unmount.
+            let _ = Command::new(&self.program).arg("umount").arg(&self.mount_point).output();
         }
         self.subject = None;
     }
 }
 
 impl Zone {
-    /// So many daemons with a zone, or one without.
-    pub fn start(bench: &Bench, folder: &Path, count: usize) -> Result<Self, Failure> {
-        let nodes = (0..count).map(|i| Node::start(bench, &folder.join(format!("n{i}"))));
+    /// Starts `count` daemons. If there are several, they share a zone.
+    pub fn start(bench: &Bench, directory: &Path, count: usize) -> Result<Self, Failure> {
+        let nodes = (0..count).map(|i| Node::start(bench, &directory.join(format!("n{i}"))));
         let mut zone = Zone { nodes: nodes.collect::<Result<_, _>>()?, interrupt: bench.interrupt.clone() };
-        zone.form().during(|| "making a zone".to_owned())?;
+        zone.form().during(|| "creating a zone".to_owned())?;
         Ok(zone)
     }
 
     fn form(&mut self) -> Result<(), Failure> {
         let interrupt = &self.interrupt;
         let Some((first, others)) = self.nodes.split_first() else { return Ok(()) };
-        fs::create_dir(&first.zone).during(|| format!("making {}", first.zone.display()))?;
+        fs::create_dir(&first.zone).during(|| format!("creating {}", first.zone.display()))?;
         if others.is_empty() {
             return Ok(());
         }
-        let mut invitation = first.ask(interrupt, &["share"], &first.zone)?;
+        let mut invitation = first.run_command(interrupt, &["share"], &first.zone)?;
         for (i, node) in others.iter().enumerate() {
             if i > 0 {
-                invitation = first.ask(interrupt, &["zone", "invite", NAME, "--mount"], &first.point)?;
+                invitation = first.run_command(interrupt, &["zone", "invite", NAME, "--mount"], &first.mount_point)?;
             }
-            node.ask(interrupt, &["join", &invitation], &node.zone)?;
+            node.run_command(interrupt, &["join", &invitation], &node.zone)?;
         }
         let started = Instant::now();
         loop {
             let roles: Vec<String> = self.nodes.iter().map(|node| node.role(interrupt)).collect::<Result<_, _>>()?;
-            let has = |role: &str| roles.iter().filter(|line| line.contains(role)).count();
+            let has = |role: &str| roles.iter().filter(|actual| *actual == role).count();
             if has("leader") == 1 && has("follower") + 1 == roles.len() {
                 break;
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > TIMEOUT {
                 return Err(Failure::new(format!("no leader that all others follow: {roles:?}")));
             }
-            sleep(GLANCE);
+            sleep(POLL_INTERVAL);
         }
-        // Who leads comes last.
+        // Put the leader last.
         if let Some(leader) = self.leader()? {
             let last = self.nodes.len() - 1;
             self.nodes.swap(leader, last);
@@ -118,9 +121,9 @@ impl Zone {
     }
 
     fn leader(&self) -> Result<Option<usize>, Failure> {
-        for (place, node) in self.nodes.iter().enumerate() {
-            if node.role(&self.interrupt)?.contains("leader") {
-                return Ok(Some(place));
+        for (index, node) in self.nodes.iter().enumerate() {
+            if node.role(&self.interrupt)? == "leader" {
+                return Ok(Some(index));
             }
         }
         Ok(None)
@@ -128,7 +131,7 @@ impl Zone {
 }
 
 impl Cluster for Zone {
-    fn points(&self) -> Vec<PathBuf> {
+    fn mount_points(&self) -> Vec<PathBuf> {
         self.nodes.iter().map(|node| node.zone.clone()).collect()
     }
 
@@ -139,7 +142,7 @@ impl Cluster for Zone {
     fn victim(&self) -> Result<Option<usize>, Failure> {
         match self.nodes.len() {
             1 => Ok(None),
-            _ => self.leader()?.map(Some).ok_or_else(|| Failure::new("nobody leads the zone")),
+            _ => self.leader()?.map(Some).ok_or_else(|| Failure::new("the zone has no leader")),
         }
     }
 
