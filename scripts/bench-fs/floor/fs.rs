@@ -11,7 +11,7 @@ use nexus_fuse_transport::abi::ROOT_ID;
 use nexus_fuse_transport::{Attr, CopyRange, Errno, Forget, SetAttr, SetTime, Time};
 use parking_lot::RwLock;
 
-use crate::node::{Body, Content, DIRECTORY, Entries, KIND, Inode, REGULAR, now};
+use crate::node::{Body, Content, DIRECTORY, Entries, Inode, KIND, REGULAR, now};
 
 const SHARDS: usize = 64;
 

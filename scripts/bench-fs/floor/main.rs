@@ -1,8 +1,8 @@
 //! `floor-fs`: mounts a minimal in-memory file system, the floor, to measure the cost of FUSE itself.
 
 mod fs;
-mod node;
 mod handler;
+mod node;
 
 use std::ffi::CString;
 use std::io;
@@ -20,7 +20,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::handler::{Profile, FloorHandler};
+use crate::handler::{FloorHandler, Profile};
 
 /// The maximum number of threads that may block in /dev/fuse requests, the same as in Nexus.
 const MAX_THREADS: usize = 64;

@@ -56,7 +56,8 @@ impl Interrupt {
     /// Kills `child` on interruption, until the returned guard is dropped.
     pub fn watch(&self, child: &Child) -> Result<Watched, Failure> {
         let pid = Pid::from_child(child);
-        let pidfd = pidfd_open(pid, PidfdFlags::empty()).during(|| format!("opening a pidfd for process {}", child.id()))?;
+        let pidfd =
+            pidfd_open(pid, PidfdFlags::empty()).during(|| format!("opening a pidfd for process {}", child.id()))?;
         let key = self.0.next.fetch_add(1, Ordering::Relaxed);
         self.0.in_flight.lock().insert(key, pidfd);
         Ok(Watched(key, self.clone()))

@@ -2,18 +2,11 @@
 
 mod cloud;
 mod cluster;
-mod crew;
 mod interrupt;
-mod lineup;
 mod machine;
-mod nodes;
-mod peers;
-mod programs;
 mod publish;
-mod ring;
-mod small;
 mod subject;
-mod work;
+mod worker;
 mod workloads;
 
 use std::path::{Path, PathBuf};
@@ -23,12 +16,12 @@ use std::time::Instant;
 use clap::{Args, Parser, Subcommand};
 use nexus_bench::{Context, Failure, Report, Role};
 
-use crate::cloud::{Sizes, Part, Store};
+use crate::cloud::{Part, Store};
 use crate::interrupt::Interrupt;
-use crate::programs::Inputs;
-use crate::ring::{Switch, Wanted};
+use crate::subject::transport::{Switch, Wanted};
 use crate::subject::wait_until_idle;
-use crate::work::Work;
+use crate::worker::Work;
+use crate::workloads::programs::Inputs;
 use crate::workloads::{Bench, Group, Sizes};
 
 /// Measures a mount of Nexus against the local file system and against the cost of FUSE itself.
@@ -224,7 +217,7 @@ impl Run {
         let default = if self.quick { 64 } else { 512 };
         let large_bytes = self.large_mib.unwrap_or(default).max(1) << 20;
         let (tree_files, bill_files) = if self.quick { (500, 500) } else { (5000, 10_000) };
-        let sizes = Sizes { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
+        let sizes = cloud::Sizes { large_bytes, tree_files, bill_files, delay_ms: self.delay_ms };
         let (arguments, seed) = (self.nexus_arg.as_slice(), self.seed);
         let (parts, peers) = (self.parts.as_slice(), self.peers);
         let bench = cloud::Bench { program: &program, directory, arguments, interrupt, sizes, seed, parts, peers };

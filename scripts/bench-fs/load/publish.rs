@@ -8,8 +8,8 @@ use nexus_bench::{Context, Failure, MAX_MEMORY_MIB, Report, Role};
 
 use crate::Run;
 use crate::machine;
-use crate::peers;
 use crate::subject::Subject;
+use crate::subject::peers;
 
 impl Run {
     /// Facts about the machine, the command and the subjects.

@@ -52,8 +52,7 @@ impl Client {
     pub fn upload(&self, name: &str, parts: &[Bytes]) -> Result<(), Failure> {
         self.runtime
             .block_on(async {
-                let mut upload =
-                    self.objects.put_multipart(&Key::from(name)).await.during(|| "starting".to_owned())?;
+                let mut upload = self.objects.put_multipart(&Key::from(name)).await.during(|| "starting".to_owned())?;
                 let mut in_flight = JoinSet::new();
                 for part in parts {
                     if in_flight.len() == PARALLEL {

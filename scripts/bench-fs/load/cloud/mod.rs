@@ -1,8 +1,8 @@
 //! The S3 benchmark: a volume with its content in a bucket, compared with a plain client, a local volume and peers.
 
-mod peer_rows;
 mod client;
 mod peer;
+mod peer_rows;
 mod server;
 mod volume;
 
@@ -17,12 +17,12 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use nexus_bench::{Context, Failure, Report, Role, Unit};
 
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
-use crate::small::{self, SMALL};
-pub use peer_rows::Part;
+use crate::worker::group::time_program;
+use crate::workloads::small::{self, SMALL};
 use client::Client;
 use peer::Kind;
+pub use peer_rows::Part;
 use server::Server;
 use volume::{Requests, Volume};
 
@@ -268,8 +268,9 @@ impl Bench<'_> {
         let mut rng = Rng::with_seed(!self.seed.wrapping_add(run as u64));
         let piece = self.sizes.large_bytes / READS;
         let pages = (piece / SMALL as u64).saturating_sub(1);
-        let mut offsets: Vec<u64> =
-            (0..READS).map(|i| (i * piece).next_multiple_of(SMALL as u64) + rng.u64(..pages.max(1)) * SMALL as u64).collect();
+        let mut offsets: Vec<u64> = (0..READS)
+            .map(|i| (i * piece).next_multiple_of(SMALL as u64) + rng.u64(..pages.max(1)) * SMALL as u64)
+            .collect();
         rng.shuffle(&mut offsets);
         offsets
     }
@@ -310,8 +311,7 @@ impl Bench<'_> {
         let gets = volume.requests()?.gets - before;
         let judged =
             |count: u64, most: u64| format!("{count} (≤{most}: {})", if count <= most { "met" } else { "not met" });
-        let fact =
-            format!("{files} files of 4 KiB: PUTs {}, GETs {}", judged(puts, MAX_PUTS), judged(gets, MAX_GETS));
+        let fact = format!("{files} files of 4 KiB: PUTs {}, GETs {}", judged(puts, MAX_PUTS), judged(gets, MAX_GETS));
         outcome.facts.push(("bill".to_owned(), fact));
         self.remove(&name, volume, server)
     }

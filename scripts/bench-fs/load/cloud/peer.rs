@@ -12,8 +12,8 @@ use nexus_bench::{Context, Failure, Role};
 
 use super::server::{KEY, REGION, Server};
 use crate::interrupt::Interrupt;
-use crate::peers::{self, Peer};
 use crate::subject::Subject;
+use crate::subject::peers::{self, Peer};
 
 /// How long a peer may take to finish its uploads.
 const TIMEOUT: Duration = Duration::from_secs(600);

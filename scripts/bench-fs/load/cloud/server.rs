@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use nexus_bench::{Context, Failure};
 
-use crate::lineup::sibling_program;
 use crate::subject::cpu_time;
+use crate::subject::lineup::sibling_program;
 
 /// The server's access key and secret key.
 pub const KEY: &str = "nexus-test";

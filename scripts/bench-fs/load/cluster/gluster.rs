@@ -7,10 +7,10 @@ use nexus_bench::{Context, Failure, Role};
 
 use super::Cluster;
 use super::namespaces::{ADDRESS, Namespaces, wait};
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
-use crate::peers::{GLUSTERFS, program};
+use crate::subject::peers::{GLUSTERFS, program};
 use crate::subject::{Subject, kill};
+use crate::worker::group::time_program;
 
 const VOLUME: &str = "bench";
 const NODES: usize = 3;
@@ -25,7 +25,8 @@ pub struct Gluster {
 impl Gluster {
     /// Starts the cluster, with its state in `directory`.
     pub fn start(directory: &Path, interrupt: &Interrupt) -> Result<Self, Failure> {
-        let bind_mounts = [(directory.join("state"), "/var/lib/glusterd"), (directory.join("logs"), "/var/log/glusterfs")];
+        let bind_mounts =
+            [(directory.join("state"), "/var/lib/glusterd"), (directory.join("logs"), "/var/log/glusterfs")];
         let namespaces = Namespaces::open(&bind_mounts)?;
         let mut gluster = Gluster { mounts: Vec::new(), directory: directory.to_owned(), namespaces };
         let settings = directory.join("glusterd.vol");

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use nexus_bench::{Context, Failure, Report, Role};
 
 use crate::interrupt::Interrupt;
-use crate::peers;
-use crate::small;
+use crate::subject::peers;
+use crate::workloads::small;
 
 /// The size of each workload.
 #[derive(Clone, Copy)]
@@ -174,7 +174,8 @@ impl Bench<'_> {
     fn reads_side_by_side(&self, report: &mut Report) -> Result<(), Failure> {
         let directory = || tempfile::tempdir_in(self.directory).during(|| "creating a directory".to_owned());
         let directories = (directory()?, directory()?);
-        let (zone, single) = (self.start(Kind::Zone, directories.0.path())?, self.start(Kind::Single, directories.1.path())?);
+        let (zone, single) =
+            (self.start(Kind::Zone, directories.0.path())?, self.start(Kind::Single, directories.1.path())?);
         self.reads(&[&*zone, &*single], &mut |column, row, time| rows::record(report, &self.sizes, row, column, time))
     }
 

@@ -7,10 +7,10 @@ use nexus_bench::{Context, Failure, Role};
 
 use super::Cluster;
 use super::namespaces::{ADDRESS, Namespaces, wait};
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
-use crate::peers::{MOOSEFS, program};
+use crate::subject::peers::{MOOSEFS, program};
 use crate::subject::{Subject, kill};
+use crate::worker::group::time_program;
 
 const NODES: usize = 3;
 /// The master's client port.
@@ -30,7 +30,8 @@ pub struct Moose {
 impl Moose {
     /// Starts the cluster, with its state in `directory`.
     pub fn start(directory: &Path, interrupt: &Interrupt) -> Result<Self, Failure> {
-        let mut moose = Moose { mounts: Vec::new(), directory: directory.to_owned(), namespaces: Namespaces::open(&[])? };
+        let mut moose =
+            Moose { mounts: Vec::new(), directory: directory.to_owned(), namespaces: Namespaces::open(&[])? };
         let path = |name: &str| directory.join(name).display().to_string();
         moose.write("exports.cfg", "* / rw,alldirs,admin,maproot=0:0\n")?;
         moose.write("topology.cfg", "")?;

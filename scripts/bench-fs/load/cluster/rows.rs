@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use nexus_bench::{Context, Failure, Report, Unit};
 
-use super::{Sizes, Bench, Cluster};
-use crate::workers::{WorkerGroup, time_program};
-use crate::small;
-use crate::subject::{cpu_time, wait_for_idle_cpu, thread_cpu_time};
-use crate::work::Task;
+use super::{Bench, Cluster, Sizes};
+use crate::subject::{cpu_time, thread_cpu_time, wait_for_idle_cpu};
+use crate::worker::Task;
+use crate::worker::group::{WorkerGroup, time_program};
 use crate::workloads::Cache;
+use crate::workloads::small;
 
 /// The number of concurrent processes.
 const PROCESSES: u64 = 16;
@@ -67,7 +67,8 @@ impl Bench<'_> {
         record: &mut dyn FnMut(&str, Duration),
     ) -> Result<(), Failure> {
         let mount_points = cluster.mount_points();
-        let (Some(here), Some(other_node)) = (mount_points.first(), mount_points.get(1).or(mount_points.first())) else {
+        let (Some(here), Some(other_node)) = (mount_points.first(), mount_points.get(1).or(mount_points.first()))
+        else {
             return Err(Failure::new("no nodes"));
         };
         let several = mount_points.len() > 1;
@@ -116,7 +117,8 @@ impl Bench<'_> {
     ) -> Result<(), Failure> {
         let files = self.sizes.files;
         let mount_points = clusters.iter().flat_map(|cluster| cluster.mount_points().into_iter().next());
-        let directories: Vec<PathBuf> = mount_points.map(|mount_point| make(&mount_point, "read")).collect::<Result<_, _>>()?;
+        let directories: Vec<PathBuf> =
+            mount_points.map(|mount_point| make(&mount_point, "read")).collect::<Result<_, _>>()?;
         self.workers(&directories, Task::Create, files, Cache::AsIs)?;
         let turns = if clusters.len() > 1 { TURNS * clusters.len() } else { 1 };
         for (index, directory) in directories.iter().enumerate().cycle().take(turns) {
@@ -133,13 +135,17 @@ impl Bench<'_> {
     }
 
     fn creates(&self, mount_points: &[PathBuf], record: &mut dyn FnMut(&str, Duration)) -> Result<(), Failure> {
-        for (row, name, mount_points) in
-            [(CREATE_ALL_MEMBERS, "crowd", mount_points), (CREATE_ONE_MEMBER, "here", mount_points.get(..1).unwrap_or(mount_points))]
-        {
+        for (row, name, mount_points) in [
+            (CREATE_ALL_MEMBERS, "crowd", mount_points),
+            (CREATE_ONE_MEMBER, "here", mount_points.get(..1).unwrap_or(mount_points)),
+        ] {
             let places = mount_points.iter().cycle().zip(0..PROCESSES);
             let directories: Vec<PathBuf> =
                 places.map(|(mount_point, i)| make(mount_point, &format!("{name}{i}"))).collect::<Result<_, _>>()?;
-            record(row, self.workers(&directories, Task::Create, self.sizes.concurrent_files / PROCESSES, Cache::AsIs)?);
+            record(
+                row,
+                self.workers(&directories, Task::Create, self.sizes.concurrent_files / PROCESSES, Cache::AsIs)?,
+            );
         }
         Ok(())
     }
@@ -159,11 +165,17 @@ impl Bench<'_> {
     }
 
     /// Kills a node under load, and returns the worst file latency on the surviving nodes.
-    fn failover(&self, cluster: &mut dyn Cluster, mount_points: &[PathBuf], victim: usize) -> Result<Duration, Failure> {
+    fn failover(
+        &self,
+        cluster: &mut dyn Cluster,
+        mount_points: &[PathBuf],
+        victim: usize,
+    ) -> Result<Duration, Failure> {
         let left = mount_points.iter().enumerate().filter(|(index, _)| *index != victim);
         let directories: Vec<PathBuf> =
             left.map(|(index, mount_point)| make(mount_point, &format!("left{index}"))).collect::<Result<_, _>>()?;
-        let mut workers = WorkerGroup::spawn(self.interrupt, &directories, Task::Steady, self.sizes.failover_s, self.seed)?;
+        let mut workers =
+            WorkerGroup::spawn(self.interrupt, &directories, Task::Steady, self.sizes.failover_s, self.seed)?;
         workers.start()?;
         let started = Instant::now();
         while started.elapsed() < BEFORE_KILL {
@@ -175,7 +187,13 @@ impl Bench<'_> {
         reports.iter().filter_map(|times| times.get(2)).max().copied().ok_or_else(|| Failure::new("nothing was timed"))
     }
 
-    fn workers(&self, directories: &[impl AsRef<Path>], task: Task, count: u64, cache: Cache) -> Result<Duration, Failure> {
+    fn workers(
+        &self,
+        directories: &[impl AsRef<Path>],
+        task: Task,
+        count: u64,
+        cache: Cache,
+    ) -> Result<Duration, Failure> {
         self.interrupt.check()?;
         let workers = WorkerGroup::spawn(self.interrupt, directories, task, count, self.seed)?;
         cache.prepare()?;

@@ -12,9 +12,9 @@ use nexus_bench::{Context, Failure, Role};
 use serde_json::Value;
 
 use super::{Bench, Cluster};
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
 use crate::subject::Subject;
+use crate::worker::group::time_program;
 
 /// How long the members may take to agree on a leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,7 +48,8 @@ impl Node {
         command.arg("mount").arg(&mount_point).arg("--data").arg(directory.join("data")).arg("-f");
         command.args(["--listen", &address.to_string()]).args(bench.arguments);
         let column = nexus_bench::Subject { name: "nexus".to_owned(), role: Role::Nexus, transport: String::new() };
-        let subject = Subject::mounted(column, mount_point.clone(), &directory.join("log"), &mut command, bench.interrupt)?;
+        let subject =
+            Subject::mounted(column, mount_point.clone(), &directory.join("log"), &mut command, bench.interrupt)?;
         let (program, zone) = (bench.program.to_owned(), mount_point.join(NAME));
         Ok(Node { program, zone, mount_point, subject: Some(subject) })
     }

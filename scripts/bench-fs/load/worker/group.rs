@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use nexus_bench::{Context, Failure};
 
 use crate::interrupt::{Interrupt, Watched};
-use crate::work::Task;
+use crate::worker::Task;
 
 struct Worker {
     child: Child,

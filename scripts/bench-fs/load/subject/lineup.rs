@@ -9,8 +9,8 @@ use nexus_bench::{Context, Failure, Role};
 use crate::Run;
 use crate::interrupt::Interrupt;
 use crate::machine;
-use crate::peers;
 use crate::subject::Subject;
+use crate::subject::peers;
 
 /// The paths of one subject.
 struct Paths {
@@ -56,7 +56,13 @@ impl Run {
             match name {
                 "nexus" | "floor" => {
                     for transport in transports {
-                        subjects.push(self.start_builtin(name, transport, transports.len() > 1, directory, interrupt)?);
+                        subjects.push(self.start_builtin(
+                            name,
+                            transport,
+                            transports.len() > 1,
+                            directory,
+                            interrupt,
+                        )?);
                     }
                 }
                 "ext4" | "local" => {
@@ -64,7 +70,11 @@ impl Run {
                 }
                 "bindfs" => subjects.extend(keep_if_started(bindfs(directory, interrupt))?),
                 "juicefs" => subjects.extend(keep_if_started(juicefs(directory, interrupt))?),
-                other => return Err(Failure::new(format!("--only {other}: expected nexus, floor, ext4, bindfs or juicefs"))),
+                other => {
+                    return Err(Failure::new(format!(
+                        "--only {other}: expected nexus, floor, ext4, bindfs or juicefs"
+                    )));
+                }
             }
         }
         for spec in &self.peer {

@@ -8,7 +8,7 @@ use nexus_bench::{Context, Failure};
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, openat, statat, unlinkat};
 use rustix::io::{Errno, write};
 
-use crate::work::{BLOCK, Task, name, nanos, report};
+use crate::worker::{BLOCK, Task, name, nanos, report};
 
 /// How often the other node is polled. This limits the measurement's resolution.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);

@@ -7,8 +7,8 @@ use std::process::Command;
 use fastrand::Rng;
 use nexus_bench::{Context, Failure};
 
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
+use crate::worker::group::time_program;
 
 /// The size of a small file, in bytes.
 pub const SMALL: usize = 4096;

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use nexus_bench::{Context, Failure};
 
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
+use crate::worker::group::time_program;
 
 /// The programs that a peer consists of. `scripts/bench --peers` installs them.
 pub struct Peer {

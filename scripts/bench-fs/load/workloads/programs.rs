@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 
 use nexus_bench::{Context, CrateTree, Failure, History, Tree, Unit};
 
-use crate::crew::time_program;
 use crate::interrupt::Interrupt;
+use crate::worker::group::time_program;
 use crate::workloads::{Bench, Cache, Record, Sizes};
 
 /// The programs' inputs, generated once outside the subjects.

@@ -1,5 +1,8 @@
 //! The workloads: groups of steps that build on one another. Each step is timed on one subject.
 
+pub mod programs;
+pub mod small;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,10 +10,10 @@ use std::time::Duration;
 use clap::ValueEnum;
 use nexus_bench::{Context, CrateTree, Failure, Unit};
 
-use crate::workers::WorkerGroup;
 use crate::interrupt::Interrupt;
-use crate::programs::Inputs;
-use crate::work::Task;
+use crate::worker::Task;
+use crate::worker::group::WorkerGroup;
+use crate::workloads::programs::Inputs;
 
 /// The size of each workload.
 #[derive(Clone, Copy, Debug)]

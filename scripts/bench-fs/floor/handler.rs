@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use nexus_fuse_transport::abi::{fopen, init};
 use nexus_fuse_transport::{
-    Reply, Bulk, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Opened, Operation, Settings,
+    Bulk, Entry, Errno, Forget, FsStat, Handler, Header, Listing, ListingEntry, Opened, Operation, Reply, Settings,
 };
 use std::sync::atomic::Ordering;
 
 use crate::fs::{FloorFs, NewInode, Result};
-use crate::node::{DIRECTORY, LINK, Inode, REGULAR};
+use crate::node::{DIRECTORY, Inode, LINK, REGULAR};
 
 /// The maximum size of one `copy_file_range` request, in bytes.
 const MAX_COPY_BYTES: u64 = 1 << 20;

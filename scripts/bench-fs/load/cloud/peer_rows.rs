@@ -12,8 +12,8 @@ use super::peer::{Kind, Mounted};
 use super::server::Server;
 use super::{Bench, Outcome, PART, READ, READ_AT, READ_SMALL, UNTAR, UNTAR_STORED, WRITE};
 use super::{median, read_all, timed, write_all};
-use crate::crew::time_program;
-use crate::small::{self, SMALL};
+use crate::worker::group::time_program;
+use crate::workloads::small::{self, SMALL};
 
 /// A part of the S3 benchmark. All subjects finish one part before the next starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,5 +1,9 @@
 //! A file system under test: its directory, and the daemon that serves it, if any.
 
+pub mod lineup;
+pub mod peers;
+pub mod transport;
+
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;

@@ -2,6 +2,9 @@
 //!
 //! It prints `ready`, waits for a byte on standard input, works, and prints `done`. The driver times the work.
 
+pub mod group;
+mod replication;
+
 use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,7 +18,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, pread, pwrite, read, write};
 
-use crate::nodes::{time_visibility, steady};
+use crate::worker::replication::{steady, time_visibility};
 
 /// One kind of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
