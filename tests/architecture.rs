@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The workspace crates that each crate may import.
-const ALLOWED_IMPORTS: [(&str, &[&str]); 13] = [
+const ALLOWED_IMPORTS: [(&str, &[&str]); 14] = [
     ("nexus-kernel", &[]),
     ("nexus-proto", &[]),
     ("nexus-drivers", &["nexus-kernel"]),
@@ -21,6 +21,7 @@ const ALLOWED_IMPORTS: [(&str, &[&str]); 13] = [
     ("nexus-fuse", &["nexus", "nexus-kernel", "nexus-fuse-transport"]),
     // These use the daemon only through its command line and its mounts.
     ("nexus-integration", &["nexus-harness"]),
+    ("nexus-harness", &[]),
     ("nexus-s3-server", &[]),
     // The benchmark's no-op file system uses the same transports.
     ("nexus-bench", &["nexus-fuse-transport"]),
