@@ -66,23 +66,23 @@ impl State {
 
     /// Whether a flush by `thread` is the opener closing its last descriptor, after it has written.
     pub(crate) fn ends_writing(&self, id: u64, handle: u64, thread: u32) -> bool {
-        let (open, Ok(node)) = (self.handle(handle), self.node(id)) else { return false };
+        let (open, Ok(inode)) = (self.handle(handle), self.inode(id)) else { return false };
         let Some(writer) = open.as_ref().and_then(|open| open.writer.get()) else { return false };
-        let name = node.key.rsplit('/').next().unwrap_or_default().to_owned();
+        let name = inode.key.rsplit('/').next().unwrap_or_default().to_owned();
         // With several handles, a remaining descriptor may belong to another one.
         writer.by_opener.load(SeqCst)
             && writer.opener.has_thread(thread)
-            && (node.writers > 1 || !has_descriptor(thread, name, id))
+            && (inode.writers > 1 || !has_descriptor(thread, name, id))
     }
 
     /// Whether somebody has changed a file and has neither closed nor synced it since.
     pub(crate) fn is_being_written(&self, id: u64) -> bool {
-        self.opens.lock().values().any(|open| open.node == id && open.has_changes())
+        self.opens.lock().values().any(|open| open.inode == id && open.has_changes())
     }
 
     /// Records that an upload covers all changes so far.
     pub(crate) fn clear_changes(&self, id: u64) {
-        for writer in self.opens.lock().values().filter(|open| open.node == id).filter_map(|open| open.writer.get()) {
+        for writer in self.opens.lock().values().filter(|open| open.inode == id).filter_map(|open| open.writer.get()) {
             writer.changed.store(false, SeqCst);
             writer.by_opener.store(false, SeqCst);
         }
@@ -107,7 +107,7 @@ impl State {
     /// Keeps the changes of all open files after an unmount, which drops the RELEASE requests that are still queued.
     /// The handles are closed once the session `has_ended`; otherwise their users can still write.
     pub(crate) fn keep_open_files(&self, has_ended: impl Fn() -> bool) {
-        let writable = |(handle, open): (&u64, &Arc<OpenFile>)| open.writes.then_some((open.node, *handle));
+        let writable = |(handle, open): (&u64, &Arc<OpenFile>)| open.writes.then_some((open.inode, *handle));
         let open: Vec<_> = self.opens.lock().iter().filter_map(writable).collect();
         let has_ended = open.is_empty() || wait(Duration::from_secs(1), has_ended);
         for (id, handle) in open {

@@ -65,7 +65,7 @@ impl BucketFs {
     /// The ETag of a file that has no changes to upload.
     fn etag(&self, FileId(id): FileId) -> Result<Option<String>> {
         self.state.getattr(id)?;
-        Ok(match self.state.node(id)?.found {
+        Ok(match self.state.inode(id)?.found {
             Target::File(object) if !self.state.is_dirty(id) => object.etag,
             _ => None,
         })

@@ -65,7 +65,7 @@ pub struct BucketInode {
 
 /// All inodes in use.
 pub struct InodeTable {
-    nodes: HashMap<u64, BucketInode>,
+    by_number: HashMap<u64, BucketInode>,
     by_key: BTreeMap<String, u64>,
     next: u64,
     /// Inode numbers of keys that have no inode: the recent generation, then the older one.
@@ -165,7 +165,7 @@ impl InodeTable {
     pub fn new() -> InodeTable {
         let root = BucketInode::new("", Target::Dir, None);
         InodeTable {
-            nodes: HashMap::from([(ROOT, root)]),
+            by_number: HashMap::from([(ROOT, root)]),
             by_key: BTreeMap::from([(String::new(), ROOT)]),
             next: ROOT + 1,
             reserved: Default::default(),
@@ -174,12 +174,12 @@ impl InodeTable {
 
     /// Returns an inode.
     pub fn get(&self, id: u64) -> Option<&BucketInode> {
-        self.nodes.get(&id)
+        self.by_number.get(&id)
     }
 
     /// Returns an inode for modification.
     pub fn get_mut(&mut self, id: u64) -> Option<&mut BucketInode> {
-        self.nodes.get_mut(&id)
+        self.by_number.get_mut(&id)
     }
 
     /// Returns the inode number of `key`, if it has an inode.
@@ -190,16 +190,16 @@ impl InodeTable {
     /// Records what `key` referred to at the time `seen`, and takes a reference to its inode. A file that became a
     /// directory, or the reverse, gets a new inode.
     pub fn enter(&mut self, key: &str, found: Target, seen: Instant) -> u64 {
-        let known = self.by_key.get(key).and_then(|id| Some((*id, self.nodes.get_mut(id)?)));
-        if let Some((id, node)) = known
-            && node.update(&found, seen)
+        let known = self.by_key.get(key).and_then(|id| Some((*id, self.by_number.get_mut(id)?)));
+        if let Some((id, inode)) = known
+            && inode.update(&found, seen)
         {
-            node.lookups += 1;
+            inode.lookups += 1;
             return id;
         }
         self.unlink_key(key);
         let id = self.take_number(key);
-        self.nodes.insert(id, BucketInode::new(key, found, Some(seen)));
+        self.by_number.insert(id, BucketInode::new(key, found, Some(seen)));
         self.by_key.insert(key.to_owned(), id);
         id
     }
@@ -231,9 +231,9 @@ impl InodeTable {
     /// Marks the inode of `key` as unlinked.
     pub fn unlink_key(&mut self, key: &str) {
         if let Some(id) = self.by_key.remove(key)
-            && let Some(node) = self.nodes.get_mut(&id)
+            && let Some(inode) = self.by_number.get_mut(&id)
         {
-            node.is_unlinked = true;
+            inode.is_unlinked = true;
         }
     }
 
@@ -244,10 +244,10 @@ impl InodeTable {
         for old in moved {
             let new = format!("{to}{}", old.strip_prefix(from).unwrap_or_default());
             if let Some(id) = self.by_key.remove(&old)
-                && let Some(node) = self.nodes.get_mut(&id)
+                && let Some(inode) = self.by_number.get_mut(&id)
             {
-                node.key.clone_from(&new);
-                node.seen = None;
+                inode.key.clone_from(&new);
+                inode.seen = None;
                 self.by_key.insert(new, id);
             }
         }
@@ -260,7 +260,7 @@ impl InodeTable {
 
     /// Returns the inode of `key` if its staged content takes precedence over the bucket.
     pub fn local(&self, key: &str) -> Option<&BucketInode> {
-        self.get(self.id_of(key)?).filter(|node| node.is_local())
+        self.get(self.id_of(key)?).filter(|inode| inode.is_local())
     }
 
     /// Returns the inodes below the directory `key` whose staged content takes precedence over the bucket.
@@ -272,20 +272,20 @@ impl InodeTable {
     /// Returns references. Unless the file is open or kept, drops its staged content, and with the last reference the
     /// inode.
     pub fn forget(&mut self, id: u64, lookups: u64) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.lookups = node.lookups.saturating_sub(lookups);
-        if node.opens > 0 || node.is_kept {
+        let Some(inode) = self.by_number.get_mut(&id) else { return };
+        inode.lookups = inode.lookups.saturating_sub(lookups);
+        if inode.opens > 0 || inode.is_kept {
             return;
         }
-        node.staged = None;
-        if id != ROOT && node.lookups == 0 {
-            if self.by_key.get(&node.key) == Some(&id) {
-                let key = node.key.clone();
+        inode.staged = None;
+        if id != ROOT && inode.lookups == 0 {
+            if self.by_key.get(&inode.key) == Some(&id) {
+                let key = inode.key.clone();
                 self.by_key.remove(&key);
                 self.reserved.iter_mut().for_each(|reserved| _ = reserved.remove(&key));
                 self.reserve(key, id);
             }
-            self.nodes.remove(&id);
+            self.by_number.remove(&id);
         }
     }
 }

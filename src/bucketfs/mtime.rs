@@ -18,17 +18,17 @@ impl State {
         if !self.config.keep_mtime || id == ROOT {
             return Ok(());
         }
-        let node = self.node(id)?;
-        if node.is_unlinked || node.is_local() || node.mtime_of.as_ref() == Some(&node.found) {
+        let inode = self.inode(id)?;
+        if inode.is_unlinked || inode.is_local() || inode.mtime_of.as_ref() == Some(&inode.found) {
             return Ok(());
         }
-        let read = self.request(|bucket| match node.found {
-            Target::Dir => bucket.marker_properties(&node.key).map(|marker| marker.mtime),
-            Target::File(_) => bucket.mtime(&node.key),
+        let read = self.request(|bucket| match inode.found {
+            Target::Dir => bucket.marker_properties(&inode.key).map(|marker| marker.mtime),
+            Target::File(_) => bucket.mtime(&inode.key),
         });
         let mtime = if matches!(read, Err(Error::NotFound | Error::AccessDenied)) { None } else { read? };
-        if let Some(now) = self.inodes.lock().get_mut(id).filter(|now| now.mtime == node.mtime) {
-            (now.mtime, now.mtime_of) = (mtime.map(|(sec, nsec)| Timestamp { sec, nsec }), Some(node.found));
+        if let Some(now) = self.inodes.lock().get_mut(id).filter(|now| now.mtime == inode.mtime) {
+            (now.mtime, now.mtime_of) = (mtime.map(|(sec, nsec)| Timestamp { sec, nsec }), Some(inode.found));
         }
         Ok(())
     }
@@ -40,14 +40,14 @@ impl State {
         let whole = if time.sec < 0 { UNIX_EPOCH.checked_sub(since) } else { UNIX_EPOCH.checked_add(since) };
         let modified = whole.and_then(|whole| whole.checked_add(Duration::from_nanos(time.nsec.into())));
         let modified = modified.ok_or(Error::Invalid)?;
-        let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.node(id)?.key]))?;
-        let node = self.node(id)?;
-        if id != ROOT && !node.is_unlinked && !self.is_dirty(id) {
+        let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.inode(id)?.key]))?;
+        let inode = self.inode(id)?;
+        if id != ROOT && !inode.is_unlinked && !self.is_dirty(id) {
             let timed = |mut properties: Properties| {
                 properties.mtime = Some((time.sec, time.nsec));
                 properties
             };
-            self.request(|bucket| match &node.found {
+            self.request(|bucket| match &inode.found {
                 Target::Dir => match bucket.marker_properties(&key) {
                     Err(Error::NotFound) => bucket.make_marker_with(&key, &timed(Properties::default())).map(drop),
                     marker => bucket.make_marker_with(&key, &timed(marker?)).map(drop),
@@ -57,11 +57,11 @@ impl State {
             })?;
             self.client.cache.lock().changed(&key);
         }
-        if let Some(staged) = &node.staged {
+        if let Some(staged) = &inode.staged {
             staged.lock().modified = modified;
         }
         if let Some(now) = self.inodes.lock().get_mut(id) {
-            (now.mtime, now.mtime_of, now.seen) = (Some(time), Some(node.found), None);
+            (now.mtime, now.mtime_of, now.seen) = (Some(time), Some(inode.found), None);
         }
         Ok(())
     }

@@ -46,8 +46,8 @@ impl State {
         let etag = self.request(|bucket| bucket.create(&key));
         self.client.cache.lock().changed(&key);
         let id = self.inodes.lock().enter(&key, Target::File(empty(&key, etag?)), Instant::now());
-        if let Some(node) = self.inodes.lock().get_mut(id) {
-            node.is_created = true;
+        if let Some(inode) = self.inodes.lock().get_mut(id) {
+            inode.is_created = true;
         }
         Ok(id)
     }
@@ -66,7 +66,7 @@ impl State {
             // Another thread may have created the file during the request.
             let existing = inodes.id_of(&key).and_then(|id| inodes.get(id));
             if existing
-                .is_some_and(|node| node.is_newer_than(requested) || node.is_never_uploaded() && node.writers > 0)
+                .is_some_and(|inode| inode.is_newer_than(requested) || inode.is_never_uploaded() && inode.writers > 0)
             {
                 return Err(Error::Exists);
             }
@@ -158,17 +158,17 @@ impl State {
         };
         // A new file that is still being written has no object to move, and must not get a partial one.
         let is_unfinished = |id: &u64| {
-            self.node(*id).is_ok_and(|node| node.is_never_uploaded() && !node.upload_failed)
+            self.inode(*id).is_ok_and(|inode| inode.is_never_uploaded() && !inode.upload_failed)
                 && self.is_being_written(*id)
         };
         let unfinished = itself.filter(is_unfinished);
         let below = below.into_iter().map(|(id, _)| id).filter(|id| !is_unfinished(id));
         below.chain(itself.filter(|_| unfinished.is_none())).try_for_each(|id| self.store(id))?;
         let source = match unfinished {
-            Some(id) => self.node(id)?.found,
+            Some(id) => self.inode(id)?.found,
             None => self.find(&from)?.ok_or(Error::NotFound)?,
         };
-        let is_created = itself.is_some_and(|id| self.node(id).is_ok_and(|node| node.is_created));
+        let is_created = itself.is_some_and(|id| self.inode(id).is_ok_and(|inode| inode.is_created));
         let target = self.resolve(&to)?;
         if mode == RenameMode::NoReplace && target.is_some() {
             return Err(Error::Exists);
@@ -180,9 +180,10 @@ impl State {
             (Target::File(_), Some(Target::Dir)) => Err(Error::IsDirectory),
             (Target::Dir, Some(Target::File(_))) => Err(Error::NotDirectory),
             (Target::File(_), target) if unfinished.is_some() => {
-                if let (Some(node), Some(target)) = (self.inodes.lock().get_mut(unfinished.unwrap_or_default()), target)
+                if let (Some(inode), Some(target)) =
+                    (self.inodes.lock().get_mut(unfinished.unwrap_or_default()), target)
                 {
-                    node.found = target;
+                    inode.found = target;
                 }
                 self.renamed(&from, &to)
             }

@@ -43,15 +43,15 @@ impl State {
     }
 
     pub(crate) fn upload_failed(&self, id: u64) -> bool {
-        self.inodes.lock().get(id).is_some_and(|node| node.upload_failed)
+        self.inodes.lock().get(id).is_some_and(|inode| inode.upload_failed)
     }
 
     /// Queues a file whose upload failed, whatever the reason: quotas, credentials and permissions can all be fixed.
     pub(crate) fn keep(&self, id: u64, cause: &Error) -> Result<()> {
         tracing::debug!("an upload failed, and the file is kept: {cause}");
         self.record(id, true)?;
-        if let Some(node) = self.inodes.lock().get_mut(id) {
-            node.upload_failed = node.is_kept;
+        if let Some(inode) = self.inodes.lock().get_mut(id) {
+            inode.upload_failed = inode.is_kept;
         }
         Ok(())
     }
@@ -64,25 +64,25 @@ impl State {
     /// Updates the records of all kept files at or below `key`.
     pub(crate) fn update_records_within(&self, key: &str) -> Result<()> {
         let kept = self.kept.lock().clone();
-        let is_affected = |id: &u64| self.node(*id).is_ok_and(|node| crate::inodes::is_within(&node.key, key));
+        let is_affected = |id: &u64| self.inode(*id).is_ok_and(|inode| crate::inodes::is_within(&inode.key, key));
         kept.into_iter().filter(is_affected).try_for_each(|id| self.update_record(id))
     }
 
     /// Updates the record on disk that keeps a file's changes. Creates one only if `may_create` is set.
     pub(crate) fn record(&self, id: u64, may_create: bool) -> Result<()> {
-        let Some(shared) = self.node(id).ok().and_then(|node| node.staged) else { return Ok(()) };
+        let Some(shared) = self.inode(id).ok().and_then(|inode| inode.staged) else { return Ok(()) };
         let staged = shared.lock();
-        let Some(node) = self.node(id).ok().filter(|node| may_create || node.is_kept) else { return Ok(()) };
-        let is_kept = staged.dirty && !node.is_unlinked;
-        if let Target::File(base) = &node.found
+        let Some(inode) = self.inode(id).ok().filter(|inode| may_create || inode.is_kept) else { return Ok(()) };
+        let is_kept = staged.dirty && !inode.is_unlinked;
+        if let Target::File(base) = &inode.found
             && is_kept
         {
             self.set_kept(id, true);
             // The upload is still retried for as long as the daemon runs.
-            if let Err(error) = staged.keep(&node.key, base) {
+            if let Err(error) = staged.keep(&inode.key, base) {
                 tracing::error!(
                     "cannot keep {} on this disk; it is lost if the volume is unmounted before its upload: {error}",
-                    printable(&node.key)
+                    printable(&inode.key)
                 );
             }
         } else {
@@ -94,9 +94,9 @@ impl State {
 
     fn set_kept(&self, id: u64, is_kept: bool) {
         let mut inodes = self.inodes.lock();
-        let Some(node) = inodes.get_mut(id) else { return };
-        node.is_kept = is_kept;
-        node.upload_failed &= is_kept;
+        let Some(inode) = inodes.get_mut(id) else { return };
+        inode.is_kept = is_kept;
+        inode.upload_failed &= is_kept;
         match is_kept {
             true => self.kept.lock().insert(id),
             false => self.kept.lock().remove(&id),
@@ -111,9 +111,9 @@ impl State {
             let id = self.inodes.lock().enter(&base.key, Target::File(base.clone()), Instant::now());
             self.set_kept(id, true);
             let mut inodes = self.inodes.lock();
-            if let Some(node) = inodes.get_mut(id) {
-                node.stage(base, staged);
-                node.upload_failed = true;
+            if let Some(inode) = inodes.get_mut(id) {
+                inode.stage(base, staged);
+                inode.upload_failed = true;
             }
             inodes.forget(id, 1);
         }
@@ -158,28 +158,28 @@ impl State {
     /// Returns the key to upload to. A retried upload never overwrites what another client has written since; the file
     /// is renamed to a conflict copy instead.
     pub(crate) fn upload_key(&self, id: u64, content: &File, len: u64) -> Result<String> {
-        let node = self.node(id)?;
-        let is_free = !node.upload_failed
-            || match self.find(&node.key)? {
+        let inode = self.inode(id)?;
+        let is_free = !inode.upload_failed
+            || match self.find(&inode.key)? {
                 None => true,
                 Some(Target::Dir) => false,
                 // An earlier attempt may have succeeded although its response was lost.
-                Some(Target::File(now)) => node.may_be_version(&now) || self.is_prefix_of(&now, content, len)?,
+                Some(Target::File(now)) => inode.may_be_version(&now) || self.is_prefix_of(&now, content, len)?,
             };
         if is_free {
             return self.key_of(id);
         }
-        let (dir, name) = node.key.rsplit_once('/').unwrap_or(("", &node.key));
+        let (dir, name) = inode.key.rsplit_once('/').unwrap_or(("", &inode.key));
         let stem: String =
             name.char_indices().take_while(|(at, _)| *at < MAX_STEM_BYTES).map(|(_, letter)| letter).collect();
         let now = time_of(SystemTime::now());
         let other = join(dir, &format!("{stem}.conflict-{}-{:09}", now.sec, now.nsec));
         tracing::warn!(
             "{} was changed elsewhere before it could be uploaded; the local version is saved as {}",
-            printable(&node.key),
+            printable(&inode.key),
             printable(&other)
         );
-        self.inodes.lock().rename(&node.key, &other);
+        self.inodes.lock().rename(&inode.key, &other);
         self.update_record(id)?;
         Ok(other)
     }

@@ -60,7 +60,7 @@ impl BucketConfig {
 pub(crate) struct OpenFile {
     /// The version of the object at open(2). The handle reads no other.
     object: ObjectInfo,
-    pub(crate) node: u64,
+    pub(crate) inode: u64,
     pub(crate) writes: bool,
     pub(crate) writer: OnceLock<Writer>,
     content: OnceLock<ObjectReader>,
@@ -163,12 +163,17 @@ impl State {
         }
     }
 
-    pub(crate) fn node(&self, id: u64) -> Result<BucketInode> {
+    pub(crate) fn inode(&self, id: u64) -> Result<BucketInode> {
         self.inodes.lock().get(id).cloned().ok_or(Error::Stale)
     }
 
-    pub(crate) fn key_of(&self, node: u64) -> Result<String> {
-        self.inodes.lock().get(node).filter(|node| !node.is_unlinked).map(|node| node.key.clone()).ok_or(Error::Stale)
+    pub(crate) fn key_of(&self, inode: u64) -> Result<String> {
+        self.inodes
+            .lock()
+            .get(inode)
+            .filter(|inode| !inode.is_unlinked)
+            .map(|inode| inode.key.clone())
+            .ok_or(Error::Stale)
     }
 
     /// The key of `name` in the directory `parent`.
@@ -185,7 +190,7 @@ impl State {
 
     /// The key of an inode that must be a directory.
     pub(crate) fn dir_key(&self, dir: u64) -> Result<String> {
-        if self.inodes.lock().get(dir).is_some_and(|node| node.found != Target::Dir) {
+        if self.inodes.lock().get(dir).is_some_and(|inode| inode.found != Target::Dir) {
             return Err(Error::NotDirectory);
         }
         self.key_of(dir)
@@ -206,7 +211,7 @@ impl State {
 
     /// Resolves `key` without the cache. Staged content takes precedence over the bucket.
     pub(crate) fn resolve(&self, key: &str) -> Result<Option<Target>> {
-        let local = self.inodes.lock().local(key).map(|node| node.found.clone());
+        let local = self.inodes.lock().local(key).map(|inode| inode.found.clone());
         match local {
             Some(found) => Ok(Some(found)),
             None => self.find(key),
@@ -242,7 +247,7 @@ impl State {
     /// How much longer an inode's name and attributes may be cached.
     pub(crate) fn ttl(&self, id: u64) -> Duration {
         let inodes = self.inodes.lock();
-        let seen = inodes.get(id).filter(|node| !node.is_local()).and_then(|node| node.seen);
+        let seen = inodes.get(id).filter(|inode| !inode.is_local()).and_then(|inode| inode.seen);
         self.config.refresh.saturating_sub(seen.map_or(Duration::ZERO, |seen| seen.elapsed()))
     }
 
@@ -255,10 +260,10 @@ impl State {
         let requested = Instant::now();
         let seen = self.resolve_cached(&key)?;
         let mut inodes = self.inodes.lock();
-        let newer = || inodes.get(inodes.id_of(&key)?).filter(|node| node.is_newer_than(requested));
+        let newer = || inodes.get(inodes.id_of(&key)?).filter(|inode| inode.is_newer_than(requested));
         let Some((found, seen)) = seen.or_else(|| Some((newer()?.found.clone(), requested))) else {
             // A file that is open for writing keeps its name, because it will be uploaded under it.
-            if inodes.id_of(&key).and_then(|id| inodes.get(id)).is_some_and(|node| node.writers == 0) {
+            if inodes.id_of(&key).and_then(|id| inodes.get(id)).is_some_and(|inode| inode.writers == 0) {
                 inodes.unlink_key(&key);
             }
             return Ok(None);
@@ -277,34 +282,34 @@ impl State {
     }
 
     fn refresh(&self, id: u64) -> Result<()> {
-        let node = self.node(id)?;
-        let is_fresh = node.seen.is_some_and(|seen| seen.elapsed() < self.config.refresh);
-        if id == ROOT || node.is_unlinked || node.is_local() || is_fresh {
+        let inode = self.inode(id)?;
+        let is_fresh = inode.seen.is_some_and(|seen| seen.elapsed() < self.config.refresh);
+        if id == ROOT || inode.is_unlinked || inode.is_local() || is_fresh {
             return Ok(());
         }
-        let (found, seen) = self.resolve_cached(&node.key)?.ok_or(Error::NotFound)?;
+        let (found, seen) = self.resolve_cached(&inode.key)?.ok_or(Error::NotFound)?;
         let mut inodes = self.inodes.lock();
-        if inodes.id_of(&node.key) != Some(id) || inodes.get_mut(id).is_some_and(|node| node.update(&found, seen)) {
+        if inodes.id_of(&inode.key) != Some(id) || inodes.get_mut(id).is_some_and(|inode| inode.update(&found, seen)) {
             return Ok(());
         }
         // Open handles keep the old inode, as if another file had been renamed over it.
-        inodes.unlink_key(&node.key);
-        if node.opens > 0 { Ok(()) } else { Err(Error::Stale) }
+        inodes.unlink_key(&inode.key);
+        if inode.opens > 0 { Ok(()) } else { Err(Error::Stale) }
     }
 
     /// Returns an inode's cached attributes.
     pub(crate) fn attr(&self, id: u64) -> Result<Attr> {
-        let node = self.node(id)?;
-        let staged = node.staged.as_ref().map(|staged| staged.lock());
-        let (kind, mode, size, time) = match (&node.found, staged) {
+        let inode = self.inode(id)?;
+        let staged = inode.staged.as_ref().map(|staged| staged.lock());
+        let (kind, mode, size, time) = match (&inode.found, staged) {
             (Target::Dir, _) => (FileKind::Directory, 0o755, 0, time_of(self.began)),
             (Target::File(_), Some(staged)) => (FileKind::Regular, 0o644, staged.len, time_of(staged.modified)),
             (Target::File(info), _) => {
                 (FileKind::Regular, 0o644, info.size, Timestamp { sec: info.modified.0, nsec: info.modified.1 })
             }
         };
-        let time = node.mtime.filter(|_| node.staged.is_none()).unwrap_or(time);
-        let parent = if kind == FileKind::Directory { self.inodes.lock().number_of(parent_key(&node.key)) } else { 0 };
+        let time = inode.mtime.filter(|_| inode.staged.is_none()).unwrap_or(time);
+        let parent = if kind == FileKind::Directory { self.inodes.lock().number_of(parent_key(&inode.key)) } else { 0 };
         let inode = Inode {
             kind,
             mode,
@@ -331,7 +336,7 @@ impl State {
             self.writable()?;
             // A rename or unlink continues after its caller was killed. `Stale` then makes Linux resolve the path
             // again.
-            if self.key_locks.wait_for_name(&self.node(id)?.key)? {
+            if self.key_locks.wait_for_name(&self.inode(id)?.key)? {
                 self.key_of(id)?;
             }
         }
@@ -347,14 +352,14 @@ impl State {
 
     /// Opens the cached version of a file, for a caller that has locked the inode table. Returns the handle.
     pub(crate) fn new_handle_in(&self, inodes: &mut InodeTable, id: u64, writes: bool) -> Result<u64> {
-        let node = inodes.get_mut(id).filter(|node| !node.is_unlinked || node.writers > 0).ok_or(Error::Stale)?;
-        let Target::File(object) = node.found.clone() else { return Err(Error::IsDirectory) };
-        node.opens += 1;
-        node.writers += u32::from(writes);
+        let inode = inodes.get_mut(id).filter(|inode| !inode.is_unlinked || inode.writers > 0).ok_or(Error::Stale)?;
+        let Target::File(object) = inode.found.clone() else { return Err(Error::IsDirectory) };
+        inode.opens += 1;
+        inode.writers += u32::from(writes);
         let handle = self.next_number();
         self.opens.lock().insert(
             handle,
-            Arc::new(OpenFile { object, node: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
+            Arc::new(OpenFile { object, inode: id, writes, writer: OnceLock::new(), content: OnceLock::new() }),
         );
         Ok(handle)
     }
@@ -362,7 +367,7 @@ impl State {
     /// Identifies the content that a handle reads. `None` while content is staged, or if the object has no ETag.
     pub fn version(&self, id: u64, handle: u64) -> Option<u64> {
         let open = self.handle(handle)?;
-        let stagings = self.inodes.lock().get(id).filter(|node| node.staged.is_none())?.stagings;
+        let stagings = self.inodes.lock().get(id).filter(|inode| inode.staged.is_none())?.stagings;
         Some(BuildHasherDefault::<DefaultHasher>::default().hash_one((open.object.etag.as_ref()?, stagings)))
     }
 
@@ -370,11 +375,11 @@ impl State {
     pub fn read(&self, id: u64, handle: u64, offset: u64, out: &mut [u8]) -> Result<usize> {
         let (key, staged) = {
             let inodes = self.inodes.lock();
-            let node = inodes.get(id).ok_or(Error::Stale)?;
-            if node.found == Target::Dir {
+            let inode = inodes.get(id).ok_or(Error::Stale)?;
+            if inode.found == Target::Dir {
                 return Err(Error::IsDirectory);
             }
-            (node.key.clone(), node.staged.clone())
+            (inode.key.clone(), inode.staged.clone())
         };
         if let Some(staged) = staged {
             let staged = staged.lock();
@@ -387,12 +392,12 @@ impl State {
         let object = &open.object;
         {
             let mut inodes = self.inodes.lock();
-            let node = inodes.get_mut(id).ok_or(Error::Stale)?;
-            if !node.is_version(object) {
+            let inode = inodes.get_mut(id).ok_or(Error::Stale)?;
+            if !inode.is_version(object) {
                 // Prefetched data of the old version would end up in the page cache that readers of the new version
                 // use, and a reader waiting for more of it would wait for ever.
-                node.seen = None;
-                self.client.cache.lock().changed(&node.key);
+                inode.seen = None;
+                self.client.cache.lock().changed(&inode.key);
                 return Err(Error::Stale);
             }
         }
@@ -429,9 +434,9 @@ impl State {
         if !matches!(error, Error::Conflict | Error::NotFound | Error::Exists) {
             return error;
         }
-        if let Some(node) = self.inodes.lock().get_mut(id) {
-            node.seen = None;
-            self.client.cache.lock().changed(&node.key);
+        if let Some(inode) = self.inodes.lock().get_mut(id) {
+            inode.seen = None;
+            self.client.cache.lock().changed(&inode.key);
         }
         Error::Stale
     }

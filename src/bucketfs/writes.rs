@@ -36,14 +36,14 @@ impl State {
 
     /// Returns a file's staged content. If there is none, stages up to `keep` bytes of the object.
     fn stage(&self, id: u64, keep: u64) -> Result<Arc<Mutex<Staged>>> {
-        let node = self.node(id)?;
-        if let Some(staged) = node.staged {
+        let inode = self.inode(id)?;
+        if let Some(staged) = inode.staged {
             return Ok(staged);
         }
-        let Target::File(info) = node.found else { return Err(Error::IsDirectory) };
+        let Target::File(info) = inode.found else { return Err(Error::IsDirectory) };
         let mut staged = self.new_staged()?;
         staged.len = info.size.min(keep);
-        for chunk in self.chunks(&node.key, &info, staged.len) {
+        for chunk in self.chunks(&inode.key, &info, staged.len) {
             let (at, bytes) = chunk.map_err(|error| self.changed(id, error))?;
             staged.file.write_all_at(&bytes, at).map_err(staging_error)?;
         }
@@ -115,7 +115,7 @@ impl State {
 
     /// Whether a file has changes to upload.
     pub(crate) fn is_dirty(&self, id: u64) -> bool {
-        self.node(id).is_ok_and(|node| !node.is_unlinked && node.staged.is_some_and(|staged| staged.lock().dirty))
+        self.inode(id).is_ok_and(|inode| !inode.is_unlinked && inode.staged.is_some_and(|staged| staged.lock().dirty))
     }
 
     /// Uploads a file's changes, if it has any.
@@ -130,13 +130,13 @@ impl State {
 
     fn commit_if(&self, id: u64, is_due: &dyn Fn() -> bool) -> Result<()> {
         while self.is_dirty(id) {
-            let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.node(id)?.key]))?;
+            let (_guard, [key]) = self.key_locks.lock(Purpose::Store, || Ok([self.inode(id)?.key]))?;
             let upload = || if is_due() { self.upload(id, &|| !self.key_locks.is_delete_queued(&key)) } else { Ok(()) };
             match self.exclusively(id, upload) {
                 // A deletion is waiting. The next iteration shows whether it succeeded.
                 Err(Error::Interrupted) if self.key_locks.is_delete_queued(&key) => {}
                 // The last close has dropped the inode, so nothing was left to upload.
-                Err(Error::Stale) if self.node(id).is_err() => return Ok(()),
+                Err(Error::Stale) if self.inode(id).is_err() => return Ok(()),
                 stored => return stored,
             }
         }
@@ -150,7 +150,7 @@ impl State {
 
     fn upload(&self, id: u64, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         self.clear_changes(id);
-        let shared = self.node(id).ok().and_then(|node| node.staged);
+        let shared = self.inode(id).ok().and_then(|inode| inode.staged);
         let Some(shared) = shared.filter(|_| self.is_dirty(id)) else { return Ok(()) };
         let (file, size, version, modified) = {
             let staged = shared.lock();
@@ -158,7 +158,7 @@ impl State {
         };
         // The content's lock is not held during the upload, so that reads and stat(2) can continue.
         let key = self.upload_key(id, &file, size)?;
-        let existing = match self.node(id)?.is_never_uploaded() {
+        let existing = match self.inode(id)?.is_never_uploaded() {
             true => None,
             false => match self.request(|bucket| bucket.properties(&key)) {
                 // Credentials may allow writing without reading.
@@ -177,9 +177,9 @@ impl State {
         let mut staged = shared.lock();
         // A concurrent writer will upload it again.
         staged.dirty = staged.version != version;
-        if let Some(node) = self.inodes.lock().get_mut(id) {
-            (node.found, node.seen, node.stored) = (found, None, Some(Instant::now()));
-            node.mtime = self.config.keep_mtime.then_some(modified);
+        if let Some(inode) = self.inodes.lock().get_mut(id) {
+            (inode.found, inode.seen, inode.stored) = (found, None, Some(Instant::now()));
+            inode.mtime = self.config.keep_mtime.then_some(modified);
         }
         drop(staged);
         self.update_record(id)
@@ -189,18 +189,18 @@ impl State {
     /// dropped.
     pub(crate) fn close_handle(&self, id: u64, handle: u64, persist: impl FnOnce() -> Result<()>) -> Result<()> {
         let Some(open) = self.opens.lock().remove(&handle) else { return Ok(()) };
-        let is_last = self.inodes.lock().get_mut(id).is_some_and(|node| {
-            node.writers -= u32::from(open.writes);
-            node.closing += u32::from(open.writes);
-            open.writes && node.writers == 0
+        let is_last = self.inodes.lock().get_mut(id).is_some_and(|inode| {
+            inode.writers -= u32::from(open.writes);
+            inode.closing += u32::from(open.writes);
+            open.writes && inode.writers == 0
         });
         let persisted = if is_last || open.has_changes() { persist() } else { Ok(()) };
         let mut inodes = self.inodes.lock();
-        if let Some(node) = inodes.get_mut(id) {
-            node.closing -= u32::from(open.writes);
-            node.opens -= 1;
-            if persisted.is_err() && !node.is_local() {
-                node.staged = None;
+        if let Some(inode) = inodes.get_mut(id) {
+            inode.closing -= u32::from(open.writes);
+            inode.opens -= 1;
+            if persisted.is_err() && !inode.is_local() {
+                inode.staged = None;
             }
         }
         inodes.forget(id, 0);
