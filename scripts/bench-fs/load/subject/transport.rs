@@ -14,7 +14,7 @@ const FORBIDDEN: &str = "/proc/sys/kernel/io_uring_disabled";
 /// The FUSE transport of Nexus and the floor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Wanted {
-    /// io_uring if the kernel has it.
+    /// io_uring if Linux supports it.
     Auto,
     /// read and write on /dev/fuse.
     Device,
