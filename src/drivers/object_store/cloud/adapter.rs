@@ -6,6 +6,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{
@@ -14,7 +15,6 @@ use object_store::{
 };
 use tokio::time::Instant;
 
-use super::BoxFuture;
 use super::failure::is_unsupported_request;
 use super::transport::{Cause, CopyStatus, Fault};
 use super::url::Provider;
@@ -131,60 +131,33 @@ impl<S: ObjectStore> fmt::Display for Adapter<S> {
     }
 }
 
+#[async_trait]
 impl<S: ObjectStore> ObjectStore for Adapter<S> {
-    fn put_opts<'s, 'p, 'f>(
-        &'s self,
-        key: &'p Path,
-        payload: PutPayload,
-        options: PutOptions,
-    ) -> BoxFuture<'f, Result<PutResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
+    async fn put_opts(&self, key: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         if self.provider != Provider::S3 || options.mode == PutMode::Overwrite {
-            return self.inner.put_opts(key, payload, options);
+            return self.inner.put_opts(key, payload, options).await;
         }
-        Box::pin(async move {
-            let fencing = options.extensions.get::<Fencing>().copied();
-            if fencing != Some(Fencing::Off) {
-                let result = self.put_conditionally(key, &payload, &options).await;
-                let cause = result.as_ref().err().and_then(|error| Some(Fault::behind(error)?.cause));
-                if fencing.is_some() || cause != Some(Cause::NoConditions) {
-                    return result;
-                }
+        let fencing = options.extensions.get::<Fencing>().copied();
+        if fencing != Some(Fencing::Off) {
+            let result = self.put_conditionally(key, &payload, &options).await;
+            let cause = result.as_ref().err().and_then(|error| Some(Fault::behind(error)?.cause));
+            if fencing.is_some() || cause != Some(Cause::NoConditions) {
+                return result;
             }
-            self.check_then_put(key, payload, options).await
-        })
+        }
+        self.check_then_put(key, payload, options).await
     }
 
-    fn put_multipart_opts<'s, 'p, 'f>(
-        &'s self,
-        key: &'p Path,
-        options: PutMultipartOptions,
-    ) -> BoxFuture<'f, Result<Box<dyn MultipartUpload>>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        self.inner.put_multipart_opts(key, options)
+    async fn put_multipart_opts(&self, key: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        self.inner.put_multipart_opts(key, options).await
     }
 
-    fn get_opts<'s, 'p, 'f>(&'s self, key: &'p Path, options: GetOptions) -> BoxFuture<'f, Result<GetResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
+    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
         let Some(etag) = options.if_match.clone().filter(|_| self.provider == Provider::S3) else {
-            return self.inner.get_opts(key, options);
+            return self.inner.get_opts(key, options).await;
         };
-        Box::pin(async move {
-            let get = |etag| self.inner.get_opts(key, GetOptions { if_match: Some(etag), ..options.clone() });
-            self.get_form.send(&etag, get).await
-        })
+        let get = |etag| self.inner.get_opts(key, GetOptions { if_match: Some(etag), ..options.clone() });
+        self.get_form.send(&etag, get).await
     }
 
     fn delete_stream(&self, keys: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
@@ -199,30 +172,12 @@ impl<S: ObjectStore> ObjectStore for Adapter<S> {
         self.inner.list_with_offset(prefix, offset)
     }
 
-    fn list_with_delimiter<'s, 'p, 'f>(&'s self, prefix: Option<&'p Path>) -> BoxFuture<'f, Result<ListResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        self.inner.list_with_delimiter(prefix)
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.inner.list_with_delimiter(prefix).await
     }
 
-    fn copy_opts<'s, 'a, 'b, 'f>(
-        &'s self,
-        from: &'a Path,
-        to: &'b Path,
-        options: CopyOptions,
-    ) -> BoxFuture<'f, Result<()>>
-    where
-        's: 'f,
-        'a: 'f,
-        'b: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            self.inner.copy_opts(from, to, options).await?;
-            if self.provider == Provider::Azure { self.await_copy(to).await } else { Ok(()) }
-        })
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.inner.copy_opts(from, to, options).await?;
+        if self.provider == Provider::Azure { self.await_copy(to).await } else { Ok(()) }
     }
 }

@@ -17,6 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
@@ -25,8 +26,6 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
-
-use super::BoxFuture;
 
 const LOCK: &str = "NEXUS.lock";
 const CLAIM: &str = "NEXUS";
@@ -139,61 +138,38 @@ async fn read_now(got: GetResult) -> Result<GetResult> {
     Ok(GetResult { payload, meta, range, attributes, extensions })
 }
 
+#[async_trait]
 impl ObjectStore for DirectoryStore {
-    fn put_opts<'s, 'p, 'f>(
-        &'s self,
-        location: &'p Key,
-        payload: PutPayload,
-        options: PutOptions,
-    ) -> BoxFuture<'f, Result<PutResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let files = self.files()?;
-            let PutMode::Update(version) = &options.mode else {
-                return files.put_opts(location, payload, options).await;
-            };
-            let _lock = self.lock().await?;
-            let current = match files.head(location).await {
-                Ok(meta) => meta.e_tag,
-                Err(Error::NotFound { .. }) => None,
-                Err(error) => return Err(error),
-            };
-            if current.is_none() || current != version.e_tag {
-                let source = "it was changed meanwhile".into();
-                return Err(Error::Precondition { path: location.to_string(), source });
-            }
-            files.put_opts(location, payload, PutOptions { mode: PutMode::Overwrite, ..options }).await
-        })
+    async fn put_opts(&self, location: &Key, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let files = self.files()?;
+        let PutMode::Update(version) = &options.mode else {
+            return files.put_opts(location, payload, options).await;
+        };
+        let _lock = self.lock().await?;
+        let current = match files.head(location).await {
+            Ok(meta) => meta.e_tag,
+            Err(Error::NotFound { .. }) => None,
+            Err(error) => return Err(error),
+        };
+        if current.is_none() || current != version.e_tag {
+            let source = "it was changed meanwhile".into();
+            return Err(Error::Precondition { path: location.to_string(), source });
+        }
+        files.put_opts(location, payload, PutOptions { mode: PutMode::Overwrite, ..options }).await
     }
 
-    fn put_multipart_opts<'s, 'p, 'f>(
-        &'s self,
-        location: &'p Key,
+    async fn put_multipart_opts(
+        &self,
+        location: &Key,
         options: PutMultipartOptions,
-    ) -> BoxFuture<'f, Result<Box<dyn MultipartUpload>>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move { self.files()?.put_multipart_opts(location, options).await })
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.files()?.put_multipart_opts(location, options).await
     }
 
-    fn get_opts<'s, 'p, 'f>(&'s self, location: &'p Key, options: GetOptions) -> BoxFuture<'f, Result<GetResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let head = options.head;
-            let got = self.files()?.get_opts(location, options).await?;
-            if head { Ok(got) } else { read_now(got).await }
-        })
+    async fn get_opts(&self, location: &Key, options: GetOptions) -> Result<GetResult> {
+        let head = options.head;
+        let got = self.files()?.get_opts(location, options).await?;
+        if head { Ok(got) } else { read_now(got).await }
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Key>>) -> BoxStream<'static, Result<Key>> {
@@ -222,28 +198,12 @@ impl ObjectStore for DirectoryStore {
         self.list(prefix).try_filter(is_after).boxed()
     }
 
-    fn list_with_delimiter<'s, 'p, 'f>(&'s self, prefix: Option<&'p Key>) -> BoxFuture<'f, Result<ListResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move { self.files()?.list_with_delimiter(prefix).await })
+    async fn list_with_delimiter(&self, prefix: Option<&Key>) -> Result<ListResult> {
+        self.files()?.list_with_delimiter(prefix).await
     }
 
-    fn copy_opts<'s, 'a, 'b, 'f>(
-        &'s self,
-        from: &'a Key,
-        to: &'b Key,
-        options: CopyOptions,
-    ) -> BoxFuture<'f, Result<()>>
-    where
-        's: 'f,
-        'a: 'f,
-        'b: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move { self.files()?.copy_opts(from, to, options).await })
+    async fn copy_opts(&self, from: &Key, to: &Key, options: CopyOptions) -> Result<()> {
+        self.files()?.copy_opts(from, to, options).await
     }
 }
 

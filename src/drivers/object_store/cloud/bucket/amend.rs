@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use futures_util::StreamExt;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use http::{HeaderMap, HeaderValue, Method};
@@ -19,7 +20,6 @@ use object_store::path::Path as Key;
 use object_store::{ClientOptions, ObjectStoreExt};
 use parking_lot::Mutex;
 
-use super::super::BoxFuture;
 use super::Inner;
 use super::prefix::{ALIAS, percent_decode, percent_encode};
 
@@ -144,22 +144,17 @@ impl<T: HttpConnector> HttpConnector for Amending<T> {
     }
 }
 
+#[async_trait]
 impl HttpService for Amending<HttpClient> {
-    fn call<'s, 'f>(&'s self, mut request: HttpRequest) -> BoxFuture<'f, std::result::Result<HttpResponse, HttpError>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            // The same task also fetches access tokens.
-            let Some(call) = CALL.try_with(Arc::clone).ok().filter(|call| call.is_for(&request)) else {
-                return self.0.execute(request).await;
-            };
-            call.reply.lock().take();
-            let amended = call.amend(&mut request).await;
-            amended.map_err(|error| HttpError::new(HttpErrorKind::Unknown, std::io::Error::other(error)))?;
-            call.record(self.0.execute(request).await?).await
-        })
+    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        // The same task also fetches access tokens.
+        let Some(call) = CALL.try_with(Arc::clone).ok().filter(|call| call.is_for(&request)) else {
+            return self.0.execute(request).await;
+        };
+        call.reply.lock().take();
+        let amended = call.amend(&mut request).await;
+        amended.map_err(|error| HttpError::new(HttpErrorKind::Unknown, std::io::Error::other(error)))?;
+        call.record(self.0.execute(request).await?).await
     }
 }
 

@@ -4,11 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use async_trait::async_trait;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
-
-use super::super::BoxFuture;
 
 /// The shortest time between two lookups.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -133,16 +132,13 @@ impl RefreshingCredentials {
     }
 }
 
+#[async_trait]
 impl CredentialProvider for RefreshingCredentials {
     type Credential = AwsCredential;
 
-    fn get_credential<'s, 'f>(&'s self) -> BoxFuture<'f, object_store::Result<Arc<AwsCredential>>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let failed = |error: String| object_store::Error::Generic { store: KEYS, source: error.into() };
-        Box::pin(async move { self.keys().await.map(|keys| keys.credential).map_err(failed) })
+        self.keys().await.map(|keys| keys.credential).map_err(failed)
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
@@ -14,7 +15,6 @@ use object_store::{
 };
 
 use super::{Direction, Limiter, Urgency};
-use crate::object_store::cloud::BoxFuture;
 
 /// A rate-limited client. A request's priority is the [`Urgency`] in its extensions, and defaults to demand. A retried
 /// request is charged once. Reads and uploads carry the limiter in their extensions, which tells the HTTP client when
@@ -62,85 +62,48 @@ fn limited_stream<T: Send + 'static>(
     begun.into_stream().flatten().boxed()
 }
 
+#[async_trait]
 impl ObjectStore for Limited {
-    fn put_opts<'s, 'p, 'f>(
-        &'s self,
-        location: &'p Path,
-        payload: PutPayload,
-        mut options: PutOptions,
-    ) -> BoxFuture<'f, Result<PutResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, payload.content_length() as u64, Urgency::Demand).await;
-            options.extensions.insert(self.limiter.clone());
-            self.inner.put_opts(location, payload, options).await
-        })
+    async fn put_opts(&self, location: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
+        let _permit = self.limiter.begin(Direction::Up, payload.content_length() as u64, Urgency::Demand).await;
+        options.extensions.insert(self.limiter.clone());
+        self.inner.put_opts(location, payload, options).await
     }
 
-    fn put_multipart_opts<'s, 'p, 'f>(
-        &'s self,
-        location: &'p Path,
+    async fn put_multipart_opts(
+        &self,
+        location: &Path,
         mut options: PutMultipartOptions,
-    ) -> BoxFuture<'f, Result<Box<dyn MultipartUpload>>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
-            options.extensions.insert(self.limiter.clone());
-            let inner = self.inner.put_multipart_opts(location, options).await?;
-            Ok(Box::new(LimitedUpload { inner, limiter: self.limiter.clone() }) as Box<dyn MultipartUpload>)
-        })
+    ) -> Result<Box<dyn MultipartUpload>> {
+        let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
+        options.extensions.insert(self.limiter.clone());
+        let inner = self.inner.put_multipart_opts(location, options).await?;
+        Ok(Box::new(LimitedUpload { inner, limiter: self.limiter.clone() }) as Box<dyn MultipartUpload>)
     }
 
-    fn get_opts<'s, 'p, 'f>(&'s self, location: &'p Path, mut options: GetOptions) -> BoxFuture<'f, Result<GetResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let bytes = if options.head { 0 } else { wanted(options.range.as_ref()) };
-            let urgency = options.extensions.get::<Urgency>().copied().unwrap_or(Urgency::Demand);
-            let permit = self.limiter.begin(Direction::Down, bytes, urgency).await;
-            options.extensions.insert(self.limiter.clone());
-            let mut result = self.inner.get_opts(location, options).await?;
-            result.payload = match result.payload {
-                GetResultPayload::Stream(stream) => {
-                    let held = stream.inspect(move |_| {
-                        let _held = &permit;
-                    });
-                    GetResultPayload::Stream(held.boxed())
-                }
-                // An open local file needs no further requests.
-                file => file,
-            };
-            Ok(result)
-        })
+    async fn get_opts(&self, location: &Path, mut options: GetOptions) -> Result<GetResult> {
+        let bytes = if options.head { 0 } else { wanted(options.range.as_ref()) };
+        let urgency = options.extensions.get::<Urgency>().copied().unwrap_or(Urgency::Demand);
+        let permit = self.limiter.begin(Direction::Down, bytes, urgency).await;
+        options.extensions.insert(self.limiter.clone());
+        let mut result = self.inner.get_opts(location, options).await?;
+        result.payload = match result.payload {
+            GetResultPayload::Stream(stream) => {
+                let held = stream.inspect(move |_| {
+                    let _held = &permit;
+                });
+                GetResultPayload::Stream(held.boxed())
+            }
+            // An open local file needs no further requests.
+            file => file,
+        };
+        Ok(result)
     }
 
-    fn get_ranges<'s, 'p, 'r, 'f>(
-        &'s self,
-        location: &'p Path,
-        ranges: &'r [Range<u64>],
-    ) -> BoxFuture<'f, Result<Vec<Bytes>>>
-    where
-        's: 'f,
-        'p: 'f,
-        'r: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let bytes = ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum();
-            let _permit = self.limiter.begin(Direction::Down, bytes, Urgency::Demand).await;
-            self.inner.get_ranges(location, ranges).await
-        })
+    async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        let bytes = ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum();
+        let _permit = self.limiter.begin(Direction::Down, bytes, Urgency::Demand).await;
+        self.inner.get_ranges(location, ranges).await
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
@@ -158,52 +121,19 @@ impl ObjectStore for Limited {
         limited_stream(&self.limiter, move || inner.list_with_offset(prefix.as_ref(), &offset))
     }
 
-    fn list_with_delimiter<'s, 'p, 'f>(&'s self, prefix: Option<&'p Path>) -> BoxFuture<'f, Result<ListResult>>
-    where
-        's: 'f,
-        'p: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Down, 0, Urgency::Demand).await;
-            self.inner.list_with_delimiter(prefix).await
-        })
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        let _permit = self.limiter.begin(Direction::Down, 0, Urgency::Demand).await;
+        self.inner.list_with_delimiter(prefix).await
     }
 
-    fn copy_opts<'s, 'a, 'b, 'f>(
-        &'s self,
-        from: &'a Path,
-        to: &'b Path,
-        options: CopyOptions,
-    ) -> BoxFuture<'f, Result<()>>
-    where
-        's: 'f,
-        'a: 'f,
-        'b: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
-            self.inner.copy_opts(from, to, options).await
-        })
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
+        self.inner.copy_opts(from, to, options).await
     }
 
-    fn rename_opts<'s, 'a, 'b, 'f>(
-        &'s self,
-        from: &'a Path,
-        to: &'b Path,
-        options: RenameOptions,
-    ) -> BoxFuture<'f, Result<()>>
-    where
-        's: 'f,
-        'a: 'f,
-        'b: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
-            self.inner.rename_opts(from, to, options).await
-        })
+    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
+        let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
+        self.inner.rename_opts(from, to, options).await
     }
 }
 
@@ -214,6 +144,7 @@ struct LimitedUpload {
     limiter: Arc<Limiter>,
 }
 
+#[async_trait]
 impl MultipartUpload for LimitedUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let (bytes, limiter) = (data.content_length() as u64, self.limiter.clone());
@@ -224,25 +155,13 @@ impl MultipartUpload for LimitedUpload {
         })
     }
 
-    fn complete<'s, 'f>(&'s mut self) -> BoxFuture<'f, Result<PutResult>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
-            self.inner.complete().await
-        })
+    async fn complete(&mut self) -> Result<PutResult> {
+        let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
+        self.inner.complete().await
     }
 
-    fn abort<'s, 'f>(&'s mut self) -> BoxFuture<'f, Result<()>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move {
-            let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
-            self.inner.abort().await
-        })
+    async fn abort(&mut self) -> Result<()> {
+        let _permit = self.limiter.begin(Direction::Up, 0, Urgency::Demand).await;
+        self.inner.abort().await
     }
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use http::Method;
 use http::header::CONTENT_LENGTH;
 use object_store::client::{
@@ -32,7 +33,6 @@ pub use listing_filter::ListingFilter;
 pub use payload_signing::PayloadSigning;
 pub use reply::CopyStatus;
 
-use super::BoxFuture;
 use super::connect::CloudOptions;
 use super::credentials::HttpSettings;
 use super::limits::Limiter;
@@ -169,13 +169,10 @@ impl Transport {
     }
 }
 
+#[async_trait]
 impl HttpService for Transport {
-    fn call<'s, 'f>(&'s self, request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>>
-    where
-        's: 'f,
-        Self: 'f,
-    {
-        Box::pin(async move { self.send(request).await.map_err(|fault| HttpError::new(HttpErrorKind::Unknown, fault)) })
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.send(request).await.map_err(|fault| HttpError::new(HttpErrorKind::Unknown, fault))
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tests of uploads against a fake that records calls and injects failures.
 
-use std::future::{poll_fn, ready};
+use std::future::poll_fn;
 use std::sync::atomic::AtomicUsize;
 use std::task::Poll;
 
+use async_trait::async_trait;
 use nexus_kernel::block_on;
 use nexus_kernel::conformance::object_store::Memory;
 use object_store::memory::InMemory;
@@ -58,6 +59,7 @@ async fn yield_times(rounds: usize) {
     .await;
 }
 
+#[async_trait]
 impl MultipartUpload for Fake {
     fn put_part(&mut self, _: PutPayload) -> UploadPart {
         let (log, part, fails) = (self.log.clone(), self.parts, self.fails_at == Some(self.parts));
@@ -77,23 +79,15 @@ impl MultipartUpload for Fake {
         })
     }
 
-    fn complete<'a, 'f>(&'a mut self) -> BoxFuture<'f, object_store::Result<PutResult>>
-    where
-        'a: 'f,
-        Self: 'f,
-    {
+    async fn complete(&mut self) -> object_store::Result<PutResult> {
         self.log.note("complete");
         let put = PutResult { e_tag: None, version: None, extensions: Default::default() };
-        Box::pin(ready(if self.completes { Ok(put) } else { Err(failure()) }))
+        if self.completes { Ok(put) } else { Err(failure()) }
     }
 
-    fn abort<'a, 'f>(&'a mut self) -> BoxFuture<'f, object_store::Result<()>>
-    where
-        'a: 'f,
-        Self: 'f,
-    {
+    async fn abort(&mut self) -> object_store::Result<()> {
         self.log.note(format!("abort with {} in flight", self.log.in_flight.load(Ordering::SeqCst)));
-        Box::pin(ready(Ok(())))
+        Ok(())
     }
 }
 
