@@ -46,9 +46,9 @@ fn main() {
     println!("one daemon: passed");
 }
 
-fn claim(store: &mut CloudStore, volume: &str, folder: &Path) -> nexus_kernel::Result<()> {
+fn claim(store: &mut CloudStore, volume: &str, dir: &Path) -> nexus_kernel::Result<()> {
     let word = format!("{:?}", std::time::SystemTime::now());
-    store.claim(Claimant { volume: volume.into(), word, file: folder.join("claim") })
+    store.claim(Claimant { volume: volume.into(), word, file: dir.join("claim") })
 }
 
 fn large(store: &CloudStore) {

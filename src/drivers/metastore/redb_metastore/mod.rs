@@ -312,7 +312,7 @@ impl Inner {
                 if writer.fallback.is_none()
                     && let Err(other) = self.open_fallback(writer)
                 {
-                    tracing::error!("metastore {} can't be read: {other}", self.path.display());
+                    tracing::error!("cannot read the metastore {}: {other}", self.path.display());
                 }
                 Err(error)
             }

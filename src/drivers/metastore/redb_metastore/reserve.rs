@@ -75,7 +75,7 @@ impl Reserve {
             Ok(()) => true,
             Err(Error::NotFound) => false,
             Err(error) => {
-                tracing::warn!("{} can't be removed: {error}", self.path.display());
+                tracing::warn!("cannot remove {}: {error}", self.path.display());
                 false
             }
         }

@@ -294,7 +294,7 @@ impl Shared {
                 return match in_file.then(|| self.file(&mut state, id)).transpose() {
                     Ok(file) => Ok((parts, file)),
                     Err(error) => {
-                        tracing::warn!("the cached part of blob {:016x} can't be opened: {error}", id.0);
+                        tracing::warn!("cannot open the cache file of blob {:016x}: {error}", id.0);
                         self.remove(&mut state, id);
                         drop(state);
                         direct()
@@ -349,7 +349,7 @@ impl Shared {
                 (Part::Memory(bytes), _) => to.copy_from_slice(bytes),
                 (Part::File(range), Some(file)) => {
                     if let Err(error) = file.read_exact_at(to, range.start) {
-                        tracing::warn!("the cached part of blob {:016x} can't be read: {error}", id.0);
+                        tracing::warn!("cannot read the cache file of blob {:016x}: {error}", id.0);
                         self.forget(id);
                         let bytes = wait(self.store.get(id, offset..offset + out.len() as u64))?;
                         if bytes.len() != out.len() {
@@ -481,7 +481,7 @@ impl Shared {
         if state.remove(id) {
             match self.path(id).map(fs::remove_file) {
                 Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!("the cached part of blob {:016x} can't be removed: {error}", id.0);
+                    tracing::warn!("cannot remove the cache file of blob {:016x}: {error}", id.0);
                 }
                 _ => {}
             }

@@ -129,7 +129,7 @@ async fn read_now(got: GetResult) -> Result<GetResult> {
             let read = read.await.map_err(io::Error::other).and_then(|read| read);
             let bytes = read.map_err(|error| Error::Generic {
                 store: "directory",
-                source: format!("{} can't be read: {error}", path.display()).into(),
+                source: format!("cannot read {}: {error}", path.display()).into(),
             })?;
             GetResultPayload::Stream(stream::once(async move { Ok(bytes.into()) }).boxed())
         }
