@@ -226,7 +226,7 @@ fn damage_to_an_unmounted_volume_is_reported() {
         ("redb header flipped", |d| flip(&d.join("meta/root.redb"), 0), &["root.redb"]),
         ("log gone", |d| fs::remove_dir_all(d.join("log")).unwrap(), &["log"]),
         ("segment gone", |d| fs::remove_file(largest(&d.join("segments"), ".seg")).unwrap(), &["is missing"]),
-        ("segment cut short", |d| cut(&largest(&d.join("segments"), ".seg"), 64), &["cut short"]),
+        ("segment cut short", |d| cut(&largest(&d.join("segments"), ".seg"), 64), &["truncated"]),
     ];
     for (name, harm, message) in cases {
         let sandbox = volume();
