@@ -1,29 +1,16 @@
-//! The FUSE adapter: turns requests of the kernel's FUSE client into syscalls of
-//! [`nexus_kernel::NexusFs`], and their answers into replies. No file system logic.
-//!
-//! In two layers: [`Adapter`] speaks the protocol's own terms (node ids, flag words, mode
-//! bits), a method for each opcode; [`Served`] is what a session of [`nexus_fuse_transport`]
-//! calls, and only unpacks requests and packs replies. The pure translations between the two
-//! worlds stand in [`translate`].
+//! The FUSE adapter: translates requests into calls of a [`FileSystem`](nexus_kernel::FileSystem), and keeps Linux's
+//! caches coherent. It holds no file system logic.
 
-mod calls;
-mod files;
-mod groups;
-mod killed;
-mod lost_names;
-mod lost_paths;
-mod notices;
-mod ops;
-mod pages;
+mod cancel;
+mod coherence;
+mod handler;
+mod lock_waits;
 pub(crate) mod readdir32;
-mod references;
-mod served;
 pub mod translate;
 mod view;
-mod waits;
-mod writeback;
 
-pub use ops::{Adapter, AdapterOptions, ListingSink};
-pub use served::Served;
+#[doc(hidden)]
+pub use crate::compat::adapter::*;
+pub use handler::{BlockingInvalidator, FuseHandler, HandlerOptions};
+pub use lock_waits::MAX_LOCK_WAITS;
 pub use view::{Coherence, Ownership, View};
-pub use waits::MOST_WAITS;

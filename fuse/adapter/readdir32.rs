@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use nexus_kernel::{Error, Ino, NodeId, Result, ZoneIndex};
+use nexus_kernel::{Error, Ino, FileId, Result, ZoneIndex};
 use parking_lot::Mutex;
 
 const BUCKET_SHIFT: u32 = 33;
@@ -73,13 +73,13 @@ impl Cookies {
 pub fn swap_ino(number: u64) -> u64 {
     const NARROW: u64 = 1 << 31;
     const INO_BITS: u32 = 24;
-    let (node, zones) = (NodeId(number), 1..NARROW >> INO_BITS);
+    let (node, zones) = (FileId(number), 1..NARROW >> INO_BITS);
     let zone = u64::from(node.zone().0);
     if zones.contains(&zone) && node.ino().0 >> INO_BITS == 0 {
         return NARROW | zone << INO_BITS | node.ino().0;
     }
     match number.checked_sub(NARROW).map(|rest| rest >> INO_BITS).filter(|zone| zones.contains(zone)) {
-        Some(zone) => NodeId::new(ZoneIndex(zone as u16), Ino(number % (1 << INO_BITS))).0,
+        Some(zone) => FileId::new(ZoneIndex(zone as u16), Ino(number % (1 << INO_BITS))).0,
         None => number,
     }
 }
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn inode_numbers_of_zones_fit_and_convert_back() {
-        let node = |zone, ino| NodeId::new(ZoneIndex(zone), Ino(ino)).0;
+        let node = |zone, ino| FileId::new(ZoneIndex(zone), Ino(ino)).0;
         for number in [node(0, 1), node(0, (1 << 31) - 1), node(1, 1), node(127, (1 << 24) - 1)] {
             assert!(u32::try_from(swap_ino(number)).is_ok(), "{number:x}");
         }

@@ -1,10 +1,16 @@
 //! Pure translations between the protocol's flag words and the kernel tier's types. The
 //! numbers are Linux's own, from the headers named at each.
 
-use nexus_fuse_transport::FileLock;
+use nexus_fuse_transport::abi::O_APPEND;
+use nexus_fuse_transport::{FileLock, Header, LockRequest, SetAttr, SetTime};
 use nexus_kernel::command::{NewKind, RangeOp, RenameMode, XattrMode};
-use nexus_kernel::fs::{LockFound, OpenOptions, Seek};
-use nexus_kernel::{Error, Result};
+use nexus_kernel::fs::{self, LockFound, Seek};
+use nexus_kernel::vfs::{self, OpenFlags};
+use nexus_kernel::{Error, RequestContext, Result, Timestamp};
+
+use super::Ownership;
+#[doc(hidden)]
+pub use crate::compat::adapter::translate::*;
 
 /// `fcntl.h`.
 const O_ACCMODE: u32 = 0o3;
@@ -90,27 +96,38 @@ pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
     }
 }
 
-/// The parts of open(2)'s flags that reach a file system; access modes and the rest are
-/// the VFS's work.
-pub fn open_options(flags: u32, kill_privileges: bool) -> OpenOptions {
-    let truncate = flags & O_TRUNC != 0;
-    OpenOptions { truncate, exclusive: flags & O_EXCL != 0, kill_privileges: truncate && kill_privileges }
+/// The context of a request. Linux says per request whether privileges are to be dropped.
+pub fn context(header: &Header) -> RequestContext<'static> {
+    RequestContext::new(header.uid, header.gid).with_process(header.pid).with_drops_privileges(false)
 }
 
-/// Whether who has these rights, the lowest three bits, may open a file by these flags.
-pub fn may_open(rights: u32, flags: u32) -> bool {
-    let wanted = match flags & O_ACCMODE {
-        O_RDONLY => 0o4,
-        O_WRONLY => 0o2,
-        _ => 0o6,
+/// Parses the flags of open(2).
+pub fn open_flags(flags: u32) -> OpenFlags {
+    OpenFlags {
+        read: flags & O_ACCMODE != O_WRONLY,
+        write: flags & O_ACCMODE != O_RDONLY,
+        append: flags & O_APPEND != 0,
+        truncate: flags & O_TRUNC != 0,
+        exclusive: flags & O_EXCL != 0,
+        just_resolved: false,
+    }
+}
+
+/// The change that SETATTR asks for, on a mount that shows `owner`.
+pub fn set_attr(set: &SetAttr, owner: Ownership) -> Result<vfs::SetAttr> {
+    let time = |time| match time {
+        SetTime::Now => vfs::SetTime::Now,
+        SetTime::At(time) => vfs::SetTime::At(Timestamp { sec: time.sec, nsec: time.nsec }),
     };
-    let wanted = if flags & O_TRUNC != 0 { wanted | 0o2 } else { wanted };
-    rights & wanted == wanted
+    let (uid, gid) = owner.accept(set.uid, set.gid)?;
+    let (atime, mtime) = (set.atime.map(time), set.mtime.map(time));
+    Ok(vfs::SetAttr { mode: set.mode.map(|mode| mode & 0o7777), uid, gid, size: set.size, atime, mtime })
 }
 
-/// Whether a file that is opened with these flags can be written to.
-pub fn may_write(flags: u32) -> bool {
-    flags & O_ACCMODE != O_RDONLY
+/// The lock that GETLK or SETLK refers to.
+pub fn lock_request(request: &LockRequest, exclusive: bool) -> fs::LockRequest {
+    let FileLock { start, end, pid, .. } = request.lock;
+    fs::LockRequest { owner: request.owner, flock: request.flock, pid, exclusive, start, end }
 }
 
 /// What fallocate(2)'s mode asks for.
@@ -230,23 +247,5 @@ mod tests {
         assert_eq!(xattr_answer(b"", 1), Ok(XattrAnswer::Data(b"")));
         assert_eq!(xattr_mode(1), Ok(XattrMode::Create));
         assert_eq!(xattr_mode(3), Err(Error::Invalid));
-    }
-
-    #[test]
-    fn files_are_opened_as_rights_allow() {
-        assert!(may_open(0o4, O_RDONLY) && may_open(0o2, O_WRONLY));
-        for refused in [O_WRONLY, 2, 3, O_RDONLY | O_TRUNC] {
-            assert!(!may_open(0o664, refused), "{refused}");
-        }
-    }
-
-    #[test]
-    fn only_truncating_opens_kill_privileges() {
-        let plain = open_options(0o2, true);
-        assert!(!plain.truncate && !plain.exclusive && !plain.kill_privileges);
-        let user = open_options(O_TRUNC | 0o2, true);
-        assert!(user.truncate && user.kill_privileges);
-        let root = open_options(O_TRUNC | O_EXCL, false);
-        assert!(root.truncate && root.exclusive && !root.kill_privileges);
     }
 }

@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use nexus_fuse_transport::{Attr, Time};
-use nexus_kernel::{Error, NodeId, Result, Timestamp, fs};
+use nexus_kernel::model::mode::S_ISVTX;
+use nexus_kernel::model::Inode;
+use nexus_kernel::vfs::{Access, OpenFlags, Opened, check_access, open_or_create};
+use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, Timestamp, fs};
 
 /// FUSE's number of the mounted directory.
 const FUSE_ROOT: u64 = nexus_fuse_transport::abi::ROOT_ID;
@@ -23,14 +26,13 @@ pub const FILE_TTL: Duration = Duration::from_secs(1);
 /// symbolic links, which paths lead through as well, and where it can't be made to let go of names at all.
 pub const NAME_TTL: Duration = Duration::from_millis(10);
 
-/// Whether anything but this mount changes the file system.
+/// The kind of a FUSE connection. It cannot change later: Linux remembers the requests that a daemon declined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Coherence {
-    /// Every change comes through this mount, so the kernel may cache what it likes.
+    /// The plain mount: it serves local files only, and Linux opens, caches and locks them without asking the daemon.
     #[default]
     Sole,
-    /// Other mounts of the same file system change it too: the kernel is told of what they change, and drops pages
-    /// when a file was changed elsewhere.
+    /// The daemon sees every open, close and lock, so the mount can serve zones and attached buckets too.
     Shared,
 }
 
@@ -62,7 +64,7 @@ impl Ownership {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
     /// The directory that is mounted.
-    pub root: NodeId,
+    pub root: FileId,
     /// Who seems to own the files.
     pub owner: Ownership,
     /// Who else changes them.
@@ -72,12 +74,12 @@ pub struct View {
 impl View {
     /// The node that the kernel means by `fuse_id`. The mounted directory and FUSE's root
     /// id change places, so that every node keeps exactly one id.
-    pub fn node(&self, fuse_id: u64) -> NodeId {
-        NodeId(self.swap(fuse_id))
+    pub fn node(&self, fuse_id: u64) -> FileId {
+        FileId(self.swap(fuse_id))
     }
 
     /// What the kernel calls `node`; also its `st_ino`.
-    pub fn fuse_id(&self, node: NodeId) -> u64 {
+    pub fn fuse_id(&self, node: FileId) -> u64 {
         self.swap(node.0)
     }
 
@@ -89,9 +91,51 @@ impl View {
         }
     }
 
+    /// Resolves a name; `None` if it does not exist. The root's parent is outside the mount, and shows as the root.
+    pub(crate) fn lookup(
+        &self,
+        fs: &dyn FileSystem,
+        ctx: &RequestContext,
+        dir: FileId,
+        name: &[u8],
+    ) -> Result<Option<fs::Attr>> {
+        match fs.lookup(ctx, dir, if dir == self.root && name == b".." { b"." } else { name }) {
+            Err(Error::NotFound) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// The file that an entry of `dir` shows.
+    pub(crate) fn listed(&self, dir: FileId, entry: &fs::DirEntry) -> FileId {
+        if dir == self.root && entry.name == ".." { dir } else { entry.node }
+    }
+
+    /// CREATE. Somebody else may have created the file since Linux looked for it, and Linux checks no permissions on a
+    /// file that it believes to be new. Unless the caller certainly has them, ESTALE makes Linux look again and check.
+    pub(crate) fn create(
+        &self,
+        fs: &dyn FileSystem,
+        ctx: &RequestContext,
+        entry: (FileId, &[u8]),
+        mode: u32,
+        flags: OpenFlags,
+    ) -> Result<(fs::Attr, Opened)> {
+        open_or_create(fs, ctx, entry, mode & 0o7777, flags, &|found| {
+            let shown = fs::Attr { inode: self.owned(found.inode), ..*found };
+            // Linux has further rules for other users' files in a directory like /tmp.
+            let is_sticky = || fs.getattr(ctx, entry.0, None).map_or(true, |dir| dir.inode.mode & S_ISVTX != 0);
+            (ctx.is_root() || ctx.uid == shown.inode.uid || !is_sticky())
+                && check_access(fs, ctx, &shown, Access::to_open(flags)).is_ok()
+        })
+    }
+
+    fn owned(&self, inode: Inode) -> Inode {
+        Inode { uid: self.owner.uid.unwrap_or(inode.uid), gid: self.owner.gid.unwrap_or(inode.gid), ..inode }
+    }
+
     /// Attributes as this mount shows them.
     pub fn attr(&self, attr: &fs::Attr) -> Attr {
-        let inode = &attr.inode;
+        let inode = self.owned(attr.inode);
         Attr {
             ino: self.fuse_id(attr.node),
             size: attr.size(),
@@ -102,8 +146,8 @@ impl View {
             btime: time(inode.btime),
             mode: inode.kind.mode_bits() | (inode.mode & 0o7777),
             nlink: inode.nlink,
-            uid: self.owner.uid.unwrap_or(inode.uid),
-            gid: self.owner.gid.unwrap_or(inode.gid),
+            uid: inode.uid,
+            gid: inode.gid,
             rdev: inode.rdev,
             blksize: BLOCK_BYTES,
         }
@@ -119,15 +163,15 @@ mod tests {
     use super::*;
 
     fn view(root: u64) -> View {
-        View { root: NodeId(root), owner: Ownership::default(), coherence: Coherence::Sole }
+        View { root: FileId(root), owner: Ownership::default(), coherence: Coherence::Sole }
     }
 
     #[test]
     fn ids_map_one_to_one_both_ways() {
         for root in [1, 77, (3 << 48) | 1] {
             let view = view(root);
-            assert_eq!(view.node(1), NodeId(root));
-            assert_eq!(view.fuse_id(NodeId(root)), 1);
+            assert_eq!(view.node(1), FileId(root));
+            assert_eq!(view.fuse_id(FileId(root)), 1);
             for id in [1, 2, 77, 78, (3 << 48) | 1] {
                 assert_eq!(view.fuse_id(view.node(id)), id, "root {root}, id {id}");
             }

@@ -35,7 +35,7 @@ pub enum Groups<'a> {
     OfProcess,
 }
 
-impl RequestContext<'_> {
+impl<'a> RequestContext<'a> {
     /// The superuser, for calls that the system makes on its own behalf.
     pub const ROOT: RequestContext<'static> = RequestContext::new(0, 0);
 
@@ -51,6 +51,26 @@ impl RequestContext<'_> {
             drops_privileges: uid != 0,
             cancel: None,
         }
+    }
+
+    /// The same caller as a thread on this machine, with that thread's supplementary groups.
+    pub fn with_process(self, pid: u32) -> Self {
+        RequestContext { pid, groups: Groups::OfProcess, ..self }
+    }
+
+    /// The same caller with another umask.
+    pub fn with_umask(self, umask: u32) -> Self {
+        RequestContext { umask, ..self }
+    }
+
+    /// The same caller with or without `CAP_FSETID`.
+    pub fn with_drops_privileges(self, drops_privileges: bool) -> Self {
+        RequestContext { drops_privileges, ..self }
+    }
+
+    /// The same caller with a cancellation token.
+    pub fn with_cancel(self, token: &'a LockTicket) -> Self {
+        RequestContext { cancel: Some(token), ..self }
     }
 
     /// Whether the caller is the superuser.

@@ -8,7 +8,7 @@ use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
 /// Requests of one mount that wait at once; each has a thread.
-pub const MOST_WAITS: usize = 192;
+pub const MAX_LOCK_WAITS: usize = 192;
 /// Signals that are remembered for requests that have not come yet.
 const EARLY: usize = 256;
 
@@ -33,7 +33,7 @@ impl LockWaits {
         let ticket = Arc::new(LockTicket::default());
         {
             let mut state = self.state.lock();
-            if state.tickets.len() >= MOST_WAITS {
+            if state.tickets.len() >= MAX_LOCK_WAITS {
                 return Err(Error::NoLocks);
             }
             if state.is_over || state.early.contains(&unique) {

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use nexus_fuse_transport::Notifier;
 use parking_lot::{Condvar, Mutex};
 
-use super::references::References;
-use super::view::FILE_TTL;
+use super::lookup_count::LookupCounts;
+use crate::adapter::view::FILE_TTL;
 
 /// Most nodes that wait to be told of; beyond that, all that the kernel has are.
 const MOST: usize = 1 << 16;
@@ -33,14 +33,14 @@ const ARRIVES: Duration = Duration::from_millis(10);
 const MARKS: usize = 4096;
 
 /// Notices of one mount.
-pub struct Notices {
+pub struct Invalidator {
     shared: Arc<Shared>,
     notifier: OnceLock<Notifier>,
     thread: OnceLock<bool>,
 }
 
 struct Shared {
-    references: Arc<References>,
+    references: Arc<LookupCounts>,
     changes: Changes,
     /// Nodes whose attributes it was told since, for a short time.
     arriving: Mutex<Arriving>,
@@ -122,9 +122,9 @@ struct State {
     stopped: bool,
 }
 
-impl Notices {
+impl Invalidator {
     /// Of a mount whose kernel was told of these nodes.
-    pub fn new(references: Arc<References>) -> Notices {
+    pub fn new(references: Arc<LookupCounts>) -> Invalidator {
         let shared = Shared {
             references,
             changes: Changes::new(),
@@ -136,12 +136,17 @@ impl Notices {
             turn: Mutex::default(),
             wakes: Condvar::new(),
         };
-        Notices { shared: Arc::new(shared), notifier: OnceLock::new(), thread: OnceLock::new() }
+        Invalidator { shared: Arc::new(shared), notifier: OnceLock::new(), thread: OnceLock::new() }
     }
 
     /// Tells by this from now on.
     pub fn by(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
+    }
+
+    /// The connection's notifier, once it is set.
+    pub fn notifier(&self) -> Option<&Notifier> {
+        self.notifier.get()
     }
 
     /// What there was to tell until now; `None` where the kernel can't be told.
@@ -225,7 +230,7 @@ impl Notices {
     }
 }
 
-impl Drop for Notices {
+impl Drop for Invalidator {
     fn drop(&mut self) {
         self.shared.state.lock().stopped = true;
         self.shared.wakes.notify_one();
@@ -371,8 +376,8 @@ mod tests {
 
     #[test]
     fn a_node_that_the_kernel_is_about_to_hear_of_is_remembered_until_it_has() {
-        let references = Arc::new(References::new());
-        let notices = Notices::new(references.clone());
+        let references = Arc::new(LookupCounts::new());
+        let notices = Invalidator::new(references.clone());
         let (shared, start) = (&notices.shared, Instant::now());
         let told = |node, is_known, after| {
             shared.told(node, is_known, start + after);
@@ -390,8 +395,8 @@ mod tests {
 
     #[test]
     fn what_was_dropped_is_kept_only_when_it_has_arrived() {
-        let references = Arc::new(References::new());
-        let notices = Notices::new(references.clone());
+        let references = Arc::new(LookupCounts::new());
+        let notices = Invalidator::new(references.clone());
         let start = Instant::now();
         let arrived = |node, after: u64| notices.shared.arrived(node, start + Duration::from_millis(after), true);
         let listed = |node, after: u64| notices.shared.arrived(node, start + Duration::from_millis(after), false);

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::view::FILE_TTL;
+use crate::adapter::view::FILE_TTL;
 
 /// How long the kernel may find a file by a lost name, an answer that is still on its way when the name goes included.
 const LASTS: Duration = FILE_TTL.saturating_mul(2);
 
 /// Files that have lost a name lately.
 #[derive(Default)]
-pub struct LostNames {
+pub struct StaleNames {
     state: Mutex<State>,
     /// Whether there are any, for those who find none nearly always.
     is_any: AtomicBool,
@@ -41,7 +41,7 @@ enum Told {
     Found,
 }
 
-impl LostNames {
+impl StaleNames {
     /// Each of these has lost a name.
     pub fn note(&self, nodes: impl Iterator<Item = u64>, now: Instant) {
         let mut state = self.state.lock();
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn who_finds_a_file_by_a_lost_name_looks_again_once() {
-        let (names, start) = (LostNames::default(), Instant::now());
+        let (names, start) = (StaleNames::default(), Instant::now());
         let doubtful = |node, thread, after| names.is_doubtful(node, thread, start + after);
         assert!(!doubtful(5, 1, Duration::ZERO));
         names.note([5, 6].into_iter(), start);

@@ -1,13 +1,13 @@
 //! Directories and symbolic links that have lost a name elsewhere, through which the kernel may still lead a program
 //! here: to the files of a tree that was replaced. A request does not tell the path that it came by. So for a moment all
-//! that came by one are refused once with ESTALE, as in [`super::lost_names`].
+//! that came by one are refused once with ESTALE, as in [`super::stale_names`].
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::view::NAME_TTL;
+use crate::adapter::view::NAME_TTL;
 
 /// How long the kernel may go by such a name, with its coarse clock and calls that are under way.
 const LASTS: Duration = NAME_TTL.saturating_mul(20);
@@ -17,13 +17,13 @@ const OLD: Duration = Duration::from_secs(10);
 
 /// Nodes that have lost a name just now.
 #[derive(Default)]
-pub struct LostPaths {
+pub struct StalePaths {
     nodes: Mutex<VecDeque<(Instant, u64)>>,
     /// Threads that were told ESTALE, for whatever reason: when, and whether by OPEN. Linux tries again only once.
     refused: Mutex<HashMap<u32, (Instant, bool)>>,
 }
 
-impl LostPaths {
+impl StalePaths {
     /// Each of these has lost a name, of whichever kind it is.
     pub fn note(&self, lost: impl Iterator<Item = u64>, now: Instant) {
         let mut nodes = self.nodes.lock();
@@ -64,7 +64,7 @@ impl LostPaths {
         refused.insert(thread, (now, opens));
     }
 
-    /// Whether this may be the second try of a thread's call. Of two OPENs in a row, [`super::lost_names`] knows better.
+    /// Whether this may be the second try of a thread's call. Of two OPENs in a row, [`super::stale_names`] knows better.
     pub fn is_second_try(&self, thread: u32, opens: bool) -> bool {
         self.refused.lock().remove(&thread).is_some_and(|(at, opened)| at.elapsed() < OLD && !(opened && opens))
     }

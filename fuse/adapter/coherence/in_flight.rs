@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// Calls of one mount.
 #[derive(Default)]
-pub struct Calls {
+pub struct InFlight {
     active: Mutex<Active>,
     ended: Condvar,
 }
@@ -21,11 +21,11 @@ struct Active {
 
 /// A call, until it is dropped.
 pub struct Call<'a> {
-    calls: &'a Calls,
+    calls: &'a InFlight,
     number: u64,
 }
 
-impl Calls {
+impl InFlight {
     /// One begins.
     pub fn begin(&self) -> Call<'_> {
         let mut active = self.active.lock();
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_earlier_calls_are_waited_for() {
-        let calls = Calls::default();
+        let calls = InFlight::default();
         assert!(calls.settle(soon()));
         let first = calls.begin();
         assert!(!calls.settle(soon()), "it has not ended");

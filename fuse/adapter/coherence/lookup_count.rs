@@ -18,7 +18,7 @@ const LARGE: u8 = u8::MAX;
 const SHARDS: usize = 64;
 
 /// The counts of one mount.
-pub struct References {
+pub struct LookupCounts {
     shards: Vec<Mutex<Shard>>,
 }
 
@@ -36,17 +36,15 @@ struct Block {
     dropped: u64,
 }
 
-impl References {
+impl LookupCounts {
     /// None yet.
-    pub fn new() -> References {
-        References { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
+    pub fn new() -> LookupCounts {
+        LookupCounts { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
 
-    /// The mount is gone, and with it what the kernel had.
-    pub fn clear(&self) {
-        for shard in &self.shards {
-            *shard.lock() = Shard::default();
-        }
+    /// Resets all counts, and returns those that were not zero.
+    pub fn drain(&self) -> Vec<(u64, u64)> {
+        self.shards.iter().flat_map(|shard| std::mem::take(&mut *shard.lock()).counts().collect::<Vec<_>>()).collect()
     }
 
     /// The kernel is about to be told of `node`.
@@ -91,14 +89,7 @@ impl References {
 
     /// All that the kernel has.
     pub fn all(&self) -> Vec<u64> {
-        let mut all = Vec::new();
-        for shard in &self.shards {
-            for (number, block) in &shard.lock().blocks {
-                let used = block.counts.iter().zip(0..).filter(|(count, _)| **count > 0);
-                all.extend(used.map(|(_, place)| number * BLOCK + place));
-            }
-        }
-        all
+        self.shards.iter().flat_map(|shard| shard.lock().counts().map(|(node, _)| node).collect::<Vec<_>>()).collect()
     }
 
     /// The kernel lets go of `node` so many times; `true` if that was all.
@@ -113,6 +104,12 @@ impl References {
 }
 
 impl Shard {
+    fn counts(&self) -> impl Iterator<Item = (u64, u64)> {
+        let nodes = self.blocks.iter().flat_map(|(number, block)| (number * BLOCK..=u64::MAX).zip(block.counts));
+        let used = nodes.filter(|(_, count)| *count > 0);
+        used.map(|(node, count)| (node, self.large.get(&node).copied().unwrap_or(count.into())))
+    }
+
     fn add(&mut self, node: u64) {
         let block =
             self.blocks.entry(node / BLOCK).or_insert(Block { used: 0, counts: [0; BLOCK as usize], dropped: 0 });
@@ -185,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_the_last_one_counts() {
-        let references = References::new();
+        let references = LookupCounts::new();
         references.add(7);
         references.add(7);
         assert!(!references.remove(7, 1) && references.has(7) && !references.has(8));
@@ -201,7 +198,7 @@ mod tests {
 
     #[test]
     fn what_is_dropped_is_so_until_it_is_told_or_gone() {
-        let references = References::new();
+        let references = LookupCounts::new();
         references.drop_attributes(7);
         references.add(7);
         assert!(!references.take_dropped(7), "the kernel did not have it then");
@@ -219,7 +216,7 @@ mod tests {
     /// Against a plain map, over counts on both sides of what a byte holds.
     #[test]
     fn counts_are_exact_whatever_their_size() {
-        let references = References::new();
+        let references = LookupCounts::new();
         let mut model: HashMap<u64, u64> = HashMap::new();
         let mut state = 1_u64;
         let mut next = |bound: u64| {

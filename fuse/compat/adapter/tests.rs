@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use nexus::Volume;
 use nexus::config::{ByteSize, Settings, Surroundings};
 use nexus::folder::DataFolder;
-use nexus_fuse_transport::Time;
+use nexus_fuse_transport::{SetTime, Time};
 use nexus_kernel::ZoneIndex;
 use nexus_kernel::fs::FsOptions;
 use nexus_kernel::model::XATTR_ACL_ACCESS;
 use tempfile::TempDir;
 
-use super::super::view::Ownership;
+use crate::adapter::Ownership;
 use super::*;
 
 const ALICE: Caller = Caller { uid: 1000, gid: 1000, umask: 0o022 };
@@ -44,13 +44,13 @@ impl Rig {
         Rig { volume: Volume::open(data, &config, options).unwrap(), _folder: folder }
     }
 
-    fn adapter(&self, root: NodeId, owner: Ownership) -> Adapter {
+    fn adapter(&self, root: FileId, owner: Ownership) -> Adapter {
         let view = View { root, owner, coherence: Coherence::Sole };
         Adapter::new(self.volume.fs().clone(), view, AdapterOptions::default())
     }
 
     fn plain(&self) -> Adapter {
-        self.adapter(NodeId::ROOT, Ownership::default())
+        self.adapter(FileId::ROOT, Ownership::default())
     }
 }
 
@@ -94,7 +94,7 @@ fn a_subdirectory_is_a_root_of_its_own() {
     let whole = rig.plain();
     let dir = whole.mkdir(&Caller::ROOT, 1, b"dir", 0o755).unwrap().ino;
     let inner = whole.mkdir(&Caller::ROOT, dir, b"inner", 0o755).unwrap().ino;
-    let part = rig.adapter(NodeId(dir), Ownership::default());
+    let part = rig.adapter(FileId(dir), Ownership::default());
     assert_eq!(part.getattr(1).unwrap().ino, 1);
     assert_eq!(part.lookup(1, b"inner").unwrap().unwrap().ino, inner);
     assert_eq!(part.lookup(1, b"dir"), Ok(None));
@@ -139,7 +139,7 @@ fn a_file_is_found_by_its_node_alone() {
 #[test]
 fn files_seem_to_belong_to_the_ids_of_the_mount() {
     let rig = Rig::new();
-    let shown = rig.adapter(NodeId::ROOT, Ownership { uid: Some(7), gid: Some(8) });
+    let shown = rig.adapter(FileId::ROOT, Ownership { uid: Some(7), gid: Some(8) });
     let stat = shown.mknod(&ALICE, 1, b"f", 0o100_644, 0).unwrap();
     assert_eq!((stat.uid, stat.gid), (7, 8));
     let truly = rig.plain().getattr(stat.ino).unwrap();
@@ -253,7 +253,7 @@ fn misses_are_told_apart_from_errors() {
 fn a_sync_makes_durable_what_was_acknowledged() {
     let rig = Rig::new();
     let adapter = rig.plain();
-    let elsewhere = NodeId::new(ZoneIndex(9), nexus_kernel::Ino(1)).0;
+    let elsewhere = FileId::new(ZoneIndex(9), nexus_kernel::Ino(1)).0;
     assert_eq!(adapter.fsync(elsewhere, 0, false), Err(Error::Stale));
     let before = rig.volume.state();
     let node = file(&adapter, b"file", 0o644);
@@ -275,3 +275,21 @@ fn times_can_be_now_or_long_ago() {
     let since = |time: Time| (time.sec, time.nsec);
     assert!(since(stat.mtime) > since(old) && since(stat.mtime) <= since(stat.ctime));
 }
+
+    #[test]
+    fn files_are_opened_as_rights_allow() {
+        assert!(translate::may_open(0o4, 0) && translate::may_open(0o2, 1));
+        for refused in [1, 2, 3, 0o1000] {
+            assert!(!translate::may_open(0o664, refused), "{refused}");
+        }
+    }
+
+    #[test]
+    fn only_truncating_opens_kill_privileges() {
+        let plain = translate::open_options(0o2, true);
+        assert!(!plain.truncate && !plain.exclusive && !plain.kill_privileges);
+        let user = translate::open_options(0o1000 | 0o2, true);
+        assert!(user.truncate && user.kill_privileges);
+        let root = translate::open_options(0o1000 | 0o200, false);
+        assert!(root.truncate && root.exclusive && !root.kill_privileges);
+    }

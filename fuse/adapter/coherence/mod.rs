@@ -1,0 +1,17 @@
+//! What Linux has cached for one mount, and the means to invalidate it.
+
+mod in_flight;
+mod invalidator;
+mod lookup_count;
+mod pages;
+mod stale_names;
+mod stale_paths;
+mod writeback;
+
+pub use in_flight::InFlight;
+pub use invalidator::{Invalidator, Since};
+pub use lookup_count::LookupCounts;
+pub use pages::Pages;
+pub use stale_names::StaleNames;
+pub use stale_paths::StalePaths;
+pub use writeback::{Writeback, seek_past_dirty_pages};

@@ -1,0 +1,130 @@
+//! What Linux may cache of each reply, and for how long.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nexus_fuse_transport::abi::fopen;
+use nexus_fuse_transport::{Attr, Entry};
+use nexus_kernel::model::FileKind;
+use nexus_kernel::vfs::{CachePolicy, OpenFlags, Opened};
+use nexus_kernel::{FileId, fs};
+
+use super::FuseHandler;
+use crate::adapter::coherence::Since;
+use crate::adapter::readdir32::swap_ino;
+use crate::adapter::view::{FILE_TTL, LONG_TTL, NAME_TTL, View};
+
+impl FuseHandler {
+    pub(super) fn has_other_mounts(&self) -> bool {
+        self.has_other_mounts.load(Ordering::SeqCst)
+    }
+
+    /// Whether Linux caches the names and pages of local files until they are invalidated.
+    pub(super) fn caches_local_files(&self) -> bool {
+        self.options.first_mount_root.is_none()
+    }
+
+    /// The inode number that programs see.
+    pub(super) fn shown_ino(&self, file: FileId) -> u64 {
+        let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..self.view }.fuse_id(file);
+        if self.options.readdir32 { swap_ino(ino) } else { ino }
+    }
+
+    /// The attributes that programs see.
+    pub(super) fn shown(&self, attr: &fs::Attr) -> Attr {
+        Attr { ino: self.shown_ino(attr.node), ..self.view.attr(attr) }
+    }
+
+    /// Counts a lookup and builds its reply. `since` is from before `attr` was read.
+    pub(super) fn entry(&self, attr: &fs::Attr, since: Option<Since>) -> Entry {
+        let node = self.view.fuse_id(attr.node);
+        // Counted first: a change from now on finds the count, and invalidates.
+        self.lookups.add(node);
+        Entry { node, attr: self.shown(attr), ttl: self.ttl(attr, since, true) }
+    }
+
+    /// How long Linux may cache attributes that were read after `since`, and the name that led to them. `is_sent` is
+    /// false for a listed entry, which may not fit into the reply.
+    pub(super) fn ttl(&self, attr: &fs::Attr, since: Option<Since>, is_sent: bool) -> Duration {
+        let (file, node) = (attr.node, self.view.fuse_id(attr.node));
+        let is_current = || self.invalidator.may_keep(node, since, is_sent);
+        match self.policy(file) {
+            CachePolicy::Expires { ttl, .. } => ttl,
+            CachePolicy::Local if !self.caches_local_files() => Duration::ZERO,
+            CachePolicy::Local if !self.has_other_mounts() => LONG_TTL,
+            CachePolicy::Local if is_current() => FILE_TTL,
+            CachePolicy::Local => Duration::ZERO,
+            // Writes through another mount of this node count at once, but are reported only when they are committed.
+            CachePolicy::Replicated { strict } if self.sink(file.zone()).is_shared() || strict || !is_current() => {
+                Duration::ZERO
+            }
+            // Linux cannot be made to drop these names, nor that of an open file. It also cannot tell whether a listed
+            // entry was invalidated while the listing was in flight.
+            CachePolicy::Replicated { .. } if leads_on(attr) || !is_sent || !self.invalidator.tells_names() => NAME_TTL,
+            CachePolicy::Replicated { .. } if self.handles.is_open(file) => NAME_TTL,
+            CachePolicy::Replicated { .. } => FILE_TTL,
+        }
+    }
+
+    /// How long Linux may cache the absence of a name in `dir`, if at all.
+    pub(super) fn negative_ttl(&self, dir: FileId) -> Option<Duration> {
+        match self.policy(dir) {
+            CachePolicy::Expires { negative_ttl, .. } => Some(negative_ttl),
+            CachePolicy::Local if !self.caches_local_files() => None,
+            CachePolicy::Local if self.has_other_mounts() => Some(FILE_TTL),
+            CachePolicy::Local => Some(LONG_TTL),
+            CachePolicy::Replicated { .. } => None,
+        }
+    }
+
+    /// The flags of the reply to OPEN or CREATE. The handle is in the table already.
+    pub(super) fn open_flags(&self, file: FileId, flags: OpenFlags, opened: Opened) -> u32 {
+        let node = self.view.fuse_id(file);
+        let may_keep = match self.policy(file) {
+            CachePolicy::Local if self.caches_local_files() => {
+                return if self.options.note_every_read { 0 } else { fopen::KEEP_CACHE };
+            }
+            // Where others append too, Linux does not know at which offset its data ends up. And when another node
+            // extends a file, a reader finds zeros in a last page that was cached before the new size arrived.
+            CachePolicy::Local | CachePolicy::Replicated { .. } if flags.append => None,
+            CachePolicy::Replicated { strict: true } => None,
+            CachePolicy::Replicated { .. } => Some(!self.sink(file.zone()).is_shared()),
+            CachePolicy::Local | CachePolicy::Expires { .. } => Some(!self.options.note_every_read),
+        };
+        let mut pages = self.pages.lock();
+        // A writer's pages can hold data that the file system never accepts.
+        match opened.version.filter(|_| may_keep == Some(true) && !self.handles.is_open_for_writing(file)) {
+            Some(version) if pages.opened(node, opened.handle.0, version) => return fopen::KEEP_CACHE,
+            Some(_) => {}
+            None => pages.forget(node),
+        }
+        if may_keep.is_some() { 0 } else { fopen::DIRECT_IO }
+    }
+
+    /// The flags of the reply to OPENDIR.
+    pub(super) fn opendir_flags(&self, dir: FileId) -> u32 {
+        let is_cached = self.policy(dir) == CachePolicy::Local && self.caches_local_files();
+        if is_cached { fopen::CACHE_DIR | fopen::KEEP_CACHE } else { 0 }
+    }
+
+    /// Runs a change of content that clears the file's privileges if `drops_privileges`. Linux updates only the size and
+    /// times by itself, and would go on running the file with its owner's rights while it has the mode cached.
+    pub(super) fn change_content<T>(&self, file: FileId, drops_privileges: bool, change: impl FnOnce() -> T) -> T {
+        let had_any = drops_privileges && self.fs.cache().peek(file).is_some_and(|inode| inode.has_privileges());
+        let result = change();
+        if had_any {
+            self.invalidate_attributes(file);
+        }
+        result
+    }
+
+    /// Has Linux drop a file's attributes before the next reply.
+    pub(super) fn invalidate_attributes(&self, file: FileId) {
+        self.invalidator.changed(std::iter::once(self.view.fuse_id(file)), false);
+    }
+}
+
+/// Whether a path can continue through the file.
+pub(super) fn leads_on(attr: &fs::Attr) -> bool {
+    matches!(attr.inode.kind, FileKind::Directory | FileKind::Mount | FileKind::Symlink)
+}

@@ -1,0 +1,249 @@
+//! [`FuseHandler`]: serves one FUSE connection from a [`FileSystem`].
+
+mod caching;
+mod chattr;
+mod listing;
+mod requests;
+mod sink;
+mod zones;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+
+use nexus_fuse_transport::abi::{ROOT_ID, init};
+use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Notifier, Operation, Reply, Settings};
+use nexus_kernel::util::interrupt::Requests;
+use nexus_kernel::vfs::{CachePolicy, Handle, HandleTable};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result};
+use parking_lot::{Mutex, RwLock};
+
+use super::cancel::Callers;
+use super::coherence::{InFlight, Invalidator, LookupCounts, Pages, StaleNames, StalePaths, Writeback};
+use super::lock_waits::LockWaits;
+use super::readdir32::Cookies;
+use super::translate::context;
+use super::view::{Coherence, View};
+pub use sink::BlockingInvalidator;
+use sink::ZoneSink;
+
+/// The options of a mount that concern its handler.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct HandlerOptions {
+    /// Pages are dropped at each open, so that reads reach the daemon (`strictatime`).
+    pub note_every_read: bool,
+    /// Only root can use the mount, and Linux checks no permissions (`root_only`).
+    pub root_only: bool,
+    /// Directory cookies and inode numbers fit 32-bit programs (`readdir32`).
+    pub readdir32: bool,
+    /// For a further mount of a volume: the root of the first mount, whose inode numbers this one shows too.
+    ///
+    /// Only the first mount caches the names of local files. Invalidating a name takes the directory's lock, so two
+    /// mounts that invalidated each other's names could deadlock.
+    pub first_mount_root: Option<FileId>,
+}
+
+/// The [`Handler`] of every Nexus mount.
+pub struct FuseHandler {
+    fs: Arc<dyn FileSystem>,
+    view: View,
+    options: HandlerOptions,
+    /// Linux opens files without asking, and keeps their pages. A file is then in use until its FORGET.
+    skips_open: bool,
+    /// The connection serves an attached bucket alone.
+    is_bucket: bool,
+    handles: HandleTable,
+    requests: Requests,
+    lock_waits: LockWaits,
+    callers: Arc<Callers>,
+    /// Present with `readdir32`.
+    cookies32: Option<Cookies>,
+
+    lookups: Arc<LookupCounts>,
+    in_flight: InFlight,
+    pages: Mutex<Pages>,
+    invalidator: Invalidator,
+    writeback: Writeback,
+    stale_names: StaleNames,
+    stale_paths: StalePaths,
+
+    this: Weak<FuseHandler>,
+    /// Where sinks are registered.
+    volume: Option<Arc<NexusFs>>,
+    /// One for each zone that Linux has seen through this connection.
+    sinks: RwLock<Vec<Arc<ZoneSink>>>,
+    /// Another mount can change the local files.
+    has_other_mounts: AtomicBool,
+    blocking: RwLock<Option<Arc<dyn BlockingInvalidator>>>,
+    /// Unguessable, so that only the daemon's own helper can use [`FuseHandler::alias_prefix`].
+    alias_prefix: String,
+}
+
+impl FuseHandler {
+    /// Serves `fs`. `volume` is the mount's handle to the volume below `fs`, which reports changes made elsewhere.
+    pub fn new(
+        fs: Arc<dyn FileSystem>,
+        volume: Option<Arc<NexusFs>>,
+        view: View,
+        options: HandlerOptions,
+    ) -> Arc<FuseHandler> {
+        let lookups = Arc::new(LookupCounts::new());
+        // Linux holds the root without a lookup.
+        lookups.add(ROOT_ID);
+        let random = || RandomState::new().hash_one(());
+        let handler = Arc::new_cyclic(|this| FuseHandler {
+            skips_open: view.coherence == Coherence::Sole && !options.note_every_read,
+            is_bucket: matches!(fs.cache().policy(view.root), CachePolicy::Expires { .. }) && volume.is_none(),
+            handles: HandleTable::default(),
+            requests: Requests::default(),
+            lock_waits: LockWaits::default(),
+            callers: Arc::default(),
+            cookies32: options.readdir32.then(Cookies::default),
+            invalidator: Invalidator::new(lookups.clone()),
+            lookups,
+            in_flight: InFlight::default(),
+            pages: Mutex::default(),
+            writeback: Writeback::default(),
+            stale_names: StaleNames::default(),
+            stale_paths: StalePaths::default(),
+            this: this.clone(),
+            sinks: RwLock::default(),
+            has_other_mounts: AtomicBool::new(false),
+            blocking: RwLock::default(),
+            alias_prefix: format!(".nexus-{:016x}{:016x}-", random(), random()),
+            fs,
+            volume,
+            view,
+            options,
+        });
+        handler.sink(view.root.zone());
+        handler
+    }
+
+    /// Sets the channel for invalidations, once the session has started.
+    pub fn connect(&self, notifier: Notifier) {
+        self.callers.by(notifier.clone());
+        self.writeback.connect(notifier.clone());
+        self.invalidator.by(notifier);
+    }
+
+    /// The capabilities to ask Linux for. Left out on purpose:
+    /// - `ATOMIC_O_TRUNC`: Linux would have a running program truncated before it returns ETXTBSY.
+    /// - The writeback cache: an acknowledged write must survive SIGKILL.
+    /// - Locks, on a plain mount: it sees no RELEASE, so it could not free them.
+    pub fn settings(&self) -> Settings {
+        let mut wanted = init::ASYNC_READ | init::PARALLEL_DIROPS | init::DO_READDIRPLUS | init::READDIRPLUS_AUTO;
+        if !self.is_plain() {
+            wanted |= init::AUTO_INVAL_DATA | init::POSIX_LOCKS | init::FLOCK_LOCKS | init::DIRECT_IO_ALLOW_MMAP;
+        }
+        if self.is_bucket {
+            return Settings { wanted, ..Settings::default() };
+        }
+        wanted |= init::EXPORT_SUPPORT
+            | init::DONT_MASK
+            | init::HANDLE_KILLPRIV_V2
+            | init::CACHE_SYMLINKS
+            | init::ASYNC_DIO
+            | init::NO_OPENDIR_SUPPORT
+            | init::CREATE_SUPP_GROUP
+            | init::HAS_EXPIRE_ONLY;
+        // This makes Linux check permissions whatever the mount options say. ACLs are stored either way.
+        if !self.options.root_only {
+            wanted |= init::POSIX_ACL;
+        }
+        Settings { wanted, answers_early: !self.is_plain(), ..Settings::default() }
+    }
+
+    /// A name in the mount's root that consists of this prefix and a [`FileId`] resolves to that regular file. It lets
+    /// a helper process open a file whose path it does not know.
+    pub fn alias_prefix(&self) -> &str {
+        &self.alias_prefix
+    }
+
+    /// Whether this is the fast kind of connection, which serves local files only and leaves locks to Linux.
+    fn is_plain(&self) -> bool {
+        self.view.coherence == Coherence::Sole
+    }
+
+    fn policy(&self, file: FileId) -> CachePolicy {
+        if self.is_plain() { CachePolicy::Local } else { self.fs.cache().policy(file) }
+    }
+
+    fn is_replicated(&self, node: u64) -> bool {
+        matches!(self.policy(self.view.node(node)), CachePolicy::Replicated { .. })
+    }
+
+    fn errno(&self, header: &Header, error: &Error) -> Errno {
+        if error.is_indeterminate() || matches!(error, Error::Corrupt(_) | Error::UnknownVersion(_)) {
+            tracing::error!("{} of inode {} failed: {error}", header.name(), header.node);
+        }
+        Errno::new(self.fs.errno(error) as i32)
+    }
+
+    fn bulk(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> Result<usize> {
+        match bulk {
+            Bulk::Read { handle, offset, .. } => {
+                if !self.is_plain() {
+                    self.pages.lock().read(header.node, handle);
+                }
+                self.fs.read(&context(header), self.view.node(header.node), Handle(handle), offset, out)
+            }
+            Bulk::Readdir { handle, offset, .. } => self.list(header, Handle(handle), offset, false, out),
+            Bulk::Readdirplus { handle, offset, .. } => {
+                let _call = self.is_replicated(header.node).then(|| self.in_flight.begin());
+                self.list(header, Handle(handle), offset, true, out)
+            }
+        }
+    }
+}
+
+impl Handler for FuseHandler {
+    fn call(&self, header: &Header, operation: Operation<'_>) -> Reply {
+        let _request = self.requests.enter(header.unique, header.pid);
+        let reply = match self.is_replicated(header.node) {
+            true => self.dispatch_in_zone(header, operation),
+            false => self.dispatch(header, operation),
+        };
+        // A caller that has waited for other nodes' changes must not find older attributes in the cache.
+        self.invalidator.deliver(header.node);
+        reply.unwrap_or_else(|error| Reply::Error(self.errno(header, &error)))
+    }
+
+    fn fill(&self, header: &Header, bulk: Bulk, out: &mut [u8]) -> std::result::Result<usize, Errno> {
+        let _request = self.requests.enter(header.unique, header.pid);
+        let filled = self.bulk(header, bulk, out);
+        self.invalidator.deliver(header.node);
+        filled.map_err(|error| self.errno(header, &error))
+    }
+
+    fn forget(&self, forgotten: &[Forget]) {
+        for forget in forgotten {
+            self.lookups.remove(forget.node, forget.lookups);
+            self.fs.forget(self.view.node(forget.node), forget.lookups);
+        }
+    }
+
+    fn interrupt(&self, unique: u64) {
+        self.requests.interrupt(unique);
+        self.lock_waits.interrupt(unique);
+        if !self.is_plain() && !self.is_bucket {
+            self.callers.interrupt(unique);
+        }
+    }
+
+    fn ended(&self) {
+        self.requests.end();
+        self.lock_waits.end();
+        // Linux sends no FORGET for what it held at the end. That matters only if the daemon goes on.
+        let held = self.lookups.drain();
+        if !self.is_plain() || self.has_other_mounts() {
+            let held = held.into_iter().filter(|(node, _)| *node != ROOT_ID);
+            held.for_each(|(node, count)| self.fs.forget(self.view.node(node), count));
+        }
+        // Detaching a bucket saves its open files without waiting for their upload.
+        if !self.is_bucket {
+            self.handles.close_all(&*self.fs);
+        }
+    }
+}

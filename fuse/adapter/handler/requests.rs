@@ -1,0 +1,272 @@
+//! The translation of each FUSE request into a call, and of its result into a reply.
+
+use bytes::Bytes;
+use nexus_fuse_transport::abi::{ROOT_ID, fopen};
+use nexus_fuse_transport::{CopyRange, Entry, Errno, FsStat, Header, LockRequest, Opened, Operation, Reply};
+use nexus_kernel::command::NewKind;
+use nexus_kernel::fs::{Attr, XattrFlags};
+use nexus_kernel::model::{FileKind, XATTR_ACL_ACCESS};
+use nexus_kernel::vfs::{self, Access, Barrier, CachePolicy, Handle, OpenFile, OpenFlags, Position, check_access};
+use nexus_kernel::{Error, FileId, Name, RequestContext, Result};
+
+use super::FuseHandler;
+use super::caching::leads_on;
+use crate::adapter::coherence::{Since, seek_past_dirty_pages};
+use crate::adapter::translate::{self, LockKind, XattrAnswer, context};
+use crate::adapter::view::BLOCK_BYTES;
+
+impl FuseHandler {
+    pub(super) fn dispatch(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
+        let (fs, file, ctx) = (&*self.fs, self.view.node(header.node), &context(header));
+        let since = self.invalidator.now();
+        let masking = |umask| ctx.with_umask(umask);
+        let dropping = |drops_privileges| ctx.with_drops_privileges(drops_privileges);
+        let entry = |attr: Attr| Reply::Entry(self.entry(&attr, since));
+        let attributes = |attr: Attr| Reply::Attr(self.shown(&attr), self.ttl(&attr, since, true));
+        let done = |()| Reply::Done;
+        match operation {
+            Operation::Lookup { name } => self.lookup(header, name, since),
+            Operation::Getattr { handle } => fs.getattr(ctx, file, handle.map(Handle)).map(attributes),
+            Operation::Statx { .. } => {
+                fs.getattr(ctx, file, None).map(|attr| Reply::Statx(self.shown(&attr), self.ttl(&attr, since, true)))
+            }
+            Operation::Setattr(set) => {
+                let change = translate::set_attr(&set, self.view.owner)?;
+                fs.setattr(&dropping(set.kill_privileges), file, set.handle.map(Handle), &change).map(attributes)
+            }
+            Operation::Readlink => fs.readlink(ctx, file).map(Reply::Data),
+            Operation::Symlink { name, target, .. } => {
+                fs.mknod(ctx, file, name, NewKind::Symlink(target.to_vec()), 0o777).map(entry)
+            }
+            Operation::Mknod { name, mode, rdev, umask, .. } => {
+                fs.mknod(&masking(umask), file, name, translate::node_kind(mode, rdev)?, mode & 0o7777).map(entry)
+            }
+            Operation::Mkdir { name, mode, umask, .. } => {
+                fs.mknod(&masking(umask), file, name, NewKind::Directory, mode & 0o7777).map(entry)
+            }
+            Operation::Unlink { name } => fs.unlink(ctx, file, name).map(done),
+            Operation::Rmdir { name } => fs.rmdir(ctx, file, name).map(done),
+            Operation::Rename { name, new_parent, new_name, flags } => {
+                let (mode, whiteout) = translate::rename_mode(flags)?;
+                fs.rename(ctx, (file, name), (self.view.node(new_parent), new_name), mode, whiteout).map(done)
+            }
+            Operation::Link { node, name } => fs.link(ctx, self.view.node(node), file, name).map(entry),
+
+            // ENOSYS is permanent. Linux then creates files with MKNOD, opens them by itself and keeps locks itself.
+            // FLUSH has nothing to add, as each write reports its own result. Listings stay in the page cache.
+            Operation::Create { .. } | Operation::Open { .. } if self.skips_open => Ok(Errno::ENOSYS.into()),
+            Operation::Opendir { .. } | Operation::Flush { .. } | Operation::Getlk(_) | Operation::Setlk { .. }
+                if self.is_plain() =>
+            {
+                Ok(Errno::ENOSYS.into())
+            }
+
+            Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
+                let (ctx, flags) = (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
+                let (attr, opened) = self.view.create(fs, &ctx, (file, name), mode, flags)?;
+                let opened = self.track(attr.node, flags, opened)?;
+                Ok(Reply::Created(self.entry(&attr, since), opened))
+            }
+            Operation::Tmpfile { mode, umask, .. } => {
+                let (attr, opened) = fs.tmpfile(&masking(umask), file, mode & 0o7777)?;
+                let entry = self.entry(&attr, since);
+                if !self.skips_open {
+                    return Ok(Reply::Created(entry, self.track(attr.node, OpenFlags::READ_WRITE, opened)?));
+                }
+                // No RELEASE will come. The lookup keeps the file until its FORGET.
+                fs.release(ctx, attr.node, opened.handle)?;
+                Ok(Reply::Created(entry, Opened { handle: opened.handle.0, flags: fopen::KEEP_CACHE }))
+            }
+            Operation::Open { flags, kill_privileges } => {
+                let flags = translate::open_flags(flags);
+                let opened = self.open(header, &dropping(kill_privileges), flags)?;
+                self.track(file, flags, opened).map(Reply::Opened)
+            }
+            Operation::Write { handle, offset, data, append, kill_privileges } => {
+                self.write(&dropping(kill_privileges), file, Handle(handle), (offset, append), data).map(Reply::Written)
+            }
+            Operation::Flush { handle, owner } => fs.flush(ctx, file, Handle(handle), owner).map(done),
+            Operation::Release { handle, .. } | Operation::Releasedir { handle } => {
+                self.release(ctx, Handle(handle)).map(done)
+            }
+            Operation::Fsync { handle, data_only } => fs.fsync(ctx, file, Handle(handle), data_only).map(done),
+            Operation::Fsyncdir { handle, .. } => fs.fsyncdir(ctx, file, Handle(handle)).map(done),
+            Operation::Syncfs => fs.fsync(ctx, file, Handle::NONE, false).map(done),
+            Operation::Fallocate(request) => {
+                let (op, range) = (translate::range_op(request.mode)?, (request.offset, request.length));
+                let ctx = &dropping(!ctx.is_root());
+                let allocate = || fs.fallocate(ctx, file, Handle(request.handle), op, range);
+                self.change_content(file, ctx.drops_privileges, allocate).map(done)
+            }
+            Operation::Lseek { handle, offset, whence } => {
+                let (what, size) = (translate::seek(whence)?, fs.getattr(ctx, file, Some(Handle(handle)))?.size());
+                let seek = |from, what| fs.seek(ctx, file, Handle(handle), from, what);
+                let write_back = |range| self.writeback.force(header.node, range);
+                seek_past_dirty_pages((offset, what), size, seek, write_back).map(Reply::Offset)
+            }
+            Operation::CopyFileRange(copy) => self.copy(&dropping(!ctx.is_root()), file, &copy),
+            Operation::Opendir { .. } => {
+                let handle = fs.opendir(ctx, file)?;
+                if !self.handles.insert(handle, OpenFile { file, flags: OpenFlags::READ, is_dir: true }) {
+                    fs.releasedir(ctx, file, handle)?;
+                }
+                Ok(Reply::Opened(Opened { handle: handle.0, flags: self.opendir_flags(file) }))
+            }
+            Operation::Statfs => self.statfs(ctx, file),
+
+            Operation::Setxattr(set) => {
+                let flags = XattrFlags { mode: translate::xattr_mode(set.flags)?, kill_setgid: set.kill_setgid };
+                fs.setxattr(ctx, file, set.name, set.value, flags).map(|()| self.xattr_changed(file, set.name))
+            }
+            Operation::Removexattr { name } => fs.removexattr(ctx, file, name).map(|()| self.xattr_changed(file, name)),
+            Operation::Getxattr { name, size } => fit(fs.getxattr(ctx, file, name)?, size),
+            Operation::Listxattr { size } => fit(fs.listxattr(ctx, file)?.into(), size),
+            Operation::GetFileAttr(_) | Operation::SetFileAttr(_) if self.is_bucket => Ok(Errno::ENOTTY.into()),
+            Operation::GetFileAttr(format) => self.get_file_attr(ctx, file, format),
+            Operation::SetFileAttr(attr) => self.set_file_attr(ctx, file, attr),
+            Operation::Ioctl { .. } => Ok(Errno::ENOTTY.into()),
+
+            Operation::Getlk(request) => {
+                let LockKind::Take { exclusive } = translate::lock_kind(request.lock.kind)? else {
+                    return Err(Error::Invalid);
+                };
+                let found = fs.test_lock(ctx, file, &translate::lock_request(&request, exclusive))?;
+                Ok(Reply::Lock(translate::lock_answer(&request.lock, found)))
+            }
+            Operation::Setlk { request, wait } => self.set_lock(header, &request, wait).map(done),
+            Operation::Access { mask } if self.options.root_only => {
+                check_access(fs, &RequestContext::ROOT, &fs.getattr(ctx, file, None)?, Access(mask & 7)).map(done)
+            }
+            // Linux sends it for block devices only; see `ended`.
+            Operation::Destroy => Ok(Reply::Done),
+            Operation::Access { .. } | Operation::Unknown => Ok(Errno::ENOSYS.into()),
+        }
+    }
+
+    fn lookup(&self, header: &Header, name: &[u8], since: Option<Since>) -> Result<Reply> {
+        let (dir, ctx) = (self.view.node(header.node), &context(header));
+        if let Some(file) = self.aliased(header, name) {
+            return Ok(Reply::Entry(Entry { ttl: Default::default(), ..self.entry(&self.fs.lookup(ctx, file, b".")?, None) }));
+        }
+        let is_retry = self.stale_names.has_missed(header.pid, header.node);
+        if is_retry {
+            self.fs.cache().catch_up(dir, Barrier::All)?;
+        }
+        let found = self.view.lookup(&*self.fs, ctx, dir, name)?;
+        self.stale_names.looked_up(header.pid, header.node, found.as_ref().map(leads_on));
+        match (found, self.negative_ttl(dir)) {
+            // The result of a retry holds for this call alone.
+            (Some(attr), _) => Ok(Reply::Entry(self.entry(&attr, since.filter(|_| !is_retry)))),
+            (None, Some(ttl)) => Ok(Reply::Entry(Entry { ttl, ..Entry::default() })),
+            (None, None) if self.is_in_stale_tree(header) => Err(Error::Stale),
+            (None, None) => Err(Error::NotFound),
+        }
+    }
+
+    /// The file that a name with [`FuseHandler::alias_prefix`] stands for.
+    fn aliased(&self, header: &Header, name: &[u8]) -> Option<FileId> {
+        let id = name.strip_prefix(self.alias_prefix.as_bytes()).filter(|_| header.node == ROOT_ID)?;
+        let file = FileId(std::str::from_utf8(id).ok()?.parse().ok()?);
+        let is_daemon = header.uid == rustix::process::geteuid().as_raw();
+        (is_daemon && self.fs.cache().peek(file)?.kind == FileKind::Regular).then_some(file)
+    }
+
+    /// Records an open file, which stays open until its RELEASE or the end of the mount.
+    fn track(&self, file: FileId, flags: OpenFlags, opened: vfs::Opened) -> Result<Opened> {
+        if !self.handles.insert(opened.handle, OpenFile { file, flags, is_dir: false }) {
+            self.fs.release(&RequestContext::ROOT, file, opened.handle)?;
+        }
+        Ok(Opened { handle: opened.handle.0, flags: self.open_flags(file, flags, opened) })
+    }
+
+    pub(super) fn release(&self, ctx: &RequestContext, handle: Handle) -> Result<()> {
+        match self.handles.remove(handle) {
+            Some(OpenFile { file, is_dir: true, .. }) => self.fs.releasedir(ctx, file, handle),
+            Some(OpenFile { file, .. }) => self.fs.release(ctx, file, handle),
+            None => Ok(()),
+        }
+    }
+
+    fn write(
+        &self,
+        ctx: &RequestContext,
+        file: FileId,
+        handle: Handle,
+        (offset, append): (u64, bool),
+        data: &[u8],
+    ) -> Result<u32> {
+        // Linux computes the offset of an append from the size that it has cached, which others may have outdated.
+        let policy = append.then(|| self.policy(file));
+        let is_contended = match policy {
+            Some(CachePolicy::Local) => self.has_other_mounts() || !self.caches_local_files(),
+            policy => matches!(policy, Some(CachePolicy::Replicated { .. })),
+        };
+        let at = if is_contended { Position::End } else { Position::At(offset) };
+        let written = self.change_content(file, ctx.drops_privileges, || self.fs.write(ctx, file, handle, at, data));
+        let range = offset..offset.saturating_add(data.len() as u64);
+        let is_cached_append = is_contended && policy == Some(CachePolicy::Local) && self.caches_local_files();
+        // The cache must not keep data that was refused, or that went to another offset.
+        if written == Err(Error::NotPermitted)
+            || is_cached_append && self.fs.cache().peek(file).is_some_and(|inode| inode.size != range.end)
+        {
+            self.writeback.start(self.view.fuse_id(file), range);
+        }
+        u32::try_from(written?).map_err(|_| Error::Invalid)
+    }
+
+    fn copy(&self, ctx: &RequestContext, file: FileId, copy: &CopyRange) -> Result<Reply> {
+        /// The most that a 32-bit reply can report, in whole pages of up to 64 KiB.
+        const MAX_NARROW: u64 = 0xffff_0000;
+        if copy.flags != 0 {
+            return Err(Error::Invalid);
+        }
+        let len = if copy.wide { copy.len } else { copy.len.min(MAX_NARROW) };
+        let from = (file, Handle(copy.handle_in), copy.offset_in);
+        let to = (self.view.node(copy.node_out), Handle(copy.handle_out), copy.offset_out);
+        let copied = self.change_content(to.0, ctx.drops_privileges, || self.fs.copy_file_range(ctx, from, to, len))?;
+        Ok(if copy.wide { Reply::Copied(copied) } else { Reply::Written(copied as u32) })
+    }
+
+    fn statfs(&self, ctx: &RequestContext, file: FileId) -> Result<Reply> {
+        let (stats, unit) = (self.fs.statfs(ctx, file)?, u64::from(BLOCK_BYTES));
+        Ok(Reply::Statfs(FsStat {
+            blocks: stats.total_bytes / unit,
+            bfree: stats.free_bytes / unit,
+            bavail: stats.available_bytes / unit,
+            files: stats.used_inodes.saturating_add(stats.free_inodes),
+            ffree: stats.free_inodes,
+            bsize: BLOCK_BYTES,
+            namelen: Name::MAX_BYTES as u32,
+        }))
+    }
+
+    /// An ACL changes the mode, which Linux knows only where it checks permissions.
+    fn xattr_changed(&self, file: FileId, name: &[u8]) -> Reply {
+        if self.options.root_only && name == XATTR_ACL_ACCESS {
+            self.invalidate_attributes(file);
+        }
+        Reply::Done
+    }
+
+    fn set_lock(&self, header: &Header, request: &LockRequest, wait: bool) -> Result<()> {
+        let (file, ctx) = (self.view.node(header.node), &context(header));
+        let unlock = || self.fs.unlock(ctx, file, &translate::lock_request(request, false));
+        let LockKind::Take { exclusive } = translate::lock_kind(request.lock.kind)? else { return unlock() };
+        let lock = translate::lock_request(request, exclusive);
+        let take = |ctx: &RequestContext| self.fs.lock(ctx, file, Handle(request.handle), &lock, wait);
+        match wait {
+            true => self.lock_waits.wait(header.unique, |token| take(&ctx.with_cancel(token)))?,
+            false => take(ctx)?,
+        }
+        // The mount has ended meanwhile, so nobody would release the lock.
+        if self.handles.is_closed() { unlock() } else { Ok(()) }
+    }
+}
+
+/// Fits the value of an extended attribute to the caller's buffer.
+fn fit(value: Bytes, size: u32) -> Result<Reply> {
+    Ok(match translate::xattr_answer(&value, size)? {
+        XattrAnswer::Size(len) => Reply::XattrSize(len),
+        XattrAnswer::Data(_) => Reply::Data(value),
+    })
+}

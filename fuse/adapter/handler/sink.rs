@@ -1,0 +1,185 @@
+//! Receives the changes that other nodes and other mounts make, and invalidates what Linux has cached of them.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use nexus_kernel::fs::InvalidationSink;
+use nexus_kernel::model::MAX_FILE_BYTES;
+use nexus_kernel::vfs::{CachePolicy, Invalidation};
+use nexus_kernel::{FileId, ZoneIndex};
+
+use super::FuseHandler;
+
+/// Sends the invalidations that wait for a lock inside Linux.
+///
+/// A thread that waits there cannot be killed, and the lock's holder may be waiting for the daemon. A killed daemon
+/// would then never exit, so another process should send them. Each call returns once Linux has dropped its cache.
+pub trait BlockingInvalidator: Send + Sync {
+    /// Drops a range of a node's pages. A directory's pages hold its listing.
+    fn pages(&self, node: u64, range: Range<u64>);
+
+    /// Drops a name and the listing of its directory. `expire_only` keeps the dentry until it is next used, and with it
+    /// whatever is mounted below.
+    fn entry(&self, dir: u64, name: &[u8], expire_only: bool);
+}
+
+/// The [`InvalidationSink`] of one zone in one connection.
+pub struct ZoneSink {
+    handler: Weak<FuseHandler>,
+    zone: ZoneIndex,
+    is_local: bool,
+    is_shared: AtomicBool,
+}
+
+impl ZoneSink {
+    /// Whether another connection of this node serves the zone too.
+    pub fn is_shared(&self) -> bool {
+        self.is_shared.load(Ordering::SeqCst)
+    }
+
+    fn with(&self, action: impl FnOnce(&FuseHandler)) {
+        if let Some(handler) = self.handler.upgrade() {
+            action(&handler);
+        }
+    }
+
+    fn set_shared(&self, is_shared: bool) {
+        self.is_shared.store(is_shared, Ordering::SeqCst);
+        if self.is_local {
+            self.with(|handler| handler.has_other_mounts.store(is_shared, Ordering::SeqCst));
+        }
+    }
+}
+
+impl FuseHandler {
+    /// Returns the sink of a zone, and registers it on first use.
+    pub(crate) fn sink(&self, zone: ZoneIndex) -> Arc<ZoneSink> {
+        let find = |sinks: &[Arc<ZoneSink>]| sinks.iter().find(|sink| sink.zone == zone).cloned();
+        if let Some(sink) = find(&self.sinks.read()) {
+            return sink;
+        }
+        let mut sinks = self.sinks.write();
+        find(&sinks).unwrap_or_else(|| {
+            let is_local = self.policy(FileId::new(zone, nexus_kernel::Ino::ROOT)) == CachePolicy::Local;
+            let sink = Arc::new(ZoneSink { handler: self.this.clone(), zone, is_local, is_shared: false.into() });
+            if let Some(volume) = &self.volume {
+                volume.add_invalidation_sink(Arc::downgrade(&sink) as _);
+            }
+            sinks.push(sink.clone());
+            sink
+        })
+    }
+
+    /// Sets who sends blocking invalidations. Without one, the thread that made the change does.
+    pub fn set_blocking_invalidator(&self, invalidator: Option<Arc<dyn BlockingInvalidator>>) {
+        *self.blocking.write() = invalidator;
+    }
+
+    /// Drops a cached name, because a zone or bucket was mounted on it or unmounted from it.
+    pub fn invalidate_mount_point(&self, dir: FileId, name: &[u8]) {
+        self.invalidator.unnamed(self.view.fuse_id(dir), name);
+    }
+
+    fn nodes(&self, files: &[FileId]) -> impl Iterator<Item = u64> {
+        files.iter().map(|file| self.view.fuse_id(*file))
+    }
+
+    fn invalidate_local(&self, change: &Invalidation<'_>) {
+        let (file, previous) = match *change {
+            Invalidation::Attributes(file) | Invalidation::Content(file, _) => (file, None),
+            Invalidation::Entry { dir, previous, .. } => (dir, previous),
+        };
+        let node = self.view.fuse_id(file);
+        if !self.caches_local_files() {
+            // Everything is revalidated anyway. But an unlinked file takes space until Linux drops its dentry.
+            return self.invalidator.changed(self.nodes(previous.as_slice()), true);
+        }
+        self.invalidator.changed(self.nodes(previous.as_slice()).chain([node]), false);
+        self.invalidator.deliver(node);
+        let fallback = || self.invalidator.notifier().map(|notifier| Arc::new(notifier.clone()) as _);
+        let blocking = self.blocking.read().clone();
+        let Some(blocking) = blocking.or_else(fallback).filter(|_| self.lookups.has(node)) else { return };
+        match change {
+            Invalidation::Attributes(_) => {}
+            Invalidation::Content(_, range) => blocking.pages(node, range.clone()),
+            Invalidation::Entry { name, .. } => {
+                let inode = previous.and_then(|previous| self.fs.cache().peek(previous));
+                blocking.entry(node, name, inode.is_some_and(|inode| inode.is_dir() && inode.nlink > 0));
+            }
+        }
+    }
+}
+
+impl BlockingInvalidator for nexus_fuse_transport::Notifier {
+    fn pages(&self, node: u64, range: Range<u64>) {
+        // A length of zero means the rest of the file.
+        let len = if range.end >= MAX_FILE_BYTES { 0 } else { range.end.saturating_sub(range.start).max(1) };
+        if let Err(error) = self.inode_changed(node, range.start.min(MAX_FILE_BYTES) as i64, len as i64) {
+            tracing::debug!("cannot invalidate the pages of inode {node}: {error}");
+        }
+    }
+
+    fn entry(&self, dir: u64, name: &[u8], expire_only: bool) {
+        if let Err(error) = if expire_only { self.entry_expired(dir, name) } else { self.entry_changed(dir, name) } {
+            tracing::debug!("cannot invalidate an entry of directory {dir}: {error}");
+        }
+        self.pages(dir, 0..MAX_FILE_BYTES);
+    }
+}
+
+impl InvalidationSink for ZoneSink {
+    fn zone(&self) -> ZoneIndex {
+        self.zone
+    }
+
+    fn has(&self, file: FileId) -> bool {
+        self.handler.upgrade().is_some_and(|handler| handler.lookups.has(handler.view.fuse_id(file)))
+    }
+
+    fn settle(&self, until: Instant) -> bool {
+        self.handler.upgrade().is_none_or(|handler| handler.in_flight.settle(until))
+    }
+
+    fn changed(&self, files: &[FileId]) {
+        self.with(|handler| handler.invalidator.changed(handler.nodes(files), false));
+    }
+
+    fn renamed(&self, files: &[FileId]) {
+        self.with(|handler| {
+            if !self.is_local {
+                let cached = || handler.nodes(files).filter(|node| handler.lookups.has(*node));
+                handler.stale_names.note(cached(), Instant::now());
+                handler.stale_paths.note(cached(), Instant::now());
+            }
+            handler.invalidator.changed(handler.nodes(files), true);
+        });
+    }
+
+    fn unnamed(&self, dir: FileId, name: &[u8]) {
+        // Names in a replicated zone expire within a moment.
+        if self.is_local {
+            self.with(|handler| handler.invalidate_mount_point(dir, name));
+        }
+    }
+
+    fn replaced(&self) {
+        if !self.is_local {
+            self.with(|handler| handler.invalidator.replaced());
+        }
+    }
+
+    fn accompanied(&self) {
+        self.set_shared(true);
+        self.replaced();
+    }
+
+    fn alone(&self) {
+        self.set_shared(false);
+    }
+
+    fn invalidate(&self, change: &Invalidation<'_>) {
+        self.with(|handler| handler.invalidate_local(change));
+    }
+}

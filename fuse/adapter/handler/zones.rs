@@ -1,0 +1,138 @@
+//! Requests on replicated zones, where a cached name can be out of date and a caller can be killed long before its
+//! request completes.
+
+use std::time::Instant;
+
+use nexus_fuse_transport::{Forget, Handler, Header, Operation, Reply};
+use nexus_kernel::model::FileKind;
+use nexus_kernel::vfs::{Barrier, Handle, OpenFlags, Opened};
+use nexus_kernel::{Error, FileId, RequestContext, Result};
+
+use super::FuseHandler;
+use crate::adapter::cancel::Effect;
+use crate::adapter::translate::context;
+
+/// Most ancestors of a directory that are examined. Concurrent renames could make the walk endless.
+const MAX_ANCESTORS: usize = 64;
+
+impl FuseHandler {
+    pub(super) fn dispatch_in_zone(&self, header: &Header, operation: Operation<'_>) -> Result<Reply> {
+        let effect = Effect::of(header.node, &operation, || {
+            self.callers.may_lock(header.node) || self.fs.cache().has_replicated_locks(self.view.node(header.node))
+        });
+        let call = self.callers.begin(header, effect).ok_or(Error::Interrupted)?;
+        let _in_flight = returns_inode(&operation).then(|| self.in_flight.begin());
+        let reply = self.check_path(header, &operation).and_then(|()| self.dispatch(header, operation));
+        if matches!(reply, Err(Error::Stale)) {
+            self.stale_paths.refuse(header.pid, matches!(operation, Operation::Open { .. }), Instant::now());
+            if matches!(operation, Operation::Open { .. } | Operation::Create { .. } | Operation::Lookup { .. }) {
+                self.stale_names.sent_back(header.pid, Instant::now());
+            }
+        }
+        let reply = reply?;
+        if call.is_heard() {
+            return Ok(reply);
+        }
+        // The caller got EINTR early. Linux does not know what happened, and will release nothing of it.
+        if effect == Effect::Changes {
+            self.invalidator.replaced();
+        }
+        if let Reply::Entry(entry) | Reply::Created(entry, _) = &reply {
+            self.forget(&[Forget { node: entry.node, lookups: 1 }]);
+        }
+        if let Reply::Opened(opened) | Reply::Created(_, opened) = &reply {
+            self.release(&context(header), Handle(opened.handle))?;
+        }
+        Err(Error::Interrupted)
+    }
+
+    /// Opens a file, unless it may have been reached by a name that another node has removed.
+    pub(super) fn open(&self, header: &Header, ctx: &RequestContext, flags: OpenFlags) -> Result<Opened> {
+        let file = self.view.node(header.node);
+        let opened = self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_back(header.pid), ..flags });
+        // Checked afterwards, because the open waits for other nodes' earlier changes.
+        if self.is_replicated(header.node) && self.came_by_stale_name(header) {
+            if let Ok(opened) = opened {
+                self.fs.release(ctx, file, opened.handle)?;
+            }
+            return Err(Error::Stale);
+        }
+        opened
+    }
+
+    fn came_by_stale_name(&self, header: &Header) -> bool {
+        let must_retry = self.must_retry_path(header, true, None) && !self.stale_names.is_back(header.pid);
+        self.stale_names.is_doubtful(header.node, header.pid, Instant::now()) || must_retry
+    }
+
+    /// Rejects a request whose path may lead elsewhere by now. This applies only to system calls that take a path,
+    /// which Linux then retries.
+    fn check_path(&self, header: &Header, operation: &Operation<'_>) -> Result<()> {
+        let file = self.view.node(header.node);
+        let last = match operation {
+            Operation::Create { .. } | Operation::Mkdir { .. } | Operation::Symlink { .. } => None,
+            Operation::Unlink { .. } | Operation::Rmdir { .. } | Operation::Rename { .. } => None,
+            Operation::Opendir { .. } => None,
+            Operation::Link { node, .. } => Some(*node),
+            // truncate(2). A length of zero may come from an open, which cannot be retried at this point.
+            Operation::Setattr(set) if set.handle.is_none() && set.size.is_some_and(|size| size > 0) => {
+                Some(header.node)
+            }
+            // The file is not open, so this is not fchmod(2) or the like.
+            Operation::Setattr(_) if !self.handles.is_open(file) && self.is_regular(header.node) => Some(header.node),
+            _ => return Ok(()),
+        };
+        // A call that creates a name has just looked it up, and waited then.
+        if !matches!(operation, Operation::Create { .. } | Operation::Mkdir { .. } | Operation::Symlink { .. }) {
+            self.fs.cache().catch_up(file, Barrier::Renames)?;
+        }
+        self.stale_names.asks_otherwise(header.pid);
+        if self.must_retry_path(header, false, last) { Err(Error::Stale) } else { Ok(()) }
+    }
+
+    /// Whether the calling thread must resolve its path again. `last` is the file that the path ends in, if any.
+    fn must_retry_path(&self, header: &Header, opens: bool, last: Option<u64>) -> bool {
+        if header.pid == 0 || self.stale_paths.is_second_try(header.pid, opens) {
+            return false;
+        }
+        let now = Instant::now();
+        last.is_some_and(|last| self.stale_names.has(last, now))
+            || self.stale_paths.is_any(now, |node| !self.is_regular(node))
+    }
+
+    /// Whether a thread that did not find a name may have been led to the wrong directory.
+    pub(super) fn is_in_stale_tree(&self, header: &Header) -> bool {
+        let (stale, now) = (&self.stale_paths, Instant::now());
+        let ancestors = std::iter::successors(Some(header.node), |dir| self.parent(*dir));
+        header.pid != 0
+            && self.is_replicated(header.node)
+            && stale.is_any(now, |node| !self.is_regular(node))
+            && !stale.was_refused(header.pid)
+            && ancestors.take(MAX_ANCESTORS).any(|dir| stale.has(dir, now))
+    }
+
+    fn parent(&self, node: u64) -> Option<u64> {
+        let dir = self.view.node(node);
+        let parent = FileId::new(dir.zone(), self.fs.cache().peek(dir)?.parent);
+        (parent != dir).then(|| self.view.fuse_id(parent))
+    }
+
+    fn is_regular(&self, node: u64) -> bool {
+        self.fs.cache().peek(self.view.node(node)).is_some_and(|inode| inode.kind == FileKind::Regular)
+    }
+}
+
+/// Whether the reply can hand Linux an inode, or open one.
+fn returns_inode(operation: &Operation<'_>) -> bool {
+    matches!(
+        operation,
+        Operation::Lookup { .. }
+            | Operation::Mknod { .. }
+            | Operation::Mkdir { .. }
+            | Operation::Symlink { .. }
+            | Operation::Link { .. }
+            | Operation::Create { .. }
+            | Operation::Tmpfile { .. }
+            | Operation::Open { .. }
+    )
+}
