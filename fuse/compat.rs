@@ -1,5 +1,6 @@
 //! Deprecated aliases that keep the released names of this crate's public items compiling.
 
+pub(crate) mod adapter;
 pub(crate) mod attach;
 
 #[deprecated(note = "use `control::FailedZoneStatus`")]

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use nexus_kernel::{Error, Ino, FileId, Result, ZoneIndex};
+use nexus_kernel::{Error, FileId, Ino, Result, ZoneIndex};
 use parking_lot::Mutex;
 
 const BUCKET_SHIFT: u32 = 33;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use nexus_fuse_transport::{Attr, Time};
-use nexus_kernel::model::mode::S_ISVTX;
 use nexus_kernel::model::Inode;
+use nexus_kernel::model::mode::S_ISVTX;
 use nexus_kernel::vfs::{Access, OpenFlags, Opened, check_access, open_or_create};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, Timestamp, fs};
 

@@ -19,7 +19,6 @@ use nexus_kernel::{Ino, NexusFs, NodeId, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use super::served::{self, Served};
 use crate::mount::table::mounts;
 use crate::mount::{self, MountOptions, Mounted, Unmount};
 
@@ -311,9 +310,9 @@ impl Attachments {
             return Err(format!("{} is no directory: make it (mkdir), then attach", printable(&target)));
         }
         let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
-        let handler = Arc::new(Served::new(active.attached.insert(attached).clone()));
+        let bucket = active.attached.insert(attached).clone();
         let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
-        let mounted = mount::serve_attached(&spec.url, &target, &options, handler, &served::settings());
+        let mounted = mount::serve_bucket(&spec.url, &target, &options, bucket);
         active.mounted = Some(mounted.map_err(|error| match error {
             mount::MountError::NotEmpty(target) => {
                 format!("{} is not empty: choose an empty directory", target.display())

@@ -3,7 +3,6 @@
 //! [`Attachments`] holds those of one daemon and records them in its data directory.
 
 mod manager;
-mod served;
 
 pub use manager::{Attachments, Listed, Spec, SpecLimits};
 

@@ -82,6 +82,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             Ok(call) => exit(umount::run_helper(&call).map(|()| ExitCode::SUCCESS), MOUNT_FAILED),
             Err(problem) => exit(Err(problem), BAD_USAGE),
         },
+        Some(crate::mount::helper::PROCESS_NAME) => {
+            exit(crate::mount::helper::run().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()), 1)
+        }
         _ => {
             let Cli { command, mount } = parse(args);
             match mount.map_or(Ok(()), |mount| command.check_mount_flag(&mount)) {

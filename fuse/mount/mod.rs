@@ -9,10 +9,11 @@ mod device;
 mod direct;
 mod error;
 mod fusermount;
-
+pub mod helper;
 mod options;
 mod point;
 mod serve;
+mod set;
 pub mod table;
 
 use nexus_fuse_transport::Choice;
@@ -21,7 +22,8 @@ pub use change::{Unmount, remount, unmount};
 pub use error::MountError;
 pub use options::{MountOptions, OptionError};
 pub use point::{MountPoint, prepare, through_parent};
-pub use serve::{MountSpec, Mounted, resolve_subdir, serve, serve_attached};
+pub use serve::{MountSpec, Mounted, serve, serve_attached, serve_bucket};
+pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
 
 /// File system type of every mount, as /proc/mounts shows it.

@@ -1,14 +1,15 @@
-//! Mounting a file system and serving it.
+//! Mounts one FUSE connection and serves it.
 
 use std::fs;
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
 use nexus_fuse_transport::{Handler, Session, SessionError, Settings, Transport};
-use nexus_kernel::fs::Client;
-use nexus_kernel::{NexusFs, NodeId};
+use nexus_kernel::fs::{AtimePolicy, SyncPolicy};
+use nexus_kernel::vfs::CachePolicy;
+use nexus_kernel::{FileId, FileSystem, NexusFs};
 
 use super::change::{Unmount, unmount};
 use super::error::MountError;
@@ -17,7 +18,7 @@ use super::point::{MountPoint, prepare};
 use super::table::{Entry, mount_at};
 use super::{direct, fusermount, is_root};
 use crate::adapter::readdir32::swap_ino;
-use crate::adapter::{Adapter, AdapterOptions, Coherence, MOST_WAITS, Ownership, Served, View};
+use crate::adapter::{Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Ownership, View};
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
 const READ_AHEAD_KIB: u32 = 2048;
@@ -91,8 +92,16 @@ impl Mounted {
     }
 
     /// The node that `stat` shows with this inode number.
-    pub fn node(&self, st_ino: u64) -> NodeId {
+    pub fn node(&self, st_ino: u64) -> FileId {
         self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino })
+    }
+
+    pub(super) fn device(&self) -> (u32, u32) {
+        self.device
+    }
+
+    pub(super) fn notifier(&self) -> nexus_fuse_transport::Notifier {
+        self.session.notifier()
     }
 
     /// What carries the kernel's requests.
@@ -143,23 +152,61 @@ impl Drop for Mounted {
     }
 }
 
-/// Mounts the directory `root` of `fs` as `spec` tells; returns once the mount answers.
-/// With a sole mount, its atime policy becomes the file system's.
-pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: NodeId) -> Result<Mounted, MountError> {
-    let point = prepare(&spec.target, spec.options.nonempty)?;
+/// Mounts the directory `root` of `fs` alone, without crossing into zones, and returns once the mount answers. The
+/// options of a plain mount become the settings of `fs`. A daemon mounts a volume through [`MountSet`](super::MountSet).
+pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted, MountError> {
     if spec.coherence == Coherence::Sole {
-        fs.set_atime_policy(spec.options.atime_policy());
-        fs.set_consistency(spec.options.consistency.unwrap_or_default());
-        fs.set_no_majority_read_only(spec.options.zone_read_only == Some(true));
+        apply_options(&fs, &spec.options);
     }
-    let view =
-        View { root, owner: Ownership { uid: spec.options.uid, gid: spec.options.gid }, coherence: spec.coherence };
-    let served = Arc::new(Served::new(adapter(&spec, fs.clone(), view)));
-    let client: Arc<dyn Client> = served.clone();
-    fs.add_client(Arc::downgrade(&client));
-    let settings = served.settings();
-    let mounted = start(spec.fs_type, spec.source, &spec.options, (point, view), served.clone(), &settings)?;
-    served.tell_by(mounted.session.notifier());
+    let is_further = spec.coherence == Coherence::Shared && fs.cache().policy(root) == CachePolicy::Local;
+    Ok(start_on(spec, fs.clone(), fs, (root, is_further.then_some(root)))?.0)
+}
+
+/// Gives a mount's handle to the volume the settings that its options name.
+pub(super) fn apply_options(fs: &NexusFs, options: &MountOptions) {
+    fs.set_atime_policy(options.atime_policy());
+    fs.set_consistency(options.consistency.unwrap_or_default());
+    fs.set_no_majority_read_only(options.zone_read_only == Some(true));
+    fs.set_sync_policy(match (options.sync, options.dirsync) {
+        (Some(true), _) => SyncPolicy::Metadata,
+        (_, Some(true)) => SyncPolicy::Names,
+        _ => SyncPolicy::OnRequest,
+    });
+}
+
+/// Mounts the directory `root` of `fs`, which is `volume` or something on top of it.
+pub(super) fn start_on(
+    spec: MountSpec,
+    fs: Arc<dyn FileSystem>,
+    volume: Arc<NexusFs>,
+    (root, first_mount_root): (FileId, Option<FileId>),
+) -> Result<(Mounted, Arc<FuseHandler>), MountError> {
+    let (options, point) = (&spec.options, prepare(&spec.target, spec.options.nonempty)?);
+    let view = View { root, owner: Ownership { uid: options.uid, gid: options.gid }, coherence: spec.coherence };
+    let handler_options = HandlerOptions {
+        note_every_read: options.atime_policy() == AtimePolicy::Strict,
+        root_only: options.root_only,
+        readdir32: options.readdir32,
+        first_mount_root,
+    };
+    let handler = FuseHandler::new(fs, Some(volume), view, handler_options);
+    let numbering = View { root: first_mount_root.unwrap_or(root), ..view };
+    let mounted = start(spec.fs_type, spec.source, options, (point, numbering), handler.clone(), &handler.settings())?;
+    handler.connect(mounted.notifier());
+    Ok((mounted, handler))
+}
+
+/// Mounts an attached bucket on the empty directory `target`.
+pub fn serve_bucket(
+    source: &str,
+    target: &Path,
+    options: &MountOptions,
+    bucket: Arc<dyn FileSystem>,
+) -> Result<Mounted, MountError> {
+    let view = View { root: FileId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
+    let handler = FuseHandler::new(bucket, None, view, HandlerOptions::default());
+    let mounted = serve_attached(source, target, options, handler.clone(), &handler.settings())?;
+    handler.connect(mounted.notifier());
     Ok(mounted)
 }
 
@@ -172,7 +219,7 @@ pub fn serve_attached(
     settings: &Settings,
 ) -> Result<Mounted, MountError> {
     let point = prepare(target, false)?;
-    let view = View { root: NodeId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
+    let view = View { root: FileId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
     start(super::ATTACHED_TYPE, source.to_owned(), options, (point, view), handler, settings)
 }
 
@@ -194,7 +241,7 @@ fn start(
     let standing = mount_at(&target).ok().flatten().filter(Entry::is_ours);
     let choice = options.transport.unwrap_or_default();
     // Those that wait for locks keep none from the others.
-    let most = if view.coherence == Coherence::Shared { MOST_THREADS + MOST_WAITS } else { MOST_THREADS };
+    let most = if view.coherence == Coherence::Shared { MOST_THREADS + MAX_LOCK_WAITS } else { MOST_THREADS };
     let started = Session::start(device, handler, settings, choice, default_threads(), most);
     let session = started.map_err(|error| {
         undo(&target);
@@ -219,19 +266,6 @@ fn start(
     Ok(mounted)
 }
 
-fn adapter(spec: &MountSpec, fs: Arc<NexusFs>, view: View) -> Adapter {
-    let options = &spec.options;
-    let sync = options.sync == Some(true);
-    let adapter = AdapterOptions {
-        sync_names: sync || options.dirsync == Some(true),
-        sync_attributes: sync,
-        note_every_read: options.atime_policy() == nexus_kernel::fs::AtimePolicy::Strict,
-        root_only: options.root_only,
-        readdir32: options.readdir32,
-    };
-    Adapter::new(fs, view, adapter)
-}
-
 /// A session's error as what it is, or as what it says.
 fn cause(error: SessionError) -> io::Error {
     match error {
@@ -252,25 +286,4 @@ fn widen_read_ahead((major, minor): (u32, u32)) {
     if let Err(error) = fs::write(&path, READ_AHEAD_KIB.to_string()) {
         tracing::debug!("{path}: {error}");
     }
-}
-
-/// The directory of `fs` that `subdir=PATH` names. Links are not followed.
-pub fn resolve_subdir(fs: &NexusFs, path: &Path) -> Result<NodeId, MountError> {
-    use std::os::unix::ffi::OsStrExt;
-    let refused = |error| MountError::Subdir { path: path.to_owned(), error };
-    let mut node = NodeId::ROOT;
-    for component in path.components() {
-        match component {
-            Component::RootDir | Component::CurDir => {}
-            Component::Normal(name) => {
-                let attr = fs.lookup(node, name.as_bytes()).map_err(refused)?;
-                if !attr.inode.is_dir() {
-                    return Err(refused(nexus_kernel::Error::NotDirectory));
-                }
-                node = attr.node;
-            }
-            Component::ParentDir | Component::Prefix(_) => return Err(refused(nexus_kernel::Error::Invalid)),
-        }
-    }
-    Ok(node)
 }

@@ -28,6 +28,21 @@ impl Notifier {
         Notifier { device, expires, prunes: negotiated.minor >= PRUNE_MIN_MINOR }
     }
 
+    /// A notifier for a connection that another process serves. `expires` is what its [`Notifier::expires`] returned.
+    pub fn from_device(device: OwnedFd, expires: bool) -> Notifier {
+        Notifier { device: Arc::new(device), expires, prunes: false }
+    }
+
+    /// Duplicates the connection's descriptor, for [`Notifier::from_device`]. The connection stays up while it is open.
+    pub fn clone_device(&self) -> io::Result<OwnedFd> {
+        self.device.try_clone()
+    }
+
+    /// Whether Linux can expire an entry without dropping it.
+    pub fn expires(&self) -> bool {
+        self.expires
+    }
+
     /// Invalidates the attributes of `node`, and `len` bytes of its cached data from `offset` (0 means up to the end).
     /// Returns whether Linux has the inode cached.
     ///

@@ -42,9 +42,12 @@ impl LookupCounts {
         LookupCounts { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
 
-    /// Resets all counts, and returns those that were not zero.
-    pub fn drain(&self) -> Vec<(u64, u64)> {
-        self.shards.iter().flat_map(|shard| std::mem::take(&mut *shard.lock()).counts().collect::<Vec<_>>()).collect()
+    /// Resets all counts, and passes each node that had one to `released`, with that count.
+    pub fn drain(&self, mut released: impl FnMut(u64, u64)) {
+        for shard in &self.shards {
+            let shard = std::mem::take(&mut *shard.lock());
+            shard.counts().for_each(|(node, count)| released(node, count));
+        }
     }
 
     /// The kernel is about to be told of `node`.

@@ -236,11 +236,12 @@ impl Handler for FuseHandler {
         self.requests.end();
         self.lock_waits.end();
         // Linux sends no FORGET for what it held at the end. That matters only if the daemon goes on.
-        let held = self.lookups.drain();
-        if !self.is_plain() || self.has_other_mounts() {
-            let held = held.into_iter().filter(|(node, _)| *node != ROOT_ID);
-            held.for_each(|(node, count)| self.fs.forget(self.view.node(node), count));
-        }
+        let goes_on = !self.is_plain() || self.has_other_mounts();
+        self.lookups.drain(|node, count| {
+            if goes_on && node != ROOT_ID {
+                self.fs.forget(self.view.node(node), count);
+            }
+        });
         // Detaching a bucket saves its open files without waiting for their upload.
         if !self.is_bucket {
             self.handles.close_all(&*self.fs);

@@ -62,7 +62,8 @@ impl FuseHandler {
             }
 
             Operation::Create { name, mode, umask, flags, kill_privileges, .. } => {
-                let (ctx, flags) = (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
+                let (ctx, flags) =
+                    (masking(umask).with_drops_privileges(kill_privileges), translate::open_flags(flags));
                 let (attr, opened) = self.view.create(fs, &ctx, (file, name), mode, flags)?;
                 let opened = self.track(attr.node, flags, opened)?;
                 Ok(Reply::Created(self.entry(&attr, since), opened))
@@ -146,7 +147,10 @@ impl FuseHandler {
     fn lookup(&self, header: &Header, name: &[u8], since: Option<Since>) -> Result<Reply> {
         let (dir, ctx) = (self.view.node(header.node), &context(header));
         if let Some(file) = self.aliased(header, name) {
-            return Ok(Reply::Entry(Entry { ttl: Default::default(), ..self.entry(&self.fs.lookup(ctx, file, b".")?, None) }));
+            return Ok(Reply::Entry(Entry {
+                ttl: Default::default(),
+                ..self.entry(&self.fs.lookup(ctx, file, b".")?, None)
+            }));
         }
         let is_retry = self.stale_names.has_missed(header.pid, header.node);
         if is_retry {

@@ -49,7 +49,8 @@ impl FuseHandler {
     /// Opens a file, unless it may have been reached by a name that another node has removed.
     pub(super) fn open(&self, header: &Header, ctx: &RequestContext, flags: OpenFlags) -> Result<Opened> {
         let file = self.view.node(header.node);
-        let opened = self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_back(header.pid), ..flags });
+        let opened =
+            self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_back(header.pid), ..flags });
         // Checked afterwards, because the open waits for other nodes' earlier changes.
         if self.is_replicated(header.node) && self.came_by_stale_name(header) {
             if let Ok(opened) = opened {

@@ -11,8 +11,8 @@ use nexus_kernel::fs::FsOptions;
 use nexus_kernel::model::XATTR_ACL_ACCESS;
 use tempfile::TempDir;
 
-use crate::adapter::Ownership;
 use super::*;
+use crate::adapter::Ownership;
 
 const ALICE: Caller = Caller { uid: 1000, gid: 1000, umask: 0o022 };
 
@@ -276,20 +276,20 @@ fn times_can_be_now_or_long_ago() {
     assert!(since(stat.mtime) > since(old) && since(stat.mtime) <= since(stat.ctime));
 }
 
-    #[test]
-    fn files_are_opened_as_rights_allow() {
-        assert!(translate::may_open(0o4, 0) && translate::may_open(0o2, 1));
-        for refused in [1, 2, 3, 0o1000] {
-            assert!(!translate::may_open(0o664, refused), "{refused}");
-        }
+#[test]
+fn files_are_opened_as_rights_allow() {
+    assert!(translate::may_open(0o4, 0) && translate::may_open(0o2, 1));
+    for refused in [1, 2, 3, 0o1000] {
+        assert!(!translate::may_open(0o664, refused), "{refused}");
     }
+}
 
-    #[test]
-    fn only_truncating_opens_kill_privileges() {
-        let plain = translate::open_options(0o2, true);
-        assert!(!plain.truncate && !plain.exclusive && !plain.kill_privileges);
-        let user = translate::open_options(0o1000 | 0o2, true);
-        assert!(user.truncate && user.kill_privileges);
-        let root = translate::open_options(0o1000 | 0o200, false);
-        assert!(root.truncate && root.exclusive && !root.kill_privileges);
-    }
+#[test]
+fn only_truncating_opens_kill_privileges() {
+    let plain = translate::open_options(0o2, true);
+    assert!(!plain.truncate && !plain.exclusive && !plain.kill_privileges);
+    let user = translate::open_options(0o1000 | 0o2, true);
+    assert!(user.truncate && user.kill_privileges);
+    let root = translate::open_options(0o1000 | 0o200, false);
+    assert!(root.truncate && root.exclusive && !root.kill_privileges);
+}

@@ -1,0 +1,142 @@
+//! The daemon's side of the helper process.
+
+use std::collections::HashMap;
+use std::io::{self, BufRead, BufReader};
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use nexus_fuse_transport::Notifier;
+use nexus_kernel::model::FileLock;
+use nexus_kernel::vfs::LockMirror;
+use nexus_kernel::{Error, FileId, Result};
+use parking_lot::Mutex;
+
+use super::{PROCESS_NAME, Request, Response, Target, send};
+use crate::adapter::BlockingInvalidator;
+
+/// How long a call waits for the helper. An invalidation takes this long only behind a stalled request of the first
+/// mount, and still happens afterwards.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The callers that wait, by request number. `None` once the helper has exited.
+type Waiters = Mutex<Option<HashMap<u64, mpsc::Sender<Response>>>>;
+
+/// A running helper process. It exits when this is dropped.
+pub(in crate::mount) struct Helper {
+    /// The socket, and the number of the last request.
+    socket: Mutex<(UnixStream, u64)>,
+    waiters: Arc<Waiters>,
+    /// For invalidations after the helper has died.
+    notifier: Notifier,
+}
+
+impl Helper {
+    pub fn start(target: &Target, notifier: Notifier) -> io::Result<Helper> {
+        let (socket, theirs) = UnixStream::pair()?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
+        let responses = BufReader::new(socket.try_clone()?);
+        let mut command = Command::new("/proc/self/exe");
+        // In a group of its own, it does not get the Ctrl-C that is meant for a daemon in the foreground.
+        command.arg0(PROCESS_NAME).current_dir("/").process_group(0);
+        let mut child = command.stdin(OwnedFd::from(theirs)).stdout(notifier.clone_device()?).spawn()?;
+        drop(command);
+        let waiters = Arc::new(Mutex::new(Some(HashMap::new())));
+        let helper = Helper { socket: Mutex::new((socket, 0)), waiters: waiters.clone(), notifier };
+        std::thread::Builder::new().name("mount-helper".into()).spawn(move || {
+            let parse = |line: io::Result<String>| serde_json::from_str::<(u64, Response)>(&line.ok()?).ok();
+            for (number, response) in responses.lines().map_while(parse) {
+                if let Some(waiter) = waiters.lock().as_mut().and_then(|waiters| waiters.remove(&number)) {
+                    let _ = waiter.send(response);
+                }
+            }
+            *waiters.lock() = None;
+            if let Some(status) = child.wait().ok().filter(|status| !status.success()) {
+                tracing::error!(
+                    "the mount helper process ended ({status}): locks fail in the volume's further mounts until all \
+                     of those have been unmounted"
+                );
+            }
+        })?;
+        send(&helper.socket.lock().0, target)?;
+        Ok(helper)
+    }
+
+    /// `None` if the helper has exited or does not respond in time.
+    fn call(&self, request: &Request) -> Option<Response> {
+        let (waiter, response) = mpsc::channel();
+        let mut socket = self.socket.lock();
+        socket.1 += 1;
+        let number = socket.1;
+        self.waiters.lock().as_mut()?.insert(number, waiter);
+        let sent = send(&socket.0, &(number, request));
+        drop(socket);
+        let response = sent.ok().and_then(|()| response.recv_timeout(TIMEOUT).ok());
+        self.waiters.lock().as_mut().map(|waiters| waiters.remove(&number));
+        response
+    }
+
+    fn has_exited(&self) -> bool {
+        self.waiters.lock().is_none()
+    }
+
+    /// A lock that cannot be mirrored is refused, never granted.
+    fn lock_call(&self, file: FileId, request: &Request) -> Result<Response> {
+        let problem = match self.call(request) {
+            Some(Response::Failed(problem)) => problem,
+            Some(response) => return Ok(response),
+            None => "the mount helper process does not respond".to_owned(),
+        };
+        tracing::warn!("cannot lock file {file} in the volume's first mount: {problem}");
+        Err(Error::NoLocks)
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        let socket = &self.socket.get_mut().0;
+        let _ = send(socket, &(0, Request::Exit));
+        let _ = socket.shutdown(std::net::Shutdown::Write);
+    }
+}
+
+impl BlockingInvalidator for Helper {
+    fn pages(&self, node: u64, range: Range<u64>) {
+        if self.call(&Request::InvalidatePages { node, start: range.start, end: range.end }).is_none()
+            && self.has_exited()
+        {
+            self.notifier.pages(node, range);
+        }
+    }
+
+    fn entry(&self, dir: u64, name: &[u8], expire_only: bool) {
+        if self.call(&Request::InvalidateEntry { dir, name: name.to_vec(), expire_only }).is_none() && self.has_exited()
+        {
+            self.notifier.entry(dir, name, expire_only);
+        }
+    }
+}
+
+impl LockMirror for Helper {
+    fn try_lock(&self, file: FileId, lock: &FileLock) -> Result<()> {
+        match self.lock_call(file, &Request::TryLock { file, lock: *lock })? {
+            Response::Conflict(_) => Err(Error::Conflict),
+            _ => Ok(()),
+        }
+    }
+
+    fn unlock(&self, file: FileId, range: &FileLock, is_last: bool) {
+        self.call(&Request::Unlock { file, range: *range, is_last });
+    }
+
+    fn test(&self, file: FileId, lock: &FileLock) -> Result<Option<FileLock>> {
+        match self.lock_call(file, &Request::TestLock { file, lock: *lock })? {
+            Response::Conflict(found) => Ok(found),
+            _ => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The helper process that acts on a volume's first mount on behalf of its other mounts.
+//!
+//! It does two things that can make a thread wait, unkillably, for a reply of the daemon. A daemon that did them itself
+//! could never exit after SIGKILL.
+//! - It invalidates names and pages, which takes locks that callers hold during their requests.
+//! - It mirrors locks. Linux keeps those of a plain mount itself, so the helper takes each lock of the other mounts
+//!   there too, through an open file description per owner.
+//!
+//! The two sides exchange lines of JSON over the helper's standard input, a socket. Its standard output is the mount's
+//! FUSE device.
+
+mod client;
+mod locks;
+mod server;
+
+use std::path::PathBuf;
+
+use nexus_kernel::FileId;
+use nexus_kernel::model::FileLock;
+use serde::{Deserialize, Serialize};
+
+pub(super) use client::Helper;
+pub use server::run;
+
+/// The `argv[0]` that makes the program run as the helper.
+pub const PROCESS_NAME: &str = "nexus-mount-helper";
+
+/// The first message: the mount to act on.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Target {
+    /// The mount point, as bytes.
+    pub path: std::ffi::OsString,
+    pub device: (u32, u32),
+    /// See [`FuseHandler::alias_prefix`](crate::adapter::FuseHandler::alias_prefix).
+    pub alias_prefix: String,
+    /// Whether Linux can expire a name without dropping it.
+    pub can_expire: bool,
+}
+
+impl Target {
+    fn path(&self) -> PathBuf {
+        self.path.clone().into()
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    InvalidatePages {
+        node: u64,
+        start: u64,
+        end: u64,
+    },
+    InvalidateEntry {
+        dir: u64,
+        name: Vec<u8>,
+        expire_only: bool,
+    },
+    TryLock {
+        file: FileId,
+        lock: FileLock,
+    },
+    Unlock {
+        file: FileId,
+        range: FileLock,
+        is_last: bool,
+    },
+    TestLock {
+        file: FileId,
+        lock: FileLock,
+    },
+    /// Without this, the end of the input means that the daemon has died.
+    Exit,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Response {
+    Done,
+    /// The conflicting lock, if the request was a test.
+    Conflict(Option<FileLock>),
+    Failed(String),
+}
+
+fn send(mut socket: &std::os::unix::net::UnixStream, message: &impl Serialize) -> std::io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    std::io::Write::write_all(&mut socket, &line)
+}

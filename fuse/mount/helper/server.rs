@@ -1,0 +1,106 @@
+//! The main loop of the helper process.
+
+use std::io::{self, BufRead, BufReader};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use nexus_fuse_transport::Notifier;
+use parking_lot::Mutex;
+use rustix::mount::UnmountFlags;
+
+use super::locks::MirroredLocks;
+use super::{Request, Response, Target, send};
+use crate::adapter::BlockingInvalidator;
+use crate::mount::table::mount_at;
+
+/// Threads for invalidations, so that one that waits for a busy directory does not hold up the others.
+const INVALIDATION_THREADS: usize = 4;
+/// How long requests may stay in progress after the daemon has died before they count as stuck.
+const STUCK_AFTER: Duration = Duration::from_millis(500);
+
+/// What the threads share.
+struct Server {
+    socket: Mutex<UnixStream>,
+    in_progress: AtomicUsize,
+}
+
+/// Serves the daemon on standard input until it exits.
+pub fn run() -> io::Result<()> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut lines = BufReader::new(socket.try_clone()?).lines();
+    let target: Arc<Target> = Arc::new(serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?);
+    let notifier = Notifier::from_device(io::stdout().as_fd().try_clone_to_owned()?, target.can_expire);
+    let server = Arc::new(Server { socket: Mutex::new(socket), in_progress: AtomicUsize::new(0) });
+
+    let invalidations = server.start(INVALIDATION_THREADS, move |request| {
+        match request {
+            Request::InvalidatePages { node, start, end } => notifier.pages(node, start..end),
+            Request::InvalidateEntry { dir, name, expire_only } => notifier.entry(dir, &name, expire_only),
+            _ => {}
+        }
+        Response::Done
+    })?;
+    // One thread, so that lock requests keep their order.
+    let mirrored = Mutex::new(MirroredLocks::new(target.clone()));
+    let locks = server.start(1, move |request| mirrored.lock().execute(&request))?;
+
+    for line in lines.map_while(Result::ok) {
+        let Ok((number, request)) = serde_json::from_str(&line) else { break };
+        let queue = match request {
+            Request::Exit => return Ok(()),
+            Request::InvalidatePages { .. } | Request::InvalidateEntry { .. } => &invalidations,
+            Request::TryLock { .. } | Request::Unlock { .. } | Request::TestLock { .. } => &locks,
+        };
+        server.in_progress.fetch_add(1, Ordering::SeqCst);
+        let _ = queue.send((number, request));
+    }
+    let deadline = Instant::now() + STUCK_AFTER;
+    while server.in_progress.load(Ordering::SeqCst) > 0 {
+        if Instant::now() >= deadline {
+            return abort_connection(&target);
+        }
+        std::thread::sleep(STUCK_AFTER / 50);
+    }
+    Ok(())
+}
+
+impl Server {
+    /// Starts threads that execute the requests of the returned queue. The daemon's threads bound its length: each
+    /// waits for its response.
+    fn start(
+        self: &Arc<Self>,
+        threads: usize,
+        execute: impl Fn(Request) -> Response + Send + Sync + 'static,
+    ) -> io::Result<mpsc::Sender<(u64, Request)>> {
+        let (queue, requests) = mpsc::channel::<(u64, Request)>();
+        let shared = Arc::new((Mutex::new(requests), execute));
+        for _ in 0..threads {
+            let (server, shared) = (self.clone(), shared.clone());
+            std::thread::Builder::new().spawn(move || {
+                let next = || shared.0.lock().recv().ok();
+                while let Some((number, request)) = next() {
+                    let response = shared.1(request);
+                    let _ = send(&server.socket.lock(), &(number, response));
+                    server.in_progress.fetch_sub(1, Ordering::SeqCst);
+                }
+            })?;
+        }
+        Ok(queue)
+    }
+}
+
+/// Fails the requests that wait for the dead daemon. Linux would do so once the device is closed, but a stuck
+/// invalidation holds it open.
+fn abort_connection(target: &Target) -> io::Result<()> {
+    std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", target.device.1), "1").or_else(|error| match mount_at(
+        &target.path(),
+    )?
+    .filter(|entry| entry.device == target.device)
+    {
+        Some(entry) => Ok(rustix::mount::unmount(&entry.target, UnmountFlags::FORCE)?),
+        None => Err(error),
+    })
+}

@@ -1,0 +1,199 @@
+//! [`MountSet`]: the mounts of one volume, kept coherent with each other.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path};
+use std::sync::Arc;
+
+use nexus_fuse_transport::{Choice, Transport};
+use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, RequestContext, ZoneIndex};
+use parking_lot::Mutex;
+
+use super::helper::{Helper, Target};
+use super::serve::{apply_options, start_on};
+use super::{MountError, MountSpec, Mounted, is_root};
+use crate::adapter::{Coherence, FuseHandler};
+
+/// The mounts of one volume, not counting the zones and buckets that are mounted inside them.
+///
+/// The first is a plain mount if zones and buckets can be mounted inside it. Every other mount serves them within its own
+/// connection, through a [`MountTable`].
+pub struct MountSet {
+    volume: Arc<NexusFs>,
+    attached: Arc<AttachedFileSystems>,
+    state: Mutex<State>,
+}
+
+/// One mount of a [`MountSet`].
+pub struct VolumeMount {
+    /// The FUSE connection.
+    pub mounted: Arc<Mounted>,
+    /// The mount's handle to the volume, which has its settings. Zones that are mounted inside it share that.
+    pub fs: Arc<NexusFs>,
+    /// The directory that is mounted.
+    pub root: FileId,
+    /// Whether it serves zones and attached buckets within its own connection.
+    pub has_mount_table: bool,
+    is_first: bool,
+    handler: Arc<FuseHandler>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Oldest first.
+    mounts: Vec<Arc<VolumeMount>>,
+    /// The root of the first mount, which decides the inode numbers of all of them, even after it is gone.
+    first_root: Option<FileId>,
+    /// Runs while the first mount and another one exist.
+    helper: Option<Arc<Helper>>,
+}
+
+impl MountSet {
+    /// An empty set.
+    pub fn new(volume: Arc<NexusFs>) -> MountSet {
+        MountSet { volume, attached: Arc::default(), state: Mutex::default() }
+    }
+
+    /// The buckets that mounts with a mount table show.
+    pub fn attached(&self) -> &Arc<AttachedFileSystems> {
+        &self.attached
+    }
+
+    /// All mounts, oldest first.
+    pub fn all(&self) -> Vec<Arc<VolumeMount>> {
+        self.state.lock().mounts.clone()
+    }
+
+    /// The plain mount, if there is one.
+    pub fn plain(&self) -> Option<Arc<VolumeMount>> {
+        self.state.lock().mounts.iter().find(|mount| !mount.has_mount_table).cloned()
+    }
+
+    /// The whole tree of the volume, with its zones and attached buckets.
+    pub fn tree(&self) -> MountTable {
+        MountTable::new(self.volume.clone(), self.attached.clone())
+    }
+
+    /// Mounts the volume, or the directory that `subdir=` names. Returns once the mount answers. `spec.coherence` is
+    /// ignored.
+    pub fn mount(&self, mut spec: MountSpec) -> Result<Arc<VolumeMount>, MountError> {
+        let mut state = self.state.lock();
+        let fs = Arc::new(self.volume.new_mount());
+        apply_options(&fs, &spec.options);
+        fs.set_mount_read_only(spec.options.is_read_only());
+        let table = MountTable::new(fs.clone(), self.attached.clone());
+        let root = resolve_root(&table, spec.options.subdir.as_deref().unwrap_or(Path::new("/")))?;
+        // fusermount3 runs as root, and Linux keeps even root out of a user's mount without `allow_other`.
+        let can_nest = is_root() || spec.options.lets_others_in(false);
+        let is_plain = state.first_root.is_none() && can_nest && root.zone() == ZoneIndex(0);
+        spec.coherence = if is_plain { Coherence::Sole } else { Coherence::Shared };
+        if !is_plain && matches!(spec.options.transport, None | Some(Choice::Auto)) {
+            // Over io_uring, a call that waits for another machine holds up those queued behind it.
+            spec.options.transport = Some(Choice::Only(Transport::Device));
+        }
+        let served: Arc<dyn FileSystem> = if is_plain { fs.clone() } else { Arc::new(table) };
+        let mounted = self
+            .start_helper(&mut state, &spec.target)
+            .and_then(|()| self.allow_changes(!spec.options.is_read_only(), &spec.target))
+            .and_then(|()| start_on(spec, served, fs.clone(), (root, state.first_root)));
+        let (mounted, handler) = mounted.inspect_err(|_| {
+            fs.remove_invalidation_sinks();
+            self.settle(&mut state);
+        })?;
+        let (is_first, has_mount_table) = (state.first_root.is_none(), !is_plain);
+        let mounted =
+            Arc::new(VolumeMount { mounted: Arc::new(mounted), fs, root, has_mount_table, is_first, handler });
+        state.first_root.get_or_insert(root);
+        state.mounts.push(mounted.clone());
+        Ok(mounted)
+    }
+
+    /// Takes a mount that has ended out of the set. Returns how many remain.
+    pub fn remove(&self, mount: &Arc<VolumeMount>) -> usize {
+        let mut state = self.state.lock();
+        state.mounts.retain(|other| !Arc::ptr_eq(other, mount));
+        mount.fs.remove_invalidation_sinks();
+        mount.handler.set_blocking_invalidator(None);
+        self.settle(&mut state);
+        state.mounts.len()
+    }
+
+    /// Makes one mount read-only or writable. The volume is read-only while all its mounts are.
+    pub fn set_read_only(&self, mount: &VolumeMount, read_only: bool) -> Result<(), MountError> {
+        let mut state = self.state.lock();
+        self.allow_changes(!read_only, mount.mounted.target())?;
+        mount.fs.set_mount_read_only(read_only);
+        self.settle(&mut state);
+        Ok(())
+    }
+
+    /// Has the mounts with a mount table look `name` up again, because a zone or bucket was mounted on it or unmounted
+    /// from it. This waits for the directory's lock, so it must not be called from a request.
+    pub fn invalidate_mount_point(&self, dir: FileId, name: &[u8]) {
+        for mount in self.all().iter().filter(|mount| mount.has_mount_table) {
+            mount.handler.invalidate_mount_point(dir, name);
+        }
+    }
+
+    fn allow_changes(&self, is_needed: bool, target: &Path) -> Result<(), MountError> {
+        let result = if is_needed && self.volume.is_read_only() { self.volume.set_read_only(false) } else { Ok(()) };
+        result.map_err(|error| MountError::Session { target: target.to_owned(), error: std::io::Error::other(error) })
+    }
+
+    fn start_helper(&self, state: &mut State, target: &Path) -> Result<(), MountError> {
+        let Some(first) = state.first().filter(|_| state.helper.is_none()) else { return Ok(()) };
+        let notifier = first.mounted.notifier();
+        let first_mount = Target {
+            path: first.mounted.target().into(),
+            device: first.mounted.device(),
+            alias_prefix: first.handler.alias_prefix().to_owned(),
+            can_expire: notifier.expires(),
+        };
+        let helper = Helper::start(&first_mount, notifier)
+            .map_err(|error| MountError::Session { target: target.to_owned(), error })?;
+        let helper = Arc::new(helper);
+        first.handler.set_blocking_invalidator(Some(helper.clone()));
+        if !first.has_mount_table {
+            self.volume.local_locks().set_mirror(Some(helper.clone()));
+        }
+        state.helper = Some(helper);
+        Ok(())
+    }
+
+    /// Stops the helper if it is no longer needed, and makes the volume read-only if no mount can change it.
+    fn settle(&self, state: &mut State) {
+        if (state.first().is_none() || state.mounts.len() < 2) && state.helper.take().is_some() {
+            self.volume.local_locks().set_mirror(None);
+            state.first().inspect(|first| first.handler.set_blocking_invalidator(None));
+        }
+        let is_read_only = |mount: &Arc<VolumeMount>| mount.fs.is_read_only();
+        if !state.mounts.is_empty() && state.mounts.iter().all(is_read_only) {
+            // Only the switch to writable can fail.
+            let _ = self.volume.set_read_only(true);
+        }
+    }
+}
+
+impl State {
+    fn first(&self) -> Option<&Arc<VolumeMount>> {
+        self.mounts.first().filter(|mount| mount.is_first)
+    }
+}
+
+/// The directory that `subdir=` names. Symbolic links are not followed.
+fn resolve_root(fs: &dyn FileSystem, path: &Path) -> Result<FileId, MountError> {
+    let resolve = || {
+        if path.components().any(|part| part == Component::ParentDir) {
+            return Err(Error::Invalid);
+        }
+        let (ctx, path) = (&RequestContext::ROOT, [b"/", path.as_os_str().as_bytes(), b"/"].concat());
+        // The second lookup takes the reference that the mount holds on its root.
+        Ok(fs.lookup(ctx, walk(fs, ctx, FileId::ROOT, &path, Follow::Never)?.id(), b".")?.node)
+    };
+    resolve().map_err(|error| MountError::Subdir { path: path.to_owned(), error })
+}
+
+/// The directory of the volume's own tree that `path` names. Symbolic links are not followed, nor zones entered.
+pub fn resolve_subdir(fs: &NexusFs, path: &Path) -> Result<FileId, MountError> {
+    resolve_root(fs, path)
+}
