@@ -113,7 +113,7 @@ pub fn forget(path: &Path) -> Result<()> {
     let removed = match fs::remove_file(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        Ok(()) => File::open(path.parent().unwrap_or(path)).and_then(|folder| folder.sync_all()),
+        Ok(()) => File::open(path.parent().unwrap_or(path)).and_then(|dir| dir.sync_all()),
     };
     removed.map_err(|error| Error::from_io(format!("remove {}", path.display()), &error))
 }

@@ -220,14 +220,14 @@ pub(crate) fn keep(layout: &Layout, log: &Wal) -> Result<()> {
 }
 
 /// Keeps a copy of `FORMAT` with the backups.
-pub(crate) fn keep_format(folder: &Path) {
-    let (format, copy) = (folder.join(FORMAT), Layout::of(folder).format_copy());
+pub(crate) fn keep_format(dir: &Path) {
+    let (format, copy) = (dir.join(FORMAT), Layout::of(dir).format_copy());
     let kept = || -> std::io::Result<()> {
         let text = fs::read(format)?;
         if fs::read(&copy).is_ok_and(|there| there == text) {
             return Ok(());
         }
-        fs::create_dir_all(copy.parent().unwrap_or(folder))?;
+        fs::create_dir_all(copy.parent().unwrap_or(dir))?;
         write_atomically(&copy, &text).map_err(std::io::Error::other)
     };
     if let Err(error) = kept() {

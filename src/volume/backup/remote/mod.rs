@@ -237,7 +237,7 @@ impl Backups {
         {
             tracing::warn!("the final metadata backup failed, so the store lacks the newest changes: {error}");
         }
-        let path = Layout::of(&self.parts.folder).backup;
+        let path = Layout::of(&self.parts.dir).backup;
         save_state(&path, &*self.parts.recorder, *chain, &self.parts.recorder.changes())
     }
 
@@ -246,7 +246,7 @@ impl Backups {
     fn back_up_metastore(&self, chain: &mut Chain, stop: &Stop, is_last: bool) -> Result<bool> {
         if !self.is_newest.load(Ordering::Relaxed) {
             // The store was unreachable when the volume was opened.
-            if is_outdated(&self.parts.folder, &self.parts.repository.numbers()?)? {
+            if is_outdated(&self.parts.dir, &self.parts.repository.numbers()?)? {
                 self.is_outdated.store(true, Ordering::Relaxed);
                 return Err(Error::Unavailable(OUTDATED_COPY.to_owned()));
             }
@@ -279,7 +279,7 @@ impl Backups {
         let base = chain.base();
         let header =
             Header { volume: self.parts.volume, taken: self.root.now(), base, inodes: state.usage()?.inodes, files };
-        let file = write_file(&Layout::of(&self.parts.folder).backup.with_extension("new"), &header, changes, &*state)?;
+        let file = write_file(&Layout::of(&self.parts.dir).backup.with_extension("new"), &header, changes, &*state)?;
         let blobs = open_blobs(&*state)?;
         // The read transaction keeps the metastore from reusing space, and the wait below may be long.
         drop(state);
@@ -297,7 +297,7 @@ impl Backups {
 
     /// Stores a backup under the next free number. Returns the number and the size.
     fn put(&self, chain: &Chain, file: File) -> Result<(u64, u64)> {
-        let last_number_path = Layout::of(&self.parts.folder).last_backup;
+        let last_number_path = Layout::of(&self.parts.dir).last_backup;
         let mut number = match chain.newest {
             Some((number, _)) => number + 1,
             None => {
@@ -319,7 +319,7 @@ impl Backups {
     fn files(&self) -> Result<Vec<(String, Vec<u8>)>> {
         let mut files = Vec::new();
         for name in FILES {
-            match std::fs::read(self.parts.folder.join(name)) {
+            match std::fs::read(self.parts.dir.join(name)) {
                 Ok(bytes) => files.push((name.to_owned(), bytes)),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(Error::from_io(format!("read {name}"), &error)),
@@ -421,8 +421,8 @@ fn open_blobs(state: &dyn MetaRead) -> Result<Vec<(BlobId, u64)>> {
 }
 
 /// Whether `numbers` includes a backup that is newer than the data directory.
-pub(crate) fn is_outdated(folder: &Path, numbers: &[u64]) -> Result<bool> {
-    let known = last_number(&Layout::of(folder).last_backup)?;
+pub(crate) fn is_outdated(dir: &Path, numbers: &[u64]) -> Result<bool> {
+    let known = last_number(&Layout::of(dir).last_backup)?;
     Ok(numbers.last().is_some_and(|last| *last > known))
 }
 

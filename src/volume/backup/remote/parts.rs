@@ -28,7 +28,7 @@ pub(crate) struct Parts {
     pub repository: BackupRepository,
     pub recorder: Arc<Recorder>,
     pub chain: Chain,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub volume: [u8; 16],
     /// Whether the store is known to hold no backup that is newer than the data directory.
     pub is_newest: bool,
@@ -38,12 +38,12 @@ impl Parts {
     /// Loads the chain state and wraps `metastore` in a change recorder. If backups are turned off, deletes the
     /// existing ones and returns `None`.
     pub fn open(
-        folder: &DataDir,
+        dir: &DataDir,
         config: &Config,
         UncachedStore { objects, is_plain, is_newest }: UncachedStore,
         metastore: &mut Arc<dyn Metastore>,
     ) -> Result<Option<Parts>> {
-        let (path, layout) = (folder.path(), Layout::of(folder.path()));
+        let (path, layout) = (dir.path(), Layout::of(dir.path()));
         let failed = |error| Error::kernel(path, format!("read {}", layout.backup.display()), error);
         let repository = BackupRepository::new(objects, is_plain, &layout.cache);
         let repository = repository.map_err(|problem| Error::Setting { place: "store_backup".to_owned(), problem })?;
@@ -54,7 +54,7 @@ impl Parts {
         }
         let recorder = Arc::new(Recorder::new(metastore.clone(), changes));
         *metastore = recorder.clone();
-        let (folder, volume) = (path.to_owned(), folder.identity().id);
-        Ok(Some(Parts { repository, recorder, chain, folder, volume, is_newest }))
+        let (dir, volume) = (path.to_owned(), dir.identity().id);
+        Ok(Some(Parts { repository, recorder, chain, dir, volume, is_newest }))
     }
 }
