@@ -1,7 +1,7 @@
 //! Cleans up after a test process, even if it is killed.
 //!
 //! Daemons run in their own process groups and mounts outlive their creator, so killing a test would leak both. A
-//! watchdog process therefore waits for the end of a pipe from the test, and then runs `scripts/lib/sweep`.
+//! watchdog process therefore waits for the end of a pipe from the test, and then runs the script `sweep`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +26,7 @@ impl Janitor {
         fs::create_dir(&path).during(format!("cannot create {}", path.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
         let mut command = Command::new("bash");
-        command.args(["-c", concat!("read -r _\n", include_str!("../../scripts/lib/sweep"))]);
+        command.args(["-c", concat!("read -r _\n", include_str!("sweep"))]);
         command.env("SCRATCH", &path).env("NETWORK_PREFIX", Hosts::prefix());
         // Its own process group protects it from the signals that end the test.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);

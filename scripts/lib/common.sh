@@ -155,7 +155,7 @@ make_scratch() {
 clean_up() {
     local status=$?
     trap - EXIT
-    bash scripts/lib/sweep || true
+    bash integration/harness/sweep || true
     [ -z "${SWITCH-}" ] || echo "$SWITCH_WAS" >"$SWITCH"
     exit "$status"
 }
