@@ -1,10 +1,10 @@
-//! Zones in the mounted tree: each is a mount of its own, over the directory that its entry
-//! stands in, so that the kernel treats its files as those of a file system that others
-//! change too, while all else stays as fast as what this mount alone changes.
+//! Shows a volume's zones in its mounts.
+//!
+//! In the plain mount, each zone is a FUSE mount of its own, so that local files keep their fast path. Mounts with a
+//! mount table cross into zones by themselves, and only need their cached mount points invalidated.
 
 mod audit;
 mod changes;
-mod nesting;
 mod requests;
 mod status;
 
@@ -20,14 +20,13 @@ use nexus::Volume;
 use nexus::zones::{DEFAULT_PORT, JoinedZone, Watcher, ZoneId};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::model::MountTarget;
+use nexus_kernel::vfs::PinnedDir;
 use nexus_kernel::{Ino, NodeId, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-pub(crate) use nesting::nesting_obstacle;
-
 use crate::adapter::Coherence;
 use crate::control::ElsewhereView;
-use crate::mount::{self, MountOptions, MountSpec, Mounted, Unmount, ZONE_TYPE};
+use crate::mount::{self, Location, MountOptions, MountSet, MountSpec, Mounted, Unmount, ZONE_TYPE};
 
 /// Zones within zones that are mounted at the most.
 const DEEPEST: usize = 32;
@@ -41,11 +40,13 @@ type Standing = BTreeMap<PathBuf, (ZoneIndex, Mounted)>;
 /// The zones of a daemon's mount.
 pub struct ZoneMounts {
     volume: Arc<Volume>,
-    root: PathBuf,
-    /// Whether the mount shows the volume's root.
-    whole: bool,
-    /// Why zones can't be mounted in this mount at all, and the fix.
-    obstacle: Option<String>,
+    set: Arc<MountSet>,
+    /// A plain mount that is not in `set`.
+    standalone: Option<Location>,
+    /// The mount points that mount tables have been told of, and the zone that each shows.
+    crossings: Mutex<BTreeMap<NodeId, Option<ZoneIndex>>>,
+    /// The mount points of `mounted`.
+    pins: Mutex<Vec<PinnedDir>>,
     /// Why the last attempt to mount a zone failed, by directory.
     failed: Mutex<BTreeMap<PathBuf, String>>,
     /// Why this node does not listen for other members.
@@ -69,6 +70,8 @@ struct Place {
     target: MountTarget,
     /// Its place on this node, if that takes part in it.
     joined: Option<ZoneIndex>,
+    /// Whether `path` is in the plain mount, where the zone needs a mount of its own.
+    is_nested: bool,
 }
 
 #[derive(Default)]
@@ -95,6 +98,27 @@ impl Watcher for Alarm {
 impl ZoneMounts {
     /// For a volume that is mounted; nothing is mounted in it yet.
     pub fn new(volume: Arc<Volume>, mounted: &Mounted, options: &MountOptions) -> Arc<ZoneMounts> {
+        let (set, location) =
+            (MountSet::new(volume.fs().clone()), Location::plain(mounted.target(), options, volume.fs()));
+        ZoneMounts::build(volume, (Arc::new(set), Some(location)), mounted, options)
+    }
+
+    /// For all mounts of `set`. `first` is the first of them, and `options` are its options.
+    pub fn for_set(
+        volume: Arc<Volume>,
+        set: Arc<MountSet>,
+        first: &Mounted,
+        options: &MountOptions,
+    ) -> Arc<ZoneMounts> {
+        ZoneMounts::build(volume, (set, None), first, options)
+    }
+
+    fn build(
+        volume: Arc<Volume>,
+        (set, standalone): (Arc<MountSet>, Option<Location>),
+        mounted: &Mounted,
+        options: &MountOptions,
+    ) -> Arc<ZoneMounts> {
         let kept = MountOptions {
             // Calls wait for other nodes, which must not hold up those behind them.
             transport: Some(Choice::Only(match mounted.transport() {
@@ -107,12 +131,10 @@ impl ZoneMounts {
         };
         let mounts = Arc::new(ZoneMounts {
             volume: volume.clone(),
-            root: mounted.target().to_owned(),
-            whole: options.subdir.is_none(),
-            obstacle: nesting_obstacle(mounted.target(), options).or_else(|| {
-                let fix = "zones can't be mounted in a mount with subdir=: mount the volume without that option";
-                options.subdir.is_some().then(|| fix.to_owned())
-            }),
+            set,
+            standalone,
+            crossings: Mutex::default(),
+            pins: Mutex::default(),
             failed: Mutex::default(),
             listen_error: Mutex::default(),
             source: mounted.source().to_owned(),
@@ -207,14 +229,21 @@ impl ZoneMounts {
         self.listen(any(DEFAULT_PORT), Vec::new()).or_else(|_| self.listen(any(0), Vec::new()))
     }
 
-    /// Places where zones stand, outer ones first.
+    /// The mounts that can show zones. A plain mount of a subdirectory cannot.
+    fn locations(&self) -> Vec<Location> {
+        let all = self.set.locations().into_iter().chain(self.standalone.clone());
+        all.filter(|location| !location.is_plain || location.subdir.as_os_str().is_empty()).collect()
+    }
+
+    fn plain(&self) -> Option<Location> {
+        self.locations().into_iter().find(|location| location.is_plain)
+    }
+
+    /// The mount points of zones in all mounts, outer ones first.
     fn survey(&self) -> Vec<Place> {
-        let mut found = Vec::new();
-        if !self.whole {
-            return found;
-        }
+        let (mut found, locations) = (Vec::new(), self.locations());
         let node = self.volume.node_if_any();
-        let mut ahead = vec![(self.root.clone(), ZoneIndex(0), vec![ZoneIndex(0)])];
+        let mut ahead = vec![(PathBuf::new(), ZoneIndex(0), vec![ZoneIndex(0)])];
         while let Some((base, index, above)) = ahead.pop() {
             let mounts = self.volume.fs().zone_mounts(index).unwrap_or_else(|error| {
                 tracing::warn!("what is mounted in zone {index} can't be told: {error}");
@@ -226,7 +255,10 @@ impl ZoneMounts {
                 let joined = node.as_ref().and_then(|node| node.zone(ZoneId(place.target.zone)));
                 // A witness has no files to show.
                 let joined = joined.filter(|joined| !joined.is_witness()).map(|joined| joined.index());
-                found.push(Place { path: path.clone(), node: place.node, target: place.target, joined });
+                found.extend(locations.iter().filter_map(|location| {
+                    let (path, target) = (location.show(&path)?, place.target.clone());
+                    Some(Place { path, node: place.node, target, joined, is_nested: location.is_plain })
+                }));
                 // A zone within itself would have no end.
                 if let Some(joined) = joined
                     && !above.contains(&joined)
@@ -265,10 +297,11 @@ impl ZoneMounts {
     fn standing(&self) -> MutexGuard<'_, Standing> {
         let mut mounted = self.mounted.lock();
         if !mounted.is_empty()
+            && let Some(plain) = self.plain()
             && let Ok(table) = mount::table::mounts()
         {
             let all = mounted.iter_mut();
-            let moved = all.filter_map(|(path, (_, mount))| mount.follow(&table, &self.root).then(|| path.clone()));
+            let moved = all.filter_map(|(path, (_, mount))| mount.follow(&table, &plain.target).then(|| path.clone()));
             let moved: Vec<PathBuf> = moved.collect();
             let moved: Vec<_> = moved.iter().filter_map(|path| mounted.remove(path)).collect();
             mounted.extend(moved.into_iter().map(|(index, mount)| (mount.target().to_owned(), (index, mount))));
@@ -284,7 +317,11 @@ impl ZoneMounts {
     pub fn refresh(&self) {
         let places = self.survey();
         let elsewhere: BTreeSet<ElsewhereView> = self.not_joined(&places).into_iter().collect();
-        let wanted = places.into_iter().filter_map(|place| Some((place.path, place.joined?)));
+        let mut lost = self.update_crossings(&places);
+        let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).collect();
+        let nested = || places.iter().filter(|place| place.is_nested && place.joined.is_some());
+        *self.pins.lock() = nested().map(|place| self.set.attached().pin(place.node)).collect();
+        let wanted = nested().filter_map(|place| Some((place.path.clone(), place.joined?)));
         let wanted: Vec<(PathBuf, ZoneIndex)> = wanted.collect();
         let mut told = self.told.lock();
         for zone in elsewhere.difference(&told) {
@@ -304,19 +341,28 @@ impl ZoneMounts {
         // What is mounted below goes with it, and comes again if it is still wanted.
         let below = |path: &PathBuf| gone.iter().any(|gone| path.starts_with(gone));
         let gone: Vec<PathBuf> = mounted.keys().filter(|path| below(path)).cloned().collect();
-        let mut lost = BTreeSet::new();
         for path in gone.into_iter().rev() {
             lost.extend(mounted.remove(&path).map(|(index, _)| index));
         }
         self.failed.lock().retain(|failed, _| wanted.iter().any(|(path, _)| path == failed));
-        let placed: BTreeSet<ZoneIndex> = wanted.iter().map(|(_, index)| *index).collect();
+        lost.retain(|index| !placed.contains(index));
         for (path, index) in wanted {
-            lost.remove(&index);
             self.put_up(&mut mounted, path, index);
         }
         drop(mounted);
         placed.into_iter().for_each(|index| self.has_a_place(index));
         lost.into_iter().for_each(|index| self.lost_its_place(index));
+    }
+
+    /// Invalidates the mount points that have changed in mount tables. Returns the zones that have lost one.
+    fn update_crossings(&self, places: &[Place]) -> BTreeSet<ZoneIndex> {
+        let new = places.iter().filter(|place| !place.is_nested).map(|place| (place.node, place.joined));
+        let (new, mut old): (BTreeMap<_, _>, _) = (new.collect(), self.crossings.lock());
+        let changed: BTreeSet<_> = old.keys().chain(new.keys()).filter(|dir| old.get(dir) != new.get(dir)).collect();
+        changed.iter().for_each(|dir| self.set.invalidate_mount_point(**dir));
+        let lost = changed.into_iter().filter_map(|dir| *old.get(dir)?).collect();
+        *old = new;
+        lost
     }
 
     fn joined_at(&self, index: ZoneIndex) -> Option<Arc<JoinedZone>> {
@@ -344,9 +390,7 @@ impl ZoneMounts {
     }
 
     fn put_up(&self, mounted: &mut Standing, path: PathBuf, index: ZoneIndex) {
-        if mounted.contains_key(&path) {
-            return;
-        }
+        let Some(plain) = self.plain().filter(|_| !mounted.contains_key(&path)) else { return };
         let spec = MountSpec {
             source: self.source.clone(),
             target: path.clone(),
@@ -354,8 +398,7 @@ impl ZoneMounts {
             coherence: Coherence::Shared,
             fs_type: ZONE_TYPE,
         };
-        let serve = || mount::serve(spec, self.volume.fs().clone(), NodeId::new(index, Ino::ROOT));
-        match self.check_mountable().and_then(|()| serve().map_err(|error| error.to_string())) {
+        match mount::serve(spec, plain.fs, NodeId::new(index, Ino::ROOT)).map_err(|error| error.to_string()) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());
                 self.failed.lock().remove(&path);
@@ -368,18 +411,20 @@ impl ZoneMounts {
         }
     }
 
-    /// Fails if no zone can be mounted in this mount.
+    /// Fails if no mount can show zones.
     fn check_mountable(&self) -> Result<(), String> {
-        self.obstacle.clone().map_or(Ok(()), Err)
+        let problem = "zones can't be mounted in a mount with subdir=: mount the volume without that option";
+        if self.locations().is_empty() { Err(problem.to_owned()) } else { Ok(()) }
     }
 
     /// Mounts a zone over a directory that it is about to take the place of, so that there is no
     /// moment at which programs find neither.
     fn show(&self, dir: NodeId, index: ZoneIndex) {
+        self.set.attached().cover_with_zone(dir, index);
+        self.set.invalidate_mount_point(dir);
         let bases = match dir.zone() {
-            ZoneIndex(0) if self.whole => vec![self.root.clone()],
-            ZoneIndex(0) => Vec::new(),
-            outer => self.places(outer),
+            ZoneIndex(0) => self.plain().map(|plain| plain.target).into_iter().collect(),
+            outer => self.nested_places(outer),
         };
         match self.volume.fs().path_in_zone(dir) {
             Ok(names) => {
@@ -448,7 +493,15 @@ impl ZoneMounts {
         self.changed.notify_all();
     }
 
+    /// The paths at which a zone can be used.
     fn places(&self, index: ZoneIndex) -> Vec<PathBuf> {
+        let has_table = self.locations().iter().any(|location| !location.is_plain);
+        let crossed = if has_table { self.survey() } else { Vec::new() };
+        let crossed = crossed.into_iter().filter(|place| !place.is_nested && place.joined == Some(index));
+        self.nested_places(index).into_iter().chain(crossed.map(|place| place.path)).collect()
+    }
+
+    fn nested_places(&self, index: ZoneIndex) -> Vec<PathBuf> {
         let mounted = self.standing();
         mounted.iter().filter(|(_, (other, _))| *other == index).map(|(path, _)| path.clone()).collect()
     }

@@ -13,14 +13,16 @@ use nexus::bucketfs::{BucketConfig, BucketFs};
 use nexus::cloud::{ObjectsRead, TransferMemory};
 use nexus::config::{CloudPlace, CredentialsFile, StoreUrl};
 use nexus::limits::{LimitsChange, StoreLimits};
+use nexus_kernel::model::InodeFlags;
 use nexus_kernel::object_store::Traffic;
 use nexus_kernel::text::printable;
-use nexus_kernel::{Ino, NexusFs, NodeId, ZoneIndex};
+use nexus_kernel::vfs::{Follow, MountTable, PinnedDir, is_attached, walk};
+use nexus_kernel::{Ino, NexusFs, NodeId, RequestContext, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::mount::table::mounts;
-use crate::mount::{self, MountOptions, Mounted, Unmount};
+use crate::mount::{self, Location, MountOptions, MountSet, Mounted, Unmount};
 
 /// Attachments of one volume at the most.
 const MOST: usize = 64;
@@ -112,19 +114,30 @@ struct Saved {
 struct Active {
     spec: Spec,
     keep_mtime: bool,
-    mounted: Option<Mounted>,
+    /// Its own mount inside the plain mount.
+    mounted: Option<(Mounted, PinnedDir)>,
     /// Outlives a mount that is taken away and comes back, as it may be storing files.
     attached: Option<Arc<BucketFs>>,
+    /// The directory that it covers in the mount table, and its root there.
+    in_table: Option<(NodeId, NodeId)>,
 }
 
 impl Active {
-    /// Unmounts it, and gives files that were just closed `patience` to reach the bucket.
-    fn unmount(&mut self, how: Unmount, patience: Duration) -> Result<(), String> {
-        let Some(mounted) = &self.mounted else { return Ok(()) };
-        mounted.unmount(how).map_err(|error| error.to_string())?;
+    fn new(spec: Spec, keep_mtime: bool) -> Active {
+        Active { spec, keep_mtime, mounted: None, attached: None, in_table: None }
+    }
+
+    /// Removes its own mount, and gives files that were just closed `timeout` to reach the bucket.
+    fn unmount(&mut self, set: &MountSet, how: Unmount, timeout: Duration) -> Result<(), String> {
+        let mounted = self.mounted.as_ref().map(|(mounted, _)| mounted);
+        mounted.map_or(Ok(()), |mounted| mounted.unmount(how)).map_err(|error| error.to_string())?;
         if let Some(attached) = &self.attached {
-            attached.keep_open_files(|| !mounted.is_served());
-            attached.await_uploads(patience);
+            let has_tables = set.locations().iter().any(|location| !location.is_plain);
+            // Files that are open through a mount table stay open.
+            if mounted.is_some() || how == Unmount::Lazy {
+                attached.keep_open_files(|| !has_tables && mounted.is_none_or(|mounted| !mounted.is_served()));
+            }
+            attached.await_uploads(timeout);
         }
         self.mounted = None;
         Ok(())
@@ -148,9 +161,9 @@ pub struct Listed {
 /// All attachments of a daemon.
 pub struct Attachments {
     fs: Arc<NexusFs>,
-    root: PathBuf,
-    /// The directory of the volume that is mounted there, from the volume's root.
-    subdir: PathBuf,
+    set: Arc<MountSet>,
+    /// A plain mount that is not in `set`.
+    standalone: Option<Location>,
     data: PathBuf,
     options: MountOptions,
     /// What all share who read, while there is an attachment, and the memory that it has its part of.
@@ -162,8 +175,12 @@ pub struct Attachments {
 impl Attachments {
     /// For a volume that is mounted at `root` with `options`. Nothing is mounted yet.
     pub fn new(volume: &Volume, root: &Path, options: &MountOptions) -> Attachments {
-        let named = |part: Component<'_>| matches!(part, Component::Normal(_)).then(|| part.as_os_str().to_owned());
-        let subdir = options.subdir.iter().flat_map(|path| path.components()).filter_map(named).collect();
+        let (set, location) = (MountSet::new(volume.fs().clone()), Location::plain(root, options, volume.fs()));
+        Attachments { standalone: Some(location), ..Attachments::for_set(volume, Arc::new(set), options) }
+    }
+
+    /// For all mounts of `set`, the first of which has `options`.
+    pub fn for_set(volume: &Volume, set: Arc<MountSet>, options: &MountOptions) -> Attachments {
         let options = MountOptions {
             allow_other: options.allow_other,
             transport: options.transport,
@@ -173,8 +190,8 @@ impl Attachments {
         };
         Attachments {
             fs: volume.fs().clone(),
-            root: root.to_owned(),
-            subdir,
+            set,
+            standalone: None,
             data: volume.path().to_owned(),
             options,
             reads: Mutex::default(),
@@ -183,23 +200,66 @@ impl Attachments {
         }
     }
 
-    /// Where an attachment stands, or is to; `None` if that is outside of what is mounted.
-    fn target(&self, spec: &Spec) -> Option<PathBuf> {
-        spec.path.strip_prefix(&self.subdir).ok().map(|path| self.root.join(path))
+    fn locations(&self) -> impl Iterator<Item = Location> {
+        self.set.locations().into_iter().chain(self.standalone.clone())
     }
 
-    /// What there is, by the names that its directories have now.
+    /// The attachment's path in the oldest mount that shows it.
+    fn target(&self, spec: &Spec) -> Option<PathBuf> {
+        self.locations().find_map(|location| location.show(&spec.path))
+    }
+
+    /// The path from the volume's root of an absolute path in one of its mounts.
+    fn volume_path(&self, target: &Path) -> Option<PathBuf> {
+        let around = self.locations().filter(|location| target.starts_with(&location.target));
+        let location = around.max_by_key(|location| location.target.components().count())?;
+        let rest = target.strip_prefix(&location.target).ok()?;
+        let is_below = rest.file_name().is_some() && rest.components().all(|part| matches!(part, Component::Normal(_)));
+        is_below.then(|| location.subdir.join(rest))
+    }
+
+    fn position(&self, active: &[Active], target: &Path) -> Result<usize, String> {
+        let path = self.volume_path(target);
+        let at = active.iter().position(|active| Some(&active.spec.path) == path.as_ref());
+        at.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))
+    }
+
+    /// The path of a directory from the volume's root, through the first mount point of each zone on the way.
+    fn path_of(&self, mut dir: NodeId) -> Option<PathBuf> {
+        let (zones, mut names) = (self.fs.router().zones(), Vec::new());
+        for _ in 0..zones.len() {
+            names.splice(0..0, self.fs.path_in_zone(dir).ok()?);
+            if dir.zone() == ZoneIndex(0) {
+                return Some(names.iter().map(|name| OsStr::from_bytes(name)).collect());
+            }
+            let id = self.fs.router().zone(dir.zone()).ok()?.info().id;
+            let mut places = zones.iter().flat_map(|(index, _)| self.fs.zone_mounts(*index).unwrap_or_default());
+            dir = places.find(|place| place.target.zone == id)?.node;
+        }
+        None
+    }
+
+    /// Whether a bucket is attached at or below a directory.
+    pub fn is_any_within(&self, dir: NodeId) -> bool {
+        let (active, tree) = (self.active.lock(), self.set.tree());
+        active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
+    }
+
+    /// All attachments, with the paths that their directories have now.
     fn active(&self) -> MutexGuard<'_, Vec<Active>> {
         let mut active = self.active.lock();
-        let mut moved = false;
+        let (mut moved, plain) = (false, self.locations().find(|location| location.is_plain));
         let table = if active.is_empty() { Vec::new() } else { mounts().unwrap_or_default() };
-        for Active { spec, mounted, .. } in active.iter_mut() {
-            let Some(mounted) = mounted else { continue };
-            mounted.follow(&table, &self.root);
-            if let Ok(path) = mounted.target().strip_prefix(&self.root)
-                && spec.path != self.subdir.join(path)
-            {
-                spec.path = self.subdir.join(path);
+        for Active { spec, mounted, in_table, .. } in active.iter_mut() {
+            let path = match (mounted, &plain) {
+                (Some((mounted, _)), Some(plain)) => {
+                    mounted.follow(&table, &plain.target);
+                    mounted.target().strip_prefix(&plain.target).ok().map(|path| plain.subdir.join(path))
+                }
+                _ => in_table.and_then(|(covered, _)| self.path_of(covered)),
+            };
+            if let Some(path) = path.filter(|path| *path != spec.path) {
+                spec.path = path;
                 moved = true;
             }
         }
@@ -223,12 +283,7 @@ impl Attachments {
             Err(_) => Vec::new(),
         };
         let mut active = self.active.lock();
-        active.extend(specs.into_iter().map(|Saved { spec, keep_mtime }| Active {
-            spec: self.found(spec),
-            keep_mtime,
-            mounted: None,
-            attached: None,
-        }));
+        active.extend(specs.into_iter().map(|Saved { spec, keep_mtime }| Active::new(self.found(spec), keep_mtime)));
         // Those of older builds have got their numbers just now.
         if !active.is_empty()
             && let Err(problem) = self.save(&active)
@@ -256,16 +311,13 @@ impl Attachments {
 
     /// Attaches a bucket at the absolute path `target`, optionally with modification times in object metadata.
     pub fn attach_with(&self, target: &Path, spec: Spec, keep_mtime: bool) -> Result<(), String> {
-        let inside = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
-        let path = target.strip_prefix(&self.root).ok().filter(|path| inside(path) && path.file_name().is_some());
-        let path = path.ok_or_else(|| {
-            format!("{} is not a directory below the mount {}", printable(&target), printable(&self.root))
-        })?;
-        let spec = self.found(Spec { path: self.subdir.join(path), directory: None, ..spec });
+        let path = self.volume_path(target);
+        let path = path.ok_or_else(|| format!("{} is not a directory below the mount point", printable(&target)))?;
+        let spec = self.found(Spec { path, directory: None, ..spec });
         self.check_free(target, &spec.path)?;
         // Not under the lock: the bucket may be slow to answer, and two can't be mounted at one place.
-        let mut new = Active { spec, keep_mtime, mounted: None, attached: None };
-        self.mount(&mut new, true).inspect_err(|_| self.clear(&new.spec))?;
+        let mut new = Active::new(spec, keep_mtime);
+        self.mount(&mut new, true).inspect_err(|_| self.remove(&new))?;
         let mut active = self.active.lock();
         active.push(new);
         self.save(&active)
@@ -293,8 +345,16 @@ impl Attachments {
         BucketFs::waiting_files_in(&self.folder(&active.spec)).max(in_memory)
     }
 
-    fn clear(&self, spec: &Spec) {
-        let folder = self.folder(spec);
+    /// Takes an attachment out of the mount table, and deletes what it has staged.
+    fn remove(&self, active: &Active) {
+        if let Some((covered, _)) = active.in_table {
+            self.set.attached().detach(covered);
+            self.set.invalidate_mount_point(covered);
+        }
+        if let Some(attached) = &active.attached {
+            attached.discard();
+        }
+        let folder = self.folder(&active.spec);
         if folder.exists()
             && let Err(error) = fs::remove_dir_all(&folder)
         {
@@ -302,24 +362,49 @@ impl Attachments {
         }
     }
 
+    /// Enters an attachment into the mount table, and mounts it inside the plain mount if that shows its directory.
     fn mount(&self, active: &mut Active, look: bool) -> Result<(), String> {
         let spec = &active.spec;
         let outside = || format!("{} is outside of what is mounted", printable(&spec.path));
         let target = self.target(spec).ok_or_else(outside)?;
-        if !target.is_dir() {
-            return Err(format!("{} is no directory: make it (mkdir), then attach", printable(&target)));
-        }
-        let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
-        let bucket = active.attached.insert(attached).clone();
-        let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
-        let mounted = mount::serve_bucket(&spec.url, &target, &options, bucket);
-        active.mounted = Some(mounted.map_err(|error| match error {
-            mount::MountError::NotEmpty(target) => {
-                format!("{} is not empty: choose an empty directory", target.display())
+        let (covered, root) = match active.in_table {
+            Some(ids) => ids,
+            None => {
+                let covered = self.empty_directory(spec, &target)?;
+                let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
+                let root = self.set.attached().attach(covered, active.attached.insert(attached).clone());
+                let root = root.map_err(|error| format!("cannot attach at {}: {error}", printable(&target)))?;
+                self.set.invalidate_mount_point(covered);
+                *active.in_table.insert((covered, root))
             }
-            error => error.to_string(),
-        })?);
+        };
+        let plain = self.locations().find(|location| location.is_plain);
+        let Some((target, plain)) = plain.and_then(|plain| Some((plain.show(&spec.path)?, plain))) else {
+            return Ok(());
+        };
+        let options = MountOptions { read_only: Some(spec.read_only), ..self.options.clone() };
+        let tree = Arc::new(MountTable::new(plain.fs, self.set.attached().clone()));
+        let mounted =
+            mount::serve_bucket(&spec.url, &target, &options, (tree, root)).map_err(|error| error.to_string())?;
+        active.mounted = Some((mounted, self.set.attached().pin(covered)));
         Ok(())
+    }
+
+    /// Finds the directory that an attachment is to cover. Messages call it `target`.
+    fn empty_directory(&self, spec: &Spec, target: &Path) -> Result<NodeId, String> {
+        let (tree, path, target) = (self.set.tree(), spec.path.as_os_str().as_bytes(), printable(&target));
+        let found = walk(&tree, &RequestContext::ROOT, NodeId::ROOT, path, Follow::Never).map(|found| found.attr);
+        match found.ok().filter(|found| found.inode.is_dir()) {
+            None => Err(format!("{target} is no directory: make it (mkdir), then attach")),
+            Some(dir)
+                if dir.node.ino() == Ino::ROOT || is_attached(dir.node) || dir.inode.flags.has(InodeFlags::MOUNT) =>
+            {
+                Err(format!("something is mounted on {target} already: choose another directory"))
+            }
+            // The size of a directory is the number of its entries.
+            Some(dir) if dir.inode.size > 0 => Err(format!("{target} is not empty: choose an empty directory")),
+            Some(dir) => Ok(dir.node),
+        }
     }
 
     fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<BucketFs>, String> {
@@ -376,17 +461,23 @@ impl Attachments {
     /// Detaches what is attached at the absolute path `target`, and forgets it. Refuses while files wait for the
     /// bucket, unless it is to `discard` them.
     pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
-        let is_target = |active: &&Active| self.target(&active.spec).as_deref() == Some(target);
-        let attached = self.active().iter().find(is_target).and_then(|active| active.attached.clone());
+        let active = self.active();
+        let attached = active.get(self.position(&active, target)?).and_then(|active| active.attached.clone());
+        drop(active);
         if let Some(attached) = attached.filter(|_| !discard) {
             attached.await_uploads(DETACH_WAIT);
         }
         let mut active = self.active();
-        let at = active.iter().position(|active| self.target(&active.spec).as_deref() == Some(target));
-        let at = at.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))?;
+        let at = self.position(&active, target)?;
+        if active.get(at).and_then(|found| found.in_table).is_some_and(|(_, root)| self.set.is_in_use(root.zone())) {
+            return Err(format!(
+                "{} is in use: close its files, and unmount any mount of a directory in it",
+                printable(&target)
+            ));
+        }
         let mut waiting = active.get(at).map_or(0, |active| self.waiting_files(active));
         if let Some(found) = active.get_mut(at).filter(|_| waiting == 0 || discard) {
-            found.unmount(Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
+            found.unmount(&self.set, Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
             // A file that was closed just before may have been kept only now.
             waiting = self.waiting_files(found);
             if waiting > 0 && !discard {
@@ -400,11 +491,7 @@ impl Attachments {
                 printable(&target)
             ));
         }
-        let gone = active.remove(at);
-        if let Some(attached) = &gone.attached {
-            attached.discard();
-        }
-        self.clear(&gone.spec);
+        self.remove(&active.remove(at));
         self.save(&active)
     }
 
@@ -412,7 +499,8 @@ impl Attachments {
     /// says so, and those that are gone are mounted again.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         let began = Instant::now();
-        let unmount = |active: &mut Active| active.unmount(how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
+        let unmount =
+            |active: &mut Active| active.unmount(&self.set, how, UNMOUNT_WAIT.saturating_sub(began.elapsed()));
         let result = self.active().iter_mut().try_for_each(unmount);
         if result.is_err() {
             self.resume();
@@ -435,8 +523,8 @@ impl Attachments {
     /// what holds then.
     pub fn set_limits(&self, target: &Path, change: LimitsChange) -> Result<SpecLimits, String> {
         let mut active = self.active();
-        let found = active.iter_mut().find(|active| self.target(&active.spec).as_deref() == Some(target));
-        let found = found.ok_or_else(|| format!("no bucket is attached at {}", printable(&target)))?;
+        let at = self.position(&active, target)?;
+        let Some(found) = active.get_mut(at) else { return Ok(SpecLimits::default()) };
         let limits = change.over(found.spec.limits.into());
         found.spec.limits = limits.into();
         if let Some(attached) = &found.attached {
@@ -452,7 +540,12 @@ impl Attachments {
             Some(Listed {
                 target: self.target(&active.spec)?,
                 spec: active.spec.clone(),
-                is_served: active.mounted.as_ref().is_some_and(Mounted::is_served),
+                is_served: match self.locations().find(|location| location.show(&active.spec.path).is_some())? {
+                    Location { is_plain: true, .. } => {
+                        active.mounted.as_ref().is_some_and(|(mounted, _)| mounted.is_served())
+                    }
+                    _ => active.in_table.is_some(),
+                },
                 waiting_files: self.waiting_files(active),
                 traffic: active.attached.as_ref().map(|attached| attached.stats()).unwrap_or_default(),
             })

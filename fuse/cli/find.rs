@@ -1,11 +1,14 @@
 //! Finds the volume that the user means (by mount point, data directory, name or default), and talks to its daemon.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nexus::config::Surroundings;
 use nexus::folder::{DataFolder, Found, Layout};
 use nexus_kernel::text::printable;
+use nexus_kernel::vfs::is_attached;
+use nexus_kernel::{FileId, ZoneIndex};
 
 use super::output::warn;
 use crate::control::{Client, ControlError, Reply, Request, Status};
@@ -70,11 +73,17 @@ pub fn unexpected(reply: &Reply) -> String {
     )
 }
 
-/// All Nexus mounts in this namespace. A bind mount is left out while an older mount of its volume exists.
+/// Whether `entry` is the mount at `target`, or a bind mount of it.
+pub fn is_same_file_system(target: &Path, entry: &Entry) -> bool {
+    matches!(table::mount_at(target), Ok(Some(other)) if other.device == entry.device)
+}
+
+/// The oldest mount of each volume in this namespace.
 pub fn mounted() -> Result<Vec<Volume>, String> {
-    let mut devices = std::collections::HashSet::new();
+    let (mut devices, mut directories) = (std::collections::HashSet::new(), std::collections::HashSet::new());
     let mut volumes = with_bind_mounts()?;
     volumes.retain(|volume| devices.insert(volume.mount.as_ref().map(|mount| mount.device)));
+    volumes.retain(|volume| volume.data.as_deref().is_none_or(|data| directories.insert(resolve(data))));
     Ok(volumes)
 }
 
@@ -106,22 +115,28 @@ pub fn by_mount_point(target: &Path) -> Result<Option<Volume>, String> {
 
 /// The volume's mount that contains `path`, and the canonical path. Fails for a path in a zone or attached bucket.
 pub fn containing(path: &Path) -> Result<(Volume, PathBuf), String> {
-    within(path, Entry::is_nexus)
+    within(path, false)
 }
 
 /// The mount of a volume or zone that contains `path`, and the canonical path.
 pub fn containing_zones(path: &Path) -> Result<(Volume, PathBuf), String> {
-    within(path, |entry| entry.is_nexus() || entry.is_zone())
+    within(path, true)
 }
 
-fn within(path: &Path, accepts: impl Fn(&Entry) -> bool) -> Result<(Volume, PathBuf), String> {
+fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String> {
     let path = path.canonicalize().map_err(|error| format!("cannot access {}: {error}", path.display()))?;
-    match mount_containing(&path)? {
-        Some(entry) if accepts(&entry) => {
-            Ok((Volume { data: data_of(&Surroundings::of_process(), &entry), mount: Some(entry) }, path))
-        }
-        Some(entry) if entry.is_ours() => Err(nested_mount_error(&path, &entry)),
-        _ => Err(format!("{} is not on a Nexus mount", path.display())),
+    let entry = mount_containing(&path)?.filter(Entry::is_ours);
+    let entry = entry.ok_or_else(|| format!("{} is not on a Nexus mount", path.display()))?;
+    // In a mount with a mount table, the inode number tells zones and buckets from the volume's own files.
+    let id = |path: &Path| path.symlink_metadata().map_or(FileId::ROOT, |metadata| FileId(metadata.ino()));
+    let (is_zone, top) = match Some(&path).filter(|_| entry.is_nexus()).map(|path| id(path)) {
+        None => (entry.is_zone(), Some(entry.target.as_path())),
+        Some(file) if file.zone() == ZoneIndex(0) => (false, None),
+        Some(file) => (!is_attached(file), path.ancestors().take_while(|dir| id(dir).zone() == file.zone()).last()),
+    };
+    match top {
+        Some(top) if !(is_zone && accepts_zones) => Err(nested_error(&path, top, is_zone)),
+        _ => Ok((Volume { data: data_of(&Surroundings::of_process(), &entry), mount: Some(entry) }, path)),
     }
 }
 
@@ -133,9 +148,9 @@ fn mount_containing(path: &Path) -> Result<Option<Entry>, String> {
 }
 
 /// The error for a path in a zone or attached bucket, where the command does not apply.
-fn nested_mount_error(path: &Path, entry: &Entry) -> String {
-    let (path, target) = (path.display(), entry.target.display());
-    match entry.is_zone() {
+fn nested_error(path: &Path, top: &Path, is_zone: bool) -> String {
+    let (path, target) = (path.display(), top.display());
+    match is_zone {
         true => {
             format!("{path} is in the zone at {target}, where each member writes to its own default store")
         }
@@ -228,7 +243,7 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
         Ok(Some(entry)) if entry.is_nexus() => {
             format!("{} is in the mount {}: give the mount point instead", data.display(), entry.target.display())
         }
-        Ok(Some(entry)) if entry.is_ours() => nested_mount_error(&data, &entry),
+        Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, entry.is_zone()),
         _ => format!("{} is neither a Nexus mount point nor a volume", data.display()),
     };
     match DataFolder::inspect(&data) {

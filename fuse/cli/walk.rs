@@ -39,7 +39,7 @@ pub fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
             let kind = entry.file_type().map_err(|error| failed(&entry.path(), &error))?;
             if kind.is_file() {
                 files.push(entry.ino());
-            } else if kind.is_dir() && is_on_device(&entry.path(), top.dev()) {
+            } else if kind.is_dir() && is_in_same_zone(&entry.path(), &top) {
                 directories.push(entry.ino());
                 pending.push(entry.path());
             }
@@ -59,8 +59,10 @@ pub fn walk(path: &Path, visit: &mut Visit<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn is_on_device(path: &Path, device: u64) -> bool {
-    path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device)
+/// A zone or bucket is either another device or, in a mount with a mount table, another range of inode numbers.
+fn is_in_same_zone(path: &Path, top: &fs::Metadata) -> bool {
+    let zone = |metadata: &fs::Metadata| (metadata.dev(), nexus_kernel::FileId(metadata.ino()).zone());
+    path.symlink_metadata().is_ok_and(|metadata| zone(&metadata) == zone(top))
 }
 
 /// Visits the regular files at or below `path`.

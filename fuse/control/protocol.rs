@@ -176,6 +176,22 @@ pub enum Request {
         /// The bucket.
         spec: crate::attach::Spec,
     },
+    /// Mounts the volume once more.
+    Mount {
+        /// The mount point, as an absolute path.
+        target: PathBuf,
+        /// What /proc/mounts is to show as the source.
+        source: String,
+        /// Mount options, as after `-o`.
+        options: String,
+    },
+    /// Like `Remount`, for one of several mounts.
+    RemountAt {
+        /// The mount point.
+        target: PathBuf,
+        /// The options to change.
+        options: String,
+    },
 }
 
 /// A store's location and encoding. Keys and credentials are referred to, never sent.

@@ -17,19 +17,23 @@ use nexus_kernel::text::printable;
 use nexus_kernel::{BlobId, Clock, NodeId, StoreId, SystemClock, Timestamp};
 
 use super::health::{StoreMonitor, attachment_conditions};
+use super::mounts::Mounts;
 use super::run::check_outside;
 use crate::attach::Attachments;
 use crate::control::{
     AttachmentStatus, BackupStatus, ContentStatus, Handler, Health, MountStatus, Reply, Request, SpaceStatus, Status,
-    StoreLimitsText, StorePlace, StoreStatus, ZoneStatus,
+    StoreLimitsText, StorePlace, StoreStatus, ZoneRequest, ZoneStatus,
 };
-use crate::mount::{MountOptions, Mounted, Unmount};
-use crate::zones::{ZoneMounts, nesting_obstacle};
+use crate::mount::{MountOptions, Mounted, Unmount, VolumeMount};
+use crate::zones::ZoneMounts;
 
 /// Answers control requests.
 pub struct DaemonHandler {
     volume: Arc<Volume>,
+    /// The first mount. It decides the inode numbers of all, even after it is gone.
     mounted: Arc<Mounted>,
+    /// `None` if `mounted` is not part of a set.
+    mounts: Option<Arc<Mounts>>,
     attachments: Arc<Attachments>,
     zones: Arc<ZoneMounts>,
     config: Config,
@@ -47,7 +51,28 @@ impl DaemonHandler {
         config: Config,
     ) -> DaemonHandler {
         let stores = StoreMonitor::start(&volume, &attachments);
-        DaemonHandler { volume, mounted, attachments, zones, config, stores, started: Instant::now() }
+        DaemonHandler { volume, mounted, mounts: None, attachments, zones, config, stores, started: Instant::now() }
+    }
+
+    /// Lets the handler add and change mounts.
+    pub(super) fn with_mounts(self, mounts: Arc<Mounts>) -> DaemonHandler {
+        DaemonHandler { mounts: Some(mounts), ..self }
+    }
+
+    fn mount_statuses(&self) -> Vec<MountStatus> {
+        let status = |mounted: &Mounted, options: &str, read_only| MountStatus {
+            target: mounted.target().to_owned(),
+            source: mounted.source().to_owned(),
+            options: options.to_owned(),
+            read_only,
+            transport: mounted.transport().to_string(),
+            transport_note: mounted.why_not_ring().map(str::to_owned),
+        };
+        let in_set = |mount: &Arc<VolumeMount>| status(&mount.mounted, &mount.options, mount.fs.is_read_only());
+        match &self.mounts {
+            Some(mounts) => mounts.set.all().iter().map(in_set).collect(),
+            None => vec![status(&self.mounted, &self.config.options, self.volume.fs().is_read_only())],
+        }
     }
 
     fn status(&self) -> Status {
@@ -57,7 +82,7 @@ impl DaemonHandler {
         let mut conditions = state.conditions;
         conditions.extend(self.stores.sample(&self.volume, &attachments));
         conditions.extend(self.zones.conditions());
-        conditions.extend(attachment_conditions(&attachments, self.nesting_obstacle().as_deref()));
+        conditions.extend(attachment_conditions(&attachments));
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
@@ -68,14 +93,7 @@ impl DaemonHandler {
             object_store: identity.drivers.object_store.to_string(),
             shared_zones: self.zones.views(&state.zone_reports, &conditions),
             health: Health::from(conditions),
-            mounts: vec![MountStatus {
-                target: self.mounted.target().to_owned(),
-                source: self.mounted.source().to_owned(),
-                options: self.config.options.clone(),
-                read_only: self.volume.fs().is_read_only(),
-                transport: self.mounted.transport().to_string(),
-                transport_note: self.mounted.why_not_ring().map(str::to_owned),
-            }],
+            mounts: self.mount_statuses(),
             attachments: attachments.into_iter().map(attachment_status).collect(),
             zones: state
                 .zones
@@ -113,14 +131,10 @@ impl DaemonHandler {
 
     /// A sentence for each zone and attached bucket that could not be mounted.
     pub(super) fn unmounted(&self) -> Vec<String> {
-        let buckets = attachment_conditions(&self.attachments.list(), self.nesting_obstacle().as_deref());
+        let buckets = attachment_conditions(&self.attachments.list());
         let kinds = [ConditionKind::ZoneNotMounted, ConditionKind::AttachmentNotMounted];
         let all = self.zones.conditions().into_iter().chain(buckets);
         all.filter(|found| kinds.contains(&found.kind)).map(|found| printable(&found.message).to_string()).collect()
-    }
-
-    fn nesting_obstacle(&self) -> Option<String> {
-        nesting_obstacle(self.mounted.target(), &MountOptions::parse(&self.config.options).ok()?)
     }
 
     fn store(&self) -> Option<StoreStatus> {
@@ -180,10 +194,7 @@ impl DaemonHandler {
     }
 
     fn attach(&self, target: &std::path::Path, spec: crate::attach::Spec, keep_mtime: bool) -> Result<Reply, String> {
-        match self.nesting_obstacle() {
-            Some(why) => Err(format!("{why}. Nothing was changed")),
-            None => self.attachments.attach_with(target, spec, keep_mtime).map(|()| Reply::Done),
-        }
+        self.attachments.attach_with(target, spec, keep_mtime).map(|()| Reply::Done)
     }
 
     fn resume(&self) {
@@ -191,16 +202,23 @@ impl DaemonHandler {
         self.attachments.resume();
     }
 
-    fn remount(&self, options: &str) -> Result<Reply, String> {
+    /// Changes the options of the mount at `target`, or of the oldest one.
+    fn remount(&self, target: Option<&std::path::Path>, options: &str) -> Result<Reply, String> {
         let options = MountOptions::parse(options).map_err(|error| error.to_string())?;
-        if let Some(read_only) = options.read_only {
-            self.volume.fs().set_read_only(read_only).map_err(|error| error.to_string())?;
+        let mount = self.mounts.as_ref().map(|mounts| mounts.find(target).map(|mount| (mounts, mount))).transpose()?;
+        let fs = mount.as_ref().map_or(self.volume.fs(), |(_, mount)| &mount.fs);
+        match (options.read_only, &mount) {
+            (None, _) => {}
+            (Some(on), Some((mounts, mount))) => {
+                mounts.set.set_read_only(mount, on).map_err(|error| error.to_string())?
+            }
+            (Some(on), None) => fs.set_read_only(on).map_err(|error| error.to_string())?,
         }
         if let Some(policy) = options.atime {
-            self.volume.fs().set_atime_policy(policy);
+            fs.set_atime_policy(policy);
         }
         if let Some(consistency) = options.consistency {
-            self.volume.fs().set_consistency(consistency);
+            fs.set_consistency(consistency);
         }
         if let Some(timeout) = options.zone_timeout {
             self.volume.set_zone_timeout(timeout);
@@ -209,10 +227,12 @@ impl DaemonHandler {
             self.volume.set_zone_async(ahead);
         }
         if let Some(read_only) = options.zone_read_only {
-            self.volume.fs().set_no_majority_read_only(read_only);
+            fs.set_no_majority_read_only(read_only);
         }
         self.volume.set_room_policy(options.room_policy(self.volume.room_policy()));
-        self.zones.remount(&options);
+        if mount.as_ref().is_none_or(|(_, mount)| !mount.has_mount_table) {
+            self.zones.remount(&options);
+        }
         Ok(Reply::Done)
     }
 }
@@ -293,14 +313,31 @@ impl Handler for DaemonHandler {
                 self.resume();
                 Ok(Reply::Done)
             }
+            Request::Zone { ask: ZoneRequest::Share { inode, .. } }
+                if self.attachments.is_any_within(self.mounted.node(inode)) =>
+            {
+                Err("a bucket is attached in that directory: detach it first".to_owned())
+            }
             Request::Zone { ask } => self.zones.handle(ask, |inode| self.mounted.node(inode)),
-            Request::Remount { options } => self.remount(&options),
+            Request::Remount { options } => self.remount(None, &options),
+            Request::RemountAt { target, options } => self.remount(Some(&target), &options),
+            Request::Mount { target, source, options } => {
+                let mounts = self.mounts.as_ref().ok_or("this daemon serves one mount only")?;
+                mounts.add(&target, &source, &options).map(|mount| Reply::Text { text: mount.display().to_string() })
+            }
             Request::Unmount => {
                 self.suspend(Unmount::WhenIdle)?;
-                self.mounted.unmount(Unmount::WhenIdle).map(|()| Reply::Done).map_err(|error| {
-                    self.resume();
-                    error.to_string()
-                })
+                let unmount_all = |mounts: &Arc<Mounts>| {
+                    mounts.set.all().iter().rev().try_for_each(|mount| mount.mounted.unmount(Unmount::WhenIdle))
+                };
+                self.mounts
+                    .as_ref()
+                    .map_or_else(|| self.mounted.unmount(Unmount::WhenIdle), unmount_all)
+                    .map(|()| Reply::Done)
+                    .map_err(|error| {
+                        self.resume();
+                        error.to_string()
+                    })
             }
         }
     }

@@ -5,6 +5,7 @@ mod handler;
 mod health;
 mod launch;
 pub mod logger;
+mod mounts;
 mod panics;
 mod run;
 

@@ -15,12 +15,10 @@ use signal_hook::iterator::{Handle, Signals};
 
 use super::handler::DaemonHandler;
 use super::launch::Ready;
+use super::mounts::Mounts;
 use super::{logger, panics};
-use crate::adapter::Coherence;
-use crate::attach::Attachments;
 use crate::control::Server;
-use crate::mount::{self, MountError, MountOptions, MountSpec, Mounted, Unmount};
-use crate::zones::ZoneMounts;
+use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 
 /// How long a daemon that is closing may hold a data folder that a new one wants.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(30);
@@ -143,11 +141,7 @@ fn run_on(
     if let Some(folder) = plan.config.cloud.as_ref().and_then(|place| place.url.folder()) {
         check_outside(&[nexus::folders::real(folder).unwrap_or_else(|_| folder.to_owned())], Some(&point.target))?;
     }
-    // Of a new volume's folder, what there is of the path.
-    let there = plan.config.data.ancestors().find_map(|part| part.canonicalize().ok());
-    if there.is_some_and(|there| there.starts_with(&point.target)) {
-        return Err(Failure::Hidden { data: plan.config.data.clone(), target: point.target.clone() });
-    }
+    check_not_hidden(&plan.config.data, &point.target)?;
     let folder = open_folder(&plan.config)?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
@@ -165,8 +159,7 @@ fn run_on(
         close(&volume)?;
         return Err(problem);
     }
-    let served = serve(plan, options, &volume, events.clone());
-    let (mounted, signals) = match served {
+    let (mounts, mounted, signals) = match serve(plan, &options, &volume, events) {
         Ok(served) => served,
         Err(failure) => {
             close(&volume)?;
@@ -174,10 +167,14 @@ fn run_on(
         }
     };
     let mut notes = Vec::new();
-    let zones = zones(plan, &volume, &mounted, &mut notes)?;
-    let attachments = Arc::new(attach(plan, &volume, &mounted)?);
-    let (config, inside) = (plan.config.clone(), Inside { attachments: attachments.clone(), zones: zones.clone() });
-    let handler = DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config);
+    if let Err(problem) = mounts.zones.begin(&options) {
+        tracing::error!("{problem}");
+        notes.push(problem);
+    }
+    mounts.attachments.restore();
+    let (attachments, zones, config) = (mounts.attachments.clone(), mounts.zones.clone(), plan.config.clone());
+    let handler =
+        DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config).with_mounts(mounts.clone());
     notes.extend(handler.unmounted());
     // Without a socket the mount works, and can be unmounted; only nobody can ask how it is.
     let server = Server::start(&Layout::of(volume.path()).socket, Arc::new(handler))
@@ -203,9 +200,9 @@ fn run_on(
         throwaway: volume.identity().is_throwaway(),
         notes,
     });
-    let ended = supervise(&happened, &mounted, &inside);
-    inside.take_away();
-    inside.zones.stop();
+    let ended = supervise(&happened, &mounts);
+    mounts.unmount_nested();
+    mounts.zones.stop();
     drop(server);
     signals.end();
     let closed = match ended {
@@ -216,13 +213,23 @@ fn run_on(
         }
         ended => close(&volume).and(ended),
     };
-    if mounted.is_served() {
+    if mounts.set.all().iter().any(|mount| mount.mounted.is_served()) {
         // Threads that still answer users of the mount keep the volume's files open until this
         // process is gone, so nobody may have the folder before.
         std::mem::forget(volume);
     }
     tracing::info!("the daemon ends");
     closed
+}
+
+/// Refuses a mount point that contains the data directory, which need not exist yet.
+pub(super) fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure> {
+    match data.ancestors().find_map(|part| part.canonicalize().ok()) {
+        Some(existing) if existing.starts_with(target) => {
+            Err(Failure::Hidden { data: data.to_owned(), target: target.to_owned() })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses stores in folders of a mount of Nexus, which would wait for themselves, or of one that is
@@ -260,79 +267,24 @@ fn is_closing(mounts: &[PathBuf]) -> bool {
     !mounts.is_empty() && !mounts.iter().any(|target| table.iter().any(|entry| entry.target == *target))
 }
 
-/// Mounts, and has signals and the mount's end reported to `events`.
+/// Makes the first mount, and has signals and the end of the last mount reported to `events`.
 fn serve(
     plan: &Plan,
-    options: MountOptions,
-    volume: &Volume,
-    events: Sender<Event>,
-) -> Result<(Arc<Mounted>, SignalWatch), Failure> {
-    let root = match &options.subdir {
-        Some(path) => mount::resolve_subdir(volume.fs(), path)?,
-        None => nexus_kernel::NodeId::ROOT,
-    };
-    let fs_type = mount::FS_TYPE;
-    let (source, target, coherence) = (plan.source.clone(), plan.target.clone(), Coherence::Sole);
-    let spec = MountSpec { source, target, options, coherence, fs_type };
-    let signals = SignalWatch::start(events.clone()).map_err(|error| Failure::System("take signals", error))?;
-    let mounted = Arc::new(mount::serve(spec, volume.fs().clone(), root)?);
-    volume.note_mounts(&[mounted.target().to_owned()])?;
-    let watched = mounted.clone();
-    std::thread::Builder::new()
-        .name("mount-watch".to_owned())
-        .spawn(move || {
-            let ended = watched.wait().map_err(|error| error.to_string());
-            // Before the volume closes: the mount keeps its files open.
-            drop(watched);
-            let _ = events.send(Event::Ended(ended));
-        })
-        .map_err(|error| Failure::System("watch the mount", error))?;
-    Ok((mounted, signals))
-}
-
-/// Attaches what was attached when the volume was last mounted.
-fn attach(plan: &Plan, volume: &Volume, mounted: &Mounted) -> Result<Attachments, Failure> {
-    let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
-    let attachments = Attachments::new(volume, mounted.target(), &options);
-    attachments.restore();
-    Ok(attachments)
-}
-
-/// What is mounted in the mount.
-struct Inside {
-    attachments: Arc<Attachments>,
-    zones: Arc<ZoneMounts>,
-}
-
-impl Inside {
-    /// Takes it away, whoever uses it.
-    fn take_away(&self) {
-        for taken in [self.attachments.suspend(Unmount::Lazy), self.zones.suspend(Unmount::Lazy)] {
-            if let Err(problem) = taken {
-                tracing::warn!("{problem}");
-            }
-        }
-    }
-}
-
-/// Mounts the zones that stand in the mount, and listens for other nodes.
-fn zones(
-    plan: &Plan,
+    options: &MountOptions,
     volume: &Arc<Volume>,
-    mounted: &Mounted,
-    notes: &mut Vec<String>,
-) -> Result<Arc<ZoneMounts>, Failure> {
-    let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
-    let zones = ZoneMounts::new(volume.clone(), mounted, &options);
-    if let Err(problem) = zones.begin(&options) {
-        tracing::error!("{problem}");
-        notes.push(problem);
-    }
-    Ok(zones)
+    events: Sender<Event>,
+) -> Result<(Arc<Mounts>, Arc<Mounted>, SignalWatch), Failure> {
+    let signals = SignalWatch::start(events.clone()).map_err(|error| Failure::System("take signals", error))?;
+    let set = Arc::new(MountSet::new(volume.fs().clone()));
+    let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
+    let first = set.mount(spec, &plan.config.options)?;
+    let mounts = Mounts::new(volume, (set, &first), options, events);
+    mounts.watch(first.clone()).map_err(|error| Failure::System("watch the mount", error))?;
+    Ok((mounts, first.mounted.clone(), signals))
 }
 
-/// Waits until the mount is gone, and takes it away when told to.
-fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> Result<(), Failure> {
+/// Waits until the last mount is gone, and unmounts everything when a signal asks for it.
+fn supervise(happened: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure> {
     let mut deadline: Option<Instant> = None;
     loop {
         let event = match deadline {
@@ -342,24 +294,14 @@ fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> 
         match event {
             Ok(Event::Ended(Ok(()))) => return Ok(()),
             Ok(Event::Ended(Err(problem))) => {
-                detach(mounted);
                 return Err(Failure::System("serve the mount", std::io::Error::other(problem)));
             }
             Ok(Event::Panicked) => {
-                detach(mounted);
+                mounts.detach_all();
                 return Err(Failure::Panicked);
             }
             Ok(Event::Terminate) if deadline.is_none() => {
-                tracing::info!("asked to end: unmounting {}", mounted.target().display());
-                inside.take_away();
-                match mounted.unmount(Unmount::WhenIdle) {
-                    Ok(()) => {}
-                    Err(error) => {
-                        tracing::warn!("{error}; detaching it");
-                        flush(mounted.target());
-                        detach(mounted);
-                    }
-                }
+                mounts.unmount_all();
                 deadline = Some(Instant::now() + DETACH_PATIENCE);
             }
             Ok(Event::Terminate) => {}
@@ -369,20 +311,6 @@ fn supervise(happened: &Receiver<Event>, mounted: &Mounted, inside: &Inside) -> 
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-    }
-}
-
-/// Has the kernel hand over what programs wrote through mmap.
-fn flush(target: &Path) {
-    let flushed = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-    if let Err(error) = flushed {
-        tracing::warn!("cannot flush {}: {error}", target.display());
-    }
-}
-
-fn detach(mounted: &Mounted) {
-    if let Err(error) = mounted.unmount(Unmount::Lazy) {
-        tracing::error!("{error}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Mounting: options, mount-point rules, the two ways to get a FUSE device mounted, the
 //! session that serves it, unmounting and remounting.
 //!
-//! [`serve`] is what the daemon calls; [`unmount`] and [`remount`] work on any Nexus mount
+//! The daemon mounts through a [`MountSet`]; [`unmount`] and [`remount`] work on any Nexus mount
 //! of this machine, from any process.
 
 mod change;
@@ -22,7 +22,9 @@ pub use change::{Unmount, remount, unmount};
 pub use error::MountError;
 pub use options::{MountOptions, OptionError};
 pub use point::{MountPoint, prepare, through_parent};
-pub use serve::{MountSpec, Mounted, serve, serve_attached, serve_bucket};
+pub(crate) use serve::serve_bucket;
+pub use serve::{MountSpec, Mounted, serve, serve_attached};
+pub(crate) use set::Location;
 pub use set::{MountSet, VolumeMount, resolve_subdir};
 pub use table::Entry;
 

@@ -196,15 +196,15 @@ pub(super) fn start_on(
     Ok((mounted, handler))
 }
 
-/// Mounts an attached bucket on the empty directory `target`.
-pub fn serve_bucket(
+/// Mounts the attached bucket whose root in `tree` is `root` on the empty directory `target`.
+pub(crate) fn serve_bucket(
     source: &str,
     target: &Path,
     options: &MountOptions,
-    bucket: Arc<dyn FileSystem>,
+    (tree, root): (Arc<dyn FileSystem>, FileId),
 ) -> Result<Mounted, MountError> {
-    let view = View { root: FileId::ROOT, owner: Ownership::default(), coherence: Coherence::Shared };
-    let handler = FuseHandler::new(bucket, None, view, HandlerOptions::default());
+    let view = View { root, owner: Ownership::default(), coherence: Coherence::Shared };
+    let handler = FuseHandler::new(tree, None, view, HandlerOptions::default());
     let mounted = serve_attached(source, target, options, handler.clone(), &handler.settings())?;
     handler.connect(mounted.notifier());
     Ok(mounted)

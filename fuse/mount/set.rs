@@ -1,8 +1,9 @@
 //! [`MountSet`]: the mounts of one volume, kept coherent with each other.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::vfs::{AttachedFileSystems, Follow, MountTable, walk};
@@ -11,8 +12,11 @@ use parking_lot::Mutex;
 
 use super::helper::{Helper, Target};
 use super::serve::{apply_options, start_on};
-use super::{MountError, MountSpec, Mounted, is_root};
+use super::{MountError, MountOptions, MountSpec, Mounted, is_root};
 use crate::adapter::{Coherence, FuseHandler};
+
+/// How long RELEASE requests may trail the close(2) calls of a program that has just exited.
+const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
 /// The mounts of one volume, not counting the zones and buckets that are mounted inside them.
 ///
@@ -34,8 +38,45 @@ pub struct VolumeMount {
     pub root: FileId,
     /// Whether it serves zones and attached buckets within its own connection.
     pub has_mount_table: bool,
+    /// Its options, as the user gave them.
+    pub options: String,
+    subdir: PathBuf,
     is_first: bool,
     handler: Arc<FuseHandler>,
+}
+
+/// Where a mount shows which part of the volume.
+#[derive(Clone)]
+pub(crate) struct Location {
+    /// The mount point.
+    pub target: PathBuf,
+    /// The mounted directory, relative to the volume's root.
+    pub subdir: PathBuf,
+    /// The mount's handle to the volume.
+    pub fs: Arc<NexusFs>,
+    /// Whether zones and buckets have to be mounted inside it.
+    pub is_plain: bool,
+}
+
+impl Location {
+    /// A plain mount that is not part of a set.
+    pub fn plain(target: &Path, options: &MountOptions, fs: &Arc<NexusFs>) -> Location {
+        Location { target: target.to_owned(), subdir: subdir_of(options), fs: fs.clone(), is_plain: true }
+    }
+
+    /// Where this mount shows a path of the volume, if it does.
+    pub fn show(&self, path: &Path) -> Option<PathBuf> {
+        path.strip_prefix(&self.subdir).ok().map(|rest| self.target.iter().chain(rest).collect())
+    }
+}
+
+fn subdir_of(options: &MountOptions) -> PathBuf {
+    options
+        .subdir
+        .iter()
+        .flat_map(|path| path.components())
+        .filter(|part| matches!(part, Component::Normal(_)))
+        .collect()
 }
 
 #[derive(Default)]
@@ -46,6 +87,8 @@ struct State {
     first_root: Option<FileId>,
     /// Runs while the first mount and another one exist.
     helper: Option<Arc<Helper>>,
+    /// The last mount has ended, so the daemon is exiting.
+    is_closed: bool,
 }
 
 impl MountSet {
@@ -64,9 +107,28 @@ impl MountSet {
         self.state.lock().mounts.clone()
     }
 
-    /// The plain mount, if there is one.
-    pub fn plain(&self) -> Option<Arc<VolumeMount>> {
-        self.state.lock().mounts.iter().find(|mount| !mount.has_mount_table).cloned()
+    /// The locations of all mounts, oldest first.
+    pub(crate) fn locations(&self) -> Vec<Location> {
+        let locate = |mount: &Arc<VolumeMount>| Location {
+            target: mount.mounted.target().to_owned(),
+            subdir: mount.subdir.clone(),
+            fs: mount.fs.clone(),
+            is_plain: !mount.has_mount_table,
+        };
+        self.state.lock().mounts.iter().map(locate).collect()
+    }
+
+    /// Whether programs use a zone or attached bucket through a mount table: they have files of it open, or it holds
+    /// a mount's root.
+    pub fn is_in_use(&self, index: ZoneIndex) -> bool {
+        let (mounts, deadline) = (self.all(), Instant::now() + RELEASE_DELAY);
+        while mounts.iter().any(|mount| mount.root.zone() == index || mount.handler.has_open_files_in(index)) {
+            if Instant::now() >= deadline {
+                return true;
+            }
+            std::thread::sleep(RELEASE_DELAY / 50);
+        }
+        false
     }
 
     /// The whole tree of the volume, with its zones and attached buckets.
@@ -75,9 +137,14 @@ impl MountSet {
     }
 
     /// Mounts the volume, or the directory that `subdir=` names. Returns once the mount answers. `spec.coherence` is
-    /// ignored.
-    pub fn mount(&self, mut spec: MountSpec) -> Result<Arc<VolumeMount>, MountError> {
+    /// ignored, and `options` is the text that `spec.options` was parsed from.
+    pub fn mount(&self, mut spec: MountSpec, options: &str) -> Result<Arc<VolumeMount>, MountError> {
         let mut state = self.state.lock();
+        if state.is_closed {
+            let error = std::io::Error::other("the volume's daemon is exiting; try again");
+            return Err(MountError::Session { target: spec.target, error });
+        }
+        let subdir = subdir_of(&spec.options);
         let fs = Arc::new(self.volume.new_mount());
         apply_options(&fs, &spec.options);
         fs.set_mount_read_only(spec.options.is_read_only());
@@ -101,8 +168,16 @@ impl MountSet {
             self.settle(&mut state);
         })?;
         let (is_first, has_mount_table) = (state.first_root.is_none(), !is_plain);
-        let mounted =
-            Arc::new(VolumeMount { mounted: Arc::new(mounted), fs, root, has_mount_table, is_first, handler });
+        let mounted = Arc::new(VolumeMount {
+            mounted: Arc::new(mounted),
+            options: options.to_owned(),
+            subdir,
+            fs,
+            root,
+            has_mount_table,
+            is_first,
+            handler,
+        });
         state.first_root.get_or_insert(root);
         state.mounts.push(mounted.clone());
         Ok(mounted)
@@ -115,6 +190,7 @@ impl MountSet {
         mount.fs.remove_invalidation_sinks();
         mount.handler.set_blocking_invalidator(None);
         self.settle(&mut state);
+        state.is_closed = state.mounts.is_empty();
         state.mounts.len()
     }
 
@@ -127,11 +203,14 @@ impl MountSet {
         Ok(())
     }
 
-    /// Has the mounts with a mount table look `name` up again, because a zone or bucket was mounted on it or unmounted
-    /// from it. This waits for the directory's lock, so it must not be called from a request.
-    pub fn invalidate_mount_point(&self, dir: FileId, name: &[u8]) {
-        for mount in self.all().iter().filter(|mount| mount.has_mount_table) {
-            mount.handler.invalidate_mount_point(dir, name);
+    /// Has the mounts with a mount table look a directory up again, because a zone or bucket was mounted on it or unmounted
+    /// from it. This waits for its parent's lock, so it must not be called from a request.
+    pub fn invalidate_mount_point(&self, mount_point: FileId) {
+        let mounts: Vec<_> = self.all().into_iter().filter(|mount| mount.has_mount_table).collect();
+        if !mounts.is_empty()
+            && let Ok((dir, name)) = self.volume.parent_and_name(mount_point)
+        {
+            mounts.iter().for_each(|mount| mount.handler.invalidate_mount_point(dir, &name));
         }
     }
 

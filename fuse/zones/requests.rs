@@ -70,6 +70,8 @@ impl ZoneMounts {
                 self.ensure_listening()?;
                 let dir = node(inode);
                 let shared = self.volume.share(dir, &name, &|joined| self.show(dir, joined.index()));
+                self.set.attached().detach(dir);
+                self.set.invalidate_mount_point(dir);
                 // On failure, remove the mount that was already made.
                 let joined = shared.inspect_err(|_| self.refresh()).map_err(text)?;
                 if let Some(replicas) = replicas {
@@ -231,7 +233,10 @@ impl ZoneMounts {
         let Some(place) = place else {
             return Err(format!("no zone is mounted at {}: see `nexus-fuse zone ls`", path.display()));
         };
-        self.take_down_at(path)?;
+        place.joined.map_or(Ok(()), |index| self.check_unused(index, path))?;
+        for same in self.survey().iter().filter(|other| other.node == place.node) {
+            self.take_down_at(&same.path)?;
+        }
         let unmounted = self.volume.unmount_zone(place.node).map_err(text)?;
         Ok(match unmounted {
             Unmounted::Elsewhere => "it is still mounted elsewhere",
@@ -377,7 +382,20 @@ impl ZoneMounts {
 
     /// Unmounts all mounts of a zone. Fails if one is busy.
     fn take_down(&self, index: ZoneIndex) -> Result<(), String> {
-        self.places(index).iter().try_for_each(|place| self.take_down_at(place))
+        self.places(index)
+            .iter()
+            .try_for_each(|place| self.check_unused(index, place).and_then(|()| self.take_down_at(place)))
+    }
+
+    /// Fails if programs use the zone through a mount table. Linux checks that for nested mounts.
+    fn check_unused(&self, index: ZoneIndex, place: &Path) -> Result<(), String> {
+        match self.set.is_in_use(index) {
+            true => Err(format!(
+                "{} is in use: close its files, and unmount any mount of a directory in it",
+                place.display()
+            )),
+            false => Ok(()),
+        }
     }
 
     fn take_down_at(&self, place: &Path) -> Result<(), String> {

@@ -27,7 +27,12 @@ impl FuseHandler {
     /// The inode number that programs see.
     pub(super) fn shown_ino(&self, file: FileId) -> u64 {
         let ino = View { root: self.options.first_mount_root.unwrap_or(self.view.root), ..self.view }.fuse_id(file);
-        if self.options.readdir32 { swap_ino(ino) } else { ino }
+        match self.options.readdir32 {
+            // A bucket that has a device to itself needs no index in its numbers.
+            _ if self.is_bucket => file.ino().0,
+            true => swap_ino(ino),
+            false => ino,
+        }
     }
 
     /// The attributes that programs see.

@@ -15,7 +15,7 @@ use nexus_fuse_transport::abi::{ROOT_ID, init};
 use nexus_fuse_transport::{Bulk, Errno, Forget, Handler, Header, Notifier, Operation, Reply, Settings};
 use nexus_kernel::util::interrupt::Requests;
 use nexus_kernel::vfs::{CachePolicy, Handle, HandleTable};
-use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result};
+use nexus_kernel::{Error, FileId, FileSystem, NexusFs, Result, ZoneIndex};
 use parking_lot::{Mutex, RwLock};
 
 use super::cancel::Callers;
@@ -161,6 +161,11 @@ impl FuseHandler {
         &self.alias_prefix
     }
 
+    /// Whether a file or directory of a zone or attached bucket is open through this connection.
+    pub fn has_open_files_in(&self, index: ZoneIndex) -> bool {
+        self.handles.has_any_in(index)
+    }
+
     /// Whether this is the fast kind of connection, which serves local files only and leaves locks to Linux.
     fn is_plain(&self) -> bool {
         self.view.coherence == Coherence::Sole
@@ -242,8 +247,10 @@ impl Handler for FuseHandler {
                 self.fs.forget(self.view.node(node), count);
             }
         });
-        // Detaching a bucket saves its open files without waiting for their upload.
-        if !self.is_bucket {
+        // Closing a bucket's file waits for its upload, which must not hold up the unmount.
+        let this = self.this.upgrade().filter(|_| self.is_bucket);
+        let spawn = |this: Arc<Self>| std::thread::Builder::new().spawn(move || this.handles.close_all(&*this.fs));
+        if this.is_none_or(|this| spawn(this).is_err()) {
             self.handles.close_all(&*self.fs);
         }
     }

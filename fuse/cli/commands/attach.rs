@@ -105,7 +105,7 @@ pub(super) fn resolve(target: &Path) -> Result<PathBuf, String> {
 pub(super) fn send(target: &Path, request: &Request) -> Result<Reply, String> {
     /// Longer than the daemon waits for a bucket to respond.
     const TIMEOUT: Duration = Duration::from_secs(60);
-    let mounted = find::mounted()?;
+    let mounted = find::with_bind_mounts()?;
     let point = |volume: &find::Volume| volume.mount.as_ref().map(|mount| mount.target.clone());
     let containing = mounted.into_iter().filter(|volume| point(volume).is_some_and(|point| target.starts_with(point)));
     let volume = containing.max_by_key(|volume| point(volume).map_or(0, |point| point.components().count()));

@@ -289,7 +289,7 @@ pub fn run(args: &MountArgs) -> CommandResult {
             .map(|()| ExitCode::SUCCESS)
             .map_err(|failure| failure.to_string());
     }
-    let ready = Progress::during("opening the volume", || daemon::start(&plan))?;
+    let ready = Progress::during("opening the volume", || start(&plan))?;
     println!("{}", announce(&ready));
     Ok(ExitCode::SUCCESS)
 }
@@ -318,7 +318,7 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         foreground: false,
         daemon: None,
     };
-    let ready = daemon::start(&plan(&args)?)?;
+    let ready = start(&plan(&args)?)?;
     if call.verbose {
         println!("{}", announce(&ready));
     } else {
@@ -328,6 +328,38 @@ pub fn run_helper(call: &MountCall) -> Result<(), String> {
         ready.notes.iter().for_each(|note| warn(note));
     }
     Ok(())
+}
+
+/// Has the volume's daemon add the mount, or starts a daemon if there is none.
+fn start(plan: &Plan) -> Result<Ready, String> {
+    let volume = find::Volume { data: Some(plan.config.data.clone()), mount: None };
+    let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT) else { return daemon::start(plan) };
+    let mounted = mount::table::nexus_mounts().unwrap_or_default();
+    let is_mounted = status.mounts.iter().any(|mount| mounted.iter().any(|entry| entry.target == mount.target));
+    // The daemon mounts as its own user and in its own namespace. Otherwise a new one reports the volume as in use, or
+    // waits for the old one to close it.
+    let owner =
+        std::fs::metadata(format!("/proc/{}", status.pid)).map(|process| std::os::unix::fs::MetadataExt::uid(&process));
+    if !is_mounted
+        || owner.ok() != Some(rustix::process::geteuid().as_raw())
+        || super::umount::is_in_other_namespace(status.pid)
+    {
+        return daemon::start(plan);
+    }
+    let request = Request::Mount {
+        target: plan.target.clone(),
+        source: plan.source.clone(),
+        options: plan.config.options.clone(),
+    };
+    let target = match volume.ask(&request, REMOUNT_TIMEOUT).map_err(|error| error.to_string())? {
+        Reply::Text { text } => text.into(),
+        other => return Err(find::unexpected(&other)),
+    };
+    let note = format!(
+        "the volume's running daemon (process {}) serves this mount too, with the stores, limits and addresses that it has",
+        status.pid
+    );
+    Ok(Ready { pid: status.pid, target, data: status.data, made: false, throwaway: false, notes: vec![note] })
 }
 
 /// Runs as the background daemon that `daemon::start` spawned.
@@ -414,19 +446,21 @@ pub fn remount(target: &Path, options: &str) -> Result<(), String> {
     if parsed.root_only && volume.mount.as_ref().is_some_and(Entry::checks_permissions) {
         return Err(MountError::LetsOthersIn(target.to_owned()).to_string());
     }
-    let update_daemon = || {
-        let request = Request::Remount { options: options.to_owned() };
-        volume.ask(&request, REMOUNT_TIMEOUT).map(drop).map_err(|error| format!("cannot remount: {error}"))
-    };
+    let mut request = Request::Remount { options: options.to_owned() };
     if let Ok(Reply::Status(status)) = volume.ask(&Request::Status, REMOUNT_TIMEOUT)
         && let Some(here) = &volume.mount
-        && let Some(used) = status.mounts.iter().find(|one| one.target == here.target)
+        && let Some(used) = status.mounts.iter().find(|one| find::is_same_file_system(&one.target, here))
     {
+        if status.mounts.len() > 1 {
+            request = Request::RemountAt { target: used.target.clone(), options: options.to_owned() };
+        }
         if let Some(wanted) = parsed.transport {
             check_transport_unchanged(target, wanted, &used.transport)?;
         }
         check_fixed_options_unchanged(target, &parsed, &parse(&used.options)?)?;
     }
+    let update_daemon =
+        || volume.ask(&request, REMOUNT_TIMEOUT).map(drop).map_err(|error| format!("cannot remount: {error}"));
     if parsed.is_read_only() {
         mount::remount(target, &parsed).map_err(text)?;
         update_daemon()

@@ -119,6 +119,11 @@ fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
         // The daemon, its zones and its attached buckets are not affected by removing a bind mount.
         return mount::unmount(target, how).map_err(|error| error.to_string());
     }
+    if let Some(volume) = &volume
+        && let (Some(mount), [first, _, ..]) = (&volume.mount, live_mounts(volume).as_slice())
+    {
+        return unmount_one_of_several(volume, &mount.target, mount.target == *first, how, !others.is_empty());
+    }
     let waiting = volume.as_ref().and_then(flush::pending_bytes).unwrap_or(0);
     let files = volume.as_ref().map_or(0, pending_files);
     let attached = volume.clone();
@@ -171,6 +176,43 @@ fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
     }
 }
 
+/// The mount points that the volume's daemon serves and that are still in the mount table, oldest first.
+fn live_mounts(volume: &find::Volume) -> Vec<PathBuf> {
+    let mut mounts = recorded_mounts(volume);
+    mounts.retain(|target| matches!(mount::table::mount_at(target), Ok(Some(entry)) if entry.is_nexus()));
+    mounts
+}
+
+fn recorded_mounts(volume: &find::Volume) -> Vec<PathBuf> {
+    let holder = volume.data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten());
+    holder.map(|holder| holder.mounts).unwrap_or_default()
+}
+
+/// Unmounts a mount whose daemon goes on serving others. Only the oldest can have zones and buckets mounted inside it.
+fn unmount_one_of_several(
+    volume: &find::Volume,
+    target: &Path,
+    is_oldest: bool,
+    how: Unmount,
+    has_bind_mounts: bool,
+) -> Result<(), String> {
+    let suspended = suspend(Some(volume).filter(|_| is_oldest), how);
+    let unmounted = mount::unmount(target, how);
+    // Once the daemon has seen the mount end, it has released the mount's files and locks.
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let is_ending = unmounted.is_ok() && how == Unmount::WhenIdle && !has_bind_mounts;
+    while is_ending && recorded_mounts(volume).iter().any(|other| other == target) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    if unmounted.is_err()
+        && suspended == Ok(true)
+        && let Err(problem) = volume.ask(&Request::Resume, REQUEST_TIMEOUT)
+    {
+        warn(&format!("cannot mount the zones and attached buckets again: {problem}"));
+    }
+    unmounted.map_err(|error| suspended.err().unwrap_or_else(|| error.to_string()))
+}
+
 /// A descriptor that becomes readable when the file system at `target` loses its last mount in any namespace.
 /// inotify always reports that, and a watch does not keep a mount busy.
 fn watch_shutdown(target: &Path) -> Option<OwnedFd> {
@@ -179,7 +221,7 @@ fn watch_shutdown(target: &Path) -> Option<OwnedFd> {
     Some(watch)
 }
 
-fn is_in_other_namespace(pid: u32) -> bool {
+pub(super) fn is_in_other_namespace(pid: u32) -> bool {
     let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) != namespace("self"))
 }
@@ -197,8 +239,7 @@ fn other_mounts(volume: &find::Volume) -> Result<Vec<find::Volume>, String> {
 
 /// Whether this is the mount that the daemon made, and not a bind mount of it.
 fn is_original(volume: &find::Volume) -> bool {
-    let holder = volume.data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten());
-    holder.zip(volume.mount.as_ref()).is_some_and(|(holder, mount)| holder.mounts.contains(&mount.target))
+    volume.mount.as_ref().is_some_and(|mount| recorded_mounts(volume).contains(&mount.target))
 }
 
 /// Has the daemon remove its nested mounts. Returns whether it did.

@@ -6,7 +6,7 @@ use std::collections::hash_map::Entry;
 use parking_lot::Mutex;
 
 use super::{FileSystem, Handle, OpenFlags, RequestContext};
-use crate::ids::FileId;
+use crate::ids::{FileId, ZoneIndex};
 
 /// What a handle refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +74,11 @@ impl HandleTable {
     /// Whether a handle that can write refers to `file`.
     pub fn is_open_for_writing(&self, file: FileId) -> bool {
         self.0.lock().counts.contains_key(&(file, true))
+    }
+
+    /// Whether any handle refers to a file in a zone or attached file system.
+    pub fn has_any_in(&self, index: ZoneIndex) -> bool {
+        self.0.lock().counts.keys().any(|(file, _)| file.zone() == index)
     }
 
     /// Ends the session and releases every handle that is still open.

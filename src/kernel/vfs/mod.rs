@@ -32,6 +32,6 @@ pub use file_system::{DirSink, FileSystem, Handle, OpenFlags, Opened, Position, 
 pub use handles::{HandleTable, OpenFile};
 pub use layer::{Layer, Stage, chain};
 pub use locks::{LocalLocks, LockMirror};
-pub use mount_table::{AttachedFileSystems, MountTable};
+pub use mount_table::{AttachedFileSystems, MountTable, PinnedDir, is_attached};
 pub use path::{Follow, Resolved, walk, walk_to_parent};
 pub use permission::{Access, PermissionCheck, check_access};

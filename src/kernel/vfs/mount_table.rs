@@ -1,7 +1,7 @@
 //! [`MountTable`]: one tree made of the volume, its zones and the file systems attached to it.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -19,6 +19,17 @@ use crate::model::{Inode, InodeFlags, Protection};
 /// Attached file systems take the indexes from here up, and zones those below.
 const FIRST_ATTACHED: u16 = 0xC000;
 
+/// Bounds a walk to the root, which concurrent renames could make endless.
+const MAX_DEPTH: usize = 4096;
+
+/// Whether an id of a [`MountTable`] belongs to an attached file system.
+pub fn is_attached(file: FileId) -> bool {
+    file.zone().0 >= FIRST_ATTACHED
+}
+
+/// Keeps a directory in its place until it is dropped; see [`AttachedFileSystems::pin`].
+pub struct PinnedDir(#[allow(dead_code, reason = "only keeps the weak reference alive")] Arc<FileId>);
+
 /// The file systems that are attached to directories of a volume. All its mount tables share them.
 #[derive(Default)]
 pub struct AttachedFileSystems(RwLock<Attached>);
@@ -28,6 +39,7 @@ struct Attached {
     /// By index. An index is never reused, so an old id cannot reach another file system.
     slots: Vec<Option<Arc<dyn FileSystem>>>,
     by_mount_point: HashMap<FileId, ZoneIndex>,
+    pins: Vec<Weak<FileId>>,
 }
 
 impl AttachedFileSystems {
@@ -47,7 +59,22 @@ impl AttachedFileSystems {
     pub fn detach(&self, mount_point: FileId) -> Option<Arc<dyn FileSystem>> {
         let mut attached = self.0.write();
         let index = attached.by_mount_point.remove(&mount_point)?;
-        attached.slots.get_mut(usize::from(index.0 - FIRST_ATTACHED))?.take()
+        attached.slots.get_mut(usize::from(index.0.checked_sub(FIRST_ATTACHED)?))?.take()
+    }
+
+    /// Shows a zone on a directory that it is about to replace, until [`AttachedFileSystems::detach`]. There is then
+    /// no moment at which a lookup finds neither.
+    pub fn cover_with_zone(&self, dir: FileId, zone: ZoneIndex) {
+        self.0.write().by_mount_point.entry(dir).or_insert(zone);
+    }
+
+    /// Makes mount tables refuse to rename the ancestors of `dir`, because Linux has something mounted on it. Linux
+    /// detaches a mount whose path has changed behind its back.
+    pub fn pin(&self, dir: FileId) -> PinnedDir {
+        let (pin, mut attached) = (Arc::new(dir), self.0.write());
+        attached.pins.retain(|pin| pin.strong_count() > 0);
+        attached.pins.push(Arc::downgrade(&pin));
+        PinnedDir(pin)
     }
 
     fn covering(&self, dir: FileId) -> Option<ZoneIndex> {
@@ -134,15 +161,27 @@ impl MountTable {
         Ok(zones.find(|(_, zone)| zone.info().id == target.zone).map(|(index, _)| index))
     }
 
-    /// Refuses to remove or rename a directory that a file system is attached to. Zones protect their own.
-    fn check_uncovered(&self, ctx: &RequestContext, (dir, name): (FileId, &[u8])) -> Result<()> {
-        if dir.zone().0 >= FIRST_ATTACHED || self.attached.0.read().by_mount_point.is_empty() {
+    /// Refuses to remove or rename a directory that a file system is attached to, and with `moves` the ancestors of
+    /// a pinned one. Zones protect their own mount points.
+    fn check_uncovered(&self, ctx: &RequestContext, (dir, name): (FileId, &[u8]), moves: bool) -> Result<()> {
+        let attached = self.attached.0.read();
+        let pins: Vec<FileId> =
+            attached.pins.iter().filter(|_| moves).filter_map(|pin| Some(*pin.upgrade()?)).collect();
+        if is_attached(dir) || attached.by_mount_point.is_empty() && pins.is_empty() {
             return Ok(());
         }
-        match Resolved::lookup(&*self.volume, ctx, dir, name) {
-            Ok(found) if self.attached.covering(found.id()).is_some() => Err(Error::Busy),
-            _ => Ok(()),
-        }
+        drop(attached);
+        let found = Resolved::lookup(&*self.volume, ctx, dir, name).ok().filter(|found| found.attr.inode.is_dir());
+        let Some(found) = found else { return Ok(()) };
+        let is_busy =
+            self.attached.covering(found.id()).is_some() || pins.iter().any(|pin| self.is_within(*pin, found.id()));
+        if is_busy { Err(Error::Busy) } else { Ok(()) }
+    }
+
+    /// Whether the directory `dir` is `ancestor` or below it, in the same zone.
+    pub fn is_within(&self, dir: FileId, ancestor: FileId) -> bool {
+        let parent = |dir: &FileId| self.volume.parent_of(*dir).ok().filter(|parent| parent != dir);
+        std::iter::successors(Some(dir), parent).take(MAX_DEPTH).any(|dir| dir == ancestor)
     }
 
     fn parent_of_root(&self, dir: FileId) -> Option<FileId> {
@@ -212,7 +251,7 @@ impl FileSystem for MountTable {
 
     fn rmdir(&self, ctx: &RequestContext, dir: FileId, name: &[u8]) -> Result<()> {
         let route = self.route_change(dir)?;
-        self.check_uncovered(ctx, (dir, name))?;
+        self.check_uncovered(ctx, (dir, name), false)?;
         route.fs().rmdir(ctx, route.id(dir), name)
     }
 
@@ -225,8 +264,8 @@ impl FileSystem for MountTable {
         whiteout: bool,
     ) -> Result<()> {
         let route = self.route_both(from.0, to.0)?;
-        self.check_uncovered(ctx, from)?;
-        self.check_uncovered(ctx, to)?;
+        self.check_uncovered(ctx, from, true)?;
+        self.check_uncovered(ctx, to, true)?;
         route.fs().rename(ctx, (route.id(from.0), from.1), (route.id(to.0), to.1), mode, whiteout)
     }
 

@@ -90,6 +90,12 @@ fn the_mount_table_conforms_in_the_volume_in_zones_and_in_attached_file_systems(
     };
     table.readdir(ROOT, outer, Handle::NONE, 0, true, &mut sink).unwrap();
 
+    let rename_outer = || table.rename(ROOT, (TOP, b"outer"), (TOP, b"outer"), RenameMode::Replace, false);
+    let pin = attached.pin(covered);
+    assert_eq!(rename_outer(), Err(Error::Busy));
+    drop(pin);
+    assert_eq!(rename_outer(), Ok(()));
+
     volume.set_mount_read_only(true);
     assert_eq!(table.rmdir(ROOT, bucket_root, b"case-0"), Err(Error::ReadOnly));
     attached.detach(covered).unwrap();

@@ -1,0 +1,157 @@
+//! The mounts of a running daemon: adds them, watches for their end, and takes them all away.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use nexus::Volume;
+use parking_lot::Mutex;
+
+use super::run::{Event, check_not_hidden, check_outside};
+use crate::attach::Attachments;
+use crate::mount::{self, MountOptions, MountSet, MountSpec, Unmount, VolumeMount};
+use crate::zones::ZoneMounts;
+
+/// A volume's mounts, and the zones and buckets inside them.
+pub(super) struct Mounts {
+    pub set: Arc<MountSet>,
+    pub zones: Arc<ZoneMounts>,
+    pub attachments: Arc<Attachments>,
+    volume: Arc<Volume>,
+    /// Inode numbers are the same in all mounts, so they all have the first one's `readdir32`.
+    readdir32: bool,
+    events: Sender<Event>,
+    /// Orders updates of the data directory's list of mount points.
+    recording: Mutex<()>,
+}
+
+impl Mounts {
+    /// Takes over a set that has its first mount, with `options`. Zones and buckets are not mounted yet.
+    pub fn new(
+        volume: &Arc<Volume>,
+        (set, first): (Arc<MountSet>, &VolumeMount),
+        options: &MountOptions,
+        events: Sender<Event>,
+    ) -> Arc<Mounts> {
+        Arc::new(Mounts {
+            zones: ZoneMounts::for_set(volume.clone(), set.clone(), &first.mounted, options),
+            attachments: Arc::new(Attachments::for_set(volume, set.clone(), options)),
+            set,
+            volume: volume.clone(),
+            readdir32: options.readdir32,
+            events,
+            recording: Mutex::default(),
+        })
+    }
+
+    /// The mount at `target`, or the oldest one.
+    pub fn find(&self, target: Option<&Path>) -> Result<Arc<VolumeMount>, String> {
+        let found =
+            self.set.all().into_iter().find(|mount| target.is_none_or(|target| mount.mounted.target() == target));
+        found.ok_or_else(|| "the volume is not mounted there".to_owned())
+    }
+
+    /// Mounts the volume once more. Returns the resolved mount point.
+    pub fn add(self: &Arc<Self>, target: &Path, source: &str, text: &str) -> Result<PathBuf, String> {
+        let mut options = MountOptions::parse(text).map_err(|error| error.to_string())?;
+        if options.readdir32 && !self.readdir32 {
+            return Err("readdir32 changes inode numbers, so the volume's first mount must have it too".to_owned());
+        }
+        options.readdir32 = self.readdir32;
+        mount::check_able(&options).map_err(|error| error.to_string())?;
+        let point = mount::prepare(target, options.nonempty).map_err(|error| error.to_string())?;
+        let mounted = check_not_hidden(self.volume.path(), &point.target)
+            .and_then(|()| check_outside(&self.volume.store_manager().directories(), Some(&point.target)))
+            .and_then(|()| Ok(self.set.mount(MountSpec { options, ..MountSpec::new(source, &point.target) }, text)?));
+        let mounted = mounted.map_err(|failure| {
+            if point.created {
+                let _ = std::fs::remove_dir(&point.target);
+            }
+            failure.to_string()
+        })?;
+        if let Err(error) = self.watch(mounted.clone()) {
+            self.set.remove(&mounted);
+            return Err(format!("cannot start a thread: {error}"));
+        }
+        tracing::info!("{source} is also mounted at {}", point.target.display());
+        self.zones.refresh();
+        self.attachments.resume();
+        Ok(point.target)
+    }
+
+    /// Records a mount in the data directory, and starts a thread that waits for its end. The end of the last mount
+    /// is reported as [`Event::Ended`].
+    pub fn watch(self: &Arc<Self>, mount: Arc<VolumeMount>) -> std::io::Result<()> {
+        self.record();
+        let mounts = Arc::downgrade(self);
+        let wait = move || {
+            let ended = mount.mounted.wait().map_err(|error| error.to_string());
+            let Some(mounts) = mounts.upgrade() else { return };
+            if let Err(problem) = &ended {
+                tracing::error!("{problem}");
+                detach(&mount);
+            }
+            let (remaining, events) = (mounts.set.remove(&mount), mounts.events.clone());
+            if remaining > 0 {
+                tracing::info!("{} is unmounted", mount.mounted.target().display());
+                if !mount.has_mount_table {
+                    // The other mounts go on showing what was mounted inside this one.
+                    mounts.unmount_nested();
+                    mounts.zones.resume();
+                }
+                return mounts.record();
+            }
+            // Before the volume closes: these keep its files open.
+            drop((mount, mounts));
+            let _ = events.send(Event::Ended(ended));
+        };
+        std::thread::Builder::new().name("mount-watch".to_owned()).spawn(wait).map(drop)
+    }
+
+    fn record(&self) {
+        let _recording = self.recording.lock();
+        let targets: Vec<_> = self.set.all().iter().map(|mount| mount.mounted.target().to_owned()).collect();
+        // The last mount point stays on record, so that the next daemon knows that this one is closing.
+        if !targets.is_empty()
+            && let Err(error) = self.volume.record_mounts(&targets)
+        {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Detaches the zones and buckets that are mounted inside the plain mount, even if they are in use.
+    pub fn unmount_nested(&self) {
+        for result in [self.attachments.suspend(Unmount::Lazy), self.zones.suspend(Unmount::Lazy)] {
+            if let Err(problem) = result {
+                tracing::warn!("{problem}");
+            }
+        }
+    }
+
+    /// Unmounts everything, newest first. A mount that is in use is synced and detached.
+    pub fn unmount_all(&self) {
+        self.unmount_nested();
+        for mount in self.set.all().iter().rev() {
+            let target = mount.mounted.target();
+            tracing::info!("asked to exit: unmounting {}", target.display());
+            let Err(error) = mount.mounted.unmount(Unmount::WhenIdle) else { continue };
+            tracing::warn!("{error}; detaching it");
+            // Has Linux write back what programs wrote through mappings.
+            if let Err(error) = std::fs::File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?)) {
+                tracing::warn!("cannot flush {}: {error}", target.display());
+            }
+            detach(mount);
+        }
+    }
+
+    /// Detaches every mount at once.
+    pub fn detach_all(&self) {
+        self.set.all().iter().rev().for_each(|mount| detach(mount));
+    }
+}
+
+fn detach(mount: &VolumeMount) {
+    if let Err(error) = mount.mounted.unmount(Unmount::Lazy) {
+        tracing::error!("{error}");
+    }
+}
