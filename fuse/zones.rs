@@ -21,11 +21,11 @@ use nexus::zones::{DEFAULT_PORT, JoinedZone, Watcher, ZoneId};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::vfs::PinnedDir;
-use nexus_kernel::{Ino, NodeId, ZoneIndex};
+use nexus_kernel::{FileId, Ino, ZoneIndex};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::adapter::Coherence;
-use crate::control::ElsewhereView;
+use crate::control::UnjoinedZone;
 use crate::mount::{self, Location, MountOptions, MountSet, MountSpec, Mounted, Unmount, ZONE_TYPE};
 
 /// Zones within zones that are mounted at the most.
@@ -44,7 +44,7 @@ pub struct ZoneMounts {
     /// A plain mount that is not in `set`.
     standalone: Option<Location>,
     /// The mount points that mount tables have been told of, and the zone that each shows.
-    crossings: Mutex<BTreeMap<NodeId, Option<ZoneIndex>>>,
+    crossings: Mutex<BTreeMap<FileId, Option<ZoneIndex>>>,
     /// The mount points of `mounted`.
     pins: Mutex<Vec<PinnedDir>>,
     /// Why the last attempt to mount a zone failed, by directory.
@@ -55,7 +55,7 @@ pub struct ZoneMounts {
     options: Mutex<MountOptions>,
     mounted: Mutex<Standing>,
     /// Zones that it was told of how to join them.
-    told: Mutex<BTreeSet<ElsewhereView>>,
+    told: Mutex<BTreeSet<UnjoinedZone>>,
     /// Zones that other members have destroyed, and since when this node knows.
     ended: Mutex<BTreeMap<[u8; 16], Instant>>,
     stale: Mutex<Stale>,
@@ -66,7 +66,7 @@ pub struct ZoneMounts {
 struct Place {
     path: PathBuf,
     /// The directory below it.
-    node: NodeId,
+    node: FileId,
     target: MountTarget,
     /// Its place on this node, if that takes part in it.
     joined: Option<ZoneIndex>,
@@ -146,10 +146,10 @@ impl ZoneMounts {
             changed: Condvar::new(),
         });
         if let Some(timeout) = options.zone_timeout {
-            volume.set_zone_timeout(timeout);
+            volume.zone_manager().set_quorum_timeout(timeout);
         }
-        volume.set_zone_async(options.zone_async.unwrap_or_default());
-        volume.watch(Arc::new(Alarm(Arc::downgrade(&mounts))));
+        volume.zone_manager().set_write_delegation(options.zone_async.unwrap_or_default());
+        volume.zone_manager().set_watcher(Arc::new(Alarm(Arc::downgrade(&mounts))));
         mounts
     }
 
@@ -160,7 +160,7 @@ impl ZoneMounts {
         // Zones are mounted even if this fails, so that their files can be read.
         let listening = address.map_or(Ok(()), |(address, advertised)| self.listen(address, advertised));
         *self.listen_error.lock() = listening.clone().err();
-        self.volume.mend_shares();
+        self.volume.zone_manager().sharing().recover_interrupted();
         self.refresh();
         let mounts = Arc::downgrade(self);
         let (mut next_mend, mut next_look) = (Instant::now() + MEND, Instant::now());
@@ -175,12 +175,12 @@ impl ZoneMounts {
                 }
                 let (is_stale, suspended) = (std::mem::take(&mut stale.is_stale), stale.suspended);
                 drop(stale);
-                if Instant::now() >= next_look && !mounts.volume.mend_damaged() {
+                if Instant::now() >= next_look && !mounts.volume.zone_manager().content_repair().damaged_ranges() {
                     next_look = Instant::now() + MEND;
                 }
                 if Instant::now() >= next_mend {
-                    mounts.volume.mend_shares();
-                    mounts.volume.mend_missing();
+                    mounts.volume.zone_manager().sharing().recover_interrupted();
+                    mounts.volume.zone_manager().content_repair().missing_blobs();
                     next_mend = Instant::now() + MEND;
                 }
                 if !suspended && (is_stale || mounts.has_dead()) {
@@ -205,10 +205,10 @@ impl ZoneMounts {
     }
 
     fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<(), String> {
-        let bound = self.volume.listen(address, Vec::new()).map_err(|error| error.to_string())?;
+        let bound = self.volume.zone_manager().listen(address, Vec::new()).map_err(|error| error.to_string())?;
         // Only what was asked for is remembered: the machine's own addresses change.
         let told = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
-        let node = self.volume.node().map_err(|error| error.to_string())?;
+        let node = self.volume.zone_manager().node().map_err(|error| error.to_string())?;
         node.advertise(told.clone());
         tracing::info!("listening for other nodes at {bound}, told to come to {}", told.join(", "));
         let kept = SocketAddr::new(address.ip(), bound.port());
@@ -221,7 +221,7 @@ impl ZoneMounts {
 
     /// Listens somewhere, if it does not yet: who makes or joins a zone asks for it.
     fn ensure_listening(&self) -> Result<(), String> {
-        if self.volume.node_if_any().is_some_and(|node| node.listening().is_some()) {
+        if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
             return Ok(());
         }
         let any = |port| SocketAddr::new(IpAddr::from([0, 0, 0, 0]), port);
@@ -242,7 +242,7 @@ impl ZoneMounts {
     /// The mount points of zones in all mounts, outer ones first.
     fn survey(&self) -> Vec<Place> {
         let (mut found, locations) = (Vec::new(), self.locations());
-        let node = self.volume.node_if_any();
+        let node = self.volume.zone_manager().running_node();
         let mut ahead = vec![(PathBuf::new(), ZoneIndex(0), vec![ZoneIndex(0)])];
         while let Some((base, index, above)) = ahead.pop() {
             let mounts = self.volume.fs().zone_mounts(index).unwrap_or_else(|error| {
@@ -274,17 +274,20 @@ impl ZoneMounts {
     }
 
     /// Zones that stand in the mount, and that this node takes no part in.
-    pub fn elsewhere(&self) -> Vec<ElsewhereView> {
+    pub fn elsewhere(&self) -> Vec<UnjoinedZone> {
         self.not_joined(&self.survey())
     }
 
-    fn not_joined(&self, places: &[Place]) -> Vec<ElsewhereView> {
-        let mut known: Vec<ZoneId> = self.volume.closed_zones().into_iter().filter_map(|zone| zone.id).collect();
+    fn not_joined(&self, places: &[Place]) -> Vec<UnjoinedZone> {
+        let mut known: Vec<ZoneId> =
+            self.volume.zone_manager().failed().into_iter().filter_map(|zone| zone.id).collect();
         // Those that it is a witness of are there, too.
-        known.extend(self.volume.node_if_any().iter().flat_map(|node| node.zones()).map(|joined| joined.id()));
+        known.extend(
+            self.volume.zone_manager().running_node().iter().flat_map(|node| node.zones()).map(|joined| joined.id()),
+        );
         let not_joined = places.iter().filter(|place| place.joined.is_none());
         let unknown = not_joined.filter(|place| !known.contains(&ZoneId(place.target.zone)));
-        let view = |place: &Place| ElsewhereView {
+        let view = |place: &Place| UnjoinedZone {
             path: status::lossy(&place.path),
             name: place.target.name.clone(),
             id: ZoneId(place.target.zone).to_string(),
@@ -316,7 +319,7 @@ impl ZoneMounts {
     /// Mounts what is to be there and is not, and takes away what is not to be there any more.
     pub fn refresh(&self) {
         let places = self.survey();
-        let elsewhere: BTreeSet<ElsewhereView> = self.not_joined(&places).into_iter().collect();
+        let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().collect();
         let mut lost = self.update_crossings(&places);
         let placed: BTreeSet<ZoneIndex> = places.iter().filter_map(|place| place.joined).collect();
         let nested = || places.iter().filter(|place| place.is_nested && place.joined.is_some());
@@ -366,13 +369,15 @@ impl ZoneMounts {
     }
 
     fn joined_at(&self, index: ZoneIndex) -> Option<Arc<JoinedZone>> {
-        self.volume.node_if_any()?.zones().into_iter().find(|joined| joined.index() == index)
+        self.volume.zone_manager().running_node()?.zones().into_iter().find(|joined| joined.index() == index)
     }
 
     /// A zone that another member of the one around it has given a place again is in the trash no more.
     fn has_a_place(&self, index: ZoneIndex) {
-        let trashed = self.joined_at(index).filter(|joined| self.volume.trashed_since(joined).is_some());
-        if let Some(Err(error)) = trashed.map(|joined| self.volume.take_out_of_trash(&joined)) {
+        let trashed = self
+            .joined_at(index)
+            .filter(|joined| self.volume.zone_manager().lifecycle().trashed_since(joined).is_some());
+        if let Some(Err(error)) = trashed.map(|joined| self.volume.zone_manager().lifecycle().untrash(&joined)) {
             tracing::warn!("{error}");
         }
     }
@@ -380,10 +385,12 @@ impl ZoneMounts {
     /// A zone that another member of the one around it has unmounted is not to be forgotten.
     fn lost_its_place(&self, index: ZoneIndex) {
         let Some(joined) = self.joined_at(index) else { return };
-        if self.stale.lock().suspended || !matches!(self.volume.stands_somewhere(&joined), Ok(false)) {
+        if self.stale.lock().suspended
+            || !matches!(self.volume.zone_manager().lifecycle().is_mounted(&joined), Ok(false))
+        {
             return;
         }
-        match self.volume.put_in_trash(&joined) {
+        match self.volume.zone_manager().lifecycle().trash(&joined) {
             Ok(()) => tracing::info!("zone {} stands nowhere any more: it is in the trash", joined.name()),
             Err(error) => tracing::warn!("{error}"),
         }
@@ -398,7 +405,7 @@ impl ZoneMounts {
             coherence: Coherence::Shared,
             fs_type: ZONE_TYPE,
         };
-        match mount::serve(spec, plain.fs, NodeId::new(index, Ino::ROOT)).map_err(|error| error.to_string()) {
+        match mount::serve(spec, plain.fs, FileId::new(index, Ino::ROOT)).map_err(|error| error.to_string()) {
             Ok(mount) => {
                 tracing::info!("zone {index} is mounted at {}", path.display());
                 self.failed.lock().remove(&path);
@@ -419,7 +426,7 @@ impl ZoneMounts {
 
     /// Mounts a zone over a directory that it is about to take the place of, so that there is no
     /// moment at which programs find neither.
-    fn show(&self, dir: NodeId, index: ZoneIndex) {
+    fn show(&self, dir: FileId, index: ZoneIndex) {
         self.set.attached().cover_with_zone(dir, index);
         self.set.invalidate_mount_point(dir);
         let bases = match dir.zone() {

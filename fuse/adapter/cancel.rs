@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nexus_fuse_transport::{Header, Notifier, Operation};
-use nexus_kernel::interrupt::is_killed;
+use nexus_kernel::util::interrupt::is_killed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// How long after a signal a call is still left to end by itself.

@@ -51,7 +51,7 @@ const F_UNLCK: u32 = 2;
 pub enum LockKind {
     /// To take one, alone or with others.
     Take {
-        /// Alone.
+        /// Whether the lock is exclusive.
         exclusive: bool,
     },
     /// To give one back.

@@ -10,14 +10,13 @@ use std::time::{Duration, Instant};
 
 use nexus::Volume;
 use nexus::bucketfs::{BucketConfig, BucketFs};
-use nexus::cloud::{ObjectsRead, TransferMemory};
-use nexus::config::{CloudPlace, CredentialsFile, StoreUrl};
-use nexus::limits::{LimitsChange, StoreLimits};
+use nexus::cloud::{ObjectPrefetcher, TransferMemory};
+use nexus::config::{CredentialsFile, LimitsChange, StoreLimits, StoreLocation, StoreUrl};
 use nexus_kernel::model::InodeFlags;
-use nexus_kernel::object_store::Traffic;
-use nexus_kernel::text::printable;
+use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::{Follow, MountTable, PinnedDir, is_attached, walk};
-use nexus_kernel::{Ino, NexusFs, NodeId, RequestContext, ZoneIndex};
+use nexus_kernel::{FileId, Ino, NexusFs, RequestContext, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +118,7 @@ struct Active {
     /// Outlives a mount that is taken away and comes back, as it may be storing files.
     attached: Option<Arc<BucketFs>>,
     /// The directory that it covers in the mount table, and its root there.
-    in_table: Option<(NodeId, NodeId)>,
+    in_table: Option<(FileId, FileId)>,
 }
 
 impl Active {
@@ -153,7 +152,7 @@ pub struct Listed {
     /// Whether it is mounted.
     pub is_served: bool,
     /// What its bucket was asked for since it was mounted.
-    pub traffic: Traffic,
+    pub traffic: StoreStats,
     /// Files that wait on this disk for the bucket.
     pub waiting_files: usize,
 }
@@ -167,7 +166,7 @@ pub struct Attachments {
     data: PathBuf,
     options: MountOptions,
     /// What all share who read, while there is an attachment, and the memory that it has its part of.
-    reads: Mutex<Weak<ObjectsRead>>,
+    reads: Mutex<Weak<ObjectPrefetcher>>,
     memory: Arc<TransferMemory>,
     active: Mutex<Vec<Active>>,
 }
@@ -195,7 +194,7 @@ impl Attachments {
             data: volume.path().to_owned(),
             options,
             reads: Mutex::default(),
-            memory: volume.transfers().clone(),
+            memory: volume.store_manager().transfer_memory().clone(),
             active: Mutex::default(),
         }
     }
@@ -225,7 +224,7 @@ impl Attachments {
     }
 
     /// The path of a directory from the volume's root, through the first mount point of each zone on the way.
-    fn path_of(&self, mut dir: NodeId) -> Option<PathBuf> {
+    fn path_of(&self, mut dir: FileId) -> Option<PathBuf> {
         let (zones, mut names) = (self.fs.router().zones(), Vec::new());
         for _ in 0..zones.len() {
             names.splice(0..0, self.fs.path_in_zone(dir).ok()?);
@@ -240,7 +239,7 @@ impl Attachments {
     }
 
     /// Whether a bucket is attached at or below a directory.
-    pub fn is_any_within(&self, dir: NodeId) -> bool {
+    pub fn is_any_within(&self, dir: FileId) -> bool {
         let (active, tree) = (self.active.lock(), self.set.tree());
         active.iter().filter_map(|active| active.in_table).any(|(covered, _)| tree.is_within(covered, dir))
     }
@@ -296,8 +295,8 @@ impl Attachments {
 
     /// With the path that its directory has by now: a daemon that was killed may not have noted a new one.
     fn found(&self, spec: Spec) -> Spec {
-        let inode = |node: NodeId| (node.zone() == ZoneIndex(0)).then_some(node.ino().0);
-        let known = spec.directory.map(|ino| self.fs.path_in_zone(NodeId::new(ZoneIndex(0), Ino(ino))));
+        let inode = |node: FileId| (node.zone() == ZoneIndex(0)).then_some(node.ino().0);
+        let known = spec.directory.map(|ino| self.fs.path_in_zone(FileId::new(ZoneIndex(0), Ino(ino))));
         match known {
             Some(Ok(names)) => Spec { path: names.iter().map(|name| OsStr::from_bytes(name)).collect(), ..spec },
             _ => Spec { directory: mount::resolve_subdir(&self.fs, &spec.path).ok().and_then(inode), ..spec },
@@ -391,9 +390,9 @@ impl Attachments {
     }
 
     /// Finds the directory that an attachment is to cover. Messages call it `target`.
-    fn empty_directory(&self, spec: &Spec, target: &Path) -> Result<NodeId, String> {
+    fn empty_directory(&self, spec: &Spec, target: &Path) -> Result<FileId, String> {
         let (tree, path, target) = (self.set.tree(), spec.path.as_os_str().as_bytes(), printable(&target));
-        let found = walk(&tree, &RequestContext::ROOT, NodeId::ROOT, path, Follow::Never).map(|found| found.attr);
+        let found = walk(&tree, &RequestContext::ROOT, FileId::ROOT, path, Follow::Never).map(|found| found.attr);
         match found.ok().filter(|found| found.inode.is_dir()) {
             None => Err(format!("{target} is no directory: make it (mkdir), then attach")),
             Some(dir)
@@ -410,7 +409,7 @@ impl Attachments {
     fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<BucketFs>, String> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
-        let place = CloudPlace {
+        let place = StoreLocation {
             coding: Default::default(),
             url: StoreUrl::parse_existing(&spec.url)?,
             endpoint: spec.endpoint.clone(),
@@ -435,12 +434,12 @@ impl Attachments {
         BucketFs::start(bucket, config, reads).map(Arc::new).map_err(|error| error.to_string())
     }
 
-    fn reads(&self) -> nexus_kernel::Result<Arc<ObjectsRead>> {
+    fn reads(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
         let mut reads = self.reads.lock();
         if let Some(reads) = reads.upgrade() {
             return Ok(reads);
         }
-        let new = ObjectsRead::new(self.memory.share())?;
+        let new = ObjectPrefetcher::new(self.memory.share())?;
         *reads = Arc::downgrade(&new);
         Ok(new)
     }
@@ -525,7 +524,7 @@ impl Attachments {
         let mut active = self.active();
         let at = self.position(&active, target)?;
         let Some(found) = active.get_mut(at) else { return Ok(SpecLimits::default()) };
-        let limits = change.over(found.spec.limits.into());
+        let limits = change.apply_to(found.spec.limits.into());
         found.spec.limits = limits.into();
         if let Some(attached) = &found.attached {
             attached.set_limits(limits);

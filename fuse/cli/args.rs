@@ -4,9 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, Args};
-use nexus::config::{CredentialsFile, StoreUrl};
-use nexus::input;
-use nexus::limits::{Count, LimitsChange, Rate};
+use nexus::config::{Count, CredentialsFile, LimitsChange, Rate, StoreUrl, input};
 
 use crate::control::StoreLimitsText;
 
@@ -45,7 +43,7 @@ pub fn hidden_mount_flag() -> Arg {
 
 /// The location of a store or bucket.
 #[derive(Args, Debug, Clone)]
-pub struct StoreLocation {
+pub struct LocationArgs {
     /// Bucket and prefix: s3://BUCKET/PREFIX, gs://... or az://.... A store can also be a directory (file:///PATH) or
     /// memory://
     #[arg(value_parser = parse_url)]
@@ -67,7 +65,7 @@ pub struct StoreLocation {
     pub no_fencing: bool,
 }
 
-impl StoreLocation {
+impl LocationArgs {
     /// The store's own credentials file, with an absolute path.
     pub fn credentials(&self) -> Result<Option<CredentialsFile>, String> {
         let Some(file) = &self.credentials_file else { return Ok(None) };

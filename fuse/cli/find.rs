@@ -4,9 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nexus::config::Surroundings;
-use nexus::folder::{DataFolder, Found, Layout};
-use nexus_kernel::text::printable;
+use nexus::config::Environment;
+use nexus::data_dir::{DataDir, Found, Layout};
+use nexus_kernel::util::text::printable;
 use nexus_kernel::vfs::is_attached;
 use nexus_kernel::{FileId, ZoneIndex};
 
@@ -89,13 +89,13 @@ pub fn mounted() -> Result<Vec<Volume>, String> {
 
 /// All Nexus entries in the mount table, oldest first.
 pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
-    let surroundings = Surroundings::of_process();
+    let surroundings = Environment::of_process();
     let entries = table::nexus_mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
     Ok(entries.into_iter().map(|entry| Volume { data: data_of(&surroundings, &entry), mount: Some(entry) }).collect())
 }
 
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
-fn data_of(surroundings: &Surroundings, entry: &Entry) -> Option<PathBuf> {
+fn data_of(surroundings: &Environment, entry: &Entry) -> Option<PathBuf> {
     let user = rustix::process::geteuid().as_raw().to_string();
     let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
     if !is_mine && !entry.source.contains('/') {
@@ -136,7 +136,7 @@ fn within(path: &Path, accepts_zones: bool) -> Result<(Volume, PathBuf), String>
     };
     match top {
         Some(top) if !(is_zone && accepts_zones) => Err(nested_error(&path, top, is_zone)),
-        _ => Ok((Volume { data: data_of(&Surroundings::of_process(), &entry), mount: Some(entry) }, path)),
+        _ => Ok((Volume { data: data_of(&Environment::of_process(), &entry), mount: Some(entry) }, path)),
     }
 }
 
@@ -217,14 +217,14 @@ pub fn to_check(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Stri
 /// `mount` would use with the configuration file `file` if it is mounted, else [`nearest`].
 pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, String> {
     let Some(name) = name else {
-        return unnamed(file, |data| matches!(DataFolder::holder(data), Ok(Some(_))));
+        return unnamed(file, |data| matches!(DataDir::holder(data), Ok(Some(_))));
     };
-    let name = &nexus::input::path(name)?;
+    let name = &nexus::config::input::path(name)?;
     if let Some(volume) = by_mount_point(name)? {
         return Ok(volume);
     }
     let by_path = std::path::absolute(name).map_err(|error| format!("cannot access {}: {error}", name.display()))?;
-    match Surroundings::of_process().volume(name) {
+    match Environment::of_process().volume(name) {
         Ok(data) if data.is_dir() || !by_path.exists() => existing(data),
         _ => existing(by_path),
     }
@@ -232,7 +232,7 @@ pub fn by_name(name: Option<&Path>, file: Option<&Path>) -> Result<Volume, Strin
 
 /// Whether `path` is a volume's data directory.
 pub fn is_data_dir(path: &Path) -> bool {
-    let found = if path.is_dir() { DataFolder::inspect(path) } else { Ok(Found::Nothing) };
+    let found = if path.is_dir() { DataDir::inspect(path) } else { Ok(Found::Nothing) };
     matches!(found, Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(nexus::Error::Damaged { .. }))
 }
 
@@ -246,7 +246,7 @@ fn existing(data: PathBuf) -> Result<Volume, String> {
         Ok(Some(entry)) if entry.is_ours() => nested_error(&data, &entry.target, entry.is_zone()),
         _ => format!("{} is neither a Nexus mount point nor a volume", data.display()),
     };
-    match DataFolder::inspect(&data) {
+    match DataDir::inspect(&data) {
         Ok(Found::Nothing) | Err(nexus::Error::NotAVolume { .. }) => Err(neither()),
         Err(nexus::Error::Io { .. }) if data.is_file() => Err(neither()),
         Ok(Found::Volume(_) | Found::Unfinished(_)) | Err(nexus::Error::Damaged { .. }) => {

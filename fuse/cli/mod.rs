@@ -20,7 +20,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use commands::{Command, mount, umount};
 use mount_helper::{MountCall, UmountCall};

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::Args;
 use comfy_table::{Table, presets};
 use nexus::config::ByteSize;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use serde::Serialize;
 
 use super::{CommandResult, PROGRAM};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(120);
 const SPINNER: &str = "{spinner} [{elapsed}] {wide_msg}";

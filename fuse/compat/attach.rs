@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nexus::bucketfs::{BucketConfig, BucketFs};
-use nexus::cloud::{Bucket, ObjectsRead};
+use nexus::cloud::{Bucket, ObjectPrefetcher};
 use nexus_fuse_transport::abi::init;
 use nexus_fuse_transport::{Attr, SetAttr, SetTime, Settings, Time};
 use nexus_kernel::command::{NewKind, RenameMode};
@@ -43,7 +43,7 @@ pub struct Attached {
 }
 
 impl Attached {
-    pub fn new(bucket: Bucket, view: View, reads: Arc<ObjectsRead>) -> Attached {
+    pub fn new(bucket: Bucket, view: View, reads: Arc<ObjectPrefetcher>) -> Attached {
         let View { refresh, read_only, volume, uid, gid, folder } = view;
         let config = BucketConfig { refresh, read_only, volume, uid, gid, ..BucketConfig::new(folder) };
         let fs = BucketFs::without_retries(bucket, config, reads);
@@ -149,7 +149,7 @@ impl Attached {
     }
 }
 
-pub(crate) fn fuse_attr(nexus_kernel::fs::Attr { node, inode }: nexus_kernel::fs::Attr) -> Attr {
+fn fuse_attr(nexus_kernel::fs::Attr { node, inode }: nexus_kernel::fs::Attr) -> Attr {
     let time = Time { sec: inode.mtime.sec, nsec: inode.mtime.nsec };
     Attr {
         ino: node.0,
@@ -168,7 +168,7 @@ pub(crate) fn fuse_attr(nexus_kernel::fs::Attr { node, inode }: nexus_kernel::fs
     }
 }
 
-pub(crate) fn attr_change(set: &SetAttr) -> vfs::SetAttr {
+fn attr_change(set: &SetAttr) -> vfs::SetAttr {
     let time = |time| match time {
         SetTime::Now => vfs::SetTime::Now,
         SetTime::At(Time { sec, nsec }) => vfs::SetTime::At(Timestamp { sec, nsec }),
@@ -188,7 +188,7 @@ mod tests {
         let staging = tempfile::tempdir().unwrap();
         let folder = staging.path().to_owned();
         let view = View { refresh: Duration::ZERO, read_only: false, volume: Weak::new(), uid: 7, gid: 8, folder };
-        let reads = ObjectsRead::new(TransferMemory::new(32 << 20).share()).unwrap();
+        let reads = ObjectPrefetcher::new(TransferMemory::new(32 << 20).share()).unwrap();
         let fs = Attached::new(Bucket::in_memory().unwrap(), view, reads);
         let dir = fs.mkdir(1, b"d").unwrap();
         assert_eq!(fs.create(1, b"d", true), Err(Error::IsDirectory));

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use nexus::coding::{Coding, KeyUse, parse_compression};
-use nexus::config::{CloudPlace, CredentialsFile};
-use nexus::folder::id_text;
-use nexus::limits::{LimitsChange, StoreLimits};
-use nexus::place::{Garbage, StoreState};
-use nexus::residency::{Cursor, Residency};
+use nexus::config::{
+    Codec, CredentialsFile, KeyUse, LimitsChange, StoreLimits, StoreLocation, parse_compression, parse_fsync,
+};
+use nexus::content::{Cursor, Garbage, Residency};
+use nexus::data_dir::id_text;
 use nexus::state::ConditionKind;
-use nexus::stores::{DEFAULT_STORE, parse_fsync};
+use nexus::stores::{DEFAULT_STORE, StoreState};
 use nexus::{Config, Volume};
-use nexus_kernel::object_store::Traffic;
-use nexus_kernel::text::printable;
-use nexus_kernel::{BlobId, Clock, NodeId, StoreId, SystemClock, Timestamp};
+use nexus_kernel::ports::object_store::StoreStats;
+use nexus_kernel::util::text::printable;
+use nexus_kernel::{BlobId, Clock, FileId, StoreId, SystemClock, Timestamp};
 
 use super::health::{StoreMonitor, attachment_conditions};
 use super::mounts::Mounts;
@@ -77,7 +76,7 @@ impl DaemonHandler {
 
     fn status(&self) -> Status {
         let identity = self.volume.identity();
-        self.volume.probe_members();
+        self.volume.zone_manager().probe_members();
         let (state, attachments) = (self.volume.state(), self.attachments.list());
         let mut conditions = state.conditions;
         conditions.extend(self.stores.sample(&self.volume, &attachments));
@@ -139,19 +138,19 @@ impl DaemonHandler {
 
     fn store(&self) -> Option<StoreStatus> {
         let place = self.volume.identity().cloud.as_ref()?;
-        let traffic = self.volume.traffic().unwrap_or_default();
-        let limits = self.volume.limits(StoreId(0));
-        Some(store_status(DEFAULT_STORE, place, limits, self.volume.waiting_bytes(), &traffic))
+        let traffic = self.volume.store_manager().default_traffic().unwrap_or_default();
+        let limits = self.volume.store_manager().limits(StoreId(0));
+        Some(store_status(DEFAULT_STORE, place, limits, self.volume.store_manager().default_waiting_bytes(), &traffic))
     }
 
     fn backup(&self) -> Option<BackupStatus> {
         let newest = self.volume.backups()?.newest();
         let age = |taken: Timestamp| u64::try_from(SystemClock.now().sec - taken.sec).unwrap_or(0);
-        Some(BackupStatus { age_sec: newest.map(age), late_store: self.volume.slow_store() })
+        Some(BackupStatus { age_sec: newest.map(age), late_store: self.volume.store_manager().lagging_store() })
     }
 
     fn stores(&self) -> Vec<StoreStatus> {
-        let stores = self.volume.stores();
+        let stores = self.volume.store_manager().added();
         let status = |state: &StoreState| {
             store_status(&state.store.name, &state.store.place, state.limits, state.waiting_bytes, &state.traffic)
         };
@@ -161,29 +160,34 @@ impl DaemonHandler {
     fn add_store(&self, name: &str, place: StorePlace, fsync: &str, limits: &StoreLimitsText) -> Result<Reply, String> {
         let key = place.key.map(|source| Ok::<_, String>(KeyUse { source: source.parse()?, mark: String::new() }));
         let compression = place.compression.as_deref().map_or(Ok(Default::default()), parse_compression)?;
-        let coding = Coding { compression, key: key.transpose()? };
+        let coding = Codec { compression, key: key.transpose()? };
         let fencing = !place.no_fencing;
         let credentials = place.credentials.map(|file| CredentialsFile { file, profile: place.profile });
         let (url, endpoint, region) = (place.url.parse()?, place.endpoint, place.region);
-        let place = CloudPlace { coding, url, endpoint, region, credentials };
-        let limits = limits_change(limits)?.over(StoreLimits::default());
+        let place = StoreLocation { coding, url, endpoint, region, credentials };
+        let limits = limits_change(limits)?.apply_to(StoreLimits::default());
         if let Some(folder) = place.url.folder() {
-            let real = nexus::folders::real(folder).map_err(|error| error.to_string())?;
+            let real = nexus::stores::resolve_symlinks(folder).map_err(|error| error.to_string())?;
             check_outside(&[real], None).map_err(|problem| problem.to_string())?;
         }
         self.volume
-            .add_store_with(name, place, parse_fsync(fsync)?, limits, fencing)
+            .store_manager()
+            .add(name, place, parse_fsync(fsync)?, limits, fencing)
             .map(|()| Reply::Done)
             .map_err(|e| e.to_string())
     }
 
-    fn nodes(&self, inodes: &[u64]) -> Vec<NodeId> {
+    fn nodes(&self, inodes: &[u64]) -> Vec<FileId> {
         inodes.iter().map(|ino| self.mounted.node(*ino)).collect()
     }
 
     fn place(&self, inodes: &[u64], store: Option<&str>, fsync: Option<&str>) -> Result<Reply, String> {
         let fsync = fsync.map(parse_fsync).transpose()?;
-        let changed = self.volume.place(&self.nodes(inodes), store, fsync).map_err(|error| error.to_string())?;
+        let changed = self
+            .volume
+            .placement_manager()
+            .set(&self.nodes(inodes), store, fsync)
+            .map_err(|error| error.to_string())?;
         Ok(Reply::Placed { changed })
     }
 
@@ -221,15 +225,17 @@ impl DaemonHandler {
             fs.set_consistency(consistency);
         }
         if let Some(timeout) = options.zone_timeout {
-            self.volume.set_zone_timeout(timeout);
+            self.volume.zone_manager().set_quorum_timeout(timeout);
         }
         if let Some(ahead) = options.zone_async {
-            self.volume.set_zone_async(ahead);
+            self.volume.zone_manager().set_write_delegation(ahead);
         }
         if let Some(read_only) = options.zone_read_only {
             fs.set_no_majority_read_only(read_only);
         }
-        self.volume.set_room_policy(options.room_policy(self.volume.room_policy()));
+        self.volume
+            .cache_manager()
+            .set_disk_full_policy(options.room_policy(self.volume.cache_manager().disk_full_policy()));
         if mount.as_ref().is_none_or(|(_, mount)| !mount.has_mount_table) {
             self.zones.remount(&options);
         }
@@ -247,11 +253,11 @@ impl Handler for DaemonHandler {
             Request::Gc => self.volume.reclaim().map(|bytes| Reply::Reclaimed { bytes }).map_err(text),
             Request::Garbage => {
                 let Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown } =
-                    self.volume.garbage().map_err(text)?;
+                    self.volume.gc().dry_run().map_err(text)?;
                 Ok(Reply::Garbage { dead, dead_bytes, sparse, sparse_bytes, unknown })
             }
             Request::Scrub { after } => {
-                let done = self.volume.scrub(BlobId(after)).map_err(text)?;
+                let done = self.volume.gc().scrub(BlobId(after)).map_err(text)?;
                 let (after, damage) = (done.after.map(|id| id.0), done.damage);
                 Ok(Reply::Scrubbed { after, blobs: done.blobs, bytes: done.bytes, left_bytes: done.left_bytes, damage })
             }
@@ -260,7 +266,8 @@ impl Handler for DaemonHandler {
                 Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
             }
             Request::FlushFiles { inodes, mark, send } => {
-                let flushed = self.volume.flush_files(&self.nodes(&inodes), mark, send).map_err(text)?;
+                let flushed =
+                    self.volume.cache_manager().flush_files(&self.nodes(&inodes), mark, send).map_err(text)?;
                 Ok(Reply::Flushed { left_bytes: flushed.left_bytes, mark: flushed.mark })
             }
             Request::Check { deep } => {
@@ -268,34 +275,43 @@ impl Handler for DaemonHandler {
                 Ok(Reply::Findings { findings: report.findings, checked: report.checked })
             }
             Request::StoreAdd { name, place, fsync, limits } => self.add_store(&name, place, &fsync, &limits),
-            Request::StoreSet { name, limits } => {
-                self.volume.set_limits(&name, limits_change(&limits)?).map(|_| Reply::Done).map_err(text)
-            }
+            Request::StoreSet { name, limits } => self
+                .volume
+                .store_manager()
+                .set_limits(&name, limits_change(&limits)?)
+                .map(|_| Reply::Done)
+                .map_err(text),
             Request::StoreRemove { name } => {
-                let note = self.volume.remove_store(&name).map_err(text)?;
+                let note = self.volume.store_manager().remove(&name).map_err(text)?;
                 Ok(note.map_or(Reply::Done, |text| Reply::Text { text }))
             }
             Request::Place { inodes, store, fsync } => self.place(&inodes, store.as_deref(), fsync.as_deref()),
             Request::Placement { inode } => {
-                let (store, fsync) = self.volume.placement(self.mounted.node(inode)).map_err(text)?;
+                let (store, fsync) = self.volume.placement_manager().get(self.mounted.node(inode)).map_err(text)?;
                 Ok(Reply::Placement { store, fsync: fsync.to_owned() })
             }
             Request::Residency { inodes } => {
                 let Residency { bytes, cached, only_here, of_others } =
-                    self.volume.residency(&self.nodes(&inodes)).map_err(text)?;
-                Ok(Reply::Residency { bytes, cached, only_here, of_others, limit: self.volume.cache_limit() })
+                    self.volume.cache_manager().residency(&self.nodes(&inodes)).map_err(text)?;
+                Ok(Reply::Residency {
+                    bytes,
+                    cached,
+                    only_here,
+                    of_others,
+                    limit: self.volume.cache_manager().limit_bytes(),
+                })
             }
             Request::Warm { inodes, file, offset } => {
                 let from = Cursor { file, offset };
-                let (bytes, next) = self.volume.warm(&self.nodes(&inodes), from).map_err(text)?;
+                let (bytes, next) = self.volume.cache_manager().warm(&self.nodes(&inodes), from).map_err(text)?;
                 Ok(Reply::Warmed { bytes, next: next.map(|cursor| (cursor.file, cursor.offset)) })
             }
             Request::Evict { inodes } => {
-                let bytes = self.volume.evict(&self.nodes(&inodes)).map_err(text)?;
+                let bytes = self.volume.cache_manager().evict(&self.nodes(&inodes)).map_err(text)?;
                 Ok(Reply::Evicted { bytes })
             }
             Request::Migrate { inodes, store } => {
-                let migrated = self.volume.migrate(&self.nodes(&inodes), &store).map_err(text)?;
+                let migrated = self.volume.placement_manager().migrate(&self.nodes(&inodes), &store).map_err(text)?;
                 Ok(Reply::Migrated { bytes: migrated.bytes, more: migrated.more })
             }
             Request::Attach { target, spec } => self.attach(&target, spec, false),
@@ -365,10 +381,10 @@ fn limits_change(text: &StoreLimitsText) -> Result<LimitsChange, String> {
 
 fn store_status(
     name: &str,
-    place: &CloudPlace,
+    place: &StoreLocation,
     limits: StoreLimits,
     waiting_bytes: u64,
-    traffic: &Traffic,
+    traffic: &StoreStats,
 ) -> StoreStatus {
     StoreStatus {
         volatile: place.url.is_volatile(),
@@ -378,7 +394,7 @@ fn store_status(
 }
 
 /// What a store or an attached bucket was asked for.
-fn requests(name: &str, url: &str, limits: StoreLimits, traffic: &Traffic) -> StoreStatus {
+fn requests(name: &str, url: &str, limits: StoreLimits, traffic: &StoreStats) -> StoreStatus {
     StoreStatus {
         name: name.to_owned(),
         url: url.to_owned(),

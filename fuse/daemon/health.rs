@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nexus::Volume;
 use nexus::state::{Condition, ConditionKind};
 use nexus::stores::DEFAULT_STORE;
-use nexus_kernel::object_store::Traffic;
+use nexus_kernel::ports::object_store::StoreStats;
 use parking_lot::Mutex;
 
 use crate::attach::{Attachments, Listed};
@@ -26,13 +26,13 @@ pub(super) struct StoreMonitor(Mutex<BTreeMap<String, Trend>>);
 /// A store's counters at the last sample, and its failures since the last successful transfer.
 #[derive(Default)]
 struct Trend {
-    seen: Traffic,
+    seen: StoreStats,
     failed_tries: u64,
     failed_at: Option<Instant>,
 }
 
 impl Trend {
-    fn update(&mut self, traffic: Traffic, now: Instant) {
+    fn update(&mut self, traffic: StoreStats, now: Instant) {
         let seen = std::mem::replace(&mut self.seen, traffic);
         let has_moved = (traffic.bytes_up, traffic.bytes_down) != (seen.bytes_up, seen.bytes_down);
         if has_moved || self.failed_at.is_some_and(|at| now.duration_since(at) > FAILURE_AGE) {
@@ -74,8 +74,8 @@ impl StoreMonitor {
     /// Samples the counters, and returns a condition for each failing store or attached bucket.
     pub fn sample(&self, volume: &Volume, attachments: &[Listed]) -> Vec<Condition> {
         let mut trends = self.0.lock();
-        let own = volume.traffic().map(|traffic| (DEFAULT_STORE.to_owned(), traffic));
-        let added = volume.stores().into_iter().map(|state| (state.store.name, state.traffic));
+        let own = volume.store_manager().default_traffic().map(|traffic| (DEFAULT_STORE.to_owned(), traffic));
+        let added = volume.store_manager().added().into_iter().map(|state| (state.store.name, state.traffic));
         let attached = attachments.iter().map(|found| (found.target.to_string_lossy().into_owned(), found.traffic));
         let mut previous = std::mem::take(&mut *trends);
         for (name, traffic) in own.into_iter().chain(added).chain(attached) {
@@ -124,7 +124,7 @@ mod tests {
     fn a_store_is_failing_until_a_transfer_succeeds_or_the_failures_expire() {
         let (mut trend, start) = (Trend::default(), Instant::now());
         let mut is_failing = |second, failed_tries, failures, bytes_up| {
-            let traffic = Traffic { failed_tries, failures, bytes_up, ..Traffic::default() };
+            let traffic = StoreStats { failed_tries, failures, bytes_up, ..StoreStats::default() };
             trend.update(traffic, start + Duration::from_secs(second));
             trend.is_failing()
         };

@@ -110,15 +110,15 @@ fn command(plan: &Plan) -> Command {
         command.arg("--accept-outdated");
     }
     command.arg("--store-cache").arg(config.store_cache.to_string());
-    command.arg("--store-fsync").arg(nexus::stores::fsync_name(config.store_fsync));
+    command.arg("--store-fsync").arg(nexus::config::fsync_name(config.store_fsync));
     command.arg("--store-backup").arg(config.store_backup.to_string());
     if let Some(compression) = config.store_compression {
-        command.arg("--store-compression").arg(nexus::coding::compression_name(compression));
+        command.arg("--store-compression").arg(nexus::config::compression_name(compression));
     }
     if let Some(key) = &config.store_key {
         command.arg("--store-key").arg(key.to_string());
     }
-    let nexus::limits::LimitsChange { max_requests, upload, download } = config.store_limits;
+    let nexus::config::LimitsChange { max_requests, upload, download } = config.store_limits;
     if let Some(count) = max_requests {
         command.arg("--store-max-requests").arg(count.to_string());
     }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, SystemClock, Timestamp};
 use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;

@@ -6,8 +6,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nexus::folder::{DataFolder, Found, Layout};
-use nexus::{Config, RoomPolicy, Volume};
+use nexus::data_dir::{DataDir, Found, Layout};
+use nexus::{Config, DiskFullPolicy, Volume};
 use nexus_kernel::fs::FsOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -120,7 +120,7 @@ fn check_may_create(config: &Config, options: &MountOptions) -> Result<(), nexus
         MountOptions { subdir: Some(path), .. } if path.file_name().is_some() => "subdir",
         _ => return Ok(()),
     };
-    match DataFolder::inspect(&config.data)? {
+    match DataDir::inspect(&config.data)? {
         Found::Volume(_) => Ok(()),
         Found::Nothing | Found::Unfinished(_) => Err(nexus::Error::Setting {
             place: config.data.display().to_string(),
@@ -139,7 +139,10 @@ fn run_on(
     ready: &mut dyn FnMut(&Ready),
 ) -> Result<(), Failure> {
     if let Some(folder) = plan.config.cloud.as_ref().and_then(|place| place.url.folder()) {
-        check_outside(&[nexus::folders::real(folder).unwrap_or_else(|_| folder.to_owned())], Some(&point.target))?;
+        check_outside(
+            &[nexus::stores::resolve_symlinks(folder).unwrap_or_else(|_| folder.to_owned())],
+            Some(&point.target),
+        )?;
     }
     check_not_hidden(&plan.config.data, &point.target)?;
     let folder = open_folder(&plan.config)?;
@@ -154,8 +157,8 @@ fn run_on(
     let fs_options =
         FsOptions { atime: options.atime_policy(), read_only: options.is_read_only(), caching_client: true };
     let volume = Arc::new(Volume::open(folder, &plan.config, fs_options)?);
-    volume.set_room_policy(options.room_policy(RoomPolicy::default()));
-    if let Err(problem) = check_outside(&volume.store_folders(), Some(&point.target)) {
+    volume.cache_manager().set_disk_full_policy(options.room_policy(DiskFullPolicy::default()));
+    if let Err(problem) = check_outside(&volume.store_manager().directories(), Some(&point.target)) {
         close(&volume)?;
         return Err(problem);
     }
@@ -179,8 +182,8 @@ fn run_on(
     // Without a socket the mount works, and can be unmounted; only nobody can ask how it is.
     let server = Server::start(&Layout::of(volume.path()).socket, Arc::new(handler))
         .inspect_err(|error| tracing::error!("the control socket cannot be made: {error}"));
-    notes.extend(volume.away().iter().cloned());
-    for name in volume.emptied_stores() {
+    notes.extend(volume.store_manager().startup_warnings().iter().cloned());
+    for name in volume.store_manager().volatile_in_use() {
         let note = format!("store {name} was in memory: what files had there is gone, and reading it gives EIO");
         tracing::warn!("{note}");
         notes.push(note);
@@ -197,7 +200,7 @@ fn run_on(
         target: mounted.target().to_owned(),
         data: volume.path().to_owned(),
         made,
-        throwaway: volume.identity().is_throwaway(),
+        throwaway: volume.identity().is_ephemeral(),
         notes,
     });
     let ended = supervise(&happened, &mounts);
@@ -246,13 +249,13 @@ pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Resul
 }
 
 /// Locks the data folder. A daemon whose mount is gone is about to let go of it: waits for that.
-fn open_folder(config: &Config) -> Result<DataFolder, Failure> {
+fn open_folder(config: &Config) -> Result<DataDir, Failure> {
     // The key is read first, so that a bad one leaves no store folder behind.
     let cloud = nexus::cloud::new_place(config)?;
     nexus::cloud::check_new(config)?;
     let deadline = Instant::now() + CLOSING_PATIENCE;
     loop {
-        match DataFolder::open_or_make_with(&config.data, config.drivers, cloud.clone()) {
+        match DataDir::open_or_create(&config.data, config.drivers, cloud.clone()) {
             Err(nexus::Error::InUse { mounts, .. }) if is_closing(&mounts) && Instant::now() < deadline => {
                 std::thread::sleep(CLOSING_PAUSE);
             }

@@ -49,7 +49,9 @@ pub fn check_able(options: &MountOptions) -> Result<(), MountError> {
         fusermount::program()?;
     }
     match options.transport {
-        Some(Choice::Only(transport)) => transport.hindrance().map_or(Ok(()), |why| Err(MountError::NoRing(why))),
+        Some(Choice::Only(transport)) => {
+            transport.unavailable_reason().map_or(Ok(()), |why| Err(MountError::NoRing(why)))
+        }
         _ => Ok(()),
     }
 }

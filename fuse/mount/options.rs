@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nexus::config::ByteSize;
-use nexus::input;
-use nexus::{RoomPolicy, WhenFull};
+use nexus::config::{ByteSize, input};
+use nexus::{DiskFullPolicy, WhenFull};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::fs::{AtimePolicy, Consistency};
 use rustix::mount::MountFlags;
@@ -251,8 +250,8 @@ impl MountOptions {
     }
 
     /// What writes do where there is no room, changed from `base` where an option was named.
-    pub fn room_policy(&self, base: RoomPolicy) -> RoomPolicy {
-        RoomPolicy {
+    pub fn room_policy(&self, base: DiskFullPolicy) -> DiskFullPolicy {
+        DiskFullPolicy {
             backlog_bytes: self.backlog_bytes.or(base.backlog_bytes),
             when_full: self.when_full.unwrap_or(base.when_full),
         }

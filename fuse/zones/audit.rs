@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::Path;
 
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use nexus_kernel::{Clock, SystemClock};
 
 use crate::daemon::logger::rfc3339;

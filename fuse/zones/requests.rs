@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nexus::zones::{Invite, JoinedZone, NoRecovery, Role, Unmounted, plan_recovery, quorum_advice};
-use nexus_kernel::{Clock, NodeId, SystemClock, ZoneIndex};
+use nexus::zones::{Invite, JoinedZone, RecoveryError, Role, Unmounted, plan_recovery, quorum_advice};
+use nexus_kernel::{Clock, FileId, SystemClock, ZoneIndex};
 
 use super::{ZoneMounts, audit};
 use crate::control::{Reply, ZoneRequest};
@@ -20,7 +20,7 @@ fn text(error: nexus::Error) -> String {
 
 impl ZoneMounts {
     /// Executes a request. `node` maps an inode number of the mount to a file id.
-    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
+    pub fn handle(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> Result<Reply, String> {
         if matches!(
             request,
             ZoneRequest::Share { .. }
@@ -38,7 +38,7 @@ impl ZoneMounts {
     }
 
     /// The existing zone whose quorum a request needs.
-    fn zone_changed_by(&self, request: &ZoneRequest, node: &impl Fn(u64) -> NodeId) -> Option<Arc<JoinedZone>> {
+    fn zone_changed_by(&self, request: &ZoneRequest, node: &impl Fn(u64) -> FileId) -> Option<Arc<JoinedZone>> {
         match request {
             ZoneRequest::Share { inode, .. }
             | ZoneRequest::Join { inode, .. }
@@ -60,16 +60,17 @@ impl ZoneMounts {
     }
 
     fn quorum_advice(&self, joined: &JoinedZone) -> Option<String> {
-        self.volume.probe_members();
+        self.volume.zone_manager().probe_members();
         quorum_advice(&joined.report().ok()?)
     }
 
-    fn execute(&self, request: ZoneRequest, node: impl Fn(u64) -> NodeId) -> Result<Reply, String> {
+    fn execute(&self, request: ZoneRequest, node: impl Fn(u64) -> FileId) -> Result<Reply, String> {
         match request {
             ZoneRequest::Share { inode, name, ttl_sec, replicas, open } => {
                 self.ensure_listening()?;
                 let dir = node(inode);
-                let shared = self.volume.share(dir, &name, &|joined| self.show(dir, joined.index()));
+                let shared =
+                    self.volume.zone_manager().sharing().share(dir, &name, &|joined| self.show(dir, joined.index()));
                 self.set.attached().detach(dir);
                 self.set.invalidate_mount_point(dir);
                 // On failure, remove the mount that was already made.
@@ -88,8 +89,8 @@ impl ZoneMounts {
                 let invite = parsed.transpose()?;
                 self.ensure_listening()?;
                 let joined = match &invite {
-                    Some(invite) => self.volume.join(invite, node(inode)),
-                    None => self.volume.join_within(node(inode)),
+                    Some(invite) => self.volume.zone_manager().membership().join(invite, node(inode)),
+                    None => self.volume.zone_manager().membership().join_nested(node(inode)),
                 };
                 let joined = joined.map_err(text)?;
                 self.refresh();
@@ -98,23 +99,32 @@ impl ZoneMounts {
             ZoneRequest::JoinByPath { address, names, inode } => {
                 self.ensure_listening()?;
                 let names: Vec<_> = names.into_iter().map(String::into_bytes).collect();
-                let joined = self.volume.join_by_path(&address, &names, node(inode)).map_err(text)?;
+                let joined = self
+                    .volume
+                    .zone_manager()
+                    .membership()
+                    .join_by_path(&address, &names, node(inode))
+                    .map_err(text)?;
                 self.refresh();
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
             ZoneRequest::Witness { invite } => {
                 let invite = Invite::parse(&invite, SystemClock.now()).map_err(|error| error.to_string())?;
                 self.ensure_listening()?;
-                let joined = self.volume.join_as_witness(&invite).map_err(text)?;
+                let joined = self.volume.zone_manager().membership().join_as_witness(&invite).map_err(text)?;
                 Ok(Reply::Text { text: joined.name().to_owned() })
             }
             ZoneRequest::List => Ok(self.list()),
             ZoneRequest::Probe => {
-                self.volume.probe_members();
+                self.volume.zone_manager().probe_members();
                 Ok(self.list())
             }
             ZoneRequest::Invite { name, ttl_sec, witness: true } => {
-                let invite = self.volume.invite_witness(&*self.writable_zone(&name)?, Duration::from_secs(ttl_sec));
+                let invite = self
+                    .volume
+                    .zone_manager()
+                    .membership()
+                    .invite_witness(&*self.writable_zone(&name)?, Duration::from_secs(ttl_sec));
                 Ok(Reply::Text { text: invite.map_err(text)? })
             }
             ZoneRequest::Invite { name, ttl_sec, witness: false } => {
@@ -126,13 +136,13 @@ impl ZoneMounts {
                 if member == joined.member() {
                     return Err("that member is this node: use `nexus-fuse zone leave`".to_owned());
                 }
-                self.volume.remove_member(&joined, member).map_err(text)?;
+                self.volume.zone_manager().membership().remove(&joined, member).map_err(text)?;
                 Ok(Reply::Done)
             }
             ZoneRequest::TransferLeader { name, member } => {
                 let joined = self.named(&name)?;
                 let member = find_member(&joined, &member)?;
-                let node = self.volume.node().map_err(text)?;
+                let node = self.volume.zone_manager().node().map_err(text)?;
                 node.transfer(&joined, member).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
@@ -143,7 +153,7 @@ impl ZoneMounts {
                     return Err("that member is this node: to change its address, mount with --listen or --advertise"
                         .to_owned());
                 }
-                let node = self.volume.node().map_err(text)?;
+                let node = self.volume.zone_manager().node().map_err(text)?;
                 node.locate(&joined, member, &address).map_err(|error| error.to_string())?;
                 Ok(Reply::Done)
             }
@@ -157,11 +167,11 @@ impl ZoneMounts {
             }
             ZoneRequest::Create { name, owner } => {
                 self.ensure_listening()?;
-                let joined = self.volume.create_zone(&name, owner).map_err(text)?;
+                let joined = self.volume.zone_manager().lifecycle().create(&name, owner).map_err(text)?;
                 Ok(Reply::Text { text: joined.id().to_string() })
             }
             ZoneRequest::Mount { name, inode } => {
-                self.volume.mount_zone(&*self.named(&name)?, node(inode)).map_err(text)?;
+                self.volume.zone_manager().lifecycle().mount(&*self.named(&name)?, node(inode)).map_err(text)?;
                 self.refresh();
                 Ok(Reply::Done)
             }
@@ -183,7 +193,7 @@ impl ZoneMounts {
                     ));
                 }
                 self.take_down(joined.index())?;
-                let left = self.volume.leave_zone(&joined).map_err(text);
+                let left = self.volume.zone_manager().membership().leave(&joined).map_err(text);
                 self.refresh();
                 left.map(|()| Reply::Done)
             }
@@ -204,7 +214,7 @@ impl ZoneMounts {
     }
 
     fn named(&self, name: &str) -> Result<Arc<JoinedZone>, String> {
-        self.volume.zone_named(name).map_err(|error| match self.volume.closed_zone_named(name) {
+        self.volume.zone_manager().find(name).map_err(|error| match self.volume.zone_manager().find_failed(name) {
             Some(closed) => format!("zone {name} can't be opened: {}", closed.why),
             None => text(error),
         })
@@ -223,7 +233,8 @@ impl ZoneMounts {
     }
 
     fn invitation(&self, joined: &JoinedZone, ttl_sec: u64) -> Result<Reply, String> {
-        let invite = self.volume.invite(joined, Duration::from_secs(ttl_sec)).map_err(text)?;
+        let invite =
+            self.volume.zone_manager().membership().invite(joined, Duration::from_secs(ttl_sec)).map_err(text)?;
         Ok(Reply::Text { text: invite })
     }
 
@@ -237,7 +248,7 @@ impl ZoneMounts {
         for same in self.survey().iter().filter(|other| other.node == place.node) {
             self.take_down_at(&same.path)?;
         }
-        let unmounted = self.volume.unmount_zone(place.node).map_err(text)?;
+        let unmounted = self.volume.zone_manager().lifecycle().unmount(place.node).map_err(text)?;
         Ok(match unmounted {
             Unmounted::Elsewhere => "it is still mounted elsewhere",
             Unmounted::NotJoined => "this node had not joined it",
@@ -249,7 +260,7 @@ impl ZoneMounts {
     fn destroy(&self, name: &str, here: bool, user: u32) -> Result<Reply, String> {
         let data = self.volume.path();
         let record = |what: &str, id: String| audit::record(data, &format!("user {user}: zone {name} ({id}) {what}"));
-        if let Some(closed) = self.volume.closed_zone_named(name) {
+        if let Some(closed) = self.volume.zone_manager().find_failed(name) {
             if !here {
                 return Err(format!("zone {name} can't be opened: use --here to delete this node's copy"));
             }
@@ -257,7 +268,7 @@ impl ZoneMounts {
                 "failed to open and is deleted on this node",
                 closed.id.map(|id| id.to_string()).unwrap_or_default(),
             )?;
-            self.volume.give_up_zone(&closed).map_err(text)?;
+            self.volume.zone_manager().lifecycle().delete_failed(&closed).map_err(text)?;
             self.refresh();
             return Ok(Reply::Text { text: "deleted on this node only".to_owned() });
         }
@@ -276,9 +287,9 @@ impl ZoneMounts {
         let what = if here { "is deleted on this node" } else { "is destroyed for all" };
         record(what, joined.id().to_string()).inspect_err(|_| self.refresh())?;
         let done = if here {
-            self.volume.delete_zone_here(&joined).map(|()| Vec::new())
+            self.volume.zone_manager().lifecycle().delete_local(&joined).map(|()| Vec::new())
         } else {
-            self.volume.destroy_zone(&joined)
+            self.volume.zone_manager().lifecycle().destroy(&joined)
         };
         self.refresh();
         let left = done.map_err(text)?;
@@ -302,12 +313,14 @@ impl ZoneMounts {
         let report = joined.report().map_err(|error| error.to_string())?;
         let keep = keep.iter().map(|member| find_member(&joined, member)).collect::<Result<Vec<_>, _>>()?;
         let plan = plan_recovery(&report.group.membership, joined.member(), &keep).map_err(|why| match why {
-            NoRecovery::NotNeeded => format!(
+            RecoveryError::NotNeeded => format!(
                 "the remaining members are a quorum of zone {name}: remove the others with `nexus-fuse zone \
                  remove-member`"
             ),
-            NoRecovery::NotWithout => format!("this node is no longer a member of zone {name}: recover it on a member"),
-            NoRecovery::NoMember => format!("zone {name} has no such member: see `nexus-fuse zone status`"),
+            RecoveryError::NotWithout => {
+                format!("this node is no longer a member of zone {name}: recover it on a member")
+            }
+            RecoveryError::NoMember => format!("zone {name} has no such member: see `nexus-fuse zone status`"),
         })?;
         // The same verdict as in `zone status`, whose probes notice a lost quorum before Raft does.
         if report.has_quorum && self.quorum_advice(&joined).is_none() {
@@ -338,7 +351,7 @@ impl ZoneMounts {
             lost.join(", ")
         );
         audit::record(self.volume.path(), &what)?;
-        let recovered = self.volume.recover_zone(&joined, &plan);
+        let recovered = self.volume.zone_manager().membership().recover(&joined, &plan);
         self.refresh();
         let lacking = recovered.map_err(text)?;
         let content = if lacking.is_empty() {
@@ -352,7 +365,7 @@ impl ZoneMounts {
     /// Deletes zones that another member has destroyed, once all members know or the grace period is over.
     pub(super) fn end_zones(&self) {
         let Some(mut seen) = self.ended.try_lock() else { return };
-        for joined in self.volume.ended_zones() {
+        for joined in self.volume.zone_manager().lifecycle().destroyed() {
             let first = match seen.get(&joined.id().0) {
                 Some(first) => *first,
                 None => {
@@ -371,7 +384,7 @@ impl ZoneMounts {
                 for place in self.places(joined.index()) {
                     drop(self.standing().remove(&place));
                 }
-                self.volume.delete_zone_here(&joined).map_err(text)
+                self.volume.zone_manager().lifecycle().delete_local(&joined).map_err(text)
             });
             if let Err(error) = ended {
                 tracing::warn!("cannot delete destroyed zone {}: {error}", joined.name());

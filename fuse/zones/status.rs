@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use nexus::state::{Condition, ConditionKind};
-use nexus::zones::{Alone, ClosedZone, MemberStatus, Probe, Role, ZoneId, ZoneReport, under_replicated_bytes};
+use nexus::zones::{Delegation, FailedZone, MemberStatus, Probe, Role, ZoneId, ZoneReport, under_replicated_bytes};
 
 use super::{Place, ZoneMounts};
 use crate::control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
@@ -11,7 +11,7 @@ use crate::control::{FailedZoneStatus, Reply, SharedZoneStatus, ZoneMember};
 impl ZoneMounts {
     /// The conditions that only the daemon knows: zones that are not mounted, and a listener that failed.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        let (failed, node) = (self.failed.lock().clone(), self.volume.node_if_any());
+        let (failed, node) = (self.failed.lock().clone(), self.volume.zone_manager().running_node());
         let zones = node.iter().flat_map(|node| node.zones()).collect::<Vec<_>>();
         let mut conditions = Vec::new();
         for place in if failed.is_empty() { Vec::new() } else { self.survey() } {
@@ -37,10 +37,10 @@ impl ZoneMounts {
 
     /// The reply to a request for all zones.
     pub(super) fn list(&self) -> Reply {
-        let (reports, mut conditions) = self.volume.zone_health();
+        let (reports, mut conditions) = self.volume.zone_manager().health();
         conditions.extend(self.conditions());
         let places = self.survey();
-        let closed = self.volume.closed_zones().into_iter().map(|zone: ClosedZone| FailedZoneStatus {
+        let closed = self.volume.zone_manager().failed().into_iter().map(|zone: FailedZone| FailedZoneStatus {
             name: zone.title(),
             id: zone.id.map(|id| id.to_string()),
             places: zone.id.map(|id| places_of(&places, id)).unwrap_or_default(),
@@ -68,7 +68,9 @@ impl ZoneMounts {
             id,
             mounts: self.places(report.index).iter().map(|path| lossy(path)).collect(),
             role: role(report.group.role).to_owned(),
-            trashed_since: self.joined_at(report.index).and_then(|joined| self.volume.trashed_since(&joined)),
+            trashed_since: self
+                .joined_at(report.index)
+                .and_then(|joined| self.volume.zone_manager().lifecycle().trashed_since(&joined)),
             has_quorum: !conditions.iter().any(lacks_quorum),
             removed: report.removed,
             resting: report.group.resting,
@@ -106,7 +108,7 @@ fn member_status(report: &ZoneReport, member: &MemberStatus) -> ZoneMember {
         leads: member.leads,
         here,
         lag: unreplicated.or(member.unapplied),
-        alone: member.alone.map(|alone| if alone == Alone::InAll { "all" } else { "part" }.to_owned()),
+        alone: member.alone.map(|alone| if alone == Delegation::InAll { "all" } else { "part" }.to_owned()),
         reachable: member.probe.as_ref().map(|probe| matches!(probe, Probe::Reachable(_))).or(here.then_some(true)),
     }
 }

@@ -351,7 +351,7 @@ impl Shared {
     fn tell_names(&self, notifier: &Notifier, nodes: &[u64]) {
         for node in nodes {
             self.tell(*node, notifier);
-            if let Err(error) = notifier.unneeded(*node) {
+            if let Err(error) = notifier.prune(*node) {
                 tracing::debug!("the kernel was not told of a name that is gone: {error}");
             }
         }

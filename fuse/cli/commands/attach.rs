@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Arg, Args};
-use nexus::input;
-use nexus_kernel::text::printable;
+use nexus::config::input;
+use nexus_kernel::util::text::printable;
 
 use crate::attach::Spec;
-use crate::cli::args::{LimitArgs, StoreLocation};
+use crate::cli::args::{LimitArgs, LocationArgs};
 use crate::cli::output::print_line;
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
@@ -36,7 +36,7 @@ the limits.";
 #[command(after_help = EXAMPLES, mut_args(existing_bucket))]
 pub struct AttachArgs {
     #[command(flatten)]
-    location: StoreLocation,
+    location: LocationArgs,
     /// An empty directory in a mounted volume
     pub target: PathBuf,
     /// How soon other clients' changes become visible: seconds, or a time such as 5m
@@ -69,7 +69,7 @@ pub fn run(args: &AttachArgs) -> CommandResult {
         credentials: credentials.map(|from| from.file),
         refresh_sec: args.refresh,
         read_only: args.read_only,
-        limits: args.limits.change().over(Default::default()).into(),
+        limits: args.limits.change().apply_to(Default::default()).into(),
     };
     let request = match args.keep_mtime {
         true => Request::AttachKeepingMtime { target: target.clone(), spec },

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use super::attach;
 use crate::cli::CommandResult;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use serde_json::{Value, json};
 
 use crate::cli::find::STEP_TIMEOUT;

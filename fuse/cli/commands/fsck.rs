@@ -125,7 +125,7 @@ fn check_offline(data: &Path, args: &FsckArgs) -> Result<Check, String> {
 /// Repairs an unmounted volume, or shows what a repair would do.
 fn repair(volume: &find::Volume, args: &FsckArgs) -> CommandResult {
     let (data, name) = (data_dir(volume)?, volume.name());
-    if let Ok(Some(_)) = nexus::folder::DataFolder::holder(data) {
+    if let Ok(Some(_)) = nexus::data_dir::DataDir::holder(data) {
         return Err(format!("{name} is in use: unmount it before repairing it"));
     }
     let config = config(data, args)?;

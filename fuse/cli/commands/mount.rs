@@ -5,17 +5,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use nexus::coding::{Compression, KeySource, parse_compression};
+use nexus::config::input::{self, HostPort};
 use nexus::config::{
-    BackupTimes, ByteSize, DEFAULT_VOLUME, MetastoreKind, ObjectStoreKind, StoreUrl, Surroundings, parse_level,
+    BackupTimes, ByteSize, Compression, Count, DEFAULT_VOLUME, Environment, KeySource, MetastoreKind, ObjectStoreKind,
+    Rate, StoreUrl, parse_compression, parse_fsync, parse_level,
 };
-use nexus::input::{self, HostPort};
-use nexus::limits::{Count, Rate};
-use nexus::stores::parse_fsync;
 use nexus::{Config, Settings};
 use nexus_fuse_transport::Choice;
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use crate::cli::args::{NO_FENCING_HELP, hidden_mount_flag, typed_path};
 use crate::cli::mount_helper::{MountCall, enter_namespace};
@@ -225,7 +223,7 @@ impl VolumeArgs {
         let data = match &self.volume {
             // A path stays as typed until the settings are resolved, which expands `~`.
             Some(path) if path.as_os_str().as_encoded_bytes().contains(&b'/') => Some(path.clone()),
-            Some(name) => Some(Surroundings::of_process().volume(name)?),
+            Some(name) => Some(Environment::of_process().volume(name)?),
             None => self.data.clone(),
         };
         Ok(Settings {
@@ -387,16 +385,16 @@ fn parse(options: &str) -> Result<MountOptions, String> {
 fn plan(args: &MountArgs) -> Result<Plan, String> {
     let text = |error: nexus::Error| error.to_string();
     let flags = args.settings().map_err(text)?;
-    let surroundings = Surroundings::of_process();
+    let surroundings = Environment::of_process();
     let mut config = if args.daemon.is_some() {
-        flags.decide(&surroundings).map_err(text)?
+        flags.resolve(&surroundings).map_err(text)?
     } else {
         let (environment, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
         let names_data = |settings: &Settings| {
             parse(settings.options.as_deref().unwrap_or_default()).is_ok_and(|options| options.data.is_some())
         };
         let option_base = file.data_base.clone().filter(|_| names_data(&file) && !names_data(&flags));
-        let mut settings = environment.under(file).under(flags);
+        let mut settings = environment.overridden_by(file).overridden_by(flags);
         let options = parse(settings.options.as_deref().unwrap_or_default())?;
         // mount(8) can only pass options, so these have the same precedence as flags.
         if options.data.is_some() {
@@ -407,10 +405,10 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
-        settings.decide(&surroundings).map_err(text)?
+        settings.resolve(&surroundings).map_err(text)?
     };
     let source = source(args, &config, &surroundings);
-    let target = std::path::absolute(nexus::input::path(&args.target)?)
+    let target = std::path::absolute(nexus::config::input::path(&args.target)?)
         .map_err(|error| format!("cannot access {}: {error}", args.target.display()))?;
     if args.daemon.is_none() {
         config.data = std::path::absolute(&config.data).map_err(|error| error.to_string())?;
@@ -423,7 +421,7 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.
-fn source(args: &MountArgs, config: &Config, surroundings: &Surroundings) -> String {
+fn source(args: &MountArgs, config: &Config, surroundings: &Environment) -> String {
     if let Some(source) = &args.daemon {
         return source.clone();
     }

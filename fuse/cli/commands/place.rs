@@ -4,9 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nexus::stores::{fsync_name, parse_fsync};
+use nexus::config::{fsync_name, parse_fsync};
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use crate::cli::find::STEP_TIMEOUT;

@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus::coding::KeySource;
-use nexus::config::StoreUrl;
-use nexus::{Config, input};
-use nexus_kernel::text::printable;
+use nexus::Config;
+use nexus::config::{KeySource, StoreUrl, input};
+use nexus_kernel::util::text::printable;
 
 use super::mount::VolumeArgs;
 use crate::cli::CommandResult;

@@ -1,7 +1,7 @@
 //! `nexus-fuse scrub`: verifies all sealed content against its checksums.
 
 use clap::Args;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use crate::cli::args::VolumeSelector;

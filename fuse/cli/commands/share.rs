@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use serde_json::json;
 
 use super::zone::{parse_replicas, parse_ttl, send, text_of};

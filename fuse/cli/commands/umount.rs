@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nexus::folder::{DataFolder, Layout};
+use nexus::data_dir::{DataDir, Layout};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
@@ -129,7 +129,7 @@ fn unmount(target: &Path, lazy: bool) -> Result<(), String> {
     let attached = volume.clone();
     let data = volume.and_then(|volume| volume.data);
     // The daemon's pid, unless it belongs to another user.
-    let holder = data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten()).and_then(|holder| holder.pid);
+    let holder = data.as_deref().and_then(|data| DataDir::holder(data).ok().flatten()).and_then(|holder| holder.pid);
     let suspended = suspend(attached.as_ref(), how);
     // Only if the daemon responds: the path lookup could hang otherwise.
     let watch = (suspended == Ok(true) && how == Unmount::WhenIdle).then(|| watch_shutdown(target)).flatten();
@@ -184,7 +184,7 @@ fn live_mounts(volume: &find::Volume) -> Vec<PathBuf> {
 }
 
 fn recorded_mounts(volume: &find::Volume) -> Vec<PathBuf> {
-    let holder = volume.data.as_deref().and_then(|data| DataFolder::holder(data).ok().flatten());
+    let holder = volume.data.as_deref().and_then(|data| DataDir::holder(data).ok().flatten());
     holder.map(|holder| holder.mounts).unwrap_or_default()
 }
 
@@ -255,7 +255,7 @@ fn suspend(volume: Option<&find::Volume>, how: Unmount) -> Result<bool, String> 
 
 fn wait_until_closed(data: &Path, pid: u32) -> Result<(), String> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
-    while let Ok(Some(holder)) = DataFolder::holder(data) {
+    while let Ok(Some(holder)) = DataDir::holder(data) {
         if holder.pid.is_some_and(|now| now != pid) {
             return Ok(());
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use nexus::Volume;
-use nexus::config::{ByteSize, Settings, Surroundings};
-use nexus::folder::DataFolder;
+use nexus::config::{ByteSize, Environment, Settings};
+use nexus::data_dir::DataDir;
 use nexus_fuse_transport::{SetTime, Time};
 use nexus_kernel::ZoneIndex;
 use nexus_kernel::fs::FsOptions;
@@ -38,8 +38,8 @@ impl Rig {
             memory: Some(ByteSize(64 << 20)),
             ..Settings::default()
         };
-        let config = settings.decide(&Surroundings::default()).unwrap();
-        let data = DataFolder::open_or_make(&config.data, config.drivers).unwrap();
+        let config = settings.resolve(&Environment::default()).unwrap();
+        let data = DataDir::open_or_create(&config.data, config.drivers, None).unwrap();
         let options = FsOptions { caching_client: true, ..FsOptions::default() };
         Rig { volume: Volume::open(data, &config, options).unwrap(), _folder: folder }
     }

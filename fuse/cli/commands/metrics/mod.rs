@@ -10,7 +10,7 @@ use std::{fmt, fs};
 
 use clap::Args;
 use nexus::state::Condition;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;

@@ -4,13 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use nexus::cloud::NO_FENCING_RISK;
-use nexus::coding::{Compression, KeySource, compression_name, parse_compression};
-use nexus::stores::{fsync_name, parse_fsync};
+use nexus::config::{Compression, KeySource, compression_name, fsync_name, parse_compression, parse_fsync};
 use nexus_kernel::model::FsyncLevel;
-use nexus_kernel::text::printable;
+use nexus_kernel::util::text::printable;
 
 use super::TIMEOUT;
-use crate::cli::args::{LimitArgs, StoreLocation};
+use crate::cli::args::{LimitArgs, LocationArgs};
 use crate::cli::output::print_lines;
 use crate::cli::progress::Progress;
 use crate::cli::{CommandResult, find};
@@ -42,7 +41,7 @@ pub struct AddArgs {
     /// A name for the store
     name: String,
     #[command(flatten)]
-    location: StoreLocation,
+    location: LocationArgs,
     /// What fsync of its content waits for: remote (the upload) or local (the local disk only)
     #[arg(long, value_name = "LEVEL", default_value = "remote", value_parser = parse_fsync)]
     fsync: FsyncLevel,

@@ -4,12 +4,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 use nexus::cloud::{NO_FENCING_RISK, ProbeStep, probe_with};
-use nexus::coding::Coding;
-use nexus::config::CloudPlace;
+use nexus::config::{Codec, StoreLocation};
 use serde_json::{Value, json};
 
 use crate::cli::CommandResult;
-use crate::cli::args::{StoreLocation, hidden_mount_flag};
+use crate::cli::args::{LocationArgs, hidden_mount_flag};
 use crate::cli::output::{Format, table};
 use crate::cli::progress::Progress;
 
@@ -28,16 +27,16 @@ nothing behind. Exits with 1 if a step fails.";
 #[command(after_help = EXAMPLES, arg = hidden_mount_flag())]
 pub struct TestArgs {
     #[command(flatten)]
-    location: StoreLocation,
+    location: LocationArgs,
     #[command(flatten)]
     format: Format,
 }
 
 /// Runs the command.
 pub fn run(args: &TestArgs) -> CommandResult {
-    let StoreLocation { url, endpoint, region, no_fencing, .. } = args.location.clone();
+    let LocationArgs { url, endpoint, region, no_fencing, .. } = args.location.clone();
     let credentials = args.location.credentials()?;
-    let place = CloudPlace { coding: Coding::default(), url: url.clone(), endpoint, region, credentials };
+    let place = StoreLocation { coding: Codec::default(), url: url.clone(), endpoint, region, credentials };
     let steps = Progress::during(&format!("testing {url}"), || probe_with(&place, !no_fencing))
         .map_err(|error| error.to_string())?;
     let (mut lines, ok) = (step_table(&steps), steps.iter().all(|step| step.outcome.is_ok()));

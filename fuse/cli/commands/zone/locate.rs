@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nexus::input;
+use nexus::config::input;
 
 use super::{CommonArgs, Outcome};
 use crate::cli::CommandResult;

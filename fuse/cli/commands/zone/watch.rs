@@ -4,8 +4,8 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Args;
-use nexus::input;
-use nexus_kernel::text::printable;
+use nexus::config::input;
+use nexus_kernel::util::text::printable;
 
 use super::{Target, ZoneSelector};
 use crate::cli::output::escape_json;

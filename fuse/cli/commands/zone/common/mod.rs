@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use nexus::input;
+use nexus::config::input;
 use serde::Serialize;
 use serde_json::{Value, json};
 
