@@ -1,5 +1,6 @@
-//! The mounted file system: what turns FUSE requests into syscalls of the kernel tier, and
-//! the daemon and command line around it. No file system logic lives here.
+//! Nexus as a mounted file system: the FUSE adapter, the daemon and the command line.
+//!
+//! File system logic belongs in `nexus-kernel`, not here.
 
 pub mod adapter;
 pub mod attach;

@@ -28,16 +28,16 @@ use crate::adapter::Coherence;
 use crate::control::UnjoinedZone;
 use crate::mount::{self, Location, MountOptions, MountSet, MountSpec, Mounted, Unmount, ZONE_TYPE};
 
-/// Zones within zones that are mounted at the most.
-const DEEPEST: usize = 32;
+/// Maximum nesting depth of mounted zones.
+const MAX_DEPTH: usize = 32;
 
-/// How often it is looked for what shares that were cut short have left.
-const MEND: Duration = Duration::from_secs(10);
+/// The interval between attempts to recover interrupted shares and to repair content.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Zones that are mounted, by where.
-type Standing = BTreeMap<PathBuf, (ZoneIndex, Mounted)>;
+/// The zones that have a mount of their own, by mount point.
+type NestedMounts = BTreeMap<PathBuf, (ZoneIndex, Mounted)>;
 
-/// The zones of a daemon's mount.
+/// The zones in a daemon's mounts.
 pub struct ZoneMounts {
     volume: Arc<Volume>,
     set: Arc<MountSet>,
@@ -53,38 +53,38 @@ pub struct ZoneMounts {
     listen_error: Mutex<Option<String>>,
     source: String,
     options: Mutex<MountOptions>,
-    mounted: Mutex<Standing>,
-    /// Zones that it was told of how to join them.
-    told: Mutex<BTreeSet<UnjoinedZone>>,
-    /// Zones that other members have destroyed, and since when this node knows.
+    mounted: Mutex<NestedMounts>,
+    /// Unjoined zones for which the log already says how to join.
+    logged: Mutex<BTreeSet<UnjoinedZone>>,
+    /// Zones that other members have destroyed, and when this node learned of it.
     ended: Mutex<BTreeMap<[u8; 16], Instant>>,
-    stale: Mutex<Stale>,
+    stale: Mutex<RefreshState>,
     changed: Condvar,
 }
 
-/// Where a zone stands in the mount.
+/// A mount point of a zone.
 struct Place {
     path: PathBuf,
-    /// The directory below it.
+    /// The directory that the zone covers.
     node: FileId,
     target: MountTarget,
-    /// Its place on this node, if that takes part in it.
+    /// The zone's local index, if this node has joined it.
     joined: Option<ZoneIndex>,
     /// Whether `path` is in the plain mount, where the zone needs a mount of its own.
     is_nested: bool,
 }
 
 #[derive(Default)]
-struct Stale {
+struct RefreshState {
     is_stale: bool,
     suspended: bool,
     stopping: bool,
 }
 
-/// Has the mounts brought up to date when another node mounts zones.
-struct Alarm(std::sync::Weak<ZoneMounts>);
+/// Triggers a refresh when another node mounts or unmounts a zone.
+struct RefreshTrigger(std::sync::Weak<ZoneMounts>);
 
-impl Watcher for Alarm {
+impl Watcher for RefreshTrigger {
     fn changed(&self, _index: ZoneIndex, _inodes: &[Ino]) {}
 
     fn mounts_changed(&self) {
@@ -96,7 +96,7 @@ impl Watcher for Alarm {
 }
 
 impl ZoneMounts {
-    /// For a volume that is mounted; nothing is mounted in it yet.
+    /// For a volume with the single plain mount `mounted`. Mounts no zone yet.
     pub fn new(volume: Arc<Volume>, mounted: &Mounted, options: &MountOptions) -> Arc<ZoneMounts> {
         let (set, location) =
             (MountSet::new(volume.fs().clone()), Location::plain(mounted.target(), options, volume.fs()));
@@ -120,7 +120,7 @@ impl ZoneMounts {
         options: &MountOptions,
     ) -> Arc<ZoneMounts> {
         let kept = MountOptions {
-            // Calls wait for other nodes, which must not hold up those behind them.
+            // Requests wait for other nodes, and must not block the requests behind them.
             transport: Some(Choice::Only(match mounted.transport() {
                 // fuser can't list the narrow inode numbers of `readdir32`.
                 Transport::Fuser if !options.readdir32 => Transport::Fuser,
@@ -140,7 +140,7 @@ impl ZoneMounts {
             source: mounted.source().to_owned(),
             options: Mutex::new(kept),
             mounted: Mutex::default(),
-            told: Mutex::default(),
+            logged: Mutex::default(),
             ended: Mutex::default(),
             stale: Mutex::default(),
             changed: Condvar::new(),
@@ -149,21 +149,22 @@ impl ZoneMounts {
             volume.zone_manager().set_quorum_timeout(timeout);
         }
         volume.zone_manager().set_write_delegation(options.zone_async.unwrap_or_default());
-        volume.zone_manager().set_watcher(Arc::new(Alarm(Arc::downgrade(&mounts))));
+        volume.zone_manager().set_watcher(Arc::new(RefreshTrigger(Arc::downgrade(&mounts))));
         mounts
     }
 
-    /// Listens as the options say, or as it did last, and mounts what is to be there.
+    /// Listens on the configured or the saved address, mounts the zones, and starts the maintenance thread.
     pub fn begin(self: &Arc<ZoneMounts>, options: &MountOptions) -> Result<(), String> {
-        // Members must be found where the others know them.
-        let address = options.listen.map(|address| (address, options.advertise.clone())).or_else(|| self.remembered());
+        // Reuse the saved address, because that is where the other members expect this node.
+        let address =
+            options.listen.map(|address| (address, options.advertise.clone())).or_else(|| self.saved_address());
         // Zones are mounted even if this fails, so that their files can be read.
         let listening = address.map_or(Ok(()), |(address, advertised)| self.listen(address, advertised));
         *self.listen_error.lock() = listening.clone().err();
         self.volume.zone_manager().sharing().recover_interrupted();
         self.refresh();
         let mounts = Arc::downgrade(self);
-        let (mut next_mend, mut next_look) = (Instant::now() + MEND, Instant::now());
+        let (mut next_repair, mut next_damage_check) = (Instant::now() + REPAIR_INTERVAL, Instant::now());
         let spawned = std::thread::Builder::new().name("zone-mounts".into()).spawn(move || {
             while let Some(mounts) = mounts.upgrade() {
                 let mut stale = mounts.stale.lock();
@@ -175,13 +176,15 @@ impl ZoneMounts {
                 }
                 let (is_stale, suspended) = (std::mem::take(&mut stale.is_stale), stale.suspended);
                 drop(stale);
-                if Instant::now() >= next_look && !mounts.volume.zone_manager().content_repair().damaged_ranges() {
-                    next_look = Instant::now() + MEND;
+                if Instant::now() >= next_damage_check
+                    && !mounts.volume.zone_manager().content_repair().damaged_ranges()
+                {
+                    next_damage_check = Instant::now() + REPAIR_INTERVAL;
                 }
-                if Instant::now() >= next_mend {
+                if Instant::now() >= next_repair {
                     mounts.volume.zone_manager().sharing().recover_interrupted();
                     mounts.volume.zone_manager().content_repair().missing_blobs();
-                    next_mend = Instant::now() + MEND;
+                    next_repair = Instant::now() + REPAIR_INTERVAL;
                 }
                 if !suspended && (is_stale || mounts.has_dead()) {
                     mounts.refresh();
@@ -189,16 +192,16 @@ impl ZoneMounts {
                 mounts.end_zones();
             }
         });
-        spawned.map_err(|error| format!("cannot look after zones: {error}"))?;
+        spawned.map_err(|error| format!("cannot start the zone maintenance thread: {error}"))?;
         listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
     }
 
-    fn memory(&self) -> PathBuf {
+    fn address_file(&self) -> PathBuf {
         self.volume.path().join("zones").join("listen")
     }
 
-    fn remembered(&self) -> Option<(SocketAddr, Vec<String>)> {
-        let text = std::fs::read_to_string(self.memory()).ok()?;
+    fn saved_address(&self) -> Option<(SocketAddr, Vec<String>)> {
+        let text = std::fs::read_to_string(self.address_file()).ok()?;
         let mut lines = text.lines();
         let address = lines.next()?.parse().ok()?;
         Some((address, lines.map(str::to_owned).collect()))
@@ -206,26 +209,26 @@ impl ZoneMounts {
 
     fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<(), String> {
         let bound = self.volume.zone_manager().listen(address, Vec::new()).map_err(|error| error.to_string())?;
-        // Only what was asked for is remembered: the machine's own addresses change.
-        let told = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
+        // Only configured addresses are saved, because the machine's own can change.
+        let addresses = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
         let node = self.volume.zone_manager().node().map_err(|error| error.to_string())?;
-        node.advertise(told.clone());
-        tracing::info!("listening for other nodes at {bound}, told to come to {}", told.join(", "));
+        node.advertise(addresses.clone());
+        tracing::info!("listening for other nodes at {bound}, advertising {}", addresses.join(", "));
         let kept = SocketAddr::new(address.ip(), bound.port());
         let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
-        let folder = self.volume.path().join("zones");
-        let written = std::fs::create_dir_all(&folder)
-            .and_then(|()| std::fs::write(self.memory(), format!("{}\n", lines.join("\n"))));
-        written.map_err(|error| format!("{} can't be written: {error}", self.memory().display()))
+        let dir = self.volume.path().join("zones");
+        let written = std::fs::create_dir_all(&dir)
+            .and_then(|()| std::fs::write(self.address_file(), format!("{}\n", lines.join("\n"))));
+        written.map_err(|error| format!("cannot write {}: {error}", self.address_file().display()))
     }
 
-    /// Listens somewhere, if it does not yet: who makes or joins a zone asks for it.
+    /// Starts listening on all interfaces unless the node already listens. Creating or joining a zone needs this.
     fn ensure_listening(&self) -> Result<(), String> {
         if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
             return Ok(());
         }
         let any = |port| SocketAddr::new(IpAddr::from([0, 0, 0, 0]), port);
-        // Another daemon of this machine may have the usual port.
+        // Another daemon on this machine may be using the default port.
         self.listen(any(DEFAULT_PORT), Vec::new()).or_else(|_| self.listen(any(0), Vec::new()))
     }
 
@@ -243,10 +246,10 @@ impl ZoneMounts {
     fn survey(&self) -> Vec<Place> {
         let (mut found, locations) = (Vec::new(), self.locations());
         let node = self.volume.zone_manager().running_node();
-        let mut ahead = vec![(PathBuf::new(), ZoneIndex(0), vec![ZoneIndex(0)])];
-        while let Some((base, index, above)) = ahead.pop() {
+        let mut pending = vec![(PathBuf::new(), ZoneIndex(0), vec![ZoneIndex(0)])];
+        while let Some((base, index, above)) = pending.pop() {
             let mounts = self.volume.fs().zone_mounts(index).unwrap_or_else(|error| {
-                tracing::warn!("what is mounted in zone {index} can't be told: {error}");
+                tracing::warn!("cannot list the mount points in zone {index}: {error}");
                 Vec::new()
             });
             for place in mounts {
@@ -259,13 +262,13 @@ impl ZoneMounts {
                     let (path, target) = (location.show(&path)?, place.target.clone());
                     Some(Place { path, node: place.node, target, joined, is_nested: location.is_plain })
                 }));
-                // A zone within itself would have no end.
+                // Do not descend into a zone that is mounted inside itself.
                 if let Some(joined) = joined
                     && !above.contains(&joined)
-                    && above.len() <= DEEPEST
+                    && above.len() <= MAX_DEPTH
                 {
                     let above = above.iter().copied().chain([joined]).collect();
-                    ahead.push((path, joined, above));
+                    pending.push((path, joined, above));
                 }
             }
         }
@@ -273,7 +276,7 @@ impl ZoneMounts {
         found
     }
 
-    /// Zones that stand in the mount, and that this node takes no part in.
+    /// Zones that have a mount point in the volume, but that this node has not joined.
     pub fn elsewhere(&self) -> Vec<UnjoinedZone> {
         self.not_joined(&self.survey())
     }
@@ -281,7 +284,7 @@ impl ZoneMounts {
     fn not_joined(&self, places: &[Place]) -> Vec<UnjoinedZone> {
         let mut known: Vec<ZoneId> =
             self.volume.zone_manager().failed().into_iter().filter_map(|zone| zone.id).collect();
-        // Those that it is a witness of are there, too.
+        // This includes the zones that this node is a witness of.
         known.extend(
             self.volume.zone_manager().running_node().iter().flat_map(|node| node.zones()).map(|joined| joined.id()),
         );
@@ -296,8 +299,8 @@ impl ZoneMounts {
         unknown.map(view).collect()
     }
 
-    /// What is mounted, where it is by now.
-    fn standing(&self) -> MutexGuard<'_, Standing> {
+    /// Locks the nested mounts, after updating the paths of those that a rename has moved.
+    fn nested_mounts(&self) -> MutexGuard<'_, NestedMounts> {
         let mut mounted = self.mounted.lock();
         if !mounted.is_empty()
             && let Some(plain) = self.plain()
@@ -316,7 +319,7 @@ impl ZoneMounts {
         self.mounted.lock().values().any(|(_, mount)| mount.is_dead())
     }
 
-    /// Mounts what is to be there and is not, and takes away what is not to be there any more.
+    /// Mounts the zones that are missing, and unmounts those that no longer belong.
     pub fn refresh(&self) {
         let places = self.survey();
         let elsewhere: BTreeSet<UnjoinedZone> = self.not_joined(&places).into_iter().collect();
@@ -326,22 +329,22 @@ impl ZoneMounts {
         *self.pins.lock() = nested().map(|place| self.set.attached().pin(place.node)).collect();
         let wanted = nested().filter_map(|place| Some((place.path.clone(), place.joined?)));
         let wanted: Vec<(PathBuf, ZoneIndex)> = wanted.collect();
-        let mut told = self.told.lock();
-        for zone in elsewhere.difference(&told) {
+        let mut logged = self.logged.lock();
+        for zone in elsewhere.difference(&logged) {
             tracing::info!("{}", zone.advice());
         }
-        *told = elsewhere;
-        drop(told);
-        // Where another member has renamed a directory above one, the kernel moves it once it looks there.
+        *logged = elsewhere;
+        drop(logged);
+        // If another member has renamed a parent directory, a lookup makes Linux move the mount.
         wanted.iter().for_each(|(path, _)| drop(path.symlink_metadata()));
-        let mut mounted = self.standing();
+        let mut mounted = self.nested_mounts();
         let keep: BTreeSet<_> = wanted.iter().cloned().collect();
         let gone: Vec<PathBuf> = mounted
             .iter()
             .filter(|(path, (index, mount))| !keep.contains(&((*path).clone(), *index)) || !mount.is_served())
             .map(|(path, _)| path.clone())
             .collect();
-        // What is mounted below goes with it, and comes again if it is still wanted.
+        // Mounts further down are removed too, and mounted again if they are still wanted.
         let below = |path: &PathBuf| gone.iter().any(|gone| path.starts_with(gone));
         let gone: Vec<PathBuf> = mounted.keys().filter(|path| below(path)).cloned().collect();
         for path in gone.into_iter().rev() {
@@ -350,11 +353,11 @@ impl ZoneMounts {
         self.failed.lock().retain(|failed, _| wanted.iter().any(|(path, _)| path == failed));
         lost.retain(|index| !placed.contains(index));
         for (path, index) in wanted {
-            self.put_up(&mut mounted, path, index);
+            self.mount_nested(&mut mounted, path, index);
         }
         drop(mounted);
-        placed.into_iter().for_each(|index| self.has_a_place(index));
-        lost.into_iter().for_each(|index| self.lost_its_place(index));
+        placed.into_iter().for_each(|index| self.untrash(index));
+        lost.into_iter().for_each(|index| self.trash_if_unmounted(index));
     }
 
     /// Invalidates the mount points that have changed in mount tables. Returns the zones that have lost one.
@@ -372,8 +375,8 @@ impl ZoneMounts {
         self.volume.zone_manager().running_node()?.zones().into_iter().find(|joined| joined.index() == index)
     }
 
-    /// A zone that another member of the one around it has given a place again is in the trash no more.
-    fn has_a_place(&self, index: ZoneIndex) {
+    /// Takes a zone out of the trash once a member of a parent zone has mounted it again.
+    fn untrash(&self, index: ZoneIndex) {
         let trashed = self
             .joined_at(index)
             .filter(|joined| self.volume.zone_manager().lifecycle().trashed_since(joined).is_some());
@@ -382,8 +385,9 @@ impl ZoneMounts {
         }
     }
 
-    /// A zone that another member of the one around it has unmounted is not to be forgotten.
-    fn lost_its_place(&self, index: ZoneIndex) {
+    /// Moves a zone to the trash once a member of a parent zone has removed its last mount point, so that it can still
+    /// be found.
+    fn trash_if_unmounted(&self, index: ZoneIndex) {
         let Some(joined) = self.joined_at(index) else { return };
         if self.stale.lock().suspended
             || !matches!(self.volume.zone_manager().lifecycle().is_mounted(&joined), Ok(false))
@@ -391,12 +395,12 @@ impl ZoneMounts {
             return;
         }
         match self.volume.zone_manager().lifecycle().trash(&joined) {
-            Ok(()) => tracing::info!("zone {} stands nowhere any more: it is in the trash", joined.name()),
+            Ok(()) => tracing::info!("zone {} is no longer mounted anywhere: moved it to the trash", joined.name()),
             Err(error) => tracing::warn!("{error}"),
         }
     }
 
-    fn put_up(&self, mounted: &mut Standing, path: PathBuf, index: ZoneIndex) {
+    fn mount_nested(&self, mounted: &mut NestedMounts, path: PathBuf, index: ZoneIndex) {
         let Some(plain) = self.plain().filter(|_| !mounted.contains_key(&path)) else { return };
         let spec = MountSpec {
             source: self.source.clone(),
@@ -412,7 +416,7 @@ impl ZoneMounts {
                 mounted.insert(path, (index, mount));
             }
             Err(why) => {
-                tracing::warn!("zone {index} can't be mounted: {why}");
+                tracing::warn!("cannot mount zone {index}: {why}");
                 self.failed.lock().insert(path, why);
             }
         }
@@ -424,8 +428,7 @@ impl ZoneMounts {
         if self.locations().is_empty() { Err(problem.to_owned()) } else { Ok(()) }
     }
 
-    /// Mounts a zone over a directory that it is about to take the place of, so that there is no
-    /// moment at which programs find neither.
+    /// Mounts a zone over the directory that it is about to replace, so that programs always see one of the two.
     fn show(&self, dir: FileId, index: ZoneIndex) {
         self.set.attached().cover_with_zone(dir, index);
         self.set.invalidate_mount_point(dir);
@@ -435,11 +438,11 @@ impl ZoneMounts {
         };
         match self.volume.fs().path_in_zone(dir) {
             Ok(names) => {
-                let mut mounted = self.standing();
+                let mut mounted = self.nested_mounts();
                 for base in bases {
                     let names = names.iter().map(|name| OsStr::from_bytes(name));
                     let path = names.fold(base, |path, name| path.join(name));
-                    // What is mounted below would be hidden with the directory.
+                    // The new mount would hide the mounts below it, so they are mounted again on top.
                     let below: Vec<PathBuf> =
                         mounted.keys().filter(|other| other.starts_with(&path)).cloned().collect();
                     let below: Vec<_> = below
@@ -447,9 +450,9 @@ impl ZoneMounts {
                         .rev()
                         .filter_map(|path| mounted.remove(&path).map(|(index, _)| (path, index)))
                         .collect();
-                    self.put_up(&mut mounted, path, index);
+                    self.mount_nested(&mut mounted, path, index);
                     for (path, index) in below.into_iter().rev() {
-                        self.put_up(&mut mounted, path, index);
+                        self.mount_nested(&mut mounted, path, index);
                     }
                 }
             }
@@ -457,7 +460,7 @@ impl ZoneMounts {
         }
     }
 
-    /// The mount around them was remounted: what was changed there holds for them, too.
+    /// Applies a remount of the outer mount to the nested mounts.
     pub fn remount(&self, change: &MountOptions) {
         if change.within() == MountOptions::default() {
             return;
@@ -466,17 +469,17 @@ impl ZoneMounts {
             let mut options = self.options.lock();
             *options = options.remounted(change);
         }
-        for path in self.standing().keys() {
+        for path in self.nested_mounts().keys() {
             if let Err(error) = mount::remount(path, change) {
                 tracing::warn!("{error}");
             }
         }
     }
 
-    /// Unmounts all zones, inner ones first, for the mount around them is to go.
+    /// Unmounts all zones, inner ones first, so that the outer mount can be unmounted.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         self.stale.lock().suspended = true;
-        let mut mounted = self.standing();
+        let mut mounted = self.nested_mounts();
         while let Some((path, (index, mount))) = mounted.pop_last() {
             if let Err(error) = mount.unmount(how) {
                 mounted.insert(path, (index, mount));
@@ -488,13 +491,13 @@ impl ZoneMounts {
         Ok(())
     }
 
-    /// Mounts them again.
+    /// Mounts the zones again after [`ZoneMounts::suspend`].
     pub fn resume(&self) {
         self.stale.lock().suspended = false;
         self.refresh();
     }
 
-    /// Ends looking after them.
+    /// Stops the maintenance thread.
     pub fn stop(&self) {
         self.stale.lock().stopping = true;
         self.changed.notify_all();
@@ -509,13 +512,12 @@ impl ZoneMounts {
     }
 
     fn nested_places(&self, index: ZoneIndex) -> Vec<PathBuf> {
-        let mounted = self.standing();
+        let mounted = self.nested_mounts();
         mounted.iter().filter(|(_, (other, _))| *other == index).map(|(path, _)| path.clone()).collect()
     }
 }
 
-/// Where others can come to, if it listens at `bound`: there, or, where that is every address,
-/// at each that the machine has.
+/// The addresses to advertise for a listener on `bound`: that address, or the machine's own if it is a wildcard.
 fn reachable(bound: SocketAddr) -> Vec<String> {
     if !bound.ip().is_unspecified() {
         return vec![bound.to_string()];
@@ -531,8 +533,7 @@ fn reachable(bound: SocketAddr) -> Vec<String> {
     found
 }
 
-/// The machine's own addresses but the loopback's, as the kernel lists them: a line with an
-/// address, then one that says that it is a local host's.
+/// Parses the machine's non-loopback addresses from `fib_trie`, where a `/32 host LOCAL` line follows each of them.
 fn local_addresses(path: &Path) -> Vec<IpAddr> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let mut found = BTreeSet::new();

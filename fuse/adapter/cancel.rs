@@ -1,8 +1,10 @@
-//! Calls in a zone whose callers are killed. The kernel has a caller wait for its answer whatever happens to it, and a
-//! change can't be taken back while it waits for a majority: so the caller is answered early, and the call goes on alone.
+//! Replies early to killed callers of requests in a replicated zone.
 //!
-//! Changes that come afterwards wait for it. Else what a dead program has written could arrive after its lock was given
-//! back, or replace what the next one writes.
+//! Linux keeps even a killed caller waiting for its reply, and a change that waits for a quorum cannot be withdrawn. So
+//! the caller gets EINTR early, and the request runs on detached.
+//!
+//! Later changes wait for detached ones. Otherwise a dead program's write could be applied after its lock was released,
+//! or overwrite what the next program writes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -12,26 +14,26 @@ use nexus_fuse_transport::{Header, Notifier, Operation};
 use nexus_kernel::util::interrupt::is_killed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// How long after a signal a call is still left to end by itself.
+/// How long after a signal a request may still finish normally.
 const GRACE: Duration = Duration::from_millis(300);
-/// How often callers are looked at that got one: the kernel does not tell of a second.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often signalled callers are polled. Linux does not report a second signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a call does.
+/// The effect of a request, which decides how it is ordered after detached ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Nothing that others could tell.
-    Looks,
-    /// A change that need not be made for somebody who is dead.
+    /// Has no effect that others can observe.
+    Reads,
+    /// A change, which can be skipped if its caller is dead.
     Changes,
-    /// Takes or gives back a lock of this node.
+    /// Takes or releases a lock on this inode.
     Locks(u64),
-    /// Closes a file with locks, which has to be done in any case.
+    /// Closes a file that has locks. It must run even if its caller is dead.
     Unlocks,
 }
 
 impl Effect {
-    /// That of an operation on a node, of which `is_locked` tells whether programs here may have locks of it.
+    /// Classifies an operation on `node`. `is_locked` returns whether local programs may hold locks on that inode.
     pub fn of(node: u64, operation: &Operation<'_>, is_locked: impl Fn() -> bool) -> Effect {
         use Operation::*;
         match operation {
@@ -41,13 +43,13 @@ impl Effect {
             Link { .. } | Unlink { .. } | Rmdir { .. } | Rename { .. } => Effect::Changes,
             Setattr(_) | Setxattr(_) | Removexattr { .. } | SetFileAttr(_) => Effect::Changes,
             Write { .. } | Fallocate(_) | CopyFileRange(_) => Effect::Changes,
-            // What fsync and close wait for keeps its order by itself.
-            _ => Effect::Looks,
+            // The work that fsync and close wait for is already ordered.
+            _ => Effect::Reads,
         }
     }
 }
 
-/// The calls of one mount that are under way.
+/// The requests of one mount that are in flight.
 #[derive(Default)]
 pub struct Callers {
     state: Mutex<State>,
@@ -55,36 +57,37 @@ pub struct Callers {
     notifier: OnceLock<Notifier>,
 }
 
-/// All by the kernel's numbers of requests.
+/// All maps are keyed by FUSE request id.
 #[derive(Default)]
 struct State {
-    /// Calls whose threads wait.
+    /// Requests whose callers are waiting, with the caller's thread id.
     awaited: HashMap<u64, (u32, Effect)>,
-    /// Those that go on alone.
-    alone: HashMap<u64, Effect>,
-    /// Since when their callers have had a signal, which can be told before the call has begun.
+    /// Requests that run on after their callers got an early reply.
+    detached: HashMap<u64, Effect>,
+    /// When each caller was signalled. The signal can be reported before its request begins.
     signalled: HashMap<u64, Instant>,
     is_watched: bool,
 }
 
-/// A call, until this is dropped.
+/// Keeps a request registered until dropped.
 pub struct Call<'a>(&'a Callers, u64);
 
 impl Callers {
-    /// Answers early by this from now on.
-    pub fn by(&self, notifier: Notifier) {
+    /// Sets the notifier that sends early replies.
+    pub fn set_notifier(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
     }
 
-    /// A call begins, after the changes that go on alone; `None` if it is not needed any more by then.
+    /// Registers a request and waits for earlier detached changes. Returns `None` if its caller was killed meanwhile
+    /// and the request can be skipped.
     pub fn begin(&self, header: &Header, effect: Effect) -> Option<Call<'_>> {
         let call = Call(self, header.unique);
         let mut state = self.state.lock();
         state.awaited.insert(header.unique, (header.pid, effect));
-        let earlier = state.alone.iter().filter(|(_, other)| effect != Effect::Looks && **other != Effect::Looks);
+        let earlier = state.detached.iter().filter(|(_, other)| effect != Effect::Reads && **other != Effect::Reads);
         let earlier: Vec<u64> = earlier.map(|(request, _)| *request).collect();
         let is_needed = |state: &State| effect == Effect::Unlocks || state.awaited.contains_key(&header.unique);
-        while is_needed(&state) && earlier.iter().any(|request| state.alone.contains_key(request)) {
+        while is_needed(&state) && earlier.iter().any(|request| state.detached.contains_key(request)) {
             self.changed.wait(&mut state);
         }
         let is_needed = is_needed(&state);
@@ -92,12 +95,12 @@ impl Callers {
         is_needed.then_some(call)
     }
 
-    /// Whether a lock of this node may still be taken for somebody who is dead.
+    /// Whether a detached request may still take a lock on `node`.
     pub fn may_lock(&self, node: u64) -> bool {
-        self.state.lock().alone.values().any(|effect| *effect == Effect::Locks(node))
+        self.state.lock().detached.values().any(|effect| *effect == Effect::Locks(node))
     }
 
-    /// The caller of a request got a signal.
+    /// Records that the caller of `request` received a signal.
     pub fn interrupt(self: &Arc<Self>, request: u64) {
         let mut state = self.state.lock();
         state.signalled.insert(request, Instant::now());
@@ -116,28 +119,28 @@ impl Callers {
             let due = signalled.iter().filter(|(_, since)| since.elapsed() >= GRACE);
             let due: Vec<_> = due.filter_map(|(request, _)| Some((*request, awaited.get(request)?.0))).collect();
             MutexGuard::unlocked(&mut state, || {
-                due.into_iter().filter(|(_, thread)| is_killed(*thread)).for_each(|(request, _)| self.let_go(request));
-                std::thread::sleep(LOOK);
+                due.into_iter().filter(|(_, thread)| is_killed(*thread)).for_each(|(request, _)| self.detach(request));
+                std::thread::sleep(POLL_INTERVAL);
             });
         }
         state.is_watched = false;
     }
 
-    fn let_go(&self, request: u64) {
+    fn detach(&self, request: u64) {
         let mut state = self.state.lock();
         let Some((_, effect)) = state.awaited.remove(&request) else { return };
-        state.alone.insert(request, effect);
+        state.detached.insert(request, effect);
         drop(state);
         self.changed.notify_all();
         if let Some(Err(error)) = self.notifier.get().map(|notifier| notifier.interrupted(request)) {
-            tracing::debug!("a program that was killed has to wait for its answer: {error}");
+            tracing::debug!("cannot reply early to a killed program: {error}");
         }
     }
 }
 
 impl Call<'_> {
-    /// The answer is ready: whether the caller gets it.
-    pub fn is_heard(&self) -> bool {
+    /// Claims the right to reply. Returns `false` if the caller already got an early reply.
+    pub fn claim_reply(&self) -> bool {
         self.0.state.lock().awaited.remove(&self.1).is_some()
     }
 }
@@ -146,7 +149,7 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.awaited.remove(&self.1);
-        if state.alone.remove(&self.1).is_some() {
+        if state.detached.remove(&self.1).is_some() {
             self.0.changed.notify_all();
         }
     }

@@ -1,4 +1,4 @@
-//! Requests that wait for a lock, and the signals that end their waiting.
+//! Tracks requests that block on a file lock, so that signals can interrupt them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use nexus_kernel::fs::LockTicket;
 use nexus_kernel::{Error, Result};
 use parking_lot::Mutex;
 
-/// Requests of one mount that wait at once; each has a thread.
+/// Maximum number of blocked lock requests per mount. Each occupies a thread.
 pub const MAX_LOCK_WAITS: usize = 192;
-/// Signals that are remembered for requests that have not come yet.
-const EARLY: usize = 256;
+/// Maximum number of interrupts remembered for requests that have not arrived yet.
+const MAX_EARLY_INTERRUPTS: usize = 256;
 
-/// The requests of one mount that wait, by their numbers.
+/// The blocked lock requests of one mount, by request id.
 #[derive(Default)]
 pub struct LockWaits {
     state: Mutex<Waiting>,
@@ -21,14 +21,13 @@ pub struct LockWaits {
 #[derive(Default)]
 struct Waiting {
     tickets: HashMap<u64, Arc<LockTicket>>,
-    /// A signal can be read from the device before its request has got here. Numbers of requests
-    /// are never used twice.
+    /// Interrupts that were read from the device before their request got here. Request ids are never reused.
     early: VecDeque<u64>,
-    is_over: bool,
+    is_closed: bool,
 }
 
 impl LockWaits {
-    /// Does `work`, which waits for a lock for the request `unique`.
+    /// Runs `work`, which blocks on a lock on behalf of request `unique`.
     pub fn wait(&self, unique: u64, work: impl FnOnce(&LockTicket) -> Result<()>) -> Result<()> {
         let ticket = Arc::new(LockTicket::default());
         {
@@ -36,7 +35,7 @@ impl LockWaits {
             if state.tickets.len() >= MAX_LOCK_WAITS {
                 return Err(Error::NoLocks);
             }
-            if state.is_over || state.early.contains(&unique) {
+            if state.is_closed || state.early.contains(&unique) {
                 ticket.cancel();
             }
             state.tickets.insert(unique, ticket.clone());
@@ -46,23 +45,23 @@ impl LockWaits {
         done
     }
 
-    /// Who made the request `unique` got a signal.
+    /// Cancels the wait of request `unique`, whose caller received a signal.
     pub fn interrupt(&self, unique: u64) {
         let mut state = self.state.lock();
         if let Some(ticket) = state.tickets.get(&unique) {
             ticket.cancel();
             return;
         }
-        if state.early.len() >= EARLY {
+        if state.early.len() >= MAX_EARLY_INTERRUPTS {
             state.early.pop_front();
         }
         state.early.push_back(unique);
     }
 
-    /// The connection is over: nobody waits for an answer.
+    /// Cancels all current and future waits, because the connection has ended.
     pub fn end(&self) {
         let mut state = self.state.lock();
-        state.is_over = true;
+        state.is_closed = true;
         state.tickets.values().for_each(|ticket| ticket.cancel());
     }
 }
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_ends_a_wait_whichever_comes_first() {
+    fn a_signal_cancels_a_wait_in_either_order() {
         let waits = LockWaits::default();
         waits.interrupt(7);
         let cancelled = |ticket: &LockTicket| if ticket.is_cancelled() { Err(Error::Interrupted) } else { Ok(()) };
@@ -86,12 +85,16 @@ mod tests {
         for unique in 100..1000 {
             waits.interrupt(unique);
         }
-        assert!(waits.state.lock().early.len() <= EARLY && waits.state.lock().tickets.is_empty());
+        assert!(waits.state.lock().early.len() <= MAX_EARLY_INTERRUPTS && waits.state.lock().tickets.is_empty());
         let ended = |ticket: &LockTicket| {
             waits.end();
             cancelled(ticket)
         };
         assert_eq!(waits.wait(2000, ended), Err(Error::Interrupted));
-        assert_eq!(waits.wait(2001, cancelled), Err(Error::Interrupted), "it was on its way then");
+        assert_eq!(
+            waits.wait(2001, cancelled),
+            Err(Error::Interrupted),
+            "a request that was in flight is cancelled too"
+        );
     }
 }

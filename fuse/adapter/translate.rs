@@ -1,5 +1,5 @@
-//! Pure translations between the protocol's flag words and the kernel tier's types. The
-//! numbers are Linux's own, from the headers named at each.
+//! Pure conversions between FUSE flags and the types of `nexus-kernel`. Each group of constants names the Linux header
+//! that defines it.
 
 use nexus_fuse_transport::abi::O_APPEND;
 use nexus_fuse_transport::{FileLock, Header, LockRequest, SetAttr, SetTime};
@@ -42,23 +42,23 @@ const SEEK_HOLE: u32 = 4;
 /// `fcntl.h`.
 const F_RDLCK: u32 = 0;
 const F_WRLCK: u32 = 1;
-/// The byte of `*-shm` that each SQLite has a shared lock of while it uses the file: `UNIX_SHM_DMS`.
-const SQLITE_SHARES: u64 = 128;
+/// `UNIX_SHM_DMS`: the byte of `*-shm` on which every SQLite process holds a shared lock while it uses the file.
+const SQLITE_DMS_BYTE: u64 = 128;
 const F_UNLCK: u32 = 2;
 
-/// What is asked for with a lock's kind.
+/// The action that a lock type requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockKind {
-    /// To take one, alone or with others.
+    /// Take a shared or an exclusive lock.
     Take {
         /// Whether the lock is exclusive.
         exclusive: bool,
     },
-    /// To give one back.
+    /// Release a lock.
     Release,
 }
 
-/// What fcntl(2)'s kind of a lock asks for.
+/// Parses the lock type of fcntl(2).
 pub fn lock_kind(kind: u32) -> Result<LockKind> {
     match kind {
         F_RDLCK => Ok(LockKind::Take { exclusive: false }),
@@ -68,23 +68,23 @@ pub fn lock_kind(kind: u32) -> Result<LockKind> {
     }
 }
 
-/// How the kernel is told of a lock that is in the way; `None` is none. The process is told of this
-/// node's alone: another's number would be one of somebody else here.
-pub fn lock_answer(asked: &FileLock, found: Option<LockFound>) -> FileLock {
-    let Some(LockFound { lock, is_here }) = found else { return FileLock { kind: F_UNLCK, ..*asked } };
-    let kind = if lock.exclusive || !is_here && shares_memory(asked) { F_WRLCK } else { F_RDLCK };
+/// Builds the GETLK reply from the conflicting lock, if there is one. The pid is reported only for a lock held on this
+/// node, because a remote pid would name an unrelated local process.
+pub fn lock_answer(requested: &FileLock, found: Option<LockFound>) -> FileLock {
+    let Some(LockFound { lock, is_here }) = found else { return FileLock { kind: F_UNLCK, ..*requested } };
+    let kind = if lock.exclusive || !is_here && is_sqlite_wal_probe(requested) { F_WRLCK } else { F_RDLCK };
     FileLock { start: lock.start, end: lock.end, kind, pid: if is_here { lock.pid } else { 0 } }
 }
 
-/// Whether this is how SQLite asks if others use a database's write-ahead log. Those who do share memory, which programs of
-/// several nodes can't. Told that the lock is exclusive, it tries for some seconds, then fails (`SQLITE_PROTOCOL`), and
-/// loses no changes.
-fn shares_memory(asked: &FileLock) -> bool {
-    (asked.start, asked.end, asked.kind) == (SQLITE_SHARES, SQLITE_SHARES, F_WRLCK)
+/// Whether this is SQLite's test for other users of a database's write-ahead log. Those users share memory, which is
+/// impossible across nodes. If the lock is reported as exclusive, SQLite retries for a few seconds and then fails with
+/// `SQLITE_PROTOCOL` instead of losing changes.
+fn is_sqlite_wal_probe(requested: &FileLock) -> bool {
+    (requested.start, requested.end, requested.kind) == (SQLITE_DMS_BYTE, SQLITE_DMS_BYTE, F_WRLCK)
 }
 
-/// What mknod(2) is to make, from `st_mode` and the device number. The kernel never asks
-/// for directories or symlinks this way.
+/// The kind of file that mknod(2) creates, from `st_mode` and the device number. Linux never creates directories or
+/// symbolic links this way.
 pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind> {
     match mode & 0o170_000 {
         0 | 0o100_000 => Ok(NewKind::Regular),
@@ -130,7 +130,7 @@ pub fn lock_request(request: &LockRequest, exclusive: bool) -> fs::LockRequest {
     fs::LockRequest { owner: request.owner, flock: request.flock, pid, exclusive, start, end }
 }
 
-/// What fallocate(2)'s mode asks for.
+/// Parses the mode of fallocate(2).
 pub fn range_op(mode: u32) -> Result<RangeOp> {
     const PUNCH: u32 = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;
     const ZERO_KEEP: u32 = FALLOC_FL_ZERO_RANGE | FALLOC_FL_KEEP_SIZE;
@@ -146,7 +146,7 @@ pub fn range_op(mode: u32) -> Result<RangeOp> {
     }
 }
 
-/// How renameat2(2)'s flags treat the target, and whether they leave a whiteout.
+/// Parses the flags of renameat2(2): how to treat the target, and whether to leave a whiteout.
 pub fn rename_mode(flags: u32) -> Result<(RenameMode, bool)> {
     const NOREPLACE_WHITEOUT: u32 = RENAME_NOREPLACE | RENAME_WHITEOUT;
     match flags {
@@ -159,7 +159,7 @@ pub fn rename_mode(flags: u32) -> Result<(RenameMode, bool)> {
     }
 }
 
-/// How setxattr(2)'s flags treat an attribute that is there.
+/// Parses the flags of setxattr(2).
 pub fn xattr_mode(flags: u32) -> Result<XattrMode> {
     match flags {
         0 => Ok(XattrMode::Set),
@@ -169,7 +169,7 @@ pub fn xattr_mode(flags: u32) -> Result<XattrMode> {
     }
 }
 
-/// What lseek(2) looks for.
+/// Parses the `whence` of lseek(2).
 pub fn seek(whence: u32) -> Result<Seek> {
     match whence {
         SEEK_DATA => Ok(Seek::Data),
@@ -178,12 +178,12 @@ pub fn seek(whence: u32) -> Result<Seek> {
     }
 }
 
-/// Answer to getxattr(2) and listxattr(2).
+/// The reply to getxattr(2) or listxattr(2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum XattrAnswer<'a> {
-    /// The caller asks how many bytes there are.
+    /// The length of the value, for a caller that passed no buffer.
     Size(u32),
-    /// The bytes.
+    /// The value.
     Data(&'a [u8]),
 }
 

@@ -1,5 +1,4 @@
-//! How one mount sees the file system: which node is its root, who seems to own the
-//! files, and whether other mounts change them too.
+//! How one mount presents the file system: its root, the apparent owner of its files, and its connection kind.
 
 use std::time::Duration;
 
@@ -9,21 +8,21 @@ use nexus_kernel::model::mode::S_ISVTX;
 use nexus_kernel::vfs::{Access, OpenFlags, Opened, check_access, open_or_create};
 use nexus_kernel::{Error, FileId, FileSystem, RequestContext, Result, Timestamp, fs};
 
-/// FUSE's number of the mounted directory.
+/// The FUSE node id of the mounted directory.
 const FUSE_ROOT: u64 = nexus_fuse_transport::abi::ROOT_ID;
 
 /// `st_blksize`.
 pub const BLOCK_BYTES: u32 = 4096;
 
-/// How long the kernel may keep what it is told, where nothing changes behind its back.
-/// Long, but not for ever: the kernel counts it in jiffies from now.
+/// How long Linux may cache entries and attributes that only change through this mount. It is finite because Linux
+/// converts it to a deadline in jiffies.
 pub const LONG_TTL: Duration = Duration::from_secs(3600);
 
-/// The same of files that others change, too: the kernel is told of that, so this bounds only what is missed
-/// where one of its answers and what it is told cross each other.
+/// The cache lifetime for files that other nodes can change. Changes are invalidated explicitly, so this only bounds
+/// staleness when a reply races with an invalidation.
 pub const FILE_TTL: Duration = Duration::from_secs(1);
-/// The same of directories, whose names the kernel can't be made to let go of while it has names in them, of
-/// symbolic links, which paths lead through as well, and where it can't be made to let go of names at all.
+/// The cache lifetime for names that cannot be invalidated reliably: directories (Linux keeps one while it caches names
+/// in it), symbolic links (paths lead through them too), and all names if Linux cannot prune dentries.
 pub const NAME_TTL: Duration = Duration::from_millis(10);
 
 /// The kind of a FUSE connection. It cannot change later: Linux remembers the requests that a daemon declined.
@@ -36,18 +35,18 @@ pub enum Coherence {
     Shared,
 }
 
-/// Ids that all files seem to belong to (`uid=` and `gid=`).
+/// The apparent owner and group of all files (`uid=` and `gid=`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ownership {
-    /// Owner of everything.
+    /// The apparent owner.
     pub uid: Option<u32>,
-    /// Group of everything.
+    /// The apparent group.
     pub gid: Option<u32>,
 }
 
 impl Ownership {
-    /// The part of a change of owner and group that is to be stored. Setting what is shown
-    /// anyway changes nothing; anything else can't be done on such a mount.
+    /// Returns the part of a chown that is to be stored. Setting an overridden id to its apparent value does nothing,
+    /// and setting it to another value fails with EPERM.
     pub fn accept(&self, uid: Option<u32>, gid: Option<u32>) -> Result<(Option<u32>, Option<u32>)> {
         fn one(shown: Option<u32>, wanted: Option<u32>) -> Result<Option<u32>> {
             match (shown, wanted) {
@@ -60,25 +59,24 @@ impl Ownership {
     }
 }
 
-/// One mount's view.
+/// How one mount presents the file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
     /// The directory that is mounted.
     pub root: FileId,
-    /// Who seems to own the files.
+    /// The apparent owner of the files.
     pub owner: Ownership,
-    /// Who else changes them.
+    /// The kind of connection.
     pub coherence: Coherence,
 }
 
 impl View {
-    /// The node that the kernel means by `fuse_id`. The mounted directory and FUSE's root
-    /// id change places, so that every node keeps exactly one id.
+    /// Maps a FUSE node id to a file. The mounted directory and the FUSE root swap ids, so the mapping is one-to-one.
     pub fn node(&self, fuse_id: u64) -> FileId {
         FileId(self.swap(fuse_id))
     }
 
-    /// What the kernel calls `node`; also its `st_ino`.
+    /// Maps a file to its FUSE node id, which is also its `st_ino`.
     pub fn fuse_id(&self, node: FileId) -> u64 {
         self.swap(node.0)
     }

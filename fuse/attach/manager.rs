@@ -1,4 +1,4 @@
-//! What a daemon has attached: mounted, remembered in the data folder, mounted again.
+//! Attaches and detaches a daemon's buckets, and saves them in the data directory for the next mount.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -23,67 +23,67 @@ use serde::{Deserialize, Serialize};
 use crate::mount::table::mounts;
 use crate::mount::{self, Location, MountOptions, MountSet, Mounted, Unmount};
 
-/// Attachments of one volume at the most.
-const MOST: usize = 64;
-/// How long a detach, and an unmount, wait for uploads of closed files. What takes longer stays on this disk.
+/// Maximum number of attachments per volume.
+const MAX_ATTACHMENTS: usize = 64;
+/// How long a detach and an unmount wait for uploads of closed files. Unfinished uploads stay on the local disk.
 const DETACH_WAIT: Duration = Duration::from_secs(25);
 const UNMOUNT_WAIT: Duration = Duration::from_secs(3);
 
-/// An attachment, as it is remembered. Credentials are no part of it, at most the file that has them.
+/// The saved form of an attachment. It may name a credentials file, but never contains credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Spec {
-    /// Names its folder in `staged/`.
+    /// Names its directory in `staged/`.
     #[serde(default = "Spec::new_number")]
     pub number: u64,
-    /// The directory, from the volume's root.
+    /// The directory that the bucket covers, relative to the volume's root.
     pub path: PathBuf,
-    /// Its inode number there, by which it is found after it or one above it was renamed; `None` in a zone.
+    /// That directory's inode number, which finds it after a rename. `None` if it is in a zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<u64>,
     /// Bucket and prefix.
     pub url: String,
-    /// Where the service answers, if not at its usual address.
+    /// The service's endpoint, if it is not the default.
     pub endpoint: Option<String>,
     /// The bucket's region.
     pub region: Option<String>,
-    /// The file with its own credentials; those of the daemon if there is none.
+    /// The bucket's credentials file. Without one, the daemon's credentials are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<PathBuf>,
     /// The profile in that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// Seconds for which what was seen is believed.
+    /// How long listings and attributes are cached, in seconds.
     pub refresh_sec: u64,
-    /// Changes are refused.
+    /// Whether changes are rejected.
     pub read_only: bool,
-    /// What the bucket may be asked for.
+    /// Request and bandwidth limits.
     #[serde(default, skip_serializing_if = "SpecLimits::is_empty")]
     pub limits: SpecLimits,
 }
 
 impl Spec {
-    /// A number that no other attachment has.
+    /// Returns a random number to identify a new attachment.
     pub fn new_number() -> u64 {
         RandomState::new().hash_one(())
     }
 }
 
-/// Limits of an attached bucket, as they are remembered.
+/// The saved form of an attached bucket's limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SpecLimits {
-    /// Requests at once.
+    /// Maximum number of concurrent requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_requests: Option<u32>,
-    /// Bytes sent a second.
+    /// Upload limit in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload: Option<u64>,
-    /// Bytes fetched a second.
+    /// Download limit in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<u64>,
 }
 
 impl SpecLimits {
-    /// Whether there are none.
+    /// Whether no limit is set.
     pub fn is_empty(&self) -> bool {
         *self == SpecLimits::default()
     }
@@ -115,7 +115,7 @@ struct Active {
     keep_mtime: bool,
     /// Its own mount inside the plain mount.
     mounted: Option<(Mounted, PinnedDir)>,
-    /// Outlives a mount that is taken away and comes back, as it may be storing files.
+    /// Survives an unmount and remount, because uploads may be in progress.
     attached: Option<Arc<BucketFs>>,
     /// The directory that it covers in the mount table, and its root there.
     in_table: Option<(FileId, FileId)>,
@@ -143,17 +143,17 @@ impl Active {
     }
 }
 
-/// An attachment, as it is now.
+/// The current state of an attachment.
 pub struct Listed {
-    /// How it is remembered.
+    /// Its saved settings.
     pub spec: Spec,
-    /// Where it is.
+    /// Its absolute path.
     pub target: PathBuf,
     /// Whether it is mounted.
     pub is_served: bool,
-    /// What its bucket was asked for since it was mounted.
+    /// Request statistics since it was mounted.
     pub traffic: StoreStats,
-    /// Files that wait on this disk for the bucket.
+    /// The number of files on the local disk that wait to be uploaded.
     pub waiting_files: usize,
 }
 
@@ -165,8 +165,8 @@ pub struct Attachments {
     standalone: Option<Location>,
     data: PathBuf,
     options: MountOptions,
-    /// What all share who read, while there is an attachment, and the memory that it has its part of.
-    reads: Mutex<Weak<ObjectPrefetcher>>,
+    /// The prefetcher that all attachments share. It exists while there is an attachment, and draws on `memory`.
+    prefetcher: Mutex<Weak<ObjectPrefetcher>>,
     memory: Arc<TransferMemory>,
     active: Mutex<Vec<Active>>,
 }
@@ -193,7 +193,7 @@ impl Attachments {
             standalone: None,
             data: volume.path().to_owned(),
             options,
-            reads: Mutex::default(),
+            prefetcher: Mutex::default(),
             memory: volume.store_manager().transfer_memory().clone(),
             active: Mutex::default(),
         }
@@ -272,18 +272,18 @@ impl Attachments {
         self.data.join("attachments.json")
     }
 
-    /// Mounts what is remembered. What can't be is told in the log, and stays remembered.
+    /// Mounts the saved attachments. One that fails is logged, and stays saved.
     pub fn restore(&self) {
         let specs: Vec<Saved> = match fs::read(self.file()) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                tracing::error!("{} can't be read ({error}): nothing is attached", printable(&self.file()));
+                tracing::error!("cannot parse {} ({error}): no bucket is attached", printable(&self.file()));
                 Vec::new()
             }),
             Err(_) => Vec::new(),
         };
         let mut active = self.active.lock();
         active.extend(specs.into_iter().map(|Saved { spec, keep_mtime }| Active::new(self.found(spec), keep_mtime)));
-        // Those of older builds have got their numbers just now.
+        // Entries that were saved without a number have just been given one.
         if !active.is_empty()
             && let Err(problem) = self.save(&active)
         {
@@ -293,7 +293,7 @@ impl Attachments {
         self.resume();
     }
 
-    /// With the path that its directory has by now: a daemon that was killed may not have noted a new one.
+    /// Updates `spec` with its directory's current path, which a killed daemon may not have saved.
     fn found(&self, spec: Spec) -> Spec {
         let inode = |node: FileId| (node.zone() == ZoneIndex(0)).then_some(node.ino().0);
         let known = spec.directory.map(|ino| self.fs.path_in_zone(FileId::new(ZoneIndex(0), Ino(ino))));
@@ -314,7 +314,7 @@ impl Attachments {
         let path = path.ok_or_else(|| format!("{} is not a directory below the mount point", printable(&target)))?;
         let spec = self.found(Spec { path, directory: None, ..spec });
         self.check_free(target, &spec.path)?;
-        // Not under the lock: the bucket may be slow to answer, and two can't be mounted at one place.
+        // Runs without the lock, because the bucket may be slow. A second mount on the same directory fails anyway.
         let mut new = Active::new(spec, keep_mtime);
         self.mount(&mut new, true).inspect_err(|_| self.remove(&new))?;
         let mut active = self.active.lock();
@@ -322,26 +322,26 @@ impl Attachments {
         self.save(&active)
     }
 
-    /// Refuses a place that is taken, and more attachments than there may be.
+    /// Fails if `path` overlaps another attachment, or if the maximum number is reached.
     fn check_free(&self, target: &Path, path: &Path) -> Result<(), String> {
         let active = self.active();
         if active.iter().any(|other| other.spec.path.starts_with(path) || path.starts_with(&other.spec.path)) {
-            return Err(format!("{} has an attached bucket already: detach it first", printable(&target)));
+            return Err(format!("{} already has an attached bucket: detach it first", printable(&target)));
         }
-        if active.len() >= MOST {
-            return Err(format!("{MOST} buckets are attached, and more can't be: detach one first"));
+        if active.len() >= MAX_ATTACHMENTS {
+            return Err(format!("cannot attach more than {MAX_ATTACHMENTS} buckets: detach one first"));
         }
         Ok(())
     }
 
-    fn folder(&self, spec: &Spec) -> PathBuf {
+    fn staging_dir(&self, spec: &Spec) -> PathBuf {
         self.data.join(format!("staged/{:016x}", spec.number))
     }
 
     /// Includes files whose record could not be written.
     fn waiting_files(&self, active: &Active) -> usize {
         let in_memory = active.attached.as_ref().map_or(0, |attached| attached.waiting_files());
-        BucketFs::waiting_files_in(&self.folder(&active.spec)).max(in_memory)
+        BucketFs::waiting_files_in(&self.staging_dir(&active.spec)).max(in_memory)
     }
 
     /// Takes an attachment out of the mount table, and deletes what it has staged.
@@ -353,24 +353,24 @@ impl Attachments {
         if let Some(attached) = &active.attached {
             attached.discard();
         }
-        let folder = self.folder(&active.spec);
-        if folder.exists()
-            && let Err(error) = fs::remove_dir_all(&folder)
+        let staging_dir = self.staging_dir(&active.spec);
+        if staging_dir.exists()
+            && let Err(error) = fs::remove_dir_all(&staging_dir)
         {
-            tracing::warn!("{} stays behind: {error}", printable(&folder));
+            tracing::warn!("cannot remove {}: {error}", printable(&staging_dir));
         }
     }
 
     /// Enters an attachment into the mount table, and mounts it inside the plain mount if that shows its directory.
-    fn mount(&self, active: &mut Active, look: bool) -> Result<(), String> {
+    fn mount(&self, active: &mut Active, probe: bool) -> Result<(), String> {
         let spec = &active.spec;
-        let outside = || format!("{} is outside of what is mounted", printable(&spec.path));
+        let outside = || format!("{} is outside the mounted part of the volume", printable(&spec.path));
         let target = self.target(spec).ok_or_else(outside)?;
         let (covered, root) = match active.in_table {
             Some(ids) => ids,
             None => {
                 let covered = self.empty_directory(spec, &target)?;
-                let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, look), Ok)?;
+                let attached = active.attached.clone().map_or_else(|| self.open(spec, active.keep_mtime, probe), Ok)?;
                 let root = self.set.attached().attach(covered, active.attached.insert(attached).clone());
                 let root = root.map_err(|error| format!("cannot attach at {}: {error}", printable(&target)))?;
                 self.set.invalidate_mount_point(covered);
@@ -394,11 +394,11 @@ impl Attachments {
         let (tree, path, target) = (self.set.tree(), spec.path.as_os_str().as_bytes(), printable(&target));
         let found = walk(&tree, &RequestContext::ROOT, FileId::ROOT, path, Follow::Never).map(|found| found.attr);
         match found.ok().filter(|found| found.inode.is_dir()) {
-            None => Err(format!("{target} is no directory: make it (mkdir), then attach")),
+            None => Err(format!("{target} is not a directory: create it with mkdir, then attach")),
             Some(dir)
                 if dir.node.ino() == Ino::ROOT || is_attached(dir.node) || dir.inode.flags.has(InodeFlags::MOUNT) =>
             {
-                Err(format!("something is mounted on {target} already: choose another directory"))
+                Err(format!("something is already mounted on {target}: choose another directory"))
             }
             // The size of a directory is the number of its entries.
             Some(dir) if dir.inode.size > 0 => Err(format!("{target} is not empty: choose an empty directory")),
@@ -406,7 +406,7 @@ impl Attachments {
         }
     }
 
-    fn open(&self, spec: &Spec, keep_mtime: bool, look: bool) -> Result<Arc<BucketFs>, String> {
+    fn open(&self, spec: &Spec, keep_mtime: bool, probe: bool) -> Result<Arc<BucketFs>, String> {
         let credentials = spec.credentials.clone();
         let credentials = credentials.map(|file| CredentialsFile { file, profile: spec.profile.clone() });
         let place = StoreLocation {
@@ -416,12 +416,13 @@ impl Attachments {
             region: spec.region.clone(),
             credentials,
         };
-        let reads = self.reads().map_err(|error| error.to_string())?;
-        // A part of its own, so that one that does not answer holds up nobody who stores in another.
-        let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), look);
+        let prefetcher = self.prefetcher().map_err(|error| error.to_string())?;
+        // Each bucket gets its own memory budget, so that a stalled one does not block uploads to the others.
+        let bucket = nexus::cloud::bucket(&place, spec.limits.into(), self.memory.share(), probe);
         let bucket = bucket.map_err(|error| error.to_string())?;
-        let folder = self.folder(spec);
-        fs::create_dir_all(&folder).map_err(|error| format!("{} can't be made: {error}", printable(&folder)))?;
+        let staging_dir = self.staging_dir(spec);
+        fs::create_dir_all(&staging_dir)
+            .map_err(|error| format!("cannot create {}: {error}", printable(&staging_dir)))?;
         let config = BucketConfig {
             refresh: Duration::from_secs(spec.refresh_sec),
             read_only: spec.read_only,
@@ -429,18 +430,18 @@ impl Attachments {
             uid: self.options.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
             gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             keep_mtime,
-            staging_dir: folder,
+            staging_dir: staging_dir,
         };
-        BucketFs::start(bucket, config, reads).map(Arc::new).map_err(|error| error.to_string())
+        BucketFs::start(bucket, config, prefetcher).map(Arc::new).map_err(|error| error.to_string())
     }
 
-    fn reads(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
-        let mut reads = self.reads.lock();
-        if let Some(reads) = reads.upgrade() {
-            return Ok(reads);
+    fn prefetcher(&self) -> nexus_kernel::Result<Arc<ObjectPrefetcher>> {
+        let mut prefetcher = self.prefetcher.lock();
+        if let Some(prefetcher) = prefetcher.upgrade() {
+            return Ok(prefetcher);
         }
         let new = ObjectPrefetcher::new(self.memory.share())?;
-        *reads = Arc::downgrade(&new);
+        *prefetcher = Arc::downgrade(&new);
         Ok(new)
     }
 
@@ -454,11 +455,11 @@ impl Attachments {
             fs::rename(&new, self.file())?;
             fs::File::open(&self.data)?.sync_all()
         };
-        write().map_err(|error| format!("it is done now, but can't be remembered for the next mount: {error}"))
+        write().map_err(|error| format!("the change is in effect, but cannot be saved for the next mount: {error}"))
     }
 
-    /// Detaches what is attached at the absolute path `target`, and forgets it. Refuses while files wait for the
-    /// bucket, unless it is to `discard` them.
+    /// Detaches the bucket at the absolute path `target`. Fails while files wait to be uploaded, unless `discard` is
+    /// set.
     pub fn detach(&self, target: &Path, discard: bool) -> Result<(), String> {
         let active = self.active();
         let attached = active.get(self.position(&active, target)?).and_then(|active| active.attached.clone());
@@ -477,7 +478,7 @@ impl Attachments {
         let mut waiting = active.get(at).map_or(0, |active| self.waiting_files(active));
         if let Some(found) = active.get_mut(at).filter(|_| waiting == 0 || discard) {
             found.unmount(&self.set, Unmount::WhenIdle, if discard { Duration::ZERO } else { DETACH_WAIT })?;
-            // A file that was closed just before may have been kept only now.
+            // A file that was closed a moment ago may only now have been queued.
             waiting = self.waiting_files(found);
             if waiting > 0 && !discard {
                 self.mount(found, false)?;
@@ -485,8 +486,8 @@ impl Attachments {
         }
         if waiting > 0 && !discard {
             return Err(format!(
-                "the bucket has not taken {waiting} of the files in {} yet: wait until `nexus-fuse status` tells of none, \
-                 or give them up with --discard",
+                "{waiting} of the files in {} are not uploaded yet: wait until `nexus-fuse status` shows none, \
+                 or delete them with --discard",
                 printable(&target)
             ));
         }
@@ -494,8 +495,8 @@ impl Attachments {
         self.save(&active)
     }
 
-    /// Unmounts all, for the mount below them is to go; they stay remembered. If one is in use,
-    /// says so, and those that are gone are mounted again.
+    /// Unmounts all attachments so that the outer mount can be unmounted. They stay saved. If one is in use, this
+    /// mounts the others again and fails.
     pub fn suspend(&self, how: Unmount) -> Result<(), String> {
         let began = Instant::now();
         let unmount =
@@ -507,7 +508,7 @@ impl Attachments {
         result
     }
 
-    /// Mounts again what [`Attachments::suspend`] took away.
+    /// Mounts the attachments again after [`Attachments::suspend`].
     pub fn resume(&self) {
         let mut active = self.active.lock();
         let is_due = |active: &&mut Active| active.mounted.is_none() && self.target(&active.spec).is_some();
@@ -518,8 +519,7 @@ impl Attachments {
         }
     }
 
-    /// Has the bucket that is attached at `target` be asked for no more than the change leaves; answers
-    /// what holds then.
+    /// Changes the limits of the bucket attached at `target`, and returns the resulting limits.
     pub fn set_limits(&self, target: &Path, change: LimitsChange) -> Result<SpecLimits, String> {
         let mut active = self.active();
         let at = self.position(&active, target)?;
@@ -533,9 +533,9 @@ impl Attachments {
         Ok(limits.into())
     }
 
-    /// What is attached in the part of the volume that is mounted.
+    /// The attachments in the mounted part of the volume.
     pub fn list(&self) -> Vec<Listed> {
-        let told = |active: &Active| {
+        let describe = |active: &Active| {
             Some(Listed {
                 target: self.target(&active.spec)?,
                 spec: active.spec.clone(),
@@ -549,6 +549,6 @@ impl Attachments {
                 traffic: active.attached.as_ref().map(|attached| attached.stats()).unwrap_or_default(),
             })
         };
-        self.active().iter().filter_map(told).collect()
+        self.active().iter().filter_map(describe).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! What the daemon does for the command line.
+//! Handles the control requests that the command line sends to the daemon.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +26,7 @@ use crate::control::{
 use crate::mount::{MountOptions, Mounted, Unmount, VolumeMount};
 use crate::zones::ZoneMounts;
 
-/// Answers control requests.
+/// Handles control requests.
 pub struct DaemonHandler {
     volume: Arc<Volume>,
     /// The first mount. It decides the inode numbers of all, even after it is gone.
@@ -191,7 +191,7 @@ impl DaemonHandler {
         Ok(Reply::Placed { changed })
     }
 
-    /// Takes away what is mounted in the mount.
+    /// Unmounts the nested mounts: attached buckets and zones.
     fn suspend(&self, how: Unmount) -> Result<(), String> {
         self.attachments.suspend(how)?;
         self.zones.suspend(how).inspect_err(|_| self.attachments.resume())
@@ -227,8 +227,8 @@ impl DaemonHandler {
         if let Some(timeout) = options.zone_timeout {
             self.volume.zone_manager().set_quorum_timeout(timeout);
         }
-        if let Some(ahead) = options.zone_async {
-            self.volume.zone_manager().set_write_delegation(ahead);
+        if let Some(is_async) = options.zone_async {
+            self.volume.zone_manager().set_write_delegation(is_async);
         }
         if let Some(read_only) = options.zone_read_only {
             fs.set_no_majority_read_only(read_only);
@@ -393,7 +393,7 @@ fn store_status(
     }
 }
 
-/// What a store or an attached bucket was asked for.
+/// The limits and request statistics of a store or an attached bucket.
 fn requests(name: &str, url: &str, limits: StoreLimits, traffic: &StoreStats) -> StoreStatus {
     StoreStatus {
         name: name.to_owned(),
@@ -422,7 +422,7 @@ fn requests(name: &str, url: &str, limits: StoreLimits, traffic: &StoreStats) ->
     }
 }
 
-/// Resident memory of this process in bytes; 0 if the system does not tell.
+/// The resident memory of this process in bytes, or 0 if it is unavailable.
 fn memory_used() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kib = status

@@ -1,5 +1,4 @@
-//! The daemon: from a plan to a mount that is served, watched over and closed in order. What
-//! a request means is the adapter's, where data goes is the volume's.
+//! The daemon: opens a volume, serves and supervises its mounts, and shuts down cleanly.
 
 mod handler;
 mod health;

@@ -1,4 +1,4 @@
-//! One daemon's life: check, open, mount, serve, unmount, close.
+//! The daemon's lifecycle: check, open, mount, serve, unmount, close.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use super::{logger, panics};
 use crate::control::Server;
 use crate::mount::{self, MountError, MountOptions, MountSet, MountSpec, Mounted};
 
-/// How long a daemon that is closing may hold a data folder that a new one wants.
-const CLOSING_PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two tries.
-const CLOSING_PAUSE: Duration = Duration::from_millis(20);
-/// How long users of a mount that must go may take to close their files.
-const DETACH_PATIENCE: Duration = Duration::from_secs(5);
+/// How long to wait for a daemon that is shutting down to release the data directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay between attempts to lock the data directory.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long programs get to close their files after a signal has detached the mounts.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to mount where.
 #[derive(Clone, Debug)]
@@ -36,68 +36,67 @@ pub struct Plan {
     pub source: String,
     /// All settings.
     pub config: Config,
-    /// Whether the log goes to the data folder and not to standard error.
+    /// Whether to log to the data directory instead of standard error.
     pub log_to_file: bool,
 }
 
 impl Plan {
-    /// Where the daemon logs once it has its data folder.
+    /// The log file in the data directory.
     pub fn daemon_log(&self) -> PathBuf {
         Layout::of(&self.config.data).daemon_log
     }
 }
 
-/// Why there was no mount, or why it ended badly.
+/// Why the daemon failed to mount, or failed later.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "each is what its source says")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Failure {
     #[error(transparent)]
     Volume(#[from] nexus::Error),
     #[error(transparent)]
     Mount(#[from] MountError),
     #[error(
-        "the store {} lies in {}, a mount of Nexus: a store has to be outside of all of them",
+        "the store {} is inside the Nexus mount {}: choose a directory outside all Nexus mounts",
         folder.display(),
         mount.display()
     )]
     InMount { folder: PathBuf, mount: PathBuf },
     #[error(
-        "the mount on {} would hide the data folder {}: choose a mount point that the data does not lie in",
+        "the mount on {} would hide the data directory {}: choose a mount point that does not contain it",
         target.display(),
         data.display()
     )]
     Hidden { data: PathBuf, target: PathBuf },
     #[error("cannot {0}: {1}")]
     System(&'static str, std::io::Error),
-    #[error("the daemon stopped after an error of its own; nothing that was acknowledged is lost, mount again")]
+    #[error("the daemon stopped after an internal error; no acknowledged change is lost, so mount again")]
     Panicked,
 }
 
-/// What can happen to a daemon.
+/// An event for the daemon's main thread.
 #[derive(Debug)]
 pub enum Event {
-    /// A signal that asks it to end.
+    /// SIGTERM or SIGINT arrived.
     Terminate,
-    /// The mount is gone.
+    /// The last mount is gone.
     Ended(Result<(), String>),
     /// A thread panicked.
     Panicked,
 }
 
-/// Rings, segments, stores and other nodes all have files; the usual limit of 1024 is only there for programs that
-/// use select(2).
+/// Raises the open file limit. Rings, segments, stores and peers all need descriptors, and the usual limit of 1024
+/// exists only for programs that use select(2).
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
-        tracing::debug!("the limit of open files stays at {:?}: {error}", limit.current);
+        tracing::debug!("cannot raise the open file limit above {:?}: {error}", limit.current);
     }
 }
 
-/// Runs a daemon in this process until its mount is gone; `ready` is called once the mount
-/// answers.
+/// Runs a daemon in this process until its last mount is gone. Calls `ready` once the first mount responds.
 pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     raise_file_limit();
     let options = MountOptions::parse(&plan.config.options).map_err(MountError::from)?;
@@ -106,7 +105,7 @@ pub fn run(plan: &Plan, ready: &mut dyn FnMut(&Ready)) -> Result<(), Failure> {
     let point = mount::prepare(&plan.target, options.nonempty)?;
     let result = run_on(plan, options, &point, ready);
     if result.is_err() && point.created {
-        // Only as empty as it was made; somebody else's files stay.
+        // This removes the directory only if it is still empty.
         let _ = std::fs::remove_dir(&point.target);
     }
     result
@@ -145,13 +144,13 @@ fn run_on(
         )?;
     }
     check_not_hidden(&plan.config.data, &point.target)?;
-    let folder = open_folder(&plan.config)?;
+    let folder = open_data_dir(&plan.config)?;
     if plan.log_to_file {
         logger::to_file(&Layout::of(folder.path()).daemon_log)
             .map_err(|error| Failure::System("open the log", error))?;
     }
-    tracing::info!("nexus-fuse {} opens {}", env!("CARGO_PKG_VERSION"), folder.path().display());
-    let (events, happened) = mpsc::channel();
+    tracing::info!("nexus-fuse {} is opening {}", env!("CARGO_PKG_VERSION"), folder.path().display());
+    let (events, receiver) = mpsc::channel();
     panics::watch(events.clone());
     let made = !folder.is_finished();
     let fs_options =
@@ -179,20 +178,20 @@ fn run_on(
     let handler =
         DaemonHandler::new(volume.clone(), mounted.clone(), attachments, zones, config).with_mounts(mounts.clone());
     notes.extend(handler.unmounted());
-    // Without a socket the mount works, and can be unmounted; only nobody can ask how it is.
+    // The mount works and can be unmounted without a socket, but commands cannot reach the daemon.
     let server = Server::start(&Layout::of(volume.path()).socket, Arc::new(handler))
-        .inspect_err(|error| tracing::error!("the control socket cannot be made: {error}"));
+        .inspect_err(|error| tracing::error!("cannot create the control socket: {error}"));
     notes.extend(volume.store_manager().startup_warnings().iter().cloned());
     for name in volume.store_manager().volatile_in_use() {
-        let note = format!("store {name} was in memory: what files had there is gone, and reading it gives EIO");
+        let note = format!("store {name} was in memory: its content is lost, and reading it gives EIO");
         tracing::warn!("{note}");
         notes.push(note);
     }
     if point.cleared > 0 {
-        notes.push("a dead daemon's mount was cleared away".to_owned());
+        notes.push("detached the mount that a dead daemon left behind".to_owned());
     }
     if let Err(error) = &server {
-        notes.push(format!("the control socket cannot be made ({error}), so status and fsck cannot ask the daemon"));
+        notes.push(format!("cannot create the control socket ({error}), so status and fsck cannot reach the daemon"));
     }
     tracing::info!("{} is mounted at {}", plan.source, mounted.target().display());
     ready(&Ready {
@@ -203,25 +202,25 @@ fn run_on(
         throwaway: volume.identity().is_ephemeral(),
         notes,
     });
-    let ended = supervise(&happened, &mounts);
+    let ended = supervise(&receiver, &mounts);
     mounts.unmount_nested();
     mounts.zones.stop();
     drop(server);
     signals.end();
     let closed = match ended {
         Err(Failure::Panicked) => {
-            // Nothing in this process is to be trusted with the volume any more.
-            tracing::error!("the daemon stops; the next mount recovers the volume");
+            // After a panic, this process must not touch the volume again.
+            tracing::error!("the daemon is aborting; the next mount recovers the volume");
             std::process::exit(panics::EXIT_STATUS);
         }
         ended => close(&volume).and(ended),
     };
     if mounts.set.all().iter().any(|mount| mount.mounted.is_served()) {
-        // Threads that still answer users of the mount keep the volume's files open until this
-        // process is gone, so nobody may have the folder before.
+        // Threads that still serve a detached mount keep the volume's files open, so the data directory must stay
+        // locked until the process exits.
         std::mem::forget(volume);
     }
-    tracing::info!("the daemon ends");
+    tracing::info!("the daemon is exiting");
     closed
 }
 
@@ -235,8 +234,7 @@ pub(super) fn check_not_hidden(data: &Path, target: &Path) -> Result<(), Failure
     }
 }
 
-/// Refuses stores in folders of a mount of Nexus, which would wait for themselves, or of one that is
-/// about to be made at `target`.
+/// Rejects store directories inside a Nexus mount, or inside the one about to be made at `target`. They could deadlock.
 pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Result<(), Failure> {
     let table = mount::table::nexus_mounts().unwrap_or_default();
     for folder in folders {
@@ -248,23 +246,23 @@ pub(super) fn check_outside(folders: &[PathBuf], target: Option<&Path>) -> Resul
     Ok(())
 }
 
-/// Locks the data folder. A daemon whose mount is gone is about to let go of it: waits for that.
-fn open_folder(config: &Config) -> Result<DataDir, Failure> {
-    // The key is read first, so that a bad one leaves no store folder behind.
+/// Locks the data directory. If its daemon has no mounts left, waits for that daemon to release it.
+fn open_data_dir(config: &Config) -> Result<DataDir, Failure> {
+    // The key is read first, so that a bad one leaves no store directory behind.
     let cloud = nexus::cloud::new_place(config)?;
     nexus::cloud::check_new(config)?;
-    let deadline = Instant::now() + CLOSING_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match DataDir::open_or_create(&config.data, config.drivers, cloud.clone()) {
             Err(nexus::Error::InUse { mounts, .. }) if is_closing(&mounts) && Instant::now() < deadline => {
-                std::thread::sleep(CLOSING_PAUSE);
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             other => return Ok(other?),
         }
     }
 }
 
-/// Whether a daemon that was mounted at these places is mounted at none of them any more.
+/// Whether a daemon has unmounted all of its recorded mount points.
 fn is_closing(mounts: &[PathBuf]) -> bool {
     let Ok(table) = mount::table::nexus_mounts() else { return false };
     !mounts.is_empty() && !mounts.iter().any(|target| table.iter().any(|entry| entry.target == *target))
@@ -277,7 +275,8 @@ fn serve(
     volume: &Arc<Volume>,
     events: Sender<Event>,
 ) -> Result<(Arc<Mounts>, Arc<Mounted>, SignalWatch), Failure> {
-    let signals = SignalWatch::start(events.clone()).map_err(|error| Failure::System("take signals", error))?;
+    let signals =
+        SignalWatch::start(events.clone()).map_err(|error| Failure::System("install signal handlers", error))?;
     let set = Arc::new(MountSet::new(volume.fs().clone()));
     let spec = MountSpec { options: options.clone(), ..MountSpec::new(&plan.source, &plan.target) };
     let first = set.mount(spec, &plan.config.options)?;
@@ -287,12 +286,12 @@ fn serve(
 }
 
 /// Waits until the last mount is gone, and unmounts everything when a signal asks for it.
-fn supervise(happened: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure> {
+fn supervise(receiver: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure> {
     let mut deadline: Option<Instant> = None;
     loop {
         let event = match deadline {
-            None => happened.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            Some(deadline) => happened.recv_timeout(deadline.saturating_duration_since(Instant::now())),
+            None => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            Some(deadline) => receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())),
         };
         match event {
             Ok(Event::Ended(Ok(()))) => return Ok(()),
@@ -305,7 +304,7 @@ fn supervise(happened: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure>
             }
             Ok(Event::Terminate) if deadline.is_none() => {
                 mounts.unmount_all();
-                deadline = Some(Instant::now() + DETACH_PATIENCE);
+                deadline = Some(Instant::now() + DETACH_TIMEOUT);
             }
             Ok(Event::Terminate) => {}
             Err(RecvTimeoutError::Timeout) => {
@@ -317,7 +316,7 @@ fn supervise(happened: &Receiver<Event>, mounts: &Mounts) -> Result<(), Failure>
     }
 }
 
-/// Refuses what may still come, makes all durable, and lets go of the folder.
+/// Rejects further operations, makes everything durable, and releases the data directory.
 fn close(volume: &Volume) -> Result<(), Failure> {
     tracing::info!("closing {}", volume.path().display());
     volume.close().inspect_err(|error| tracing::error!("{error}"))?;
@@ -339,14 +338,14 @@ impl SignalWatch {
                 if signal != SIGHUP {
                     let _ = events.send(Event::Terminate);
                 } else if let Err(error) = logger::reopen() {
-                    tracing::error!("the log cannot be reopened: {error}");
+                    tracing::error!("cannot reopen the log: {error}");
                 }
             }
         })?;
         Ok(SignalWatch { handle, thread })
     }
 
-    /// Takes no more signals.
+    /// Stops handling signals.
     fn end(self) {
         self.handle.close();
         let _ = self.thread.join();

@@ -1,4 +1,4 @@
-//! Changing mounts that are there: unmounting, remounting. Works from any process.
+//! Unmounts and remounts existing mounts, from any process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,59 +10,58 @@ use super::point::through_parent;
 use super::table::{Entry, mount_at};
 use super::{direct, fusermount, is_root};
 
-/// How long a mount may still be in use by programs that have just ended: the kernel lets go of their files a little later.
-const LETTING_GO: Duration = Duration::from_millis(500);
-const LOOK: Duration = Duration::from_millis(10);
+/// How long to retry a busy unmount. Linux releases the files of an exited program with a short delay.
+const BUSY_TIMEOUT: Duration = Duration::from_millis(500);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How to unmount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unmount {
-    /// Only if nobody uses the mount.
+    /// Fail if the mount is in use.
     WhenIdle,
-    /// Out of the tree at once; served until the last user closes.
+    /// Detach the mount now, and serve it until its last file is closed.
     Lazy,
 }
 
 /// Unmounts the Nexus mount on `target`.
 pub fn unmount(target: &Path, how: Unmount) -> Result<(), MountError> {
     let entry = nexus_mount(target)?;
-    take_away(&entry.target, how == Unmount::Lazy)
+    unmount_path(&entry.target, how == Unmount::Lazy)
 }
 
 /// Detaches a dead mount.
 pub(super) fn detach_stale(target: &Path) -> Result<(), MountError> {
-    take_away(target, true).map_err(|error| match error {
+    unmount_path(target, true).map_err(|error| match error {
         MountError::CannotUnmount { target, error } => MountError::CannotDetach { target, error },
         error => error,
     })
 }
 
-fn take_away(target: &Path, lazy: bool) -> Result<(), MountError> {
+fn unmount_path(target: &Path, lazy: bool) -> Result<(), MountError> {
     if !is_root() {
         return fusermount::unmount(target, lazy);
     }
-    once_let_go(|| direct::unmount(target, lazy)).map_err(|error| match error.kind() {
+    retry_while_busy(|| direct::unmount(target, lazy)).map_err(|error| match error.kind() {
         io::ErrorKind::ResourceBusy => MountError::Busy(target.to_owned()),
         _ => MountError::CannotUnmount { target: target.to_owned(), error },
     })
 }
 
-/// Unmounts, for a while again where the mount is in use.
-fn once_let_go(mut unmount: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    let until = Instant::now() + LETTING_GO;
+/// Calls `unmount`, and retries for a short time while the mount is busy.
+fn retry_while_busy(mut unmount: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    let until = Instant::now() + BUSY_TIMEOUT;
     loop {
         match unmount() {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < until => {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(BUSY_RETRY_DELAY);
             }
             ended => return ended,
         }
     }
 }
 
-/// Changes the options of the Nexus mount on `target`: those that `options` names and that
-/// mount(2) knows (ro, rw, noexec, nosuid, nodev, the atime ones, sync, dirsync). Answers
-/// the mount as it was before. Telling the daemon is the caller's part.
+/// Changes the mount(2) flags (ro, rw, noexec, nosuid, nodev, the atime options, sync, dirsync) of the Nexus mount on
+/// `target`, where `options` sets them. Returns the mount's previous entry. The caller must notify the daemon.
 pub fn remount(target: &Path, options: &MountOptions) -> Result<Entry, MountError> {
     let entry = nexus_mount(target)?;
     if !is_root() {
@@ -90,10 +89,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_is_let_go_soon_is_unmounted() {
+    fn a_briefly_busy_unmount_is_retried() {
         let calls = |answers: &[Option<io::ErrorKind>]| {
             let mut made = 0;
-            let ended = once_let_go(|| {
+            let ended = retry_while_busy(|| {
                 made += 1;
                 answers.get(made - 1).copied().flatten().map_or(Ok(()), |kind| Err(kind.into()))
             });

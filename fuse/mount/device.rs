@@ -1,4 +1,4 @@
-//! The FUSE device.
+//! Opens the FUSE device.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,7 +9,7 @@ use super::error::MountError;
 
 const PATH: &str = "/dev/fuse";
 
-/// Opens it for a new connection.
+/// Opens `/dev/fuse` for a new connection.
 pub fn open() -> Result<OwnedFd, MountError> {
     rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(|errno| match errno {
         rustix::io::Errno::NOENT | rustix::io::Errno::NODEV | rustix::io::Errno::NXIO => MountError::NoDevice,
@@ -17,7 +17,7 @@ pub fn open() -> Result<OwnedFd, MountError> {
     })
 }
 
-/// Whether this user may open it, for callers that let somebody else do so.
+/// Checks that this user can open `/dev/fuse`, for callers that leave the opening to fusermount3.
 pub fn check() -> Result<(), MountError> {
     open().map(drop)
 }

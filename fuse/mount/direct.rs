@@ -11,7 +11,7 @@ use super::device;
 use super::error::MountError;
 use super::options::MountOptions;
 
-/// Mounts a new connection on `target`; answers its device.
+/// Mounts a new connection on `target`, and returns its device.
 pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
     let device = device::open()?;
     let refused = |error| MountError::Refused { target: target.to_owned(), error };
@@ -22,7 +22,7 @@ pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions)
     Ok(device)
 }
 
-/// The file system's own options.
+/// Builds the `data` argument of mount(2): the FUSE-specific options.
 fn data(fd: i32, options: &MountOptions) -> String {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
@@ -36,14 +36,14 @@ fn data(fd: i32, options: &MountOptions) -> String {
     if let Some(bytes) = options.max_read {
         data.push_str(&format!(",max_read={bytes}"));
     }
-    // Without SELinux the kernel refuses labels; mount(8) leaves them out then, too.
+    // Linux rejects labels without SELinux, and mount(8) omits them too.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         data.extend(options.contexts.iter().map(|context| format!(",{context}")));
     }
     data
 }
 
-/// Takes the mount at `target` away; `lazy` at once from the tree, the rest once nobody uses it.
+/// Unmounts `target`. With `lazy`, it is detached now and released once it is unused.
 pub fn unmount(target: &Path, lazy: bool) -> io::Result<()> {
     let how = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
     Ok(rustix::mount::unmount(target, how | UnmountFlags::NOFOLLOW)?)
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_let_in_and_permissions_checked_by_the_kernel() {
+    fn root_mounts_default_to_allow_other_and_default_permissions() {
         let plain = data(7, &MountOptions::default());
         assert!(plain.starts_with("fd=7,rootmode=40000,user_id="));
         assert!(plain.ends_with(",default_permissions,allow_other"));

@@ -1,4 +1,4 @@
-//! What can go wrong with a mount, in sentences for the person who asked for it.
+//! Mount errors and their messages for users.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,14 +15,12 @@ pub enum MountError {
     #[error(transparent)]
     Option(#[from] OptionError),
     #[error(
-        "/dev/fuse is missing: load the kernel's FUSE support (as root: `modprobe fuse`), or make the device available in this container"
+        "/dev/fuse is missing: load the FUSE module (as root: `modprobe fuse`), or make the device available in this container"
     )]
     NoDevice,
-    #[error(
-        "cannot open /dev/fuse: {0}; everybody who mounts needs to read and write it (as root: `chmod 666 /dev/fuse`)"
-    )]
+    #[error("cannot open /dev/fuse: {0}; mounting needs read and write access to it (as root: `chmod 666 /dev/fuse`)")]
     DeviceRefused(io::Error),
-    #[error("this kernel offers no FUSE over io_uring: {0}; or leave out transport=io_uring")]
+    #[error("FUSE over io_uring is not available: {0}; or omit transport=io_uring")]
     NoRing(String),
     #[error(
         "fusermount3 was not found, and an ordinary user can't mount without it: install the package fuse3, or mount as root"
@@ -32,9 +30,7 @@ pub enum MountError {
         "allow_other is not allowed for ordinary users here: add the line `user_allow_other` to /etc/fuse.conf, or leave allow_other out"
     )]
     AllowOtherForbidden,
-    #[error(
-        "root_only is for mounts that root makes, whom permissions do not bind; an ordinary user's mount is that user's alone without it"
-    )]
+    #[error("only root can mount with root_only: omit it, since an ordinary user's mount is private by default")]
     NotRoot,
     #[error("only a new mount can be root_only: unmount {0}, and mount it again with -o root_only")]
     LetsOthersIn(PathBuf),
@@ -42,37 +38,35 @@ pub enum MountError {
     Fusermount { target: PathBuf, message: String },
     #[error("fusermount3 could not unmount {target}: {message}")]
     FusermountUnmount { target: PathBuf, message: String },
-    #[error("{target} can't be made: {error}; make the folder yourself, or choose another mount point")]
+    #[error("cannot create {target}: {error}; create the directory yourself, or choose another mount point")]
     CannotCreate { target: PathBuf, error: io::Error },
-    #[error("{target} can't be used as a mount point: {error}")]
+    #[error("cannot use {target} as a mount point: {error}")]
     Unusable { target: PathBuf, error: io::Error },
     #[error("{0} is not a directory: choose a directory as the mount point")]
     NotADirectory(PathBuf),
     #[error("{0} is not empty: choose an empty directory, or mount over it with -o nonempty")]
     NotEmpty(PathBuf),
     #[error(
-        "{volume} is mounted on {target} already: unmount it first (`nexus-fuse umount {target}`), or choose another mount point"
+        "{volume} is already mounted on {target}: unmount it first (`nexus-fuse umount {target}`), or choose another mount point"
     )]
     AlreadyMounted { volume: String, target: PathBuf },
-    #[error("the mount on {0} does not answer: its daemon hangs; look at its log, or detach it with `umount -l {0}`")]
+    #[error("the mount on {0} is not responding: check its daemon's log, or detach it with `umount -l {0}`")]
     NotAnswering(PathBuf),
-    #[error(
-        "{target} holds a dead mount of {fs_type}, which is not Nexus's to clear: detach it with `umount -l {target}`"
-    )]
+    #[error("{target} has a dead mount of another file system ({fs_type}): detach it with `umount -l {target}`")]
     ForeignStale { target: PathBuf, fs_type: String },
-    #[error("the dead mount on {target} can't be detached: {error}; try `umount -l {target}` as root")]
+    #[error("cannot detach the dead mount on {target}: {error}; try `umount -l {target}` as root")]
     CannotDetach { target: PathBuf, error: io::Error },
-    #[error("mount(2) refused to mount on {target}: {error}{}", hint(.error))]
+    #[error("cannot mount on {target}: {error}{}", hint(.error))]
     Refused { target: PathBuf, error: io::Error },
-    #[error("{0} is not a mount of Nexus: `nexus-fuse status` lists those there are")]
+    #[error("{0} is not a Nexus mount: `nexus-fuse status` lists the mounts")]
     NotMounted(PathBuf),
-    #[error("{0} is in use: close what is open there (`fuser -vm {0}` tells who), or detach it with --lazy")]
+    #[error("{0} is in use: close its open files (`fuser -vm {0}` lists the processes), or detach it with --lazy")]
     Busy(PathBuf),
-    #[error("{target} can't be unmounted: {error}")]
+    #[error("cannot unmount {target}: {error}")]
     CannotUnmount { target: PathBuf, error: io::Error },
     #[error("only root may change the options of a mount; unmount {0} and mount it again instead")]
     RemountNeedsRoot(PathBuf),
-    #[error("{target} can't be remounted: {error}{}", busy_hint(.error))]
+    #[error("cannot remount {target}: {error}{}", busy_hint(.error))]
     CannotRemount { target: PathBuf, error: io::Error },
     #[error("subdir={path}: {error}; the directory must exist in the volume")]
     Subdir { path: PathBuf, error: nexus_kernel::Error },
@@ -85,7 +79,7 @@ fn hint(error: &io::Error) -> &'static str {
         io::ErrorKind::PermissionDenied => {
             " (mounting needs the capability CAP_SYS_ADMIN, which containers often lack)"
         }
-        _ if error.raw_os_error() == Some(19) => " (the kernel has no FUSE: `modprobe fuse`)",
+        _ if error.raw_os_error() == Some(19) => " (the FUSE module is not loaded: run `modprobe fuse`)",
         _ => "",
     }
 }

@@ -16,8 +16,8 @@ use super::options::MountOptions;
 
 const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
-/// Mounts a new connection on `target`; answers its device, which fusermount3 sends over a
-/// socket. The socket goes in as its standard input, so no descriptor leaks into others.
+/// Mounts a new connection on `target`, and returns its device, which fusermount3 sends over a socket. The socket is
+/// passed as standard input, so that no descriptor leaks to other child processes.
 pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions) -> Result<OwnedFd, MountError> {
     if options.root_only {
         return Err(MountError::NotRoot);
@@ -44,12 +44,12 @@ pub fn mount(fs_type: &str, source: &str, target: &Path, options: &MountOptions)
     let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
     match device {
         Ok(Some(device)) if output.status.success() => Ok(device),
-        Ok(_) => Err(failed(said(&output))),
-        Err(error) => Err(failed(format!("{error}; {}", said(&output)))),
+        Ok(_) => Err(failed(error_message(&output))),
+        Err(error) => Err(failed(format!("{error}; {}", error_message(&output)))),
     }
 }
 
-/// Takes the mount at `target` away.
+/// Unmounts `target`.
 pub fn unmount(target: &Path, lazy: bool) -> Result<(), MountError> {
     let failed = |message: String| MountError::FusermountUnmount { target: target.to_owned(), message };
     let output = Command::new(program()?)
@@ -59,33 +59,33 @@ pub fn unmount(target: &Path, lazy: bool) -> Result<(), MountError> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| failed(error.to_string()))?;
-    match said(&output) {
+    match error_message(&output) {
         _ if output.status.success() => Ok(()),
         message if message.contains("busy") => Err(MountError::Busy(target.to_owned())),
         message => Err(failed(message)),
     }
 }
 
-/// What the program wrote, for a message of ours.
-fn said(output: &Output) -> String {
+/// The program's error message, or its exit status if it printed none.
+fn error_message(output: &Output) -> String {
     match String::from_utf8_lossy(&output.stderr).trim() {
-        "" => format!("it ended with {}", output.status),
+        "" => format!("it failed with {}", output.status),
         text => text.rsplit_once("fusermount3: ").map_or(text, |(_, message)| message).to_owned(),
     }
 }
 
-/// Where the program lies: in PATH, or where distributions put it.
+/// Finds fusermount3 in `PATH` or in the usual system directories.
 pub fn program() -> Result<PathBuf, MountError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/bin".into(), "/bin".into()]).collect();
+    let dirs: Vec<PathBuf> = std::env::split_paths(&path).chain(["/usr/bin".into(), "/bin".into()]).collect();
     PROGRAMS
         .iter()
-        .flat_map(|program| folders.iter().map(move |folder| folder.join(program)))
+        .flat_map(|program| dirs.iter().map(move |dir| dir.join(program)))
         .find(|candidate| candidate.is_absolute() && candidate.is_file())
         .ok_or(MountError::NoFusermount)
 }
 
-/// Options for the program.
+/// Builds the `-o` argument of fusermount3.
 fn words(fs_type: &str, source: &str, options: &MountOptions) -> String {
     let mut words = vec![
         format!("fsname={}", source.replace('\\', "\\\\").replace(',', "\\,")),
@@ -110,7 +110,7 @@ fn others_allowed(conf: &str) -> bool {
     conf.lines().any(|line| line.split('#').next().is_some_and(|line| line.trim() == "user_allow_other"))
 }
 
-/// The descriptor that arrives on the socket; `None` if the other side closed it.
+/// Receives a descriptor from the socket. Returns `None` if the peer closed it without sending one.
 fn receive(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_escape_the_name() {
+    fn the_source_name_is_escaped() {
         let options = MountOptions::parse("ro,allow_other,max_read=8192").unwrap();
         assert_eq!(
             words("fuse.nexus", "a,b\\c", &options),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_socket_brings_no_descriptor() {
+    fn a_closed_socket_yields_no_descriptor() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         drop(theirs);
         assert!(receive(&ours).unwrap().is_none());

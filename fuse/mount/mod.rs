@@ -1,8 +1,7 @@
-//! Mounting: options, mount-point rules, the two ways to get a FUSE device mounted, the
-//! session that serves it, unmounting and remounting.
+//! Mounting: options, mount point checks, mount(2) and fusermount3, serving, unmounting and remounting.
 //!
-//! The daemon mounts through a [`MountSet`]; [`unmount`] and [`remount`] work on any Nexus mount
-//! of this machine, from any process.
+//! The daemon mounts through a [`MountSet`]. [`unmount`] and [`remount`] work on any Nexus mount on this machine, from
+//! any process.
 
 mod change;
 mod device;
@@ -34,15 +33,15 @@ pub const FS_TYPE: &str = "fuse.nexus";
 /// File system type of a bucket that is attached to a mount.
 pub const ATTACHED_TYPE: &str = "fuse.nexus-attached";
 
-/// File system type of a zone that stands somewhere in a mount.
+/// File system type of a zone that is mounted inside a mount.
 pub const ZONE_TYPE: &str = "fuse.nexus-zone";
 
-/// Whether this process may mount and unmount by itself.
+/// Whether this process can call mount(2) and umount(2) directly.
 fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Refuses what can't work on this machine for this user, before anything is made for a mount.
+/// Checks that this user can mount with `options` on this machine. Call it before creating anything for the mount.
 pub fn check_able(options: &MountOptions) -> Result<(), MountError> {
     device::check()?;
     if !is_root() {

@@ -1,4 +1,4 @@
-//! The `-o` list, as users of mount(8) write it.
+//! Parses mount options: the `-o` list of mount(8).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,22 +10,22 @@ use nexus_kernel::fs::{AtimePolicy, Consistency};
 use rustix::mount::MountFlags;
 use thiserror::Error;
 
-/// Most seconds that changes of zones may be told to wait.
-const MOST_TIMEOUT: u64 = 3600;
+/// The largest `zone_timeout`, in seconds.
+const MAX_ZONE_TIMEOUT_SEC: u64 = 3600;
 
-/// Why an option list is refused.
+/// Why an option list is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum OptionError {
-    /// Nobody knows this option.
+    /// The option is unknown.
     #[error("unknown mount option '{0}' (`nexus-fuse mount --help` lists the options)")]
     Unknown(String),
-    /// `name=` or plain `name` where a value belongs.
+    /// The option needs a value, but has none.
     #[error("mount option '{0}' needs a value: {0}=VALUE")]
     MissingValue(String),
-    /// `name=value` where none belongs.
+    /// The option takes no value, but has one.
     #[error("mount option '{0}' takes no value")]
     UnwantedValue(String),
-    /// The value makes no sense.
+    /// The value is invalid.
     #[error("mount option '{name}={value}': {why}")]
     BadValue {
         /// The option.
@@ -37,14 +37,15 @@ pub enum OptionError {
     },
 }
 
-/// Parsed mount options. `None` means "not named": the default, or at a remount "as it is".
+/// Parsed mount options. `None` means that the option was not given: a mount uses the default, and a remount keeps the
+/// current value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MountOptions {
     /// `ro`, `rw`.
     pub read_only: Option<bool>,
-    /// `allow_other`: others than the mounting user may use the mount; the default for root.
+    /// `allow_other`: other users may use the mount. This is the default when root mounts.
     pub allow_other: Option<bool>,
-    /// `root_only`: nobody but root may use the mount, so the kernel checks no permissions.
+    /// `root_only`: only root may use the mount, so Linux skips permission checks.
     pub root_only: bool,
     /// `noatime`, `relatime`, `strictatime`.
     pub atime: Option<AtimePolicy>,
@@ -60,13 +61,13 @@ pub struct MountOptions {
     pub sync: Option<bool>,
     /// `dirsync`.
     pub dirsync: Option<bool>,
-    /// `uid=N`: everything seems to belong to this user.
+    /// `uid=N`: the apparent owner of all files.
     pub uid: Option<u32>,
-    /// `gid=N`: everything seems to belong to this group.
+    /// `gid=N`: the apparent group of all files.
     pub gid: Option<u32>,
     /// `subdir=PATH`: mount this directory of the volume instead of its root.
     pub subdir: Option<PathBuf>,
-    /// `data=PATH`: the volume's data folder.
+    /// `data=PATH`: the volume's data directory.
     pub data: Option<PathBuf>,
     /// `cache_size=SIZE`, bytes.
     pub cache_bytes: Option<u64>,
@@ -74,35 +75,35 @@ pub struct MountOptions {
     pub memory_bytes: Option<u64>,
     /// `max_read=N`: largest read request, bytes.
     pub max_read: Option<u32>,
-    /// `transport=auto|device|io_uring|fuser`: what carries the kernel's requests.
+    /// `transport=auto|device|io_uring|fuser`: the FUSE transport.
     pub transport: Option<Choice>,
-    /// `listen=HOST:PORT`: where other nodes of the volume's zones may come to.
+    /// `listen=HOST:PORT`: the address on which to accept connections from other nodes.
     pub listen: Option<std::net::SocketAddr>,
-    /// `advertise=HOST:PORT`, several times: where they are told to come to.
+    /// `advertise=HOST:PORT`, repeatable: the addresses that other nodes should connect to.
     pub advertise: Vec<String>,
-    /// `consistency=close-to-open|strict|relaxed`: what readers of zones may miss.
+    /// `consistency=close-to-open|strict|relaxed`: the read consistency in zones.
     pub consistency: Option<Consistency>,
-    /// `zone_timeout=SECONDS`: how long changes of zones wait for a majority.
+    /// `zone_timeout=SECONDS`: how long a change in a zone waits for a quorum.
     pub zone_timeout: Option<Duration>,
-    /// `zone_errno=EIO|EROFS`: what they fail with then; whether by EROFS.
+    /// `zone_errno=EIO|EROFS`: the error after that timeout; `true` for EROFS.
     pub zone_read_only: Option<bool>,
-    /// `zone_commit=sync|async`: whether a change may be answered before others have it; whether so.
+    /// `zone_commit=sync|async`: `true` if a change may be acknowledged before it is replicated.
     pub zone_async: Option<bool>,
-    /// `backlog=SIZE`: most content that may wait for stores that are far away, bytes.
+    /// `backlog=SIZE`: the limit on content that waits to be uploaded to remote stores, in bytes.
     pub backlog_bytes: Option<u64>,
-    /// `full=enospc|wait`: what a write does where there is no room for it.
+    /// `full=enospc|wait`: what a write does when there is no space for it.
     pub when_full: Option<WhenFull>,
     /// `nonempty`: mount over a directory that has entries.
     pub nonempty: bool,
     /// `readdir32`: directory cookies and inode numbers fit 32-bit programs without large file support.
     pub readdir32: bool,
-    /// `remount`: change a mount that is there.
+    /// `remount`: change an existing mount.
     pub remount: bool,
     /// `nocreate`: fail if the volume does not exist.
     pub nocreate: bool,
     /// `nosymfollow`, `symfollow`.
     pub nosymfollow: Option<bool>,
-    /// `context=`, `fscontext=`, `defcontext=`, `rootcontext=`: SELinux labels, as the kernel takes them.
+    /// `context=`, `fscontext=`, `defcontext=`, `rootcontext=`: SELinux labels, in the form that Linux expects.
     pub contexts: Vec<String>,
 }
 
@@ -114,8 +115,8 @@ impl MountOptions {
         Ok(options)
     }
 
-    /// Takes in one more list; of contradicting options the last wins. A comma in a value
-    /// is written `\,`.
+    /// Applies another list on top of these options. The last of conflicting options wins. A comma in a value is
+    /// written `\,`.
     pub fn merge(&mut self, list: &str) -> Result<(), OptionError> {
         for option in split(list) {
             self.set(&option)?;
@@ -172,7 +173,7 @@ impl MountOptions {
             }
             "zone_timeout" => {
                 let seconds = input::seconds(needed(name, value)?).map_err(|why| bad(name, value, &why))?;
-                let seconds = Some(seconds).filter(|seconds| (1..=MOST_TIMEOUT).contains(seconds));
+                let seconds = Some(seconds).filter(|seconds| (1..=MAX_ZONE_TIMEOUT_SEC).contains(seconds));
                 let seconds = seconds.ok_or_else(|| bad(name, value, "must be 1 to 3600 seconds"))?;
                 self.zone_timeout = Some(Duration::from_secs(seconds));
             }
@@ -215,7 +216,7 @@ impl MountOptions {
         Ok(())
     }
 
-    /// Sets an option that takes no value; `false` if there is none of this name.
+    /// Sets an option that takes no value. Returns `false` if there is no such option.
     fn set_flag(&mut self, name: &str) -> bool {
         match name {
             "ro" => self.read_only = Some(true),
@@ -249,7 +250,7 @@ impl MountOptions {
         true
     }
 
-    /// What writes do where there is no room, changed from `base` where an option was named.
+    /// The disk-full policy: `base`, overridden by `backlog=` and `full=`.
     pub fn room_policy(&self, base: DiskFullPolicy) -> DiskFullPolicy {
         DiskFullPolicy {
             backlog_bytes: self.backlog_bytes.or(base.backlog_bytes),
@@ -257,22 +258,22 @@ impl MountOptions {
         }
     }
 
-    /// Whether the mount refuses changes.
+    /// Whether the mount is read-only.
     pub fn is_read_only(&self) -> bool {
         self.read_only == Some(true)
     }
 
-    /// When reads are noted.
+    /// When reads update the access time.
     pub fn atime_policy(&self) -> AtimePolicy {
         self.atime.unwrap_or_default()
     }
 
-    /// Whether others than the mounting user are let in.
+    /// Whether other users may use the mount.
     pub fn lets_others_in(&self, as_root: bool) -> bool {
         self.allow_other.unwrap_or(as_root)
     }
 
-    /// What the options say of all that is seen in the mount, for what is mounted within it on its behalf.
+    /// The options that nested mounts (zones) inherit from this one.
     pub fn within(&self) -> MountOptions {
         MountOptions {
             read_only: self.read_only,
@@ -293,7 +294,7 @@ impl MountOptions {
         }
     }
 
-    /// These after a remount: changed where that names others, as far as it can change them.
+    /// These options after a remount with `change`. Options that a remount cannot change keep their values.
     pub fn remounted(&self, change: &MountOptions) -> MountOptions {
         MountOptions {
             read_only: change.read_only.or(self.read_only),
@@ -309,7 +310,7 @@ impl MountOptions {
         }
     }
 
-    /// The flags of mount(2): those of `base`, changed where an option was named.
+    /// The flags of mount(2): `base`, overridden by the options that were given.
     pub fn flags(&self, base: MountFlags) -> MountFlags {
         let mut flags = base;
         for (named, flag) in [
@@ -337,7 +338,7 @@ impl MountOptions {
         flags
     }
 
-    /// The same, as words for fusermount3, which knows no `relatime` (the kernel's default).
+    /// The mount(2) flags as options for fusermount3. It does not accept `relatime`, which is the Linux default.
     pub fn flag_words(&self) -> Vec<&'static str> {
         let mut words = Vec::new();
         for (named, on, off) in [
@@ -366,7 +367,7 @@ impl MountOptions {
     }
 }
 
-/// Options that mount(8), systemd and their kin keep for themselves but hand on.
+/// Whether an option is meant for mount(8), systemd or similar tools, which pass it on anyway.
 fn is_for_mount_only(name: &str) -> bool {
     const EXACT: [&str; 24] = [
         "",
@@ -394,7 +395,7 @@ fn is_for_mount_only(name: &str) -> bool {
         "fuse",
         "fsc",
     ];
-    // What /proc/mounts shows of a FUSE mount; mount(8) hands it back with a remount.
+    // /proc/mounts shows these for a FUSE mount, and mount(8) passes them back on a remount.
     const SHOWN: [&str; 5] = ["user_id", "group_id", "rootmode", "fd", "blksize"];
     EXACT.contains(&name) || SHOWN.contains(&name) || name.starts_with("x-") || name.starts_with("X-")
 }
@@ -445,7 +446,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_of_everything() {
+    fn a_full_option_list_is_parsed() {
         let options = MountOptions::parse(
             "ro,root_only,allow_other,default_permissions,noatime,nodiratime,noexec,nosuid,nodev,sync,dirsync,uid=1000,gid=0,\
              subdir=/a/b,data=/srv/x,cache_size=64M,memory=2G,max_read=128K,consistency=strict,\
@@ -497,14 +498,14 @@ mod tests {
     }
 
     #[test]
-    fn words_of_mount_are_passed_over() {
+    fn options_for_mount_tools_are_ignored() {
         let list = "defaults,auto,noauto,user,user=joe,users,nofail,_netdev,x-systemd.automount,X-mount.mkdir=0755,comment=hi,,";
         assert_eq!(MountOptions::parse(list), Ok(MountOptions::default()));
         assert_eq!(MountOptions::parse(""), Ok(MountOptions::default()));
     }
 
     #[test]
-    fn a_remount_takes_back_what_proc_mounts_shows() {
+    fn a_remount_accepts_the_options_in_proc_mounts() {
         let shown =
             MountOptions::parse("rw,nosuid,relatime,user_id=0,group_id=0,default_permissions,allow_other,remount,ro");
         assert_eq!(shown.map(|options| (options.remount, options.read_only)), Ok((true, Some(true))));
@@ -541,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn commas_can_stand_in_values() {
+    fn values_can_contain_commas() {
         let options = MountOptions::parse(r"subdir=/a\,b,data=/x\y,ro").unwrap();
         assert_eq!(options.subdir, Some("/a,b".into()));
         assert_eq!(options.data, Some(r"/x\y".into()));
@@ -549,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_within_allows_no_more() {
+    fn nested_mounts_inherit_restrictions() {
         let around = MountOptions::parse("ro,nosuid,nodev,noexec,sync,uid=7,subdir=/a,memory=1G,nonempty").unwrap();
         assert_eq!(around.within(), MountOptions::parse("ro,nosuid,nodev,noexec,sync,uid=7").unwrap());
         let remounted = around.within().remounted(&MountOptions::parse("remount,rw,exec,dirsync,uid=8").unwrap());

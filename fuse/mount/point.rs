@@ -1,4 +1,4 @@
-//! Mount points: what may become one, and clearing what a dead daemon left behind.
+//! Validates and creates mount points, and detaches the mounts that dead daemons left on them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,36 +10,36 @@ use super::change::detach_stale;
 use super::error::MountError;
 use super::table::{Entry, mount_at};
 
-/// How long a mount that is there may take to answer before it counts as hanging.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an existing mount may take to respond before it counts as hung.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause before a mount whose daemon seems to be dying is asked again.
-const DYING_PAUSE: Duration = Duration::from_millis(5);
+/// The delay before probing a mount again whose daemon seems to be exiting.
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Dead mounts that are cleared from one mount point at the most.
-const MOST_STALE: usize = 16;
+/// Maximum number of dead mounts to detach from one mount point.
+const MAX_DEAD_MOUNTS: usize = 16;
 
 /// A directory that is ready to be mounted on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MountPoint {
-    /// Absolute, without links.
+    /// The absolute path, with symbolic links resolved.
     pub target: PathBuf,
-    /// It was not there and has been made.
+    /// Whether the directory was created.
     pub created: bool,
-    /// Dead mounts that were detached from it.
+    /// The number of dead mounts that were detached from it.
     pub cleared: usize,
 }
 
 /// Whether a mount is served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Pulse {
+enum Liveness {
     Alive,
     Dead,
-    Silent,
+    Hung,
 }
 
-/// Gets `target` ready: makes it if it is missing, clears dead mounts of ours, refuses
-/// files, full directories (unless `nonempty`) and mounts that are alive.
+/// Prepares `target` for mounting: creates it if needed, and detaches dead Nexus mounts. Rejects files, live Nexus
+/// mounts, and non-empty directories unless `nonempty` is set.
 pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> {
     let (target, created) = locate(target)?;
     let mut cleared = 0;
@@ -48,7 +48,7 @@ pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> 
             break;
         }
         cleared += 1;
-        if cleared >= MOST_STALE {
+        if cleared >= MAX_DEAD_MOUNTS {
             return Err(MountError::NotAnswering(target));
         }
     }
@@ -62,21 +62,21 @@ pub fn prepare(target: &Path, nonempty: bool) -> Result<MountPoint, MountError> 
     Ok(MountPoint { target, created, cleared })
 }
 
-/// Detaches `entry` from `target` if it is ours and dead. `false`: it may be mounted over.
+/// Detaches `entry` if it is a dead Nexus mount. Returns `false` if it is another file system that can be mounted over.
 fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
     if !entry.fs_type.starts_with("fuse") {
         return Ok(false);
     }
-    match (pulse(target), entry.is_ours()) {
-        (Pulse::Alive, true) => {
+    match (probe(target), entry.is_ours()) {
+        (Liveness::Alive, true) => {
             Err(MountError::AlreadyMounted { volume: entry.source.clone(), target: target.to_owned() })
         }
-        (Pulse::Alive, false) => Ok(false),
-        (Pulse::Silent, _) => Err(MountError::NotAnswering(target.to_owned())),
-        (Pulse::Dead, false) => {
+        (Liveness::Alive, false) => Ok(false),
+        (Liveness::Hung, _) => Err(MountError::NotAnswering(target.to_owned())),
+        (Liveness::Dead, false) => {
             Err(MountError::ForeignStale { target: target.to_owned(), fs_type: entry.fs_type.clone() })
         }
-        (Pulse::Dead, true) => {
+        (Liveness::Dead, true) => {
             tracing::info!("detaching the mount that a dead daemon left on {}", target.display());
             detach_stale(target)?;
             Ok(true)
@@ -84,33 +84,33 @@ fn clear(target: &Path, entry: &Entry) -> Result<bool, MountError> {
     }
 }
 
-/// Asks the mount something that the kernel can't answer from what it has cached.
-fn pulse(target: &Path) -> Pulse {
+/// Probes the mount with statfs(2), which Linux cannot serve from its cache.
+fn probe(target: &Path) -> Liveness {
     let (sender, receiver) = mpsc::sync_channel(1);
     let path = target.to_owned();
-    let asking = thread::Builder::new().name("mount-pulse".into()).spawn(move || {
-        let _ = sender.send(ask(|| rustix::fs::statfs(&path).map(drop)));
+    let prober = thread::Builder::new().name("mount-pulse".into()).spawn(move || {
+        let _ = sender.send(retry_cancelled(|| rustix::fs::statfs(&path).map(drop)));
     });
-    match asking.map(|_| receiver.recv_timeout(ANSWER_TIMEOUT)) {
-        Ok(Ok(Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))) => Pulse::Dead,
-        Ok(Ok(Ok(()) | Err(_))) => Pulse::Alive,
-        Ok(Err(_)) | Err(_) => Pulse::Silent,
+    match prober.map(|_| receiver.recv_timeout(PROBE_TIMEOUT)) {
+        Ok(Ok(Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))) => Liveness::Dead,
+        Ok(Ok(Ok(()) | Err(_))) => Liveness::Alive,
+        Ok(Err(_)) | Err(_) => Liveness::Hung,
     }
 }
 
-/// Calls until the answer is the mount's. A daemon that dies has the kernel cancel what its rings
-/// hold, which tells nothing yet; the next call learns more.
-fn ask(call: impl Fn() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
-    let end = Instant::now() + ANSWER_TIMEOUT;
+/// Retries `call` while it fails with ECANCELED. Linux cancels the io_uring requests of an exiting daemon, so only a
+/// later call shows the state of the mount.
+fn retry_cancelled(call: impl Fn() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+    let end = Instant::now() + PROBE_TIMEOUT;
     loop {
         match call() {
-            Err(rustix::io::Errno::CANCELED) if Instant::now() < end => thread::sleep(DYING_PAUSE),
+            Err(rustix::io::Errno::CANCELED) if Instant::now() < end => thread::sleep(PROBE_RETRY_DELAY),
             answer => return answer,
         }
     }
 }
 
-/// The absolute path without links, and whether the directory had to be made.
+/// Returns the canonical path, and whether the directory had to be created.
 fn locate(target: &Path) -> Result<(PathBuf, bool), MountError> {
     match target.canonicalize() {
         Ok(target) => Ok((target, false)),
@@ -119,8 +119,8 @@ fn locate(target: &Path) -> Result<(PathBuf, bool), MountError> {
             std::fs::create_dir_all(target).map_err(failed)?;
             Ok((target.canonicalize().map_err(failed)?, true))
         }
-        // The root of a dead mount can't be looked at; its parent can.
-        Err(error) if is_of_the_dead(&error) => {
+        // The root of a dead mount cannot be resolved, but its parent can.
+        Err(error) if is_disconnected(&error) => {
             Ok((through_parent(target).ok_or_else(|| unusable(target, error))?, false))
         }
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
@@ -130,13 +130,13 @@ fn locate(target: &Path) -> Result<(PathBuf, bool), MountError> {
     }
 }
 
-/// Whether an error tells that a mount is served no more.
-fn is_of_the_dead(error: &io::Error) -> bool {
+/// Whether an error means that the mount's daemon is gone.
+fn is_disconnected(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotConnected | io::ErrorKind::ConnectionAborted)
         || error.raw_os_error() == Some(rustix::io::Errno::CANCELED.raw_os_error())
 }
 
-/// The path of a mount point whose own root can't be looked at.
+/// Canonicalises a mount point through its parent, without accessing the mount itself.
 pub fn through_parent(target: &Path) -> Option<PathBuf> {
     let absolute = std::path::absolute(target).ok()?;
     Some(absolute.parent()?.canonicalize().ok()?.join(absolute.file_name()?))
@@ -152,62 +152,62 @@ mod tests {
 
     #[test]
     fn missing_directories_are_made_and_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("a/b");
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("a/b");
         let made = prepare(&target, false).unwrap();
         assert_eq!(made, MountPoint { target: target.canonicalize().unwrap(), created: true, cleared: 0 });
         assert!(!prepare(&target, false).unwrap().created);
     }
 
     #[test]
-    fn files_and_what_lies_below_files_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("file");
+    fn files_and_paths_below_files_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
         std::fs::write(&file, b"x").unwrap();
         assert!(matches!(prepare(&file, true), Err(MountError::NotADirectory(path)) if path.ends_with("file")));
         assert!(matches!(prepare(&file.join("below"), true), Err(MountError::CannotCreate { .. })));
     }
 
     #[test]
-    fn full_directories_only_on_demand() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("x"), b"").unwrap();
-        assert!(matches!(prepare(folder.path(), false), Err(MountError::NotEmpty(_))));
-        assert!(prepare(folder.path(), true).is_ok());
+    fn non_empty_directories_need_nonempty() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("x"), b"").unwrap();
+        assert!(matches!(prepare(dir.path(), false), Err(MountError::NotEmpty(_))));
+        assert!(prepare(dir.path(), true).is_ok());
     }
 
     #[test]
     fn links_are_followed_and_dangling_ones_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let real = folder.path().join("real");
+        let dir = tempfile::tempdir().unwrap();
+        let real = dir.path().join("real");
         std::fs::create_dir(&real).unwrap();
-        let link = folder.path().join("link");
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink(&real, &link).unwrap();
         assert_eq!(prepare(&link, false).unwrap().target, real.canonicalize().unwrap());
-        let dangling = folder.path().join("dangling");
+        let dangling = dir.path().join("dangling");
         std::os::unix::fs::symlink("nowhere", &dangling).unwrap();
         assert!(matches!(prepare(&dangling, false), Err(MountError::CannotCreate { .. })));
     }
 
     #[test]
-    fn a_cancelled_question_is_asked_again() {
+    fn a_cancelled_probe_is_retried() {
         let answers = std::cell::RefCell::new(vec![
             Err(rustix::io::Errno::NOTCONN),
             Err(rustix::io::Errno::CANCELED),
             Err(rustix::io::Errno::CANCELED),
         ]);
-        assert_eq!(ask(|| answers.borrow_mut().pop().unwrap()), Err(rustix::io::Errno::NOTCONN));
-        assert_eq!(ask(|| Ok(())), Ok(()));
+        assert_eq!(retry_cancelled(|| answers.borrow_mut().pop().unwrap()), Err(rustix::io::Errno::NOTCONN));
+        assert_eq!(retry_cancelled(|| Ok(())), Ok(()));
         let error = |errno: rustix::io::Errno| io::Error::from(errno);
         for errno in [rustix::io::Errno::NOTCONN, rustix::io::Errno::CONNABORTED, rustix::io::Errno::CANCELED] {
-            assert!(is_of_the_dead(&error(errno)), "{errno}");
+            assert!(is_disconnected(&error(errno)), "{errno}");
         }
-        assert!(!is_of_the_dead(&error(rustix::io::Errno::NOENT)));
+        assert!(!is_disconnected(&error(rustix::io::Errno::NOENT)));
     }
 
     #[test]
-    fn other_file_systems_are_not_ours_to_clear() {
-        // /proc is a mount point, alive, full, and no FUSE.
+    fn other_file_systems_are_not_detached() {
+        // /proc is a live, non-empty mount that is not FUSE.
         assert!(matches!(prepare(Path::new("/proc"), false), Err(MountError::NotEmpty(_))));
     }
 }

@@ -22,8 +22,8 @@ use crate::adapter::{Coherence, FuseHandler, HandlerOptions, MAX_LOCK_WAITS, Own
 
 /// Read-ahead of the mount, in KiB: two requests of the largest size, so that one is read while the other is copied.
 const READ_AHEAD_KIB: u32 = 2048;
-/// Threads that may block in requests from the device at once; beyond, requests wait in the kernel.
-const MOST_THREADS: usize = 64;
+/// Maximum number of threads that handle requests from the device. Further requests queue in Linux.
+const MAX_THREADS: usize = 64;
 
 /// What to mount where.
 #[derive(Clone, Debug)]
@@ -34,14 +34,14 @@ pub struct MountSpec {
     pub target: PathBuf,
     /// Parsed options.
     pub options: MountOptions,
-    /// Whether this is the only mount of the file system.
+    /// The kind of connection.
     pub coherence: Coherence,
     /// Its type, as /proc/mounts shows it.
     pub fs_type: &'static str,
 }
 
 impl MountSpec {
-    /// A sole mount of `source` on `target` with default options.
+    /// A plain mount of `source` on `target` with default options.
     pub fn new(source: impl Into<String>, target: impl Into<PathBuf>) -> MountSpec {
         MountSpec {
             source: source.into(),
@@ -53,7 +53,7 @@ impl MountSpec {
     }
 }
 
-/// A mount that is being served. Dropping it takes the mount away, lazily if need be.
+/// A mount that is being served. Dropping it unmounts lazily.
 #[derive(Debug)]
 pub struct Mounted {
     source: String,
@@ -75,13 +75,13 @@ impl Mounted {
         &self.target
     }
 
-    /// Notes where it stands by now, below `root`, as this table of mounts tells; whether that is elsewhere than before. Who
-    /// renames a directory above it takes it along.
+    /// Updates the mount point from `table`, because renaming a parent directory moves a mount. Only paths below `root`
+    /// count. Returns whether it has moved.
     pub fn follow(&mut self, table: &[Entry], root: &Path) -> bool {
         let is_it = |entry: &&Entry| entry.device == self.device && entry.is_ours() && entry.target.starts_with(root);
         let places = || table.iter().filter(is_it).map(|entry| &entry.target);
         let moved = places().next().filter(|_| !places().any(|target| *target == self.target));
-        // The number of a device that is gone is given to the next mount.
+        // Linux reuses the device number of a mount that is gone.
         match moved.cloned().filter(|_| self.is_served()) {
             Some(target) => {
                 self.target = target;
@@ -91,7 +91,7 @@ impl Mounted {
         }
     }
 
-    /// The node that `stat` shows with this inode number.
+    /// The file for which `stat` reports this inode number.
     pub fn node(&self, st_ino: u64) -> FileId {
         self.view.node(if self.readdir32 { swap_ino(st_ino) } else { st_ino })
     }
@@ -104,12 +104,12 @@ impl Mounted {
         self.session.notifier()
     }
 
-    /// What carries the kernel's requests.
+    /// The FUSE transport in use.
     pub fn transport(&self) -> Transport {
         self.session.transport()
     }
 
-    /// Why that is not io_uring; `None` if it is.
+    /// Why io_uring is not in use, or `None` if it is.
     pub fn why_not_ring(&self) -> Option<&str> {
         self.session.why_not_ring()
     }
@@ -119,18 +119,18 @@ impl Mounted {
         self.session.is_served()
     }
 
-    /// Whether it stands there and nobody answers: it was forced away under its users.
+    /// Whether it is still mounted although its connection has ended, as after a forced unmount while in use.
     pub fn is_dead(&self) -> bool {
         !self.is_served() && self.is_here()
     }
 
-    /// Waits until the mount is gone, by whomever.
+    /// Waits until the mount is gone, regardless of who unmounts it.
     pub fn wait(&self) -> Result<(), MountError> {
         let failed = |text: String| MountError::Session { target: self.target.clone(), error: io::Error::other(text) };
         self.session.wait().map_err(failed)
     }
 
-    /// Takes the mount away. Done already is fine.
+    /// Unmounts it. Succeeds if it is already unmounted.
     pub fn unmount(&self, how: Unmount) -> Result<(), MountError> {
         if !self.is_here() {
             return Ok(());
@@ -138,7 +138,7 @@ impl Mounted {
         unmount(&self.target, how)
     }
 
-    /// Whether what stands at the mount point is this mount, and not a later one.
+    /// Whether the topmost mount on the mount point is this one.
     fn is_here(&self) -> bool {
         matches!(mount_at(&self.target), Ok(Some(entry)) if entry.device == self.device && entry.is_ours())
     }
@@ -162,7 +162,7 @@ pub fn serve(spec: MountSpec, fs: Arc<NexusFs>, root: FileId) -> Result<Mounted,
     Ok(start_on(spec, fs.clone(), fs, (root, is_further.then_some(root)))?.0)
 }
 
-/// Gives a mount's handle to the volume the settings that its options name.
+/// Applies a mount's options to its handle to the volume.
 pub(super) fn apply_options(fs: &NexusFs, options: &MountOptions) {
     fs.set_atime_policy(options.atime_policy());
     fs.set_consistency(options.consistency.unwrap_or_default());
@@ -210,7 +210,7 @@ pub(crate) fn serve_bucket(
     Ok(mounted)
 }
 
-/// Mounts an attached bucket, which `handler` answers for, on the empty directory `target`.
+/// Mounts an attached bucket, served by `handler`, on the empty directory `target`.
 pub fn serve_attached(
     source: &str,
     target: &Path,
@@ -238,25 +238,25 @@ fn start(
     } else {
         (fusermount::mount(fs_type, &source, &target, options)?, |target| drop(fusermount::unmount(target, true)))
     };
-    let standing = mount_at(&target).ok().flatten().filter(Entry::is_ours);
+    let table_entry = mount_at(&target).ok().flatten().filter(Entry::is_ours);
     let choice = options.transport.unwrap_or_default();
-    // Those that wait for locks keep none from the others.
-    let most = if view.coherence == Coherence::Shared { MOST_THREADS + MAX_LOCK_WAITS } else { MOST_THREADS };
-    let started = Session::start(device, handler, settings, choice, default_threads(), most);
+    // Extra threads keep blocked lock requests from starving the others.
+    let max_threads = if view.coherence == Coherence::Shared { MAX_THREADS + MAX_LOCK_WAITS } else { MAX_THREADS };
+    let started = Session::start(device, handler, settings, choice, default_threads(), max_threads);
     let session = started.map_err(|error| {
         undo(&target);
         MountError::Session { target: target.clone(), error: cause(error) }
     })?;
-    // From here on the mount stands, and goes again if anything fails.
+    // From here on, dropping `mounted` unmounts if anything fails.
     let mounted = Mounted {
         source,
         target,
-        device: standing.map(|entry| entry.device).unwrap_or_default(),
+        device: table_entry.map(|entry| entry.device).unwrap_or_default(),
         view,
         readdir32: options.readdir32,
         session,
     };
-    // The session threads answer this; a refusal is an answer too, but a dead mount's is not.
+    // Check that the session responds. Any error other than a dead connection counts as a response.
     if let Err(errno @ (rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED)) =
         rustix::fs::statfs(&mounted.target)
     {
@@ -266,7 +266,7 @@ fn start(
     Ok(mounted)
 }
 
-/// A session's error as what it is, or as what it says.
+/// Converts a session error to an I/O error, unwrapping it if it is one.
 fn cause(error: SessionError) -> io::Error {
     match error {
         SessionError::Device(error) => error,
@@ -274,13 +274,13 @@ fn cause(error: SessionError) -> io::Error {
     }
 }
 
-/// Enough to answer while one thread waits for a disk, few enough to share two cores.
+/// Enough threads to keep serving while one waits for the disk, and few enough for two cores.
 fn default_threads() -> usize {
     thread::available_parallelism().map_or(2, usize::from).clamp(2, 4)
 }
 
-/// Reads ahead further than the kernel's 128 KiB, whatever INIT says. Root only, and only
-/// for speed, so a failure is no matter.
+/// Raises the read-ahead above the 128 KiB that Linux allows through INIT. This needs root and only affects speed, so
+/// failures are ignored.
 fn widen_read_ahead((major, minor): (u32, u32)) {
     let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(error) = fs::write(&path, READ_AHEAD_KIB.to_string()) {

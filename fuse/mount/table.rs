@@ -1,4 +1,4 @@
-//! The table of mounts: /proc/self/mountinfo, parsed.
+//! Parses the Linux mount table, /proc/self/mountinfo.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::MountFlags;
 
-/// One mount, as mountinfo(5) tells of it.
+/// One line of the mount table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// Device number of the mounted file system.
@@ -26,32 +26,32 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether this is a mount of ours.
+    /// Whether this is a mount of a Nexus volume.
     pub fn is_nexus(&self) -> bool {
         self.fs_type == super::FS_TYPE
     }
 
-    /// Whether this is a mount of ours, or a bucket or zone in one.
+    /// Whether this is a mount of a Nexus volume, zone or attached bucket.
     pub fn is_ours(&self) -> bool {
         self.is_nexus() || [super::ATTACHED_TYPE, super::ZONE_TYPE].contains(&self.fs_type.as_str())
     }
 
-    /// Whether this is a zone in a mount of ours.
+    /// Whether this is a nested mount of a zone.
     pub fn is_zone(&self) -> bool {
         self.fs_type == super::ZONE_TYPE
     }
 
-    /// Whether the kernel checks permissions there; not where nobody but root may go.
+    /// Whether Linux checks permissions on this mount. It does not with `root_only`.
     pub fn checks_permissions(&self) -> bool {
         self.super_options.split(',').any(|word| word == "default_permissions")
     }
 
-    /// Whether it refuses changes.
+    /// Whether the mount is read-only.
     pub fn is_read_only(&self) -> bool {
         self.words().any(|word| word == "ro")
     }
 
-    /// The flags of mount(2) that it stands under.
+    /// Its mount(2) flags.
     pub fn flags(&self) -> MountFlags {
         self.words().fold(MountFlags::empty(), |flags, word| {
             flags
@@ -81,17 +81,17 @@ pub fn mounts() -> io::Result<Vec<Entry>> {
     Ok(parse(&fs::read("/proc/self/mountinfo")?))
 }
 
-/// The mounts of Nexus among them.
+/// All mounts of Nexus volumes, the oldest first.
 pub fn nexus_mounts() -> io::Result<Vec<Entry>> {
     Ok(mounts()?.into_iter().filter(Entry::is_nexus).collect())
 }
 
-/// The mount that `target`, an absolute path without links, shows: the last one made there.
+/// The topmost mount on `target`, which must be a canonical path.
 pub fn mount_at(target: &Path) -> io::Result<Option<Entry>> {
     Ok(mounts()?.into_iter().rev().find(|entry| entry.target == target))
 }
 
-/// Parses the whole file. Lines that make no sense are left out.
+/// Parses the whole file, skipping malformed lines.
 fn parse(text: &[u8]) -> Vec<Entry> {
     text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
@@ -119,7 +119,7 @@ fn text(field: &[u8]) -> String {
     String::from_utf8_lossy(&unescape(field)).into_owned()
 }
 
-/// Undoes the kernel's `\ooo` for blanks, newlines and backslashes.
+/// Decodes the `\ooo` escapes that Linux uses for spaces, newlines and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

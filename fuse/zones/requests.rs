@@ -382,7 +382,7 @@ impl ZoneMounts {
             let what = format!("zone {} ({}) was destroyed by another member", joined.name(), joined.id());
             let ended = audit::record(self.volume.path(), &what).and_then(|()| {
                 for place in self.places(joined.index()) {
-                    drop(self.standing().remove(&place));
+                    drop(self.nested_mounts().remove(&place));
                 }
                 self.volume.zone_manager().lifecycle().delete_local(&joined).map_err(text)
             });
@@ -416,11 +416,11 @@ impl ZoneMounts {
         if within.iter().any(|entry| entry.target != place && entry.target.starts_with(place)) {
             return Err(format!("something is mounted below {}: unmount it first", place.display()));
         }
-        let mount = self.standing().remove(place);
+        let mount = self.nested_mounts().remove(place);
         if let Some((index, mount)) = mount
             && let Err(error) = mount.unmount(Unmount::WhenIdle)
         {
-            self.standing().insert(place.to_owned(), (index, mount));
+            self.nested_mounts().insert(place.to_owned(), (index, mount));
             return Err(match error {
                 // The zone operation cannot wait for open files to be closed.
                 MountError::Busy(_) => {

@@ -1,32 +1,32 @@
-//! Calls under way: whoever asks what the kernel has must wait for the answers that may give it more.
+//! Tracks requests whose replies may give Linux more inodes. A check of what Linux holds must wait for them.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Calls of one mount.
+/// The in-flight requests of one mount.
 #[derive(Default)]
 pub struct InFlight {
     active: Mutex<Active>,
     ended: Condvar,
 }
 
-/// Numbers of calls, in the order in which they began.
+/// Sequence numbers of the requests, in starting order.
 #[derive(Default)]
 struct Active {
     next: u64,
     numbers: BTreeSet<u64>,
 }
 
-/// A call, until it is dropped.
+/// Keeps a request registered until dropped.
 pub struct Call<'a> {
     calls: &'a InFlight,
     number: u64,
 }
 
 impl InFlight {
-    /// One begins.
+    /// Registers a request.
     pub fn begin(&self) -> Call<'_> {
         let mut active = self.active.lock();
         let number = active.next;
@@ -35,7 +35,7 @@ impl InFlight {
         Call { calls: self, number }
     }
 
-    /// Waits until those have ended that are under way now; `false` if some have not by then.
+    /// Waits for the requests that are in flight now. Returns `false` if some are still running at `until`.
     pub fn settle(&self, until: Instant) -> bool {
         let after = self.active.lock().next;
         self.ended_before(after, until)
@@ -74,11 +74,11 @@ mod tests {
         let calls = InFlight::default();
         assert!(calls.settle(soon()));
         let first = calls.begin();
-        assert!(!calls.settle(soon()), "it has not ended");
-        let asked = calls.active.lock().next;
+        assert!(!calls.settle(soon()), "the first request is still in flight");
+        let barrier = calls.active.lock().next;
         let later = calls.begin();
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| calls.ended_before(asked, Instant::now() + Duration::from_secs(60)));
+            let waits = scope.spawn(|| calls.ended_before(barrier, Instant::now() + Duration::from_secs(60)));
             drop(first);
             assert!(waits.join().unwrap());
         });

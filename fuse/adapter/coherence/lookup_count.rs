@@ -1,20 +1,21 @@
-//! How often the kernel was told of each node: it sends FORGET with the number of times that it
-//! lets go of, which may be late and older than what it was told since. Only at zero does it
-//! hold nothing of the node: no name, no descriptor, no working directory, no map.
+//! FUSE lookup counts: how many references Linux holds to each inode.
 //!
-//! A byte a node, in blocks of neighbours: the kernel may hold millions, whose numbers lie close
-//! together. The few that it was told of very often are counted elsewhere.
+//! Each reply that returns an inode adds one, and FORGET subtracts a number. A FORGET can arrive after newer lookups.
+//! Only at zero does Linux hold nothing of the inode: no dentry, descriptor, working directory or mapping.
+//!
+//! Linux may hold millions of inodes with nearby numbers, so a count is one byte in a block of consecutive inodes. The
+//! few large counts are kept in a separate map.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use parking_lot::Mutex;
 
-/// Nodes whose counts lie together.
+/// Inodes per block.
 const BLOCK: u64 = 64;
-/// Says that the count is among the large ones.
+/// Marks a count that is stored in `Shard::large`.
 const LARGE: u8 = u8::MAX;
-/// Threads that meet in one wait for each other.
+/// The number of independently locked shards.
 const SHARDS: usize = 64;
 
 /// The counts of one mount.
@@ -29,15 +30,15 @@ struct Shard {
 }
 
 struct Block {
-    /// Counts that are not zero.
+    /// The number of non-zero counts.
     used: u8,
     counts: [u8; BLOCK as usize],
-    /// A bit for each whose attributes the kernel was told to drop, and was not told anew.
+    /// One bit per inode whose attributes were invalidated and have not been sent since.
     dropped: u64,
 }
 
 impl LookupCounts {
-    /// None yet.
+    /// Creates an empty table.
     pub fn new() -> LookupCounts {
         LookupCounts { shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
@@ -50,12 +51,12 @@ impl LookupCounts {
         }
     }
 
-    /// The kernel is about to be told of `node`.
+    /// Counts a lookup of `node`. Call before sending the reply.
     pub fn add(&self, node: u64) {
         self.with(node, |shard| shard.add(node));
     }
 
-    /// Whether the kernel has `node`.
+    /// Whether Linux holds a reference to `node`.
     pub fn has(&self, node: u64) -> bool {
         self.with(node, |shard| {
             let block = shard.blocks.get(&(node / BLOCK));
@@ -64,7 +65,7 @@ impl LookupCounts {
         .unwrap_or(false)
     }
 
-    /// The kernel is told to drop the attributes of `node`.
+    /// Flags the attributes of `node` as invalidated.
     pub fn drop_attributes(&self, node: u64) {
         self.with(node, |shard| {
             if let Some(block) = shard.blocks.get_mut(&(node / BLOCK)) {
@@ -73,13 +74,13 @@ impl LookupCounts {
         });
     }
 
-    /// Whether it was, since it was taken last.
+    /// Whether the attributes of `node` are flagged as invalidated.
     pub fn is_dropped(&self, node: u64) -> bool {
         let look = |shard: &mut Shard| Some(shard.blocks.get(&(node / BLOCK))?.dropped & (1 << (node % BLOCK)) != 0);
         self.with(node, look).flatten().unwrap_or(false)
     }
 
-    /// The same, and takes it.
+    /// Clears the invalidation flag of `node`, and returns whether it was set.
     pub fn take_dropped(&self, node: u64) -> bool {
         let take = |shard: &mut Shard| {
             let block = shard.blocks.get_mut(&(node / BLOCK))?;
@@ -90,12 +91,12 @@ impl LookupCounts {
         self.with(node, take).flatten().unwrap_or(false)
     }
 
-    /// All that the kernel has.
+    /// All inodes that Linux holds a reference to.
     pub fn all(&self) -> Vec<u64> {
         self.shards.iter().flat_map(|shard| shard.lock().counts().map(|(node, _)| node).collect::<Vec<_>>()).collect()
     }
 
-    /// The kernel lets go of `node` so many times; `true` if that was all.
+    /// Subtracts `times` lookups of `node`. Returns `true` if that released the last one.
     pub fn remove(&self, node: u64, times: u64) -> bool {
         self.with(node, |shard| shard.remove(node, times)).unwrap_or(false)
     }
@@ -159,7 +160,7 @@ impl Shard {
     }
 }
 
-/// Spreads numbers that follow each other; nobody outside chooses them, so no more is needed.
+/// A cheap hasher for consecutive numbers. It needs no collision resistance, because users do not choose the keys.
 #[derive(Default)]
 struct Spread(u64);
 
@@ -184,58 +185,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_one_counts() {
-        let references = LookupCounts::new();
-        references.add(7);
-        references.add(7);
-        assert!(!references.remove(7, 1) && references.has(7) && !references.has(8));
-        references.add(7);
-        references.add(1 << 50);
-        let mut all = references.all();
+    fn only_the_last_forget_releases_an_inode() {
+        let lookups = LookupCounts::new();
+        lookups.add(7);
+        lookups.add(7);
+        assert!(!lookups.remove(7, 1) && lookups.has(7) && !lookups.has(8));
+        lookups.add(7);
+        lookups.add(1 << 50);
+        let mut all = lookups.all();
         all.sort_unstable();
         assert_eq!(all, [7, 1 << 50]);
-        assert!(references.remove(7, 2) && !references.has(7));
-        assert!(!references.remove(7, 1), "nothing is held");
-        assert!(!references.remove(8, 1), "its neighbour never was");
+        assert!(lookups.remove(7, 2) && !lookups.has(7));
+        assert!(!lookups.remove(7, 1), "nothing is held");
+        assert!(!lookups.remove(8, 1), "its neighbour was never looked up");
     }
 
     #[test]
-    fn what_is_dropped_is_so_until_it_is_told_or_gone() {
-        let references = LookupCounts::new();
-        references.drop_attributes(7);
-        references.add(7);
-        assert!(!references.take_dropped(7), "the kernel did not have it then");
-        references.drop_attributes(7);
-        assert!(references.is_dropped(7) && !references.is_dropped(8));
-        assert!(!references.take_dropped(8) && references.take_dropped(7) && !references.take_dropped(7));
-        assert!(!references.is_dropped(7));
-        references.add(8);
-        references.drop_attributes(7);
-        assert!(references.remove(7, 1));
-        references.add(7);
-        assert!(!references.take_dropped(7), "the kernel has it anew");
+    fn the_invalidation_flag_lasts_until_taken_or_forgotten() {
+        let lookups = LookupCounts::new();
+        lookups.drop_attributes(7);
+        lookups.add(7);
+        assert!(!lookups.take_dropped(7), "Linux did not hold it yet");
+        lookups.drop_attributes(7);
+        assert!(lookups.is_dropped(7) && !lookups.is_dropped(8));
+        assert!(!lookups.take_dropped(8) && lookups.take_dropped(7) && !lookups.take_dropped(7));
+        assert!(!lookups.is_dropped(7));
+        lookups.add(8);
+        lookups.drop_attributes(7);
+        assert!(lookups.remove(7, 1));
+        lookups.add(7);
+        assert!(!lookups.take_dropped(7), "a new first lookup clears the flag");
     }
 
-    /// Against a plain map, over counts on both sides of what a byte holds.
+    /// Compares with a plain map, for counts below and above what a byte holds.
     #[test]
     fn counts_are_exact_whatever_their_size() {
-        let references = LookupCounts::new();
+        let lookups = LookupCounts::new();
         let mut model: HashMap<u64, u64> = HashMap::new();
-        let mut state = 1_u64;
-        let mut next = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) % bound
-        };
+        let mut rng = fastrand::Rng::with_seed(1);
         for step in 0..200_000 {
-            let node = (next(3) << 48) + next(40) * 17;
+            let node = (rng.u64(..3) << 48) + rng.u64(..40) * 17;
             let held = model.get(&node).copied().unwrap_or(0);
-            if next(100) < 70 || held == 0 {
-                references.add(node);
+            if rng.u64(..100) < 70 || held == 0 {
+                lookups.add(node);
                 *model.entry(node).or_default() += 1;
             } else {
-                let times = 1 + next(held.min(600));
+                let times = 1 + rng.u64(..held.min(600));
                 let left = held - times;
-                assert_eq!(references.remove(node, times), left == 0, "step {step}");
+                assert_eq!(lookups.remove(node, times), left == 0, "step {step}");
                 if left == 0 {
                     model.remove(&node)
                 } else {
@@ -244,11 +241,11 @@ mod tests {
             }
         }
         for (node, held) in model {
-            assert!(references.remove(node, held));
+            assert!(lookups.remove(node, held));
         }
-        for shard in &references.shards {
+        for shard in &lookups.shards {
             let shard = shard.lock();
-            assert!(shard.blocks.is_empty() && shard.large.is_empty(), "what is not held takes no memory");
+            assert!(shard.blocks.is_empty() && shard.large.is_empty(), "released counts are freed");
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Files that have lost a name elsewhere, by which the kernel may still find them here: it can't be made to let go of the
-//! name of a file that a program uses. Who opens one by such a name would write to a file that is gone, or has another
-//! name now. Such a call is refused once with ESTALE, upon which Linux looks all names of its path up anew and asks again.
+//! Makes Linux look a file up again after another node has removed or renamed it.
+//!
+//! Linux cannot be made to drop the dentry of a file that is in use. A program that opens the file by that name would
+//! write to a deleted or renamed file. So the open fails once with ESTALE, and Linux revalidates the whole path and
+//! retries.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,39 +12,40 @@ use parking_lot::Mutex;
 
 use crate::adapter::view::FILE_TTL;
 
-/// How long the kernel may find a file by a lost name, an answer that is still on its way when the name goes included.
-const LASTS: Duration = FILE_TTL.saturating_mul(2);
+/// How long Linux may find a file by a stale name, allowing for a reply that was in flight when the name was removed.
+const STALE_FOR: Duration = FILE_TTL.saturating_mul(2);
 
-/// Files that have lost a name lately.
+/// Files that have recently lost a name.
 #[derive(Default)]
 pub struct StaleNames {
     state: Mutex<State>,
-    /// Whether there are any, for those who find none nearly always.
+    /// Whether any file is recorded, so that the common case takes no lock.
     is_any: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    /// When each has lost a name last.
+    /// When each file last lost a name.
     nodes: HashMap<u64, Instant>,
     order: VecDeque<(Instant, u64)>,
-    /// Threads that were told to look again. What they find then they have by a name that holds, or by no name at all, as
-    /// through `/proc/self/fd`; a second refusal would be the program's.
-    told: HashMap<u32, Told>,
+    /// Threads that got ESTALE. Their retry reaches a file by a valid name, or by none, as through `/proc/self/fd`. A
+    /// second ESTALE would be returned to the program.
+    retries: HashMap<u32, Retry>,
 }
 
-/// How far a thread is that was told to look again.
+/// The progress of a thread's retry.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Told {
-    Looks,
-    /// The name was not in this directory. Its call may have ended with that; but for a name that it had cached, the kernel asks twice.
+enum Retry {
+    Resolving,
+    /// The name was not found in this directory. The system call may have ended there, but Linux looks a name up twice
+    /// if it was cached.
     Missed(u64),
-    /// It was there the second time, as a file.
+    /// The second lookup found a file.
     Found,
 }
 
 impl StaleNames {
-    /// Each of these has lost a name.
+    /// Records that these inodes have lost a name.
     pub fn note(&self, nodes: impl Iterator<Item = u64>, now: Instant) {
         let mut state = self.state.lock();
         state.forget(now);
@@ -53,77 +56,80 @@ impl StaleNames {
         self.is_any.store(!state.nodes.is_empty(), Ordering::SeqCst);
     }
 
-    /// Whether a thread that has found `node` by a name is to look that up again. Threads without a number can't be
-    /// told apart, and are not: those outside the pid namespace in which the file system was mounted.
-    pub fn is_doubtful(&self, node: u64, thread: u32, now: Instant) -> bool {
+    /// Whether a thread that reached `node` by name must look it up again. Threads outside the mount's pid namespace
+    /// all have id 0. They cannot be distinguished, so they never retry.
+    pub fn must_retry_open(&self, node: u64, thread: u32, now: Instant) -> bool {
         if thread == 0 || !self.is_any.load(Ordering::SeqCst) {
             return false;
         }
         let mut state = self.state.lock();
         state.forget(now);
         self.is_any.store(!state.nodes.is_empty(), Ordering::SeqCst);
-        let is_back = state.told.remove(&thread).is_some_and(|told| !matches!(told, Told::Missed(_)));
-        !is_back && state.nodes.contains_key(&node) && state.told.insert(thread, Told::Looks).is_none()
+        let is_retrying = state.retries.remove(&thread).is_some_and(|retry| !matches!(retry, Retry::Missed(_)));
+        !is_retrying && state.nodes.contains_key(&node) && state.retries.insert(thread, Retry::Resolving).is_none()
     }
 
-    /// Whether a node is among them.
+    /// Whether `node` has recently lost a name.
     pub fn has(&self, node: u64, now: Instant) -> bool {
-        self.state.lock().nodes.get(&node).is_some_and(|at| now.duration_since(*at) < LASTS)
+        self.state.lock().nodes.get(&node).is_some_and(|at| now.duration_since(*at) < STALE_FOR)
     }
 
-    /// A thread is told to look again for another reason.
-    pub fn sent_back(&self, thread: u32, now: Instant) {
+    /// Records that a thread got ESTALE for another reason.
+    pub fn begin_retry(&self, thread: u32, now: Instant) {
         if thread != 0 {
-            // No file has this number; it has the thread remembered for as long as any name would be.
+            // No file has id 0. Recording it keeps the thread's entry for as long as a stale name would.
             self.note([0].into_iter(), now);
-            self.state.lock().told.insert(thread, Told::Looks);
+            self.state.lock().retries.insert(thread, Retry::Resolving);
         }
     }
 
-    /// Whether a thread has looked again, which Linux does only once.
-    pub fn is_back(&self, thread: u32) -> bool {
-        self.told(thread).is_some_and(|told| !matches!(told, Told::Missed(_)))
+    /// Whether a thread is on its retry. Linux retries only once.
+    pub fn is_retrying(&self, thread: u32) -> bool {
+        self.retry_of(thread).is_some_and(|retry| !matches!(retry, Retry::Missed(_)))
     }
 
-    /// Whether it has found nothing then. What it finds next in that directory is believed, and has to be up to date for that.
+    /// Whether a thread's retry missed a name in `dir`. Its next lookup there is trusted, so that lookup must be
+    /// current.
     pub fn has_missed(&self, thread: u32, dir: u64) -> bool {
-        self.told(thread) == Some(Told::Missed(dir))
+        self.retry_of(thread) == Some(Retry::Missed(dir))
     }
 
-    /// A thread has looked a name up in a directory; `leads_on` tells of what it has found whether paths go through it.
+    /// Records a thread's lookup in `dir`. `leads_on` is `None` for a miss, and otherwise says whether a path can
+    /// continue through the result.
     pub fn looked_up(&self, thread: u32, dir: u64, leads_on: Option<bool>) {
-        match (self.told(thread), leads_on) {
-            (None, _) | (Some(Told::Looks), Some(_)) => None,
-            (Some(Told::Looks), None) => self.state.lock().told.insert(thread, Told::Missed(dir)),
-            (Some(Told::Missed(within)), Some(leads_on)) if within == dir => {
-                self.state.lock().told.insert(thread, if leads_on { Told::Looks } else { Told::Found })
+        match (self.retry_of(thread), leads_on) {
+            (None, _) | (Some(Retry::Resolving), Some(_)) => None,
+            (Some(Retry::Resolving), None) => self.state.lock().retries.insert(thread, Retry::Missed(dir)),
+            (Some(Retry::Missed(within)), Some(leads_on)) if within == dir => {
+                self.state.lock().retries.insert(thread, if leads_on { Retry::Resolving } else { Retry::Found })
             }
-            (Some(Told::Missed(_) | Told::Found), _) => self.state.lock().told.remove(&thread),
+            (Some(Retry::Missed(_) | Retry::Found), _) => self.state.lock().retries.remove(&thread),
         };
     }
 
-    /// A thread has come to the end of a path, and opens no file that it has found there.
-    pub fn asks_otherwise(&self, thread: u32) {
+    /// Records that a thread has resolved a path for something other than opening the file.
+    pub fn end_retry(&self, thread: u32) {
         if self.is_any.load(Ordering::SeqCst) {
-            self.state.lock().told.remove(&thread);
+            self.state.lock().retries.remove(&thread);
         }
     }
 
-    fn told(&self, thread: u32) -> Option<Told> {
-        if self.is_any.load(Ordering::SeqCst) { self.state.lock().told.get(&thread).copied() } else { None }
+    fn retry_of(&self, thread: u32) -> Option<Retry> {
+        if self.is_any.load(Ordering::SeqCst) { self.state.lock().retries.get(&thread).copied() } else { None }
     }
 }
 
 impl State {
     fn forget(&mut self, now: Instant) {
-        while let Some((at, node)) = self.order.front().copied().filter(|(at, _)| now.duration_since(*at) >= LASTS) {
+        while let Some((at, node)) = self.order.front().copied().filter(|(at, _)| now.duration_since(*at) >= STALE_FOR)
+        {
             self.order.pop_front();
             if self.nodes.get(&node) == Some(&at) {
                 self.nodes.remove(&node);
             }
         }
         if self.nodes.is_empty() {
-            self.told.clear();
+            self.retries.clear();
         }
     }
 }
@@ -133,29 +139,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_a_file_by_a_lost_name_looks_again_once() {
+    fn an_open_by_a_stale_name_is_retried_once() {
         let (names, start) = (StaleNames::default(), Instant::now());
-        let doubtful = |node, thread, after| names.is_doubtful(node, thread, start + after);
-        assert!(!doubtful(5, 1, Duration::ZERO));
+        let must_retry = |node, thread, after| names.must_retry_open(node, thread, start + after);
+        assert!(!must_retry(5, 1, Duration::ZERO));
         names.note([5, 6].into_iter(), start);
-        assert!(doubtful(5, 1, Duration::ZERO) && doubtful(5, 2, Duration::ZERO) && !doubtful(7, 3, Duration::ZERO));
-        assert!(!doubtful(6, 1, Duration::ZERO), "what it finds then holds, whatever it is");
-        assert!(doubtful(5, 1, Duration::ZERO), "another call of the same thread");
+        assert!(
+            must_retry(5, 1, Duration::ZERO) && must_retry(5, 2, Duration::ZERO) && !must_retry(7, 3, Duration::ZERO)
+        );
+        assert!(!must_retry(6, 1, Duration::ZERO), "the retry is trusted, whichever file it finds");
+        assert!(must_retry(5, 1, Duration::ZERO), "another call of the same thread");
         let looks = |found: &[bool]| found.iter().for_each(|is_found| names.looked_up(1, 9, is_found.then_some(false)));
         looks(&[true, false, true]);
-        assert!(!doubtful(5, 1, Duration::ZERO) && doubtful(5, 1, Duration::ZERO), "it came back within the call");
+        assert!(
+            !must_retry(5, 1, Duration::ZERO) && must_retry(5, 1, Duration::ZERO),
+            "the name reappeared during the call"
+        );
         looks(&[false, true, true]);
-        assert!(doubtful(5, 1, Duration::ZERO), "that is another call");
+        assert!(must_retry(5, 1, Duration::ZERO), "that is another call");
         looks(&[false]);
-        assert!(doubtful(5, 1, Duration::ZERO) && !doubtful(7, 1, Duration::ZERO));
-        assert!(!doubtful(5, 0, Duration::ZERO), "nobody knows who that is");
+        assert!(must_retry(5, 1, Duration::ZERO) && !must_retry(7, 1, Duration::ZERO));
+        assert!(!must_retry(5, 0, Duration::ZERO), "thread 0 is unidentifiable");
         names.note([5].into_iter(), start + FILE_TTL);
-        assert!(!doubtful(6, 1, LASTS) && doubtful(5, 1, LASTS));
-        assert!(!doubtful(5, 4, LASTS + FILE_TTL));
+        assert!(!must_retry(6, 1, STALE_FOR) && must_retry(5, 1, STALE_FOR));
+        assert!(!must_retry(5, 4, STALE_FOR + FILE_TTL));
         for second in 3..6 {
-            names.note([second].into_iter(), start + LASTS * second as u32);
+            names.note([second].into_iter(), start + STALE_FOR * second as u32);
         }
         let state = names.state.lock();
-        assert!(state.nodes.len() == 1 && state.order.len() == 1 && state.told.is_empty(), "also if nobody asks");
+        assert!(
+            state.nodes.len() == 1 && state.order.len() == 1 && state.retries.is_empty(),
+            "entries expire without queries"
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! Directories and symbolic links that have lost a name elsewhere, through which the kernel may still lead a program
-//! here: to the files of a tree that was replaced. A request does not tell the path that it came by. So for a moment all
-//! that came by one are refused once with ESTALE, as in [`super::stale_names`].
+//! Makes Linux resolve a path again after another node has removed or renamed a directory or symbolic link.
+//!
+//! Linux may still follow the cached name, and reach the files of a tree that was replaced. A request does not carry
+//! its path, so for a short time every path-based request fails once with ESTALE, as in [`super::stale_names`].
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -9,35 +10,35 @@ use parking_lot::Mutex;
 
 use crate::adapter::view::NAME_TTL;
 
-/// How long the kernel may go by such a name, with its coarse clock and calls that are under way.
-const LASTS: Duration = NAME_TTL.saturating_mul(20);
-/// Threads that are remembered before old ones are looked for, and which are old.
-const MOST_THREADS: usize = 1024;
-const OLD: Duration = Duration::from_secs(10);
+/// How long Linux may follow a stale name, allowing for its coarse clock and for calls in flight.
+const STALE_FOR: Duration = NAME_TTL.saturating_mul(20);
+/// Once this many threads are recorded, records older than `RETRY_EXPIRY` are dropped.
+const MAX_THREADS: usize = 1024;
+const RETRY_EXPIRY: Duration = Duration::from_secs(10);
 
-/// Nodes that have lost a name just now.
+/// Inodes that have just lost a name.
 #[derive(Default)]
 pub struct StalePaths {
     nodes: Mutex<VecDeque<(Instant, u64)>>,
-    /// Threads that were told ESTALE, for whatever reason: when, and whether by OPEN. Linux tries again only once.
+    /// Threads that got ESTALE for any reason: when, and whether from OPEN. Linux retries only once.
     refused: Mutex<HashMap<u32, (Instant, bool)>>,
 }
 
 impl StalePaths {
-    /// Each of these has lost a name, of whichever kind it is.
+    /// Records that these inodes, of any kind, have lost a name.
     pub fn note(&self, lost: impl Iterator<Item = u64>, now: Instant) {
         let mut nodes = self.nodes.lock();
-        let old = nodes.partition_point(|(at, _)| now.duration_since(*at) >= LASTS);
+        let old = nodes.partition_point(|(at, _)| now.duration_since(*at) >= STALE_FOR);
         nodes.drain(..old);
         nodes.extend(lost.map(|node| (now, node)));
     }
 
-    /// Whether there is one that a path `leads` through.
+    /// Whether a path can lead through any of the recorded inodes, as decided by `leads`.
     pub fn is_any(&self, now: Instant, leads: impl Fn(u64) -> bool) -> bool {
         loop {
             let last = self.nodes.lock().back().copied();
-            let Some(last) = last.filter(|(at, _)| now.duration_since(*at) < LASTS) else { return false };
-            // Without the lock, which whoever applies changes takes.
+            let Some(last) = last.filter(|(at, _)| now.duration_since(*at) < STALE_FOR) else { return false };
+            // Called without the lock, because the thread that applies changes takes it.
             if leads(last.1) {
                 return true;
             }
@@ -45,27 +46,31 @@ impl StalePaths {
         }
     }
 
-    /// Whether a node is among them.
+    /// Whether `node` has just lost a name.
     pub fn has(&self, node: u64, now: Instant) -> bool {
-        self.nodes.lock().iter().any(|(at, lost)| *lost == node && now.duration_since(*at) < LASTS)
+        self.nodes.lock().iter().any(|(at, lost)| *lost == node && now.duration_since(*at) < STALE_FOR)
     }
 
-    /// Whether a thread was told ESTALE, and has not come to the end of a path since.
+    /// Whether a thread got ESTALE and has not finished resolving a path since.
     pub fn was_refused(&self, thread: u32) -> bool {
-        self.refused.lock().get(&thread).is_some_and(|(at, _)| at.elapsed() < OLD)
+        self.refused.lock().get(&thread).is_some_and(|(at, _)| at.elapsed() < RETRY_EXPIRY)
     }
 
-    /// A thread is told ESTALE.
+    /// Records that a thread gets ESTALE.
     pub fn refuse(&self, thread: u32, opens: bool, now: Instant) {
         let mut refused = self.refused.lock();
-        if refused.len() >= MOST_THREADS {
-            refused.retain(|_, (at, _)| now.duration_since(*at) < OLD);
+        if refused.len() >= MAX_THREADS {
+            refused.retain(|_, (at, _)| now.duration_since(*at) < RETRY_EXPIRY);
         }
         refused.insert(thread, (now, opens));
     }
 
-    /// Whether this may be the second try of a thread's call. Of two OPENs in a row, [`super::stale_names`] knows better.
+    /// Whether this request may be the retry of a thread's system call. Two OPENs in a row are left to
+    /// [`super::stale_names`], which tracks them more precisely.
     pub fn is_second_try(&self, thread: u32, opens: bool) -> bool {
-        self.refused.lock().remove(&thread).is_some_and(|(at, opened)| at.elapsed() < OLD && !(opened && opens))
+        self.refused
+            .lock()
+            .remove(&thread)
+            .is_some_and(|(at, opened)| at.elapsed() < RETRY_EXPIRY && !(opened && opens))
     }
 }

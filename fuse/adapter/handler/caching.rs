@@ -65,7 +65,7 @@ impl FuseHandler {
             }
             // Linux cannot be made to drop these names, nor that of an open file. It also cannot tell whether a listed
             // entry was invalidated while the listing was in flight.
-            CachePolicy::Replicated { .. } if leads_on(attr) || !is_sent || !self.invalidator.tells_names() => NAME_TTL,
+            CachePolicy::Replicated { .. } if leads_on(attr) || !is_sent || !self.invalidator.can_prune() => NAME_TTL,
             CachePolicy::Replicated { .. } if self.handles.is_open(file) => NAME_TTL,
             CachePolicy::Replicated { .. } => FILE_TTL,
         }

@@ -123,9 +123,9 @@ impl FuseHandler {
 
     /// Sets the channel for invalidations, once the session has started.
     pub fn connect(&self, notifier: Notifier) {
-        self.callers.by(notifier.clone());
+        self.callers.set_notifier(notifier.clone());
         self.writeback.connect(notifier.clone());
-        self.invalidator.by(notifier);
+        self.invalidator.set_notifier(notifier);
     }
 
     /// The capabilities to ask Linux for. Left out on purpose:

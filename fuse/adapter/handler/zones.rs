@@ -26,11 +26,11 @@ impl FuseHandler {
         if matches!(reply, Err(Error::Stale)) {
             self.stale_paths.refuse(header.pid, matches!(operation, Operation::Open { .. }), Instant::now());
             if matches!(operation, Operation::Open { .. } | Operation::Create { .. } | Operation::Lookup { .. }) {
-                self.stale_names.sent_back(header.pid, Instant::now());
+                self.stale_names.begin_retry(header.pid, Instant::now());
             }
         }
         let reply = reply?;
-        if call.is_heard() {
+        if call.claim_reply() {
             return Ok(reply);
         }
         // The caller got EINTR early. Linux does not know what happened, and will release nothing of it.
@@ -50,7 +50,7 @@ impl FuseHandler {
     pub(super) fn open(&self, header: &Header, ctx: &RequestContext, flags: OpenFlags) -> Result<Opened> {
         let file = self.view.node(header.node);
         let opened =
-            self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_back(header.pid), ..flags });
+            self.fs.open(ctx, file, OpenFlags { just_resolved: self.stale_names.is_retrying(header.pid), ..flags });
         // Checked afterwards, because the open waits for other nodes' earlier changes.
         if self.is_replicated(header.node) && self.came_by_stale_name(header) {
             if let Ok(opened) = opened {
@@ -62,8 +62,8 @@ impl FuseHandler {
     }
 
     fn came_by_stale_name(&self, header: &Header) -> bool {
-        let must_retry = self.must_retry_path(header, true, None) && !self.stale_names.is_back(header.pid);
-        self.stale_names.is_doubtful(header.node, header.pid, Instant::now()) || must_retry
+        let must_retry = self.must_retry_path(header, true, None) && !self.stale_names.is_retrying(header.pid);
+        self.stale_names.must_retry_open(header.node, header.pid, Instant::now()) || must_retry
     }
 
     /// Rejects a request whose path may lead elsewhere by now. This applies only to system calls that take a path,
@@ -87,7 +87,7 @@ impl FuseHandler {
         if !matches!(operation, Operation::Create { .. } | Operation::Mkdir { .. } | Operation::Symlink { .. }) {
             self.fs.cache().catch_up(file, Barrier::Renames)?;
         }
-        self.stale_names.asks_otherwise(header.pid);
+        self.stale_names.end_retry(header.pid);
         if self.must_retry_path(header, false, last) { Err(Error::Stale) } else { Ok(()) }
     }
 

@@ -38,6 +38,9 @@ Examples:
   nexus-fuse mount /mnt/nexus --volume far --store s3://bucket/prefix --region eu-west-1
   NEXUS_METASTORE=memory nexus-fuse mount /mnt/scratch --data /tmp/scratch
 
+A volume that is already mounted can be mounted again, on another mount point and with other
+options. Its running daemon serves the new mount too, and exits after the last unmount.
+
 The daemon goes to the background once the mount is ready, and logs to daemon.log in the data
 directory. SIGTERM and SIGINT unmount and close the volume; SIGHUP reopens the log.
 

@@ -1,4 +1,4 @@
-//! Tests of [`super`]: the protocol's terms, answered by a real volume without a mount.
+//! Tests of [`super`]: FUSE operations against a real volume, without a mount.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::adapter::Ownership;
 
 const ALICE: Caller = Caller { uid: 1000, gid: 1000, umask: 0o022 };
 
-/// Her requests, from a process that is in no group but its own.
+/// A request header for Alice, from a process with no supplementary groups.
 fn alice() -> Header {
     Header::of(1000, 1000, 0)
 }
@@ -108,14 +108,15 @@ fn a_subdirectory_is_a_root_of_its_own() {
     assert!(whole.lookup(dir, b"new").unwrap().is_some());
 }
 
-/// Two nodes make a file at the same time: the kernel of the later one takes it for its own, and asks for no rights.
+/// Two nodes create a file concurrently. On the losing node, Linux assumes that the file is new and checks no
+/// permissions.
 #[test]
-fn a_file_that_is_there_is_opened_by_creation_only_for_who_may() {
+fn create_opens_an_existing_file_only_with_permission() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let theirs = file(&adapter, b"theirs", 0o600);
     let create = |caller: &Caller, name: &[u8], flags| adapter.create((caller, 0), 1, name, 0o644, flags, false);
-    assert_eq!(create(&ALICE, b"theirs", 0o1002), Err(Error::Stale), "she is to look again");
+    assert_eq!(create(&ALICE, b"theirs", 0o1002), Err(Error::Stale), "Linux must repeat the lookup");
     assert_eq!(adapter.getattr(theirs).unwrap().size, 10_000);
     assert_eq!(create(&ALICE, b"theirs", 0o202), Err(Error::Exists));
     let (opened, _) = create(&Caller::ROOT, b"theirs", 0o1002).unwrap();
@@ -127,9 +128,9 @@ fn a_file_that_is_there_is_opened_by_creation_only_for_who_may() {
     assert_eq!(create(&ALICE, b"dir", 0o2), Err(Error::Stale));
 }
 
-/// The kernel looks "." up where a handle is opened whose node it does not have in memory.
+/// Linux looks up "." to open a file handle whose inode is not cached.
 #[test]
-fn a_file_is_found_by_its_node_alone() {
+fn a_file_can_be_looked_up_by_node_id() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let file = file(&adapter, b"f", 0o644);
@@ -137,7 +138,7 @@ fn a_file_is_found_by_its_node_alone() {
 }
 
 #[test]
-fn files_seem_to_belong_to_the_ids_of_the_mount() {
+fn uid_and_gid_options_override_ownership() {
     let rig = Rig::new();
     let shown = rig.adapter(FileId::ROOT, Ownership { uid: Some(7), gid: Some(8) });
     let stat = shown.mknod(&ALICE, 1, b"f", 0o100_644, 0).unwrap();
@@ -150,9 +151,9 @@ fn files_seem_to_belong_to_the_ids_of_the_mount() {
     assert_eq!(rig.plain().getattr(stat.ino).unwrap().uid, 1000);
 }
 
-/// What chown(2) takes whoever calls it is the machine's business; this depends on who calls.
+/// The state machine clears the bits that chown(2) always clears. This one depends on the caller.
 #[test]
-fn a_change_of_owner_by_an_outsider_takes_setgid_without_group_execute() {
+fn chown_by_a_non_member_clears_setgid_without_group_execute() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let whose = SetAttr { uid: Some(1000), gid: Some(50), ..SetAttr::default() };
@@ -164,7 +165,7 @@ fn a_change_of_owner_by_an_outsider_takes_setgid_without_group_execute() {
 }
 
 #[test]
-fn changes_by_others_than_root_take_privileges() {
+fn changes_by_non_root_users_clear_privileges() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let source = file(&adapter, b"source", 0o644);
@@ -234,7 +235,7 @@ fn an_acl_from_outside_the_group_clears_set_group_id() {
 }
 
 #[test]
-fn misses_are_told_apart_from_errors() {
+fn lookup_misses_are_not_errors() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let node = file(&adapter, b"file", 0o644);
@@ -250,7 +251,7 @@ fn misses_are_told_apart_from_errors() {
 }
 
 #[test]
-fn a_sync_makes_durable_what_was_acknowledged() {
+fn sync_makes_acknowledged_changes_durable() {
     let rig = Rig::new();
     let adapter = rig.plain();
     let elsewhere = FileId::new(ZoneIndex(9), nexus_kernel::Ino(1)).0;
@@ -277,7 +278,7 @@ fn times_can_be_now_or_long_ago() {
 }
 
 #[test]
-fn files_are_opened_as_rights_allow() {
+fn open_respects_permissions() {
     assert!(translate::may_open(0o4, 0) && translate::may_open(0o2, 1));
     for refused in [1, 2, 3, 0o1000] {
         assert!(!translate::may_open(0o664, refused), "{refused}");

@@ -52,7 +52,7 @@ fn bad_mount_points_and_settings_are_rejected() {
             name: "below a file",
             scene: "touch f",
             words: &["mount", "f/m", "--data", "d"],
-            message: &["f/m can't be made"],
+            message: &["cannot create", "f/m"],
             ..DEFAULT
         },
         Case { name: "not empty", scene: "mkdir m; touch m/x", message: &["m is not empty", "nonempty"], ..DEFAULT },
@@ -60,14 +60,14 @@ fn bad_mount_points_and_settings_are_rejected() {
             name: "over its own data",
             scene: "mkdir m",
             words: &["mount", "m", "--data", "m/a/d", "-o", "nonempty"],
-            message: &["would hide the data folder", "m/a/d"],
+            message: &["would hide the data directory", "m/a/d"],
             ..DEFAULT
         },
-        Case { name: "a dangling link", scene: "ln -s nowhere m", message: &["can't be made"], ..DEFAULT },
+        Case { name: "a dangling link", scene: "ln -s nowhere m", message: &["cannot create"], ..DEFAULT },
         Case {
             name: "cannot be made",
             words: &["mount", "/proc/nexus", "--data", "d"],
-            message: &["/proc/nexus can't be made"],
+            message: &["cannot create /proc/nexus"],
             ..DEFAULT
         },
         Case {
@@ -166,14 +166,14 @@ fn bad_mount_points_and_settings_are_rejected() {
             name: "nothing to unmount",
             scene: "mkdir m",
             words: &["umount", "m"],
-            message: &["m is not a mount of Nexus"],
+            message: &["m is not a Nexus mount"],
             ..DEFAULT
         },
         Case {
             name: "nothing to remount",
             scene: "mkdir m",
             words: &["mount", "m", "-o", "remount,ro"],
-            message: &["m is not a mount of Nexus"],
+            message: &["m is not a Nexus mount"],
             ..DEFAULT
         },
     ];
@@ -198,7 +198,7 @@ fn a_volume_or_mount_point_in_use_is_rejected() {
     let pid = sandbox.pid("d").unwrap().as_raw_nonzero().to_string();
     sandbox.run(&["mount", "m2", "--data", "d"]).failed(1, &["is in use by process", &pid, &point, "umount"]);
     assert!(!sandbox.at("m2").exists());
-    sandbox.run(&["mount", "m", "--data", "d2"]).failed(1, &["is mounted on", &point, "already"]);
+    sandbox.run(&["mount", "m", "--data", "d2"]).failed(1, &["is already mounted on", &point]);
     assert!(!sandbox.at("d2").exists());
     fs::write(sandbox.at("m/file"), "still served").unwrap();
     // Without its socket the daemon cannot be queried, and the volume is still locked.

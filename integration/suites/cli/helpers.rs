@@ -67,7 +67,7 @@ fn wrong_calls_are_refused() {
     let sandbox = Sandbox::new();
     helper(&sandbox, &["only-one"]).failed(1, &["usage: mount.fuse.nexus NAME DIR"]);
     helper(&sandbox, &["./v", "m", "-o", "frobnicate"]).failed(32, &["unknown mount option 'frobnicate'"]);
-    helper(&sandbox, &["./v", "m", "-o", "remount,ro"]).failed(32, &["not a mount of Nexus"]);
+    helper(&sandbox, &["./v", "m", "-o", "remount,ro"]).failed(32, &["not a Nexus mount"]);
     assert!(!sandbox.at("v").exists() && !sandbox.at("m").exists(), "nothing may be made");
     assert_eq!(helper(&sandbox, &["./v", "m", "-f", "-o", "ro"]).status, 0, "a fake mount");
     assert!(!sandbox.at("v").exists() && !sandbox.at("m").exists(), "nothing may be made");

@@ -61,7 +61,7 @@ fn a_foreground_daemon_reports_its_mount_and_exits_on_a_signal() {
         let ended = Ended::of(child.wait_with_output().unwrap());
         assert_eq!(ended.status, 0, "{ended:?}");
         assert!(!sandbox.is_mounted("m"));
-        assert!(ended.err.contains("the daemon ends"), "{ended:?}");
+        assert!(ended.err.contains("the daemon is exiting"), "{ended:?}");
     }
 }
 
@@ -96,7 +96,7 @@ fn acknowledged_writes_survive_a_crash_and_the_dead_mount_is_cleared() {
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.crash("d");
     let output = sandbox.ok(&["mount", "m", "--data", "d"]);
-    assert!(output.contains("a dead daemon's mount was cleared away"), "{output}");
+    assert!(output.contains("detached the mount that a dead daemon left behind"), "{output}");
     let here = mounts().into_iter().filter(|(target, _, _)| *target == sandbox.at("m")).count();
     assert_eq!(here, 1);
     for number in 0..200 {
@@ -164,7 +164,7 @@ fn the_log_is_reopened_on_request() {
     rustix::process::kill_process(sandbox.pid("d").unwrap(), Signal::HUP).unwrap();
     wait_for("a new log", || log.exists());
     sandbox.ok(&["umount", "m"]);
-    assert!(fs::read_to_string(&log).unwrap().contains("the daemon ends"));
+    assert!(fs::read_to_string(&log).unwrap().contains("the daemon is exiting"));
 }
 
 #[test]

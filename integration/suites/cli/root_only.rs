@@ -39,6 +39,5 @@ fn root_only_needs_root_and_cannot_be_set_by_a_remount() {
     sandbox.ok(&["mount", "m", "--data", "d"]);
     sandbox.run(&["mount", "m", "-o", "remount,root_only"]).failed(1, &["unmount ", "-o root_only"]);
     sandbox.ok(&["umount", "m"]);
-    as_nobody(&sandbox, "true", "nexus-fuse mount m -o root_only")
-        .failed(1, &["root_only is for mounts that root makes"]);
+    as_nobody(&sandbox, "true", "nexus-fuse mount m -o root_only").failed(1, &["only root can mount with root_only"]);
 }

@@ -223,7 +223,7 @@ fn refusals(lab: &Lab) -> Check {
         .arg(second.path().join("data"))
         .args(["--store", &format!("file://{}/store", over.display())])
         .run()?;
-    ensure!(ended.code != 0 && ended.err.contains("outside of all of them"), "{ended:?}");
+    ensure!(ended.code != 0 && ended.err.contains("outside all Nexus mounts"), "{ended:?}");
     ensure!(!second.path().join("data").exists(), "a data directory was created");
     beside.finish()
 }
