@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::hash::{BuildHasher, RandomState};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 use nexus::Volume;
 use nexus::bucketfs::{BucketConfig, BucketFs};
 use nexus::cloud::{ObjectPrefetcher, TransferMemory};
-use nexus::config::{CredentialsFile, LimitsChange, StoreLimits, StoreLocation, StoreUrl};
+use nexus::config::{CredentialsFile, LimitsChange, StoreLocation, StoreUrl};
 use nexus_kernel::model::InodeFlags;
 use nexus_kernel::ports::object_store::StoreStats;
 use nexus_kernel::util::text::printable;
@@ -20,6 +19,7 @@ use nexus_kernel::{FileId, Ino, NexusFs, RequestContext, ZoneIndex};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+use super::{Spec, SpecLimits};
 use crate::mount::table::mounts;
 use crate::mount::{self, Location, MountOptions, MountSet, Mounted, Unmount};
 
@@ -28,78 +28,6 @@ const MAX_ATTACHMENTS: usize = 64;
 /// How long a detach and an unmount wait for uploads of closed files. Unfinished uploads stay on the local disk.
 const DETACH_WAIT: Duration = Duration::from_secs(25);
 const UNMOUNT_WAIT: Duration = Duration::from_secs(3);
-
-/// The saved form of an attachment. It may name a credentials file, but never contains credentials.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Spec {
-    /// Names its directory in `staged/`.
-    #[serde(default = "Spec::new_number")]
-    pub number: u64,
-    /// The directory that the bucket covers, relative to the volume's root.
-    pub path: PathBuf,
-    /// That directory's inode number, which finds it after a rename. `None` if it is in a zone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub directory: Option<u64>,
-    /// Bucket and prefix.
-    pub url: String,
-    /// The service's endpoint, if it is not the default.
-    pub endpoint: Option<String>,
-    /// The bucket's region.
-    pub region: Option<String>,
-    /// The bucket's credentials file. Without one, the daemon's credentials are used.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credentials: Option<PathBuf>,
-    /// The profile in that file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub profile: Option<String>,
-    /// How long listings and attributes are cached, in seconds.
-    pub refresh_sec: u64,
-    /// Whether changes are rejected.
-    pub read_only: bool,
-    /// Request and bandwidth limits.
-    #[serde(default, skip_serializing_if = "SpecLimits::is_empty")]
-    pub limits: SpecLimits,
-}
-
-impl Spec {
-    /// Returns a random number to identify a new attachment.
-    pub fn new_number() -> u64 {
-        RandomState::new().hash_one(())
-    }
-}
-
-/// The saved form of an attached bucket's limits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct SpecLimits {
-    /// Maximum number of concurrent requests.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_requests: Option<u32>,
-    /// Upload limit in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub upload: Option<u64>,
-    /// Download limit in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub download: Option<u64>,
-}
-
-impl SpecLimits {
-    /// Whether no limit is set.
-    pub fn is_empty(&self) -> bool {
-        *self == SpecLimits::default()
-    }
-}
-
-impl From<StoreLimits> for SpecLimits {
-    fn from(limits: StoreLimits) -> SpecLimits {
-        SpecLimits { max_requests: limits.max_requests, upload: limits.upload, download: limits.download }
-    }
-}
-
-impl From<SpecLimits> for StoreLimits {
-    fn from(limits: SpecLimits) -> StoreLimits {
-        StoreLimits { max_requests: limits.max_requests, upload: limits.upload, download: limits.download }
-    }
-}
 
 /// An entry of `attachments.json`.
 #[derive(Serialize, Deserialize)]
@@ -430,7 +358,7 @@ impl Attachments {
             uid: self.options.uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
             gid: self.options.gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
             keep_mtime,
-            staging_dir: staging_dir,
+            staging_dir,
         };
         BucketFs::start(bucket, config, prefetcher).map(Arc::new).map_err(|error| error.to_string())
     }

@@ -81,7 +81,7 @@ fn io_uring_is_rejected_where_linux_does_not_offer_it() {
     for (disguise, sentence) in [(&off, how.as_str()), (&none, "the kernel has none (Linux 6.14")] {
         for words in ["--transport io_uring", "-o transport=io_uring", "-f --transport io_uring"] {
             let (sandbox, ended) = seem(disguise, words);
-            ended.failed(1, &["no FUSE over io_uring", sentence]);
+            ended.failed(1, &["FUSE over io_uring is not available", sentence]);
             assert!(!sandbox.at("d").exists() && !sandbox.at("m").exists(), "nothing may be made: {words}");
         }
     }

@@ -199,8 +199,8 @@ fn refusals(lab: &Lab) -> Check {
     let mark = "nexus volume in an object store, format 1\nvolume somebody\nepoch 1\nword x\n";
     fs::write(taken.join("NEXUS"), mark)?;
     for (path, says) in [
-        (mount.join("inside"), "a mount of Nexus"),
-        (disk.join("link/inside"), "a mount of Nexus"),
+        (mount.join("inside"), "inside the Nexus mount"),
+        (disk.join("link/inside"), "inside the Nexus mount"),
         (data.to_owned(), "must not contain each other"),
         (data.join("blobs"), "must not contain each other"),
         (taken.clone(), "volume somebody has its content in"),

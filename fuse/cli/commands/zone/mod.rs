@@ -14,7 +14,6 @@ mod open;
 mod recover;
 mod remove_member;
 mod replicas;
-mod restore;
 mod status;
 mod transfer_leader;
 mod unmount;
@@ -70,7 +69,7 @@ pub fn run(args: &ZoneArgs) -> CommandResult {
         ZoneCommand::Create(args) => create::run(args),
         ZoneCommand::Mount(args) => mount::run(args),
         ZoneCommand::Unmount(args) => unmount::run(args),
-        ZoneCommand::Restore(args) => restore::run(args),
+        ZoneCommand::Restore(args) => mount::restore(args),
         ZoneCommand::Destroy(args) => destroy::run(args),
         ZoneCommand::Recover(args) => recover::run(args),
     }
@@ -100,7 +99,7 @@ enum ZoneCommand {
     Create(create::CreateArgs),
     Mount(mount::MountArgs),
     Unmount(unmount::UnmountArgs),
-    Restore(restore::RestoreArgs),
+    Restore(mount::RestoreArgs),
     Destroy(destroy::DestroyArgs),
     Recover(recover::RecoverArgs),
 }

@@ -1,4 +1,4 @@
-//! `nexus-fuse zone mount`: mounts a zone on an empty directory.
+//! `nexus-fuse zone mount` and `zone restore`: mount a zone on an empty directory.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,9 +26,27 @@ pub struct MountArgs {
     pub placement: ZoneAndPath,
 }
 
-/// Runs the command.
+/// Runs `zone mount`.
 pub fn run(args: &MountArgs) -> CommandResult {
     args.placement.mount(false)
+}
+
+const RESTORE_EXAMPLES: &str = "\
+Examples:
+  nexus-fuse zone ls --trash
+  nexus-fuse zone restore notes /mnt/nexus/notes";
+
+/// Mount a zone from the trash on an empty directory
+#[derive(Args, Debug, Clone)]
+#[command(after_help = RESTORE_EXAMPLES, override_usage = "nexus-fuse zone restore [OPTIONS] [ZONE] <PATH>")]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub placement: ZoneAndPath,
+}
+
+/// Runs `zone restore`.
+pub fn restore(args: &RestoreArgs) -> CommandResult {
+    args.placement.mount(true)
 }
 
 /// The arguments of `zone mount` and `zone restore`.

@@ -5,19 +5,19 @@
 
 mod audit;
 mod changes;
+mod listen;
 mod requests;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nexus::Volume;
-use nexus::zones::{DEFAULT_PORT, JoinedZone, Watcher, ZoneId};
+use nexus::zones::{JoinedZone, Watcher, ZoneId};
 use nexus_fuse_transport::{Choice, Transport};
 use nexus_kernel::model::MountTarget;
 use nexus_kernel::vfs::PinnedDir;
@@ -194,42 +194,6 @@ impl ZoneMounts {
         });
         spawned.map_err(|error| format!("cannot start the zone maintenance thread: {error}"))?;
         listening.map_err(|problem| format!("{problem}; other nodes can't reach this one"))
-    }
-
-    fn address_file(&self) -> PathBuf {
-        self.volume.path().join("zones").join("listen")
-    }
-
-    fn saved_address(&self) -> Option<(SocketAddr, Vec<String>)> {
-        let text = std::fs::read_to_string(self.address_file()).ok()?;
-        let mut lines = text.lines();
-        let address = lines.next()?.parse().ok()?;
-        Some((address, lines.map(str::to_owned).collect()))
-    }
-
-    fn listen(&self, address: SocketAddr, advertised: Vec<String>) -> Result<(), String> {
-        let bound = self.volume.zone_manager().listen(address, Vec::new()).map_err(|error| error.to_string())?;
-        // Only configured addresses are saved, because the machine's own can change.
-        let addresses = if advertised.is_empty() { reachable(bound) } else { advertised.clone() };
-        let node = self.volume.zone_manager().node().map_err(|error| error.to_string())?;
-        node.advertise(addresses.clone());
-        tracing::info!("listening for other nodes at {bound}, advertising {}", addresses.join(", "));
-        let kept = SocketAddr::new(address.ip(), bound.port());
-        let lines: Vec<String> = std::iter::once(kept.to_string()).chain(advertised).collect();
-        let dir = self.volume.path().join("zones");
-        let written = std::fs::create_dir_all(&dir)
-            .and_then(|()| std::fs::write(self.address_file(), format!("{}\n", lines.join("\n"))));
-        written.map_err(|error| format!("cannot write {}: {error}", self.address_file().display()))
-    }
-
-    /// Starts listening on all interfaces unless the node already listens. Creating or joining a zone needs this.
-    fn ensure_listening(&self) -> Result<(), String> {
-        if self.volume.zone_manager().running_node().is_some_and(|node| node.listening().is_some()) {
-            return Ok(());
-        }
-        let any = |port| SocketAddr::new(IpAddr::from([0, 0, 0, 0]), port);
-        // Another daemon on this machine may be using the default port.
-        self.listen(any(DEFAULT_PORT), Vec::new()).or_else(|_| self.listen(any(0), Vec::new()))
     }
 
     /// The mounts that can show zones. A plain mount of a subdirectory cannot.
@@ -515,36 +479,4 @@ impl ZoneMounts {
         let mounted = self.nested_mounts();
         mounted.iter().filter(|(_, (other, _))| *other == index).map(|(path, _)| path.clone()).collect()
     }
-}
-
-/// The addresses to advertise for a listener on `bound`: that address, or the machine's own if it is a wildcard.
-fn reachable(bound: SocketAddr) -> Vec<String> {
-    if !bound.ip().is_unspecified() {
-        return vec![bound.to_string()];
-    }
-    let mut found: Vec<String> = local_addresses(Path::new("/proc/net/fib_trie"))
-        .into_iter()
-        .map(|ip| format!("{ip}:{}", bound.port()))
-        .collect();
-    if found.is_empty() {
-        found.push(format!("127.0.0.1:{}", bound.port()));
-    }
-    found.truncate(8);
-    found
-}
-
-/// Parses the machine's non-loopback addresses from `fib_trie`, where a `/32 host LOCAL` line follows each of them.
-fn local_addresses(path: &Path) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    let mut found = BTreeSet::new();
-    let mut last = None;
-    for line in text.lines() {
-        let line = line.trim();
-        if let Some(address) = line.strip_prefix("|-- ") {
-            last = address.parse::<IpAddr>().ok();
-        } else if line.starts_with("/32 host LOCAL") {
-            found.extend(last.filter(|ip| !ip.is_loopback()));
-        }
-    }
-    found.into_iter().collect()
 }
