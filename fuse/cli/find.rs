@@ -89,19 +89,19 @@ pub fn mounted() -> Result<Vec<Volume>, String> {
 
 /// All Nexus entries in the mount table, oldest first.
 pub fn with_bind_mounts() -> Result<Vec<Volume>, String> {
-    let surroundings = Environment::of_process();
+    let environment = Environment::of_process();
     let entries = table::nexus_mounts().map_err(|error| format!("cannot read the mount table: {error}"))?;
-    Ok(entries.into_iter().map(|entry| Volume { data: data_of(&surroundings, &entry), mount: Some(entry) }).collect())
+    Ok(entries.into_iter().map(|entry| Volume { data: data_of(&environment, &entry), mount: Some(entry) }).collect())
 }
 
 /// The data directory of a mount, derived from its source. A bare name is relative to the user who mounted it.
-fn data_of(surroundings: &Environment, entry: &Entry) -> Option<PathBuf> {
+fn data_of(environment: &Environment, entry: &Entry) -> Option<PathBuf> {
     let user = rustix::process::geteuid().as_raw().to_string();
     let is_mine = entry.super_options.split(',').filter_map(|word| word.strip_prefix("user_id=")).any(|id| id == user);
     if !is_mine && !entry.source.contains('/') {
         return None;
     }
-    surroundings.volume(Path::new(&entry.source)).ok()
+    environment.volume(Path::new(&entry.source)).ok()
 }
 
 /// The newest Nexus mount at `target`.

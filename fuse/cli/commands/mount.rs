@@ -388,29 +388,29 @@ fn parse(options: &str) -> Result<MountOptions, String> {
 fn plan(args: &MountArgs) -> Result<Plan, String> {
     let text = |error: nexus::Error| error.to_string();
     let flags = args.settings().map_err(text)?;
-    let surroundings = Environment::of_process();
+    let environment = Environment::of_process();
     let mut config = if args.daemon.is_some() {
-        flags.resolve(&surroundings).map_err(text)?
+        flags.resolve(&environment).map_err(text)?
     } else {
-        let (environment, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
+        let (variables, file) = Settings::sources(args.volume.config.as_deref()).map_err(text)?;
         let names_data = |settings: &Settings| {
             parse(settings.options.as_deref().unwrap_or_default()).is_ok_and(|options| options.data.is_some())
         };
         let option_base = file.data_base.clone().filter(|_| names_data(&file) && !names_data(&flags));
-        let mut settings = environment.overridden_by(file).overridden_by(flags);
+        let mut settings = variables.overridden_by(file).overridden_by(flags);
         let options = parse(settings.options.as_deref().unwrap_or_default())?;
         // mount(8) can only pass options, so these have the same precedence as flags.
         if options.data.is_some() {
             (settings.data, settings.data_base) = (options.data, option_base);
         }
-        if let Some(warning) = settings.data_path(&surroundings).map_err(text)?.warning {
+        if let Some(warning) = settings.data_path(&environment).map_err(text)?.warning {
             warn(&warning);
         }
         settings.memory = options.memory_bytes.map(ByteSize).or(settings.memory);
         settings.cache = options.cache_bytes.map(ByteSize).or(settings.cache);
-        settings.resolve(&surroundings).map_err(text)?
+        settings.resolve(&environment).map_err(text)?
     };
-    let source = source(args, &config, &surroundings);
+    let source = source(args, &config, &environment);
     let target = std::path::absolute(nexus::config::input::path(&args.target)?)
         .map_err(|error| format!("cannot access {}: {error}", args.target.display()))?;
     if args.daemon.is_none() {
@@ -424,13 +424,13 @@ fn plan(args: &MountArgs) -> Result<Plan, String> {
 }
 
 /// The source to show in /proc/mounts: the volume as the user named it.
-fn source(args: &MountArgs, config: &Config, surroundings: &Environment) -> String {
+fn source(args: &MountArgs, config: &Config, environment: &Environment) -> String {
     if let Some(source) = &args.daemon {
         return source.clone();
     }
     let name = args.volume.volume.as_deref().unwrap_or(Path::new(DEFAULT_VOLUME));
     let is_bare = !name.as_os_str().as_encoded_bytes().contains(&b'/');
-    match surroundings.volume(name) {
+    match environment.volume(name) {
         Ok(data) if is_bare && data == config.data => name.to_string_lossy().into_owned(),
         _ => config.data.to_string_lossy().into_owned(),
     }
