@@ -79,7 +79,7 @@ impl StoreUrl {
 }
 
 /// Normalises the path of a `file://` URL. `None` if it is invalid.
-fn folder(path: &str) -> Option<String> {
+fn directory_path(path: &str) -> Option<String> {
     let is_plain = |part: Component<'_>| matches!(part, Component::RootDir | Component::Normal(_));
     let is_good = path.starts_with('/') && path.len() < 4096 && !path.contains(char::is_control);
     let normal: std::path::PathBuf = Path::new(path).components().collect();
@@ -93,10 +93,10 @@ impl FromStr for StoreUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<StoreUrl, String> {
+        // A password (`key:secret@`) or a signed query must not reach a terminal or a log.
+        let shown = if text.contains(['@', '?']) { String::new() } else { format!(" {text:?}") };
         let bad = |why: &str| {
-            format!(
-                "invalid store URL {text:?}: {why}; use s3://bucket/prefix, gs://, az://, file:///path or memory://"
-            )
+            format!("invalid store URL{shown}: {why}; use s3://bucket/prefix, gs://, az://, file:///path or memory://")
         };
         let (scheme, rest) = text.split_once("://").ok_or_else(|| bad("it has no scheme"))?;
         let provider = match scheme {
@@ -104,7 +104,7 @@ impl FromStr for StoreUrl {
             "gs" => Provider::Gcs,
             "az" => Provider::Azure,
             "file" => {
-                let bucket = folder(rest).ok_or_else(|| {
+                let bucket = directory_path(rest).ok_or_else(|| {
                     bad("it needs the absolute path of a directory, as in file:///srv/archive, without . and ..")
                 })?;
                 return Ok(StoreUrl { provider: Provider::Folder, bucket, prefix: String::new() });
@@ -204,6 +204,21 @@ mod tests {
             let problem = text.parse::<StoreUrl>().unwrap_err();
             assert!(problem.contains("invalid store URL"), "{problem}");
         }
+    }
+
+    #[test]
+    fn errors_do_not_repeat_credentials() {
+        for text in [
+            "s3://key:hunter2@bucket",
+            "s3://key:a/hunter2@bucket/x",
+            "ftp://key:hunter2@host",
+            "key:hunter2@bucket",
+            "az://container/x?sig=hunter2",
+        ] {
+            let problem = text.parse::<StoreUrl>().unwrap_err();
+            assert!(!problem.contains("hunter2"), "{problem}");
+        }
+        assert!("ftp://bucket".parse::<StoreUrl>().unwrap_err().contains("ftp://bucket"));
     }
 
     proptest! {
