@@ -21,8 +21,16 @@ const ROOT_FILES: [&str; 9] = [
 const MAX_FILES_PER_DIRECTORY: usize = 20;
 /// A type whose methods are spread over more files than this has too many jobs.
 const MAX_IMPL_FILES: usize = 6;
-/// Types that may exceed [`MAX_IMPL_FILES`], each with the reason.
-const WIDE_TYPES: [(&str, &str); 0] = [];
+/// Types that may exceed [`MAX_IMPL_FILES`], each with its own limit and the reason.
+const WIDE_TYPES: [(&str, usize, &str); 7] = [
+    ("FuseHandler", 7, "one session's handler, with a file for each group of FUSE requests"),
+    ("JoinedZone", 8, "the public handle of a zone: each membership procedure adds its entry point"),
+    ("NexusFs", 18, "the POSIX call surface, with a file for each family of calls"),
+    ("Reclaimer", 12, "the steps of a GC pass share its state, with a file for each step"),
+    ("State", 7, "the operations on an attached bucket share its caches and staged files"),
+    ("Txn", 7, "the state machine's transaction, with a file for each family of commands"),
+    ("ZoneNode", 9, "the public handle of a node: each membership procedure and background task adds its entry point"),
+];
 /// Private words that the project has replaced, each with its standard term.
 const RETIRED_WORDS: [(&str, &str); 17] = [
     ("crew", "worker pool"),
@@ -45,7 +53,7 @@ const RETIRED_WORDS: [(&str, &str); 17] = [
 ];
 /// Released identifiers that contain a retired word and cannot be aliased: trait methods, variants, fields, and names
 /// in the protocol.
-const RELEASED_NAMES: [&str; 3] = ["hindrance", "pledge", "pledged"];
+const RELEASED_NAMES: [&str; 6] = ["hindrance", "patience", "pledge", "pledged", "read_patience", "vouchers"];
 
 #[test]
 fn every_file_has_a_header() {
@@ -93,9 +101,10 @@ fn no_type_is_spread_over_many_files() {
     // Each further type of the same name in a package accounts for one of the files.
     files_by_type.retain(|key, files| files.len() + 1 > MAX_IMPL_FILES + definitions.get(key).unwrap_or(&1));
     let is_wide = |name: &str| files_by_type.keys().any(|(_, wide)| wide == name);
-    let stale = WIDE_TYPES.iter().filter(|(name, _)| !is_wide(name)).map(|(name, _)| (*name).to_owned());
+    let stale = WIDE_TYPES.iter().filter(|(name, ..)| !is_wide(name)).map(|(name, ..)| (*name).to_owned());
     assert_none("remove these from WIDE_TYPES", stale);
-    let wide = files_by_type.iter().filter(|((_, name), _)| !WIDE_TYPES.iter().any(|(allowed, _)| allowed == name));
+    let is_allowed = |name: &str, count| WIDE_TYPES.iter().any(|(wide, limit, _)| *wide == name && count <= *limit);
+    let wide = files_by_type.iter().filter(|((_, name), files)| !is_allowed(name, files.len()));
     assert_none("split these types by responsibility", wide.map(|((_, name), files)| format!("{name}: {files:?}")));
 }
 
